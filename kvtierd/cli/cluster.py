@@ -7,6 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
+from kvtierd.cli.cluster_status import role_text
 from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
@@ -159,7 +160,7 @@ def _headline(reply: pb.PeersReply) -> str:
         )
         parts.append(f"master {reply.master}{since}, epoch {reply.epoch}")
     if reply.why:
-        parts.append(reply.why)
+        parts.append(reply.why.removeprefix(f"{reply.master} is the master: "))
     if reply.HasField("view_age_seconds") and reply.role != "master" and reply.view_age_seconds > 10:
         parts.append(f"last heard of {format_duration(reply.view_age_seconds)} ago")
     if reply.HasField("lease_left_seconds"):
@@ -170,7 +171,6 @@ def _headline(reply: pb.PeersReply) -> str:
 
 
 def _row(peer: pb.Peer) -> tuple[str, ...]:
-    kind = " (witness)" if peer.witness else "" if peer.voter else " (observer)"
     here = " *" if peer.this_node else ""
     contact = (
         "here" if peer.this_node
@@ -182,7 +182,7 @@ def _row(peer: pb.Peer) -> tuple[str, ...]:
     return (
         peer.name + here,
         peer.address,
-        (peer.role or "-") + kind,
+        role_text(peer),
         str(peer.epoch or "-"),
         contact,
         clock,

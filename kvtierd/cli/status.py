@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
+from kvtierd.cli.cluster_status import cluster_status
 from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_json
 from kvtierd.control.messages import message_dict
 
@@ -18,6 +19,7 @@ def status(
     settings: SettingsOption = None,
     socket: SocketOption = None,
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every second until Ctrl-C.")] = False,
+    cluster: Annotated[bool, typer.Option("--cluster", help="Show all nodes, one line each.")] = False,
     in_full: Annotated[
         bool,
         typer.Option(
@@ -41,8 +43,16 @@ def status(
     relay_processes, relay_failures;
     curve {reason, summary, points [{factor, pool_bytes, hit_rate, lower_bound}], measured_hit_rate, sampling_rate, error};
     benefits [{unit, verdict, reason, summary, advice, hit_saving_seconds, hit_share, net_saving_seconds, ...}];
-    gateway {name, url, nodes, workers [{node, unit, url, role, state, reason, requests}]}. null is unknown.
+    gateway {name, url, nodes, workers [{node, unit, url, role, state, reason, requests}],
+    counts [{model, role, routed, engines}] (of all nodes, on a node without a gateway)}. null is unknown.
+
+    JSON with --cluster: cluster, mode, master, epoch, pool_capacity_bytes, pool_used_bytes, at; tiers [{name, query_tokens,
+    hit_tokens, hit_rate}]; nodes [{name, role, voter, witness, this_node, version, state ("ok", "problems", "no-answer",
+    "too-old"), engines_ready, engines_planned, pool_bytes, planned_pool_bytes, problems}].
     """
+    if cluster:
+        cluster_status(settings, socket, watch=watch, as_json=as_json)
+        return
     with connect(settings, socket) as client:
         if watch and not as_json:
             _watch(client, in_full=in_full)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Sequence
 
 from rich.console import Group, RenderableType
@@ -47,7 +48,7 @@ def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) 
     parts += ["", _tiers(reply, in_full=in_full), *map(styled, _ssd_lines(reply, in_full=in_full))]
     parts += ["", _units(reply, summed_up), ""]
     if reply.HasField("gateway"):
-        parts.append(styled(_gateway_line(reply.gateway)))
+        parts.append(styled(_gateway_line(reply.gateway, reply.node)))
         # An engine of this node that is not ready says why in its own row.
         unready = {(reply.node, unit.id) for unit in reply.units if unit.state != "ready"}
         workers = [
@@ -115,8 +116,7 @@ def _decisions(reply: pb.StatusReply) -> list[str]:
 
 def _role_line(reply: pb.StatusReply) -> str:
     if not reply.master:
-        why = reply.master_why.removeprefix("no master is known").lstrip(": ")
-        return f"no master is known: {why}" if why else "no master is known"
+        return ": ".join(filter(None, ("no master is known", reply.master_why)))
     if reply.role == "master":
         return f"this node is the master, epoch {reply.epoch}"
     age = ""
@@ -204,16 +204,21 @@ def _why(unit: pb.Unit) -> str:
     return "; ".join(filter(None, (unit_reason(unit), unit.remark, stale)))
 
 
-def _gateway_line(gateway: pb.Gateway) -> str:
-    groups: dict[str, list[bool]] = {}
-    for worker in gateway.workers:
-        name = " ".join(filter(None, (worker.model, worker.role.replace("both", ""))))
-        groups.setdefault(name, []).append(worker.state == "in")
-    routed = sum(map(sum, groups.values()))
+def _gateway_line(gateway: pb.Gateway, node: str) -> str:
+    """A node without a gateway lists only its own workers, but may have been told the counts of all."""
+    counts = [(count.model, count.role, count.routed, count.engines) for count in gateway.counts]
+    routed, engines = Counter[str](), Counter[str]()
+    for model, role, some, every in counts or [
+        (w.model, w.role, w.state == "in", 1) for w in gateway.workers
+    ]:
+        name = " ".join(filter(None, (model, role.replace("both", ""))))
+        routed[name] += some
+        engines[name] += every
     where = f"on {listed(gateway.nodes)}  {gateway.url}".strip()
-    counts = [f"{name} {sum(group)} of {len(group)}" for name, group in sorted(groups.items()) if name]
-    by_model = f": {', '.join(counts)}" if len(counts) > 1 else ""
-    return f"gateway-{gateway.name} {where}  routes to {routed} of {counted(len(gateway.workers), 'engine')}{by_model}"
+    whose = "" if counts or node in gateway.nodes else " of this node"
+    line = f"gateway-{gateway.name} {where}  routes to {routed.total()} of {counted(engines.total(), 'engine')}{whose}"
+    by_model = [f"{name} {routed[name]} of {engines[name]}" for name in sorted(engines) if name]
+    return f"{line}: {', '.join(by_model)}" if len(by_model) > 1 else line
 
 
 def _workers(workers: Sequence[pb.GatewayWorker]) -> FittedTable:

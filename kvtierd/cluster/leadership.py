@@ -83,6 +83,7 @@ class PeerContact:
     voter: bool
     last_contact_seconds: float | None  # ago; None: never
     problem: str = ""
+    last_answer_seconds: float | None = None  # since a call to it succeeded; a refusal is only a contact
 
 
 class Coordinator(Protocol):

@@ -16,8 +16,11 @@ from kvtierd.cluster.coordination import Coordination, cluster_of_one
 from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
 from kvtierd.cluster.leadership import ClusterView, Coordinator, LeadershipState
 from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.leader_cache import UNCONFIRMED_SECONDS
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.cluster.peers.server import MAX_ADDED_PEERS
+from kvtierd.cluster.peers.wire import SILENCE_SECONDS
+from kvtierd.quantities import format_duration
 from kvtierd.settings import ClusterSettings
 
 # The minimum interval between extra heartbeats: a base, plus a share per peer.
@@ -176,6 +179,16 @@ class Membership:
             " which does not affect running units"
         )
 
+    @property
+    def silent_master(self) -> str:
+        """A problem if no news of the master has come for long, from it or through another node, else ""."""
+        age_seconds = self.network.leader_cache.age_seconds()
+        if self.view is None or self.master in {"", self.name} or age_seconds <= SILENCE_SECONDS:
+            return ""
+        never = age_seconds >= UNCONFIRMED_SECONDS
+        since = "since this kvtierd started" if never else f"for {format_duration(age_seconds)}"
+        return f"the master {self.master} has not been heard of {since}"
+
     def state(self) -> ClusterState:
         """Role, master and epoch, for the status."""
         if not self.clustered:
@@ -184,7 +197,8 @@ class Membership:
         return ClusterState(
             role=leadership.role,
             epoch=max(leadership.epoch, view.epoch if view is not None else 0),
-            master=self.master,
+            # A former master's own view outlasts its term.
+            master="" if self.master == self.name and leadership.role != "master" else self.master,
             why=leadership.why,
             view_age_seconds=None if view is None else self.network.leader_cache.age_seconds(),
             certificate_ends_unix_seconds=None if own is None else own.ends_unix_seconds,
@@ -197,10 +211,10 @@ class Membership:
         found = [self.network.problem, self._coordination.security.problem]
         found += self._certificate_lines(fatal=True)
         if self.leadership.role == "unknown":
-            found.append(f"who is the master is not known: {self.leadership.why}")
+            found.append(": ".join(filter(None, ("who is the master is not known", self.leadership.why))))
         if self.is_master:
             found += self._lost_voters()
-        found.append(self.outdated)
+        found += [self.silent_master, self.outdated]
         found += [f"{name}: {text}" for name, texts in self.network.differences().items() for text in texts]
         return [text for text in found if text]
 
@@ -219,5 +233,5 @@ class Membership:
             for contact in map(self.network.contact, self.network.links)
             if contact.voter
             and contact.problem
-            and (contact.last_contact_seconds is None or contact.last_contact_seconds > CONTACT_SECONDS)
+            and (contact.last_answer_seconds is None or contact.last_answer_seconds > CONTACT_SECONDS)
         ]

@@ -25,6 +25,7 @@ SLOW_CALL_SECONDS = {
     "SwitchL3": 90.0,  # the engine joins or leaves the pool after the wait
     "Purge": 70.0,
     "Promote": 30.0,
+    "ClusterStatus": 15.0,
     # These three may first quiesce the MetaService.
     "ControlUnit": 30.0,
     "StopAll": 30.0,

@@ -29,6 +29,7 @@ from kvtierd.control.server import ControlServer
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.crashes import explain_crash
 from kvtierd.daemon.export.server import MetricsServer
+from kvtierd.daemon.export.status import Surroundings
 from kvtierd.daemon.gates import Gates, make_start_checks
 from kvtierd.daemon.heap import keep_heap_trimmed
 from kvtierd.daemon.notify import ServiceManager
@@ -38,6 +39,7 @@ from kvtierd.daemon.sources import NodeSources
 from kvtierd.daemon.status import NodeStatus
 from kvtierd.daemon.storage import StorageWatch
 from kvtierd.daemon.verbs.cluster import ClusterVerbs
+from kvtierd.daemon.verbs.cluster_status import ClusterStatusVerbs
 from kvtierd.daemon.verbs.logs import LogVerbs
 from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.daemon.verbs.service import NodeVerbs
@@ -148,10 +150,12 @@ class NodeDaemon:
             choice.note,
             self._exporter_problem,
         )
+        cluster = ClusterVerbs(node, pool, mastership, self._switchover)
+        self._cluster_status = ClusterStatusVerbs(status, cluster.peers)
         self._metrics_server = MetricsServer(
-            node, status.read, lambda: observer.snapshot, self._action_counts
+            node, status.read, lambda: observer.snapshot, self._action_counts, self._surroundings
         )
-        self._handlers = handlers_of(*self._make_verbs(status, l3))
+        self._handlers = handlers_of(*self._make_verbs(status, cluster, l3), self._cluster_status)
         self._stopping = asyncio.Event()
         self._tasks = Background()
 
@@ -186,8 +190,7 @@ class NodeDaemon:
             witness=witness,
         )
 
-    def _make_verbs(self, status: NodeStatus, l3: L3Control) -> tuple[object, ...]:
-        cluster = ClusterVerbs(self.node, self._pool, self._mastership, self._switchover)
+    def _make_verbs(self, status: NodeStatus, cluster: ClusterVerbs, l3: L3Control) -> tuple[object, ...]:
         policy = PolicyVerbs(self.node, self._gateway, lambda: self._controller)
         units = NodeVerbs(
             self.node,
@@ -303,6 +306,7 @@ class NodeDaemon:
         self._whole.cancel()
         self._ssd.job.cancel()
         self._fit.job.cancel()
+        self._cluster_status.job.cancel()
         self._tasks.cancel()
         await self._metrics_server.close()
         if self._controller is not None:
@@ -381,12 +385,14 @@ class NodeDaemon:
     def _action_counts(self) -> Mapping[tuple[str, str], int]:
         return self._controller.counts if self._controller is not None else {}
 
+    def _surroundings(self) -> Surroundings:
+        return Surroundings(self._gateway.status(), self._cluster_status.recent())
+
     def _exporter_problem(self) -> str:
         return self._metrics_server.problem
 
     def _workers_in(self) -> list[pb.GatewayWorker]:
-        gateway = self._gateway.status()
-        return [worker for worker in gateway.workers if worker.state == "in"] if gateway else []
+        return self._gateway.workers_in()
 
     def _pause_seconds(self) -> float:
         if self._is_steady():
@@ -422,6 +428,7 @@ class NodeDaemon:
             prepare=self._mastership.prepare,
             switchover_step=self._switchover.take,
             events=node.events.last,
+            summary=self._cluster_status.summary,
             change_holders=None if node.witness else self._change_holders,
             report_workers=self._gateway.local.accept_from_peer,
             report_accesses=self._curve.accept,

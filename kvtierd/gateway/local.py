@@ -24,7 +24,7 @@ from kvtierd.errors import KvtierError, StateError
 from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
 from kvtierd.gateway.placeholders import Placeholders
 from kvtierd.gateway.wire import confirmation_to_wire, report_from_wire
-from kvtierd.gateway.workers import Confirmation, WorkerReport, restart_turn, worker_list
+from kvtierd.gateway.workers import Confirmation, WorkerReport, count_engines, restart_turn, worker_list
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import ModelWorkers
 from kvtierd.plan.addresses import engine_hosts
@@ -225,7 +225,8 @@ class LocalGateway:
         try:
             states = await list_workers(plan, self._driver(plan), timeout_seconds=ASK_SECONDS)
             routed = self.placeholders.observe({name for name, state in states.items() if state.routable})
-            self._seen = Confirmation({name: max(0, states[name].in_flight or 0) for name in routed})
+            in_flight = {name: max(0, states[name].in_flight or 0) for name in routed}
+            self._seen = Confirmation(in_flight, counts=count_engines(self.reports.values(), in_flight))
         except KvtierError as error:
             self._seen = Confirmation(problem=error.message_with_reason())
         else:

@@ -326,6 +326,7 @@ class GatewayMembership:
         if plan is None:
             return None
         answers = {name: gateway.answer for name, gateway in self._gateways().items()}
+        counts = () if local.name in answers else next((a.counts for a in answers.values() if a.counts), ())
         workers = [worker_message(local.name, entry, answers) for entry in self._entries.values()]
         for name, report in sorted(local.reports.items()):
             if name != local.name:
@@ -333,8 +334,21 @@ class GatewayMembership:
                 workers += [worker_message(name, entry, answers) for entry in report.engines]
         settings = self._node.settings.gateway
         return pb.Gateway(
-            name=settings.name if settings else "", url=plan.url, nodes=plan.nodes, workers=workers
+            name=settings.name if settings else "",
+            url=plan.url,
+            nodes=plan.nodes,
+            workers=workers,
+            counts=[count._asdict() for count in counts],
         )
+
+    def workers_in(self) -> list[pb.GatewayWorker]:
+        """The engines of all nodes that the gateways route to. Of some, only model and role may be known."""
+        status = self.status() or pb.Gateway()
+        found = [worker for worker in status.workers if worker.state == "in"]
+        for count in status.counts:
+            known = sum((worker.model, worker.role) == (count.model, count.role) for worker in found)
+            found += [pb.GatewayWorker(model=count.model, role=count.role)] * (count.routed - known)
+        return found
 
     def explain(self, unit: str) -> list[pb.GatewayWorker]:
         """Explains for ``kvtierctl why`` whether an engine is listed.

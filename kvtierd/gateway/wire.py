@@ -9,6 +9,7 @@ from kvtierd.cluster.peers.wire import MAX_ENGINES, bounded, malformed, text
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.gateway.workers import (
     Confirmation,
+    EngineCount,
     EngineEntry,
     Listing,
     RestartClaim,
@@ -17,6 +18,8 @@ from kvtierd.gateway.workers import (
 )
 from kvtierd.plan.gateway import Worker
 from kvtierd.plan.model import Handover
+
+MAX_COUNTS = 64  # models and roles in one confirmation
 
 
 def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
@@ -67,15 +70,19 @@ def confirmation_to_wire(answer: Confirmation) -> pb.ReportWorkersReply:
         running=answer.running,
         problem=one_line(answer.problem),
         turn=answer.turn,
+        counts=[count._asdict() for count in answer.counts[:MAX_COUNTS]],
     )
 
 
 def confirmation_from_wire(reply: pb.ReportWorkersReply) -> Confirmation:
     """Converts and validates a peer's confirmation. Raises ``ClusterError`` if it is malformed."""
     excluded = {worker: text("reason", why) for worker, why in reply.excluded.items()}
-    return Confirmation(
-        dict(reply.routed), excluded, reply.running, text("problem", reply.problem), text("turn", reply.turn)
+    counts = tuple(
+        EngineCount(text("model", count.model), text("role", count.role), count.routed, count.engines)
+        for count in bounded("counts", reply.counts, MAX_COUNTS)
     )
+    problem, turn = text("problem", reply.problem), text("turn", reply.turn)
+    return Confirmation(dict(reply.routed), excluded, reply.running, problem, turn, counts)
 
 
 def _worker(wire: pb.ReportedEngine, sender: str) -> Worker:

@@ -8,8 +8,8 @@ from __future__ import annotations
 import collections
 import dataclasses
 import re
-from collections.abc import Collection, Mapping, Sequence
-from typing import Literal
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
+from typing import Literal, NamedTuple
 
 from kvtierd.plan.addresses import MAX_PORT, canonical_host
 from kvtierd.plan.gateway import Worker
@@ -57,6 +57,25 @@ class WorkerReport:
     restart: RestartClaim = ""
 
 
+class EngineCount(NamedTuple):
+    """How many engines of a model and role there are on all nodes, and to how many of them a gateway routes."""
+
+    model: str
+    role: str
+    routed: int
+    engines: int
+
+
+def count_engines(reports: Iterable[WorkerReport], routed: Container[str]) -> tuple[EngineCount, ...]:
+    """Counts the reported engines by model and role. ``routed`` holds the ids of workers."""
+    groups: dict[tuple[str, str], list[bool]] = {}
+    for entry in (entry for report in reports for entry in report.engines):
+        is_in = entry.worker is not None and entry.listing != "out" and entry.worker.id in routed
+        role = entry.worker.role if entry.worker is not None else entry.role
+        groups.setdefault((entry.served_name, role), []).append(is_in)
+    return tuple(EngineCount(*key, sum(group), len(group)) for key, group in sorted(groups.items()))
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Confirmation:
     """The answer of a gateway's node to a report.
@@ -67,6 +86,7 @@ class Confirmation:
         running: Whether a gateway runs there. One that starts later reads the current list.
         problem: Why it is unknown what the gateway routes to.
         turn: The node that may restart an engine now.
+        counts: The engines of all nodes.
     """
 
     routed: Mapping[str, int] = dataclasses.field(default_factory=dict)
@@ -74,6 +94,7 @@ class Confirmation:
     running: bool = True
     problem: str = ""
     turn: str = ""
+    counts: tuple[EngineCount, ...] = ()
 
     def confirms(self, entry: EngineEntry) -> bool:
         """Whether the gateway has nothing left to do about this engine."""

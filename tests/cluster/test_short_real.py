@@ -37,6 +37,10 @@ def test_one_is_elected_and_all_tell_the_same(lab: Cluster) -> None:
         assert unit is not None
         assert unit.state == "stopped"
         assert master in unit.reason
+    seen = lab.others(master)[0].client.cluster_status()
+    assert [(n.name, n.role == "master", n.state, n.engines_ready, n.pool_bytes) for n in seen.nodes] == [
+        (name, name == master, "ok", 1, 64 << 20) for name in lab.nodes
+    ]
 
 
 def test_kill_9_of_the_meta_service_is_mended_in_place(lab: Cluster) -> None:

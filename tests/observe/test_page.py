@@ -15,11 +15,17 @@ import pytest
 
 from kvtierd.base.events import Event
 from kvtierd.base.http import http_get
+from kvtierd.cluster.membership import ClusterState
+from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
+from kvtierd.daemon.export.status import Surroundings
+from kvtierd.daemon.verbs.cluster_status import cluster_message
 from kvtierd.observe.snapshot import PoolWindow, TierWindow
+from kvtierd.pool.machine import TierView
 from kvtierd.units.unit_state import UnitState
 from kvtierd.workload.demo import free_ports
 from kvtierd.workload.report.write import write_report
+from tests.support.cluster_samples import healthy_peers, healthy_summaries
 from tests.support.full_snapshot import NOW, UNIX, full, pool, snapshot, unit
 from tests.unit.workload.report.test_report import COLD, WARM, result, run_directory
 
@@ -55,6 +61,10 @@ class Browser:
                 return value
             await asyncio.sleep(0.1)
         raise AssertionError(f"never true: {script}\n{await self.run('return document.body.innerText')}")
+
+    async def texts(self, selector):
+        found = await self.run(f"return [...document.querySelectorAll('{selector}')].map(e => e.innerText)")
+        return [" ".join(text.split()) for text in found]
 
     async def screenshot(self):
         return base64.b64decode(await self._call("/screenshot", method="GET"))
@@ -111,8 +121,8 @@ async def browser(folder, width=1200, height=1500):
 
 
 @contextlib.asynccontextmanager
-async def serving(look):
-    exporter = Exporter(look)
+async def serving(look, surroundings=Surroundings):
+    exporter = Exporter(look, surroundings=surroundings)
     port = await exporter.start(ListenAddress("127.0.0.1", 0))
     try:
         yield exporter, f"http://127.0.0.1:{port}/"
@@ -141,7 +151,7 @@ async def test_it_shows_tiers_units_history_and_events(tmp_path):
         await page.until("return document.getElementById('node').textContent === 'host-0'")
         text = await page.run("return document.body.innerText")
         for words in (
-            "joinable", "80.0 %", "25.0 %", "kvtier-engine-e1", "degraded", "slow", "event 8", "master of the cluster",
+            "The pool is ready.", "80.0 %", "25.0 %", "engine-e1", "degraded", "slow", "event 8", "master of the cluster",
             "123,456", "50.0 GiB of 64.0 GiB", "1.5", "90 ms", "1.2 s", "npu 1 is not well", "127.0.0.1:8080", "9,876",
             "700 GiB of 2.0 TiB", "61.0 %", "/dev/nvme1n1", "3 TiB written a day", "412 days",
         ):  # fmt: skip
@@ -158,7 +168,8 @@ async def test_it_shows_tiers_units_history_and_events(tmp_path):
         assert heights[0] > heights[-1], "a rising rate goes up"
         assert await page.run("return document.querySelectorAll('polyline.evicted').length") == 1
         assert await page.complaints() == []
-        assert "50.0 GiB of 64.0 GiB" in await page.run("return document.querySelector('section').innerText")
+        assert (await page.texts("section:not([hidden]) h2"))[:2] == ["PROBLEMS", "UNITS"]
+        assert "kvtier-" not in text, "units are named as in kvtierctl status"
         sizes = await page.run(
             "return [...document.querySelectorAll('svg')].map(s => [s.clientWidth, s.clientHeight])"
         )
@@ -178,13 +189,17 @@ async def test_words_of_engines_stay_words(tmp_path):
         events=(Event(1, UNIX, "error", "unit.failed", EVIL, EVIL),),
     )
     state = dataclasses.replace(state, tier=dataclasses.replace(state.tier, state="meta_up", reasons=(EVIL,)))
-    async with serving(lambda: state) as (_, url), browser(tmp_path) as page:
+    worker = dict.fromkeys(("node", "unit", "model", "role", "state", "reason"), EVIL)
+    node = {"name": EVIL, "role": "follower", "state": "problems", "problems": [EVIL]}
+    around = Surroundings(pb.Gateway(workers=[worker]), pb.ClusterStatusReply(nodes=[node]))
+    async with serving(lambda: state, lambda: around) as (_, url), browser(tmp_path) as page:
         await page.open(url)
         await page.until("return document.querySelectorAll('#events tr').length === 1")
         await asyncio.sleep(0.5)
         assert await page.run("return document.title") == "kvtierd host-0"
         assert await page.run("return document.images.length") == 0
-        assert await page.run("return document.getElementById('problems').textContent") == EVIL
+        assert (await page.texts("#problems li"))[0] == EVIL
+        assert [row.count(EVIL) for row in await page.texts("#nodes tr, #workers tr")] == [2, 6]
         assert (await page.run("return document.body.innerText")).count("onerror=") >= 5
         assert await page.complaints() == []
 
@@ -211,12 +226,13 @@ async def test_it_follows_and_says_when_kvtierd_is_gone(tmp_path):
     port = await exporter.start(ListenAddress("127.0.0.1", 0))
     async with browser(tmp_path) as page:
         await page.open(f"http://127.0.0.1:{port}/")
-        await page.until("return document.getElementById('tier').textContent === 'joinable'")
+        await page.until("return document.getElementById('tier').textContent === 'The pool is ready.'")
         tier[0] = dataclasses.replace(tier[0], state="down", reasons=("the MetaService is gone",))
         await page.until("return document.getElementById('tier').className === 'bad'")
         assert "the MetaService is gone" in await page.run("return document.body.innerText")
         await exporter.close()
         await page.until("return document.getElementById('fresh').textContent.includes('does not answer')")
+        assert "does not answer" in (await page.texts("#problems li"))[0]
 
 
 async def test_before_the_first_snapshot_and_on_a_small_screen(tmp_path):
@@ -224,9 +240,90 @@ async def test_before_the_first_snapshot_and_on_a_small_screen(tmp_path):
     async with serving(lambda: state) as (_, url), browser(tmp_path, width=500, height=900) as page:
         await page.open(url)
         await page.until("return document.getElementById('node').textContent === 'no plan yet'")
-        assert await page.run("return document.getElementById('problem-box').hidden")
+        assert await page.texts("#well:not([hidden])") == ["None on this node."]
         assert await page.complaints() == []
         assert await page.run("return document.documentElement.scrollWidth <= innerWidth + 1")
+
+
+def workers(*rows):
+    names = ("model", "role", "unit", "node", "state", "reason")
+    return [dict(zip(names, row, strict=False)) for row in rows]
+
+
+@pytest.mark.parametrize("width", [1200, 500])
+async def test_a_cluster_in_trouble_with_two_models(tmp_path, width):
+    peers, summaries = healthy_peers(4), healthy_summaries(4) | {"n4": None}
+    peers.peers[2].problem, peers.peers[3].version = "there is no route to it", "0.2.0"
+    del summaries["n3"]
+    summaries["n2"].engines_ready, summaries["n2"].pool_bytes = 1, 0
+    summaries["n2"].problems.append("engine-b has failed for good: " + "/a/long/path" * 12)
+    listed = workers(
+        ("code", "decode", "kvtier-engine-b", "n2", "out", "it has failed"),
+        ("code", "prefill", "kvtier-engine-b", "n1", "in"),
+        ("chat", "decode", "kvtier-engine-a", "n2", "in"),
+    )
+    around = Surroundings(pb.Gateway(nodes=["n1"], workers=listed), cluster_message(peers, summaries))
+    reason = "after its restart these ranks did not come back: 1"
+    state = full(problems=(), tier=TierView("joinable", (reason,)))
+    async with serving(lambda: state, lambda: around) as (_, url), browser(tmp_path, width) as page:
+        await page.open(url)
+        await page.until("return document.querySelectorAll('#nodes tr').length")
+        (Path(os.environ.get("KVTIERD_SCREENSHOTS", tmp_path)) / f"cluster-{width}.png").write_bytes(
+            await page.screenshot()
+        )
+        assert await page.texts("#well:not([hidden]), #problems li") == [
+            "the gateway has no engine for code",
+            "other nodes need attention: n2, n3, n4 (see Nodes)",
+        ]
+        assert [row[:52] for row in await page.texts("#nodes tr")] == [
+            "n1 (here) master ok 2 of 2 256 GiB",
+            "n2 follower problems 1 of 2 0 B of 256 GiB engine-b ",
+            "n3 follower no answer ? ? there is no route to it",
+            "n4 follower (observer) too old ? ? kvtierd 0.2.0 is ",
+        ]
+        assert [row.split()[:5] for row in await page.texts("#workers tr")] == [
+            ["chat", "decode", "engine-a", "n2", "in"],
+            ["code", "decode", "engine-b", "n2", "out"],
+            ["code", "prefill", "engine-b", "n1", "in"],
+        ]
+        assert await page.texts("#tier, #why li") == ["The pool is ready.", reason]
+        assert await page.complaints() == []
+        assert not await page.run(
+            "return [...document.querySelectorAll('html, section')].some(e => e.scrollWidth > e.clientWidth)"
+        )
+
+
+async def test_a_node_without_the_gateway_and_the_pool_shows_their_totals(tmp_path):
+    counts = [{"model": "chat", "role": "both", "routed": 2, "engines": 3}]
+    gateway = pb.Gateway(
+        nodes=["n1"], workers=workers(("chat", "both", "kvtier-engine-a", "n2", "in")), counts=counts
+    )
+    around = Surroundings(gateway, cluster_message(healthy_peers(), healthy_summaries()))
+    state = full(
+        problems=(), snapshot=snapshot(gateway=None, pool=None), cluster=ClusterState("follower", 1, "n1")
+    )
+    async with serving(lambda: state, lambda: around) as (_, url), browser(tmp_path) as page:
+        await page.open(url)
+        await page.until("return document.querySelectorAll('#nodes tr').length")
+        assert await page.texts("#well, #gateway") == ["None.", "Engines in: chat 2 of 3"]
+        assert (await page.texts("#pool div"))[0] == "Pool in use 612 GiB of 768 GiB"
+        assert "The page of node n1 lists all" in (await page.texts("#more-workers"))[0]
+
+
+async def test_a_young_single_node_has_charts_as_long_as_its_data(tmp_path):
+    state = full(problems=(), cluster=ClusterState())
+    async with serving(lambda: state) as (exporter, url), browser(tmp_path, height=2300) as page:
+        for age_seconds in range(900, -1, -15):  # nothing is known for the first ten minutes
+            unknown = {"tiers": {}, "pool": None} if age_seconds > 330 else {}
+            exporter.history.add(snapshot(now_seconds=NOW - age_seconds, **unknown))
+        await page.open(url)
+        left = await page.until("return document.querySelector('#charts polyline')?.points[0].x")
+        (Path(os.environ.get("KVTIERD_SCREENSHOTS", tmp_path)) / "single.png").write_bytes(
+            await page.screenshot()
+        )
+        assert left < 24, "of 240"
+        assert set(await page.texts("#charts .x")) == {"6 min ago 3 min ago now"}
+        assert await page.run("return document.getElementById('node-box').hidden")
 
 
 async def test_the_report_of_bench_begins_with_the_comparison_and_fits_1100_pixels(tmp_path):

@@ -12,6 +12,8 @@ from typer.main import get_command
 from typer.testing import CliRunner
 
 from kvtierd.cli.app import app
+from tests.support.cluster_samples import cluster_samples
+from tests.support.samples import check_sample
 
 ROOT = Path(__file__).parents[2]
 
@@ -122,3 +124,8 @@ def test_the_quick_start_plans_on_a2(host, tmp_path):
     assert done.exit_code == 0, done.output
     for word in ("vllm-memcache", "/dev/davinci0", "AscendStoreConnector", "VLLM_SERVER_DEV_MODE"):
         assert word in done.output
+
+
+@pytest.mark.parametrize(("name", "command"), [("peers", "peers"), ("status-cluster", "status --cluster")])
+def test_the_samples_of_a_cluster_are_what_kvtierctl_prints(name, command):
+    check_sample(name, command, cluster_samples()[command])

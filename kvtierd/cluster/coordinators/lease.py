@@ -160,7 +160,7 @@ class LeaseCoordinator:
             return LeadershipState(
                 "follower", view.epoch, view.master, f"{view.master} is the master: {view.why}"
             )
-        why = self._why_lost or self._elector.view(self._now()).why or "no master is known"
+        why = self._why_lost or self._elector.view(self._now()).why or "no voter has won an election yet"
         return LeadershipState("follower", view.epoch if view is not None else 0, "", why)
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:

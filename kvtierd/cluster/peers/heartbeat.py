@@ -7,12 +7,13 @@ turn, less often, so the load per node does not grow with the cluster. Views sti
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 from collections.abc import Callable, Iterable, Mapping
 
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.leader_cache import LeaderCache
-from kvtierd.cluster.peers.link import PeerLink
+from kvtierd.cluster.peers.link import HeartbeatReply, PeerLink
 from kvtierd.cluster.peers.wire import facts_to_wire, view_to_wire
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
@@ -61,15 +62,36 @@ class Heartbeat:
 
     async def send_heartbeats(self, names: Iterable[str], timeout_seconds: float = HELLO_SECONDS) -> set[str]:
         """Sends a heartbeat to these peers and caches their views. Returns those that replied."""
+        return set(await self._exchange(names, timeout_seconds))
+
+    async def ask_summaries(self, total_seconds: float) -> dict[str, pb.NodeSummary | None]:
+        """Asks all peers for their summaries, and returns those that came in time. ``None``: the peer is too old."""
+        names = sorted(self._links, key=lambda name: bool(self._links[name].problem))  # lost ones last
+        replies = await self._exchange(names, HELLO_SECONDS, total_seconds, wants_summary=True)
+        return {name: reply.summary for name, reply in replies.items()}
+
+    async def _exchange(
+        self,
+        names: Iterable[str],
+        timeout_seconds: float,
+        total_seconds: float | None = None,
+        *,
+        wants_summary: bool = False,
+    ) -> dict[str, HeartbeatReply]:
         gate = asyncio.Semaphore(MAX_CONCURRENT)
+        replies: dict[str, HeartbeatReply] = {}
 
-        async def one(name: str) -> str:
+        async def one(name: str) -> None:
             async with gate:
-                return name if name in self._links and await self._hello(name, timeout_seconds) else ""
+                if name in self._links:
+                    with contextlib.suppress(ClusterError):  # the link says why
+                        replies[name] = await self._hello(name, timeout_seconds, wants_summary=wants_summary)
 
-        return set(await asyncio.gather(*(one(name) for name in names))) - {""}
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(*map(one, names)), total_seconds)
+        return replies
 
-    async def _hello(self, name: str, timeout_seconds: float) -> bool:
+    async def _hello(self, name: str, timeout_seconds: float, *, wants_summary: bool) -> HeartbeatReply:
         leader_cache = self._leader_cache
         request = pb.HelloRequest(
             cluster=self._cluster,
@@ -77,14 +99,12 @@ class Heartbeat:
             view=view_to_wire(
                 self._cluster, leader_cache.newest, leader_cache.entry.revision, leader_cache.age_seconds()
             ),
+            wants_summary=wants_summary,
         )
-        try:
-            heartbeat = await self._links[name].hello(request, timeout_seconds)
-        except ClusterError:
-            return False  # the link says why
+        heartbeat = await self._links[name].hello(request, timeout_seconds)
         offer = heartbeat.offer
         leader_cache.offer(offer.view, offer.revision, offer.age_seconds, name)
-        return True
+        return heartbeat
 
     def _next(self) -> list[str]:
         """The peers to contact in this round."""

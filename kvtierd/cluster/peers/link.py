@@ -24,6 +24,7 @@ from kvtierd.cluster.peers.wire import (
     MAX_TEXT_CHARS,
     SENDER_KEY,
     channel_options,
+    checked_summary,
     election_from_wire,
     election_to_wire,
     epoch,
@@ -56,6 +57,7 @@ class HeartbeatReply:
 
     facts: NodeFacts
     offer: Offer
+    summary: pb.NodeSummary | None
 
 
 class PeerLink:
@@ -70,6 +72,7 @@ class PeerLink:
     Attributes:
         problem: Why the last call failed, in words; "" when it did not.
         last_contact_seconds: When it last answered or called, of CLOCK_BOOTTIME; ``None``: never.
+        answered_seconds: When a call to it last succeeded.
         facts_at_seconds: When it last said what it is.
         facts: What it last said of itself.
         calls: How many calls went out, and came back well or not, by method.
@@ -91,6 +94,7 @@ class PeerLink:
         self.name = name
         self.problem = ""
         self.last_contact_seconds: float | None = None
+        self.answered_seconds: float | None = None
         self.facts_at_seconds: float | None = None
         self.facts: NodeFacts | None = None
         self.clock = ClockOffset()
@@ -293,7 +297,7 @@ class PeerLink:
                 raise self._failed(method, error, timeout_seconds) from None
             answer = if_unimplemented
         self.record_contact()
-        self.problem = ""
+        self.problem, self.answered_seconds = "", self._now()
         return cast("Reply", answer)
 
     def _read(self, read: Callable[[Any], Reply], wire: Any) -> Reply:
@@ -387,7 +391,8 @@ def _offer(wire: pb.View) -> Offer:
 def _heartbeat_reply(wire: pb.HelloReply) -> HeartbeatReply:
     seconds("received", wire.received_unix_seconds)
     seconds("sent", wire.sent_unix_seconds)
-    return HeartbeatReply(facts_from_wire(wire.facts), _offer(wire.view))
+    summary = checked_summary(wire.summary) if wire.HasField("summary") else None
+    return HeartbeatReply(facts_from_wire(wire.facts), _offer(wire.view), summary)
 
 
 async def close_all(links: Sequence[PeerLink]) -> None:

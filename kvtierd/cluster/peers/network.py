@@ -238,13 +238,11 @@ class PeerNetwork:
     def contact(self, name: str) -> PeerContact:
         """The last contact with a peer, and its problem if any."""
         link = self.link(name)
-        last = link.last_contact_seconds
-        return PeerContact(
-            name,
-            name in self._voters,
-            None if last is None else max(0.0, self._now() - last),
-            link.problem or link.clock.problem(),
+        contact, answer = (
+            None if at_seconds is None else max(0.0, self._now() - at_seconds)
+            for at_seconds in (link.last_contact_seconds, link.answered_seconds)
         )
+        return PeerContact(name, name in self._voters, contact, link.problem or link.clock.problem(), answer)
 
     # -- what the daemon shows
 

@@ -95,6 +95,7 @@ class RpcHandlers:
     prepare: Callable[[str, int, float], Awaitable[None]] | None = None
     switchover_step: Callable[[str, int, str, str], Awaitable[None]] | None = None
     events: Callable[[], Sequence[Event]] = tuple
+    summary: Callable[[], pb.NodeSummary | None] = lambda: None
     change_holders: Callable[[HolderChange], Awaitable[tuple[str, int]]] | None = None
     report_workers: Callable[[str, pb.ReportWorkersRequest], Awaitable[pb.ReportWorkersReply]] | None = None
     report_accesses: Callable[[pb.ReportAccessesRequest], int] = lambda request: request.level
@@ -192,6 +193,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         return pb.HelloReply(
             facts=facts_to_wire(self._handlers.facts()),
             view=self._view(),
+            summary=self._handlers.summary() if request.wants_summary else None,
             received_unix_seconds=received,
             sent_unix_seconds=time.time(),
         )

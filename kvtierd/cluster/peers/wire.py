@@ -45,6 +45,9 @@ MAX_SETTINGS = 128
 MAX_RANKS = 1024  # the largest world_size
 MAX_HOLDERS = 64  # added ones, of a node
 MAX_ENGINES = 64  # of a node
+MAX_PROBLEMS = 8  # in a node's summary
+MAX_TIERS = 8
+MAX_TOKENS = 2**50  # of a node, so that the sum of all fits its field
 MAX_EPOCH = 2**53
 MAX_PERMIT_SECONDS = 60.0
 KEEPALIVE_SECONDS = 1.0  # a dead peer is found within this and the next one
@@ -380,6 +383,16 @@ def _share_from_wire(wire: pb.EngineShare) -> EngineShare:
         text("unit", wire.unit), max(1, wire.ranks), wire.dram_bytes, wire.min_bytes, wire.max_bytes, wire.ceiling_bytes,
         max(1, wire.step_bytes), text("group", wire.group), wire.serving,
     )  # fmt: skip
+
+
+def checked_summary(wire: pb.NodeSummary) -> pb.NodeSummary:
+    """Validates a node's summary. Raises ``ClusterError`` ``cluster.malformed``."""
+    for problem in bounded("problems", wire.problems, MAX_PROBLEMS):
+        text("problem", problem)
+    for tier in bounded("tiers", wire.tiers, MAX_TIERS):
+        if max(tier.query_tokens, tier.hit_tokens) > MAX_TOKENS:
+            raise malformed("an impossible number of tokens")
+    return wire
 
 
 # -- checks

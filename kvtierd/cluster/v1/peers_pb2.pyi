@@ -321,26 +321,59 @@ class EngineIdentity(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., group: _Optional[str] = ..., hash_seed: _Optional[str] = ..., model: _Optional[str] = ..., block_tokens: _Optional[int] = ...) -> None: ...
 
 class HelloRequest(_message.Message):
-    __slots__ = ("cluster", "facts", "view")
+    __slots__ = ("cluster", "facts", "view", "wants_summary")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     FACTS_FIELD_NUMBER: _ClassVar[int]
     VIEW_FIELD_NUMBER: _ClassVar[int]
+    WANTS_SUMMARY_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     facts: NodeFacts
     view: View
-    def __init__(self, cluster: _Optional[str] = ..., facts: _Optional[_Union[NodeFacts, _Mapping]] = ..., view: _Optional[_Union[View, _Mapping]] = ...) -> None: ...
+    wants_summary: bool
+    def __init__(self, cluster: _Optional[str] = ..., facts: _Optional[_Union[NodeFacts, _Mapping]] = ..., view: _Optional[_Union[View, _Mapping]] = ..., wants_summary: _Optional[bool] = ...) -> None: ...
 
 class HelloReply(_message.Message):
-    __slots__ = ("facts", "view", "received_unix_seconds", "sent_unix_seconds")
+    __slots__ = ("facts", "view", "received_unix_seconds", "sent_unix_seconds", "summary")
     FACTS_FIELD_NUMBER: _ClassVar[int]
     VIEW_FIELD_NUMBER: _ClassVar[int]
     RECEIVED_UNIX_SECONDS_FIELD_NUMBER: _ClassVar[int]
     SENT_UNIX_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    SUMMARY_FIELD_NUMBER: _ClassVar[int]
     facts: NodeFacts
     view: View
     received_unix_seconds: float
     sent_unix_seconds: float
-    def __init__(self, facts: _Optional[_Union[NodeFacts, _Mapping]] = ..., view: _Optional[_Union[View, _Mapping]] = ..., received_unix_seconds: _Optional[float] = ..., sent_unix_seconds: _Optional[float] = ...) -> None: ...
+    summary: NodeSummary
+    def __init__(self, facts: _Optional[_Union[NodeFacts, _Mapping]] = ..., view: _Optional[_Union[View, _Mapping]] = ..., received_unix_seconds: _Optional[float] = ..., sent_unix_seconds: _Optional[float] = ..., summary: _Optional[_Union[NodeSummary, _Mapping]] = ...) -> None: ...
+
+class NodeSummary(_message.Message):
+    __slots__ = ("engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "tiers", "problems")
+    class TierCounts(_message.Message):
+        __slots__ = ("name", "query_tokens", "hit_tokens", "capacity_bytes", "used_bytes")
+        NAME_FIELD_NUMBER: _ClassVar[int]
+        QUERY_TOKENS_FIELD_NUMBER: _ClassVar[int]
+        HIT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+        CAPACITY_BYTES_FIELD_NUMBER: _ClassVar[int]
+        USED_BYTES_FIELD_NUMBER: _ClassVar[int]
+        name: str
+        query_tokens: int
+        hit_tokens: int
+        capacity_bytes: int
+        used_bytes: int
+        def __init__(self, name: _Optional[str] = ..., query_tokens: _Optional[int] = ..., hit_tokens: _Optional[int] = ..., capacity_bytes: _Optional[int] = ..., used_bytes: _Optional[int] = ...) -> None: ...
+    ENGINES_READY_FIELD_NUMBER: _ClassVar[int]
+    ENGINES_PLANNED_FIELD_NUMBER: _ClassVar[int]
+    POOL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    PLANNED_POOL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    TIERS_FIELD_NUMBER: _ClassVar[int]
+    PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    engines_ready: int
+    engines_planned: int
+    pool_bytes: int
+    planned_pool_bytes: int
+    tiers: _containers.RepeatedCompositeFieldContainer[NodeSummary.TierCounts]
+    problems: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[NodeSummary.TierCounts, _Mapping]]] = ..., problems: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class TakeOverRequest(_message.Message):
     __slots__ = ("cluster", "sender", "epoch")
@@ -527,7 +560,7 @@ class ReportedEngine(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., listing: _Optional[str] = ..., reason: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., model: _Optional[str] = ..., role: _Optional[str] = ..., bootstrap_port: _Optional[int] = ..., local_only: _Optional[bool] = ..., served_name: _Optional[str] = ..., handover: _Optional[str] = ...) -> None: ...
 
 class ReportWorkersReply(_message.Message):
-    __slots__ = ("routed", "excluded", "running", "problem", "turn")
+    __slots__ = ("routed", "excluded", "running", "problem", "turn", "counts")
     class RoutedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -542,17 +575,30 @@ class ReportWorkersReply(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class Count(_message.Message):
+        __slots__ = ("model", "role", "routed", "engines")
+        MODEL_FIELD_NUMBER: _ClassVar[int]
+        ROLE_FIELD_NUMBER: _ClassVar[int]
+        ROUTED_FIELD_NUMBER: _ClassVar[int]
+        ENGINES_FIELD_NUMBER: _ClassVar[int]
+        model: str
+        role: str
+        routed: int
+        engines: int
+        def __init__(self, model: _Optional[str] = ..., role: _Optional[str] = ..., routed: _Optional[int] = ..., engines: _Optional[int] = ...) -> None: ...
     ROUTED_FIELD_NUMBER: _ClassVar[int]
     EXCLUDED_FIELD_NUMBER: _ClassVar[int]
     RUNNING_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     TURN_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_FIELD_NUMBER: _ClassVar[int]
     routed: _containers.ScalarMap[str, int]
     excluded: _containers.ScalarMap[str, str]
     running: bool
     problem: str
     turn: str
-    def __init__(self, routed: _Optional[_Mapping[str, int]] = ..., excluded: _Optional[_Mapping[str, str]] = ..., running: _Optional[bool] = ..., problem: _Optional[str] = ..., turn: _Optional[str] = ...) -> None: ...
+    counts: _containers.RepeatedCompositeFieldContainer[ReportWorkersReply.Count]
+    def __init__(self, routed: _Optional[_Mapping[str, int]] = ..., excluded: _Optional[_Mapping[str, str]] = ..., running: _Optional[bool] = ..., problem: _Optional[str] = ..., turn: _Optional[str] = ..., counts: _Optional[_Iterable[_Union[ReportWorkersReply.Count, _Mapping]]] = ...) -> None: ...
 
 class ReportAccessesRequest(_message.Message):
     __slots__ = ("cluster", "sender", "level", "asked_level", "accesses")

@@ -50,6 +50,9 @@ class ClientMethods:
     def peers(self) -> pb.PeersReply:
         return self._call("Peers", pb.PeersRequest())
 
+    def cluster_status(self) -> pb.ClusterStatusReply:
+        return self._call("ClusterStatus", pb.ClusterStatusRequest())
+
     def switchover(self, node: str | None = None, wait_seconds: float | None = None) -> pb.SwitchoverReply:
         return self._call("Switchover", pb.SwitchoverRequest(node=node, wait_seconds=wait_seconds))
 

@@ -195,6 +195,72 @@ class PeersReply(_message.Message):
     problems: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, cluster: _Optional[str] = ..., mode: _Optional[str] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., since: _Optional[float] = ..., why: _Optional[str] = ..., view_age_seconds: _Optional[float] = ..., lease_left_seconds: _Optional[float] = ..., paused: _Optional[bool] = ..., peers: _Optional[_Iterable[_Union[Peer, _Mapping]]] = ..., problems: _Optional[_Iterable[str]] = ...) -> None: ...
 
+class ClusterStatusRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ClusterNode(_message.Message):
+    __slots__ = ("name", "role", "voter", "witness", "this_node", "version", "state", "engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "problems")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    VOTER_FIELD_NUMBER: _ClassVar[int]
+    WITNESS_FIELD_NUMBER: _ClassVar[int]
+    THIS_NODE_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    ENGINES_READY_FIELD_NUMBER: _ClassVar[int]
+    ENGINES_PLANNED_FIELD_NUMBER: _ClassVar[int]
+    POOL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    PLANNED_POOL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    role: str
+    voter: bool
+    witness: bool
+    this_node: bool
+    version: str
+    state: str
+    engines_ready: int
+    engines_planned: int
+    pool_bytes: int
+    planned_pool_bytes: int
+    problems: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., voter: _Optional[bool] = ..., witness: _Optional[bool] = ..., this_node: _Optional[bool] = ..., version: _Optional[str] = ..., state: _Optional[str] = ..., engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ClusterTier(_message.Message):
+    __slots__ = ("name", "query_tokens", "hit_tokens", "hit_rate")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    QUERY_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    HIT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    HIT_RATE_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    query_tokens: int
+    hit_tokens: int
+    hit_rate: float
+    def __init__(self, name: _Optional[str] = ..., query_tokens: _Optional[int] = ..., hit_tokens: _Optional[int] = ..., hit_rate: _Optional[float] = ...) -> None: ...
+
+class ClusterStatusReply(_message.Message):
+    __slots__ = ("cluster", "mode", "master", "epoch", "nodes", "tiers", "pool_capacity_bytes", "pool_used_bytes", "at")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    MODE_FIELD_NUMBER: _ClassVar[int]
+    MASTER_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    TIERS_FIELD_NUMBER: _ClassVar[int]
+    POOL_CAPACITY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    POOL_USED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    AT_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    mode: str
+    master: str
+    epoch: int
+    nodes: _containers.RepeatedCompositeFieldContainer[ClusterNode]
+    tiers: _containers.RepeatedCompositeFieldContainer[ClusterTier]
+    pool_capacity_bytes: int
+    pool_used_bytes: int
+    at: float
+    def __init__(self, cluster: _Optional[str] = ..., mode: _Optional[str] = ..., master: _Optional[str] = ..., epoch: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[ClusterTier, _Mapping]]] = ..., pool_capacity_bytes: _Optional[int] = ..., pool_used_bytes: _Optional[int] = ..., at: _Optional[float] = ...) -> None: ...
+
 class SwitchoverRequest(_message.Message):
     __slots__ = ("node", "wait_seconds")
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -497,16 +563,30 @@ class StatusReply(_message.Message):
     def __init__(self, node: _Optional[str] = ..., series: _Optional[str] = ..., emulated: _Optional[bool] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., backend: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., tier_state: _Optional[str] = ..., tier_reasons: _Optional[_Iterable[str]] = ..., tiers: _Optional[_Iterable[_Union[Tier, _Mapping]]] = ..., units: _Optional[_Iterable[_Union[Unit, _Mapping]]] = ..., clients: _Optional[_Iterable[_Union[EndpointClient, _Mapping]]] = ..., hugepages: _Optional[_Union[Hugepages, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ..., endpoint_mode: _Optional[str] = ..., started: _Optional[float] = ..., at: _Optional[float] = ..., role: _Optional[str] = ..., master_why: _Optional[str] = ..., view_age_seconds: _Optional[float] = ..., paused: _Optional[bool] = ..., last_decision: _Optional[_Union[Decision, _Mapping]] = ..., next_decision: _Optional[_Union[Decision, _Mapping]] = ..., dry_run: _Optional[bool] = ..., notes: _Optional[_Iterable[str]] = ..., gateway: _Optional[_Union[Gateway, _Mapping]] = ..., pending_restarts: _Optional[_Iterable[str]] = ..., relay_processes: _Optional[int] = ..., relay_failures: _Optional[int] = ..., curve: _Optional[_Union[HitRateCurve, _Mapping]] = ..., benefits: _Optional[_Iterable[_Union[PoolBenefit, _Mapping]]] = ...) -> None: ...
 
 class Gateway(_message.Message):
-    __slots__ = ("name", "url", "nodes", "workers")
+    __slots__ = ("name", "url", "nodes", "workers", "counts")
     NAME_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
     NODES_FIELD_NUMBER: _ClassVar[int]
     WORKERS_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_FIELD_NUMBER: _ClassVar[int]
     name: str
     url: str
     nodes: _containers.RepeatedScalarFieldContainer[str]
     workers: _containers.RepeatedCompositeFieldContainer[GatewayWorker]
-    def __init__(self, name: _Optional[str] = ..., url: _Optional[str] = ..., nodes: _Optional[_Iterable[str]] = ..., workers: _Optional[_Iterable[_Union[GatewayWorker, _Mapping]]] = ...) -> None: ...
+    counts: _containers.RepeatedCompositeFieldContainer[WorkerCount]
+    def __init__(self, name: _Optional[str] = ..., url: _Optional[str] = ..., nodes: _Optional[_Iterable[str]] = ..., workers: _Optional[_Iterable[_Union[GatewayWorker, _Mapping]]] = ..., counts: _Optional[_Iterable[_Union[WorkerCount, _Mapping]]] = ...) -> None: ...
+
+class WorkerCount(_message.Message):
+    __slots__ = ("model", "role", "routed", "engines")
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    ROUTED_FIELD_NUMBER: _ClassVar[int]
+    ENGINES_FIELD_NUMBER: _ClassVar[int]
+    model: str
+    role: str
+    routed: int
+    engines: int
+    def __init__(self, model: _Optional[str] = ..., role: _Optional[str] = ..., routed: _Optional[int] = ..., engines: _Optional[int] = ...) -> None: ...
 
 class GatewayWorker(_message.Message):
     __slots__ = ("node", "unit", "url", "role", "state", "reason", "requests", "model", "handover")

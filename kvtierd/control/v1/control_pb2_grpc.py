@@ -89,6 +89,11 @@ class ControlStub:
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.PeersRequest.SerializeToString,
                 response_deserializer=kvtierd_dot_v1_dot_control__pb2.PeersReply.FromString,
                 _registered_method=True)
+        self.ClusterStatus = channel.unary_unary(
+                '/kvtierd.v1.Control/ClusterStatus',
+                request_serializer=kvtierd_dot_v1_dot_control__pb2.ClusterStatusRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_control__pb2.ClusterStatusReply.FromString,
+                _registered_method=True)
         self.Switchover = channel.unary_unary(
                 '/kvtierd.v1.Control/Switchover',
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.SwitchoverRequest.SerializeToString,
@@ -215,6 +220,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ClusterStatus(self, request, context):
+        """Asks every node for the short form of its status. Answers within ten seconds.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Switchover(self, request, context):
         """On the master: hands mastership over to the named node; cached blocks are kept.
         """
@@ -333,6 +345,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.Peers,
                     request_deserializer=kvtierd_dot_v1_dot_control__pb2.PeersRequest.FromString,
                     response_serializer=kvtierd_dot_v1_dot_control__pb2.PeersReply.SerializeToString,
+            ),
+            'ClusterStatus': grpc.unary_unary_rpc_method_handler(
+                    servicer.ClusterStatus,
+                    request_deserializer=kvtierd_dot_v1_dot_control__pb2.ClusterStatusRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_control__pb2.ClusterStatusReply.SerializeToString,
             ),
             'Switchover': grpc.unary_unary_rpc_method_handler(
                     servicer.Switchover,
@@ -677,6 +694,33 @@ class Control:
             '/kvtierd.v1.Control/Peers',
             kvtierd_dot_v1_dot_control__pb2.PeersRequest.SerializeToString,
             kvtierd_dot_v1_dot_control__pb2.PeersReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ClusterStatus(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Control/ClusterStatus',
+            kvtierd_dot_v1_dot_control__pb2.ClusterStatusRequest.SerializeToString,
+            kvtierd_dot_v1_dot_control__pb2.ClusterStatusReply.FromString,
             options,
             channel_credentials,
             insecure,

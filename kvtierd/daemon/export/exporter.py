@@ -14,7 +14,7 @@ from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.families import encode, metric_families
 from kvtierd.daemon.export.http_server import HttpServer
 from kvtierd.daemon.export.page import load_page
-from kvtierd.daemon.export.status import History, status_json
+from kvtierd.daemon.export.status import History, Surroundings, status_json
 from kvtierd.daemon.export.tls import ServerFiles, ServerTls
 from kvtierd.errors import KvtierError
 from kvtierd.observe.snapshot import Snapshot
@@ -80,6 +80,7 @@ class Exporter:
 
     Args:
         get_state: Returns the current state without blocking. Called at most twice a second per page.
+        surroundings: Returns the gateway's workers and the other nodes, for the status page only.
         tls: Required beyond loopback; clients must present a certificate signed by ``ca``.
         clock: A monotonic clock.
     """
@@ -88,11 +89,12 @@ class Exporter:
         self,
         get_state: Callable[[], ExporterState],
         *,
+        surroundings: Callable[[], Surroundings] = Surroundings,
         tls: ServerFiles | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.history = History()
-        self._get_state = get_state
+        self._get_state, self._surroundings = get_state, surroundings
         self._files = tls
         self._tls: ServerTls | None = None
         self._clock = clock
@@ -155,7 +157,9 @@ class Exporter:
         return web.Response(body=body, headers={"Content-Type": kind})
 
     def _status(self, _: web.BaseRequest) -> web.Response:
-        body = self._cached("status", lambda: status_json(self._get_state(), self.history))
+        body = self._cached(
+            "status", lambda: status_json(self._get_state(), self.history, self._surroundings())
+        )
         return web.Response(body=body, content_type="application/json")
 
     def _page(self, _: web.BaseRequest) -> web.Response:

@@ -13,6 +13,7 @@ from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.tasks import Job, next_tick
 from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
+from kvtierd.daemon.export.status import Surroundings
 from kvtierd.daemon.export.tls import ServerFiles
 from kvtierd.daemon.report import NodeState
 from kvtierd.errors import KvtierError
@@ -33,6 +34,7 @@ class MetricsServer:
         status: Returns the node's status.
         snapshot: Returns the newest snapshot.
         actions: Returns how many actions the policy has taken, by rule and outcome.
+        surroundings: Returns the gateway's workers and the other nodes.
 
     Attributes:
         problem: Why it does not listen, or "".
@@ -44,7 +46,9 @@ class MetricsServer:
         status: Callable[[], NodeState],
         snapshot: Callable[[], Snapshot | None],
         actions: Callable[[], Mapping[tuple[str, str], int]],
+        surroundings: Callable[[], Surroundings] = Surroundings,
     ) -> None:
+        self._surroundings = surroundings
         self._node, self._status, self._snapshot, self._actions = node, status, snapshot, actions
         self.problem = ""
         self._exporter: Exporter | None = None
@@ -80,7 +84,7 @@ class MetricsServer:
                 self.problem = ""
                 self._next_try_seconds = float("inf")
                 return
-            exporter = Exporter(self.collect, tls=files)
+            exporter = Exporter(self.collect, surroundings=self._surroundings, tls=files)
             await exporter.start(address)
         except Exception as error:
             expected = isinstance(error, KvtierError)

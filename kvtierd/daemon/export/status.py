@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from kvtierd.base.wording import with_unit_names
 import collections
 import dataclasses
 import json
 from typing import Any, Final
 
 from kvtierd.base.readable import readable
+from kvtierd.control.messages import message_dict
+from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.export.declared import WINDOW_NAMES, ExporterState
 from kvtierd.engines.benefit.report import benefit_reports
 from kvtierd.observe.snapshot import TIERS, EngineSnapshot, GatewaySnapshot, PoolSnapshot, Snapshot
@@ -19,6 +22,19 @@ MAX_EVENTS: Final = 50
 MAX_SHOWN: Final = 128
 MAX_TEXT_CHARS: Final = 500
 _PLACES: Final = {"L1": "device memory", "L2": "host memory of the engine", "L3": "pool"}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Surroundings:
+    """What the page shows of other nodes, and the metrics do not need.
+
+    Attributes:
+        gateway: ``None`` without ``[gateway]``.
+        cluster: ``None`` until the nodes have been asked.
+    """
+
+    gateway: pb.Gateway | None = None
+    cluster: pb.ClusterStatusReply | None = None
 
 
 class History:
@@ -55,9 +71,26 @@ class History:
         return found
 
 
-def status_json(state: ExporterState, history: History) -> bytes:
+def status_json(state: ExporterState, history: History, around: Surroundings | None = None) -> bytes:
     """The status as JSON; ``null`` is unknown."""
-    return json.dumps(_status(state, history), separators=(",", ":"), allow_nan=False).encode()
+    status = _status(state, history) | _surroundings(around or Surroundings())
+    return json.dumps(status, separators=(",", ":"), allow_nan=False).encode()
+
+
+def _surroundings(around: Surroundings) -> dict[str, Any]:
+    """Long lists are cut, but what is in trouble comes first."""
+    routing, cluster = (message and message_dict(message) for message in (around.gateway, around.cluster))
+    if routing:
+        workers = sorted(routing["workers"], key=lambda worker: worker["state"] == "in")
+        routing["workers"] = [worker | {"reason": _text(worker["reason"])} for worker in workers[:MAX_SHOWN]]
+        routing["more_workers"] = len(workers[MAX_SHOWN:])
+    if cluster:
+        nodes = sorted(cluster["nodes"], key=lambda node: (node["role"] != "master", node["state"] == "ok"))
+        cluster["nodes"], cluster["more_nodes"] = nodes[:MAX_SHOWN], len(nodes[MAX_SHOWN:])
+        for node in cluster["nodes"]:
+            node["problems"] = [_text(problem) for problem in node["problems"]]
+        cluster["nodes_with_problems"] = [node["name"] for node in nodes if node["problems"]]
+    return {"routing": routing, "cluster_status": cluster}
 
 
 def _status(state: ExporterState, history: History) -> dict[str, Any]:
@@ -179,4 +212,4 @@ def _rounded(value: float | None) -> float | None:
 
 
 def _text(text: str) -> str:
-    return readable(text[:MAX_TEXT_CHARS])[:MAX_TEXT_CHARS]
+    return with_unit_names(readable(text[:MAX_TEXT_CHARS]))[:MAX_TEXT_CHARS]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvtierd.cluster.peers.heartbeat import SMALL_CLUSTER
 import time
 
 from kvtierd.base.clock import boottime_seconds
@@ -40,9 +41,8 @@ class ClusterVerbs:
             return reply
         network, leadership = self._node.membership.network, self._node.membership.leadership
         leader_cache, view = network.leader_cache, network.leader_cache.newest
-        reply.role, reply.master = leadership.role, self._node.membership.master
-        reply.epoch = max(leadership.epoch, view.epoch if view is not None else 0)
-        reply.why = leadership.why
+        state = node.membership.state()
+        reply.role, reply.master, reply.epoch, reply.why = state.role, state.master, state.epoch, state.why
         if view is not None and view.master == reply.master and view.since_unix_seconds:
             reply.since = view.since_unix_seconds
             reply.view_age_seconds = leader_cache.age_seconds()
@@ -51,15 +51,19 @@ class ClusterVerbs:
         if network.problem:
             reply.problems.append(f"other nodes cannot reach this one: {network.problem}")
         if not reply.master:
-            reply.problems.append(f"no master is known: {leadership.why}")
-        if note := self._node.membership.outdated:
-            reply.problems.append(note)
+            reply.problems.append(": ".join(filter(None, ("no master is known", leadership.why))))
+        reply.problems.extend(filter(None, (node.membership.silent_master, node.membership.outdated)))
         mine = network.facts()
         for peer in network.settings.peers:
             reply.peers.append(self._peer(peer.name, peer.address, voter=peer.voter, witness=peer.witness))
             shown = reply.peers[-1]
             if shown.this_node:
                 continue
+            # What a node last said of itself may be older than the last election.
+            if peer.name == reply.master:
+                shown.role, shown.epoch = "master", reply.epoch
+            elif shown.role == "master":
+                shown.role = "unknown"
             link = network.links[peer.name]
             if link.facts is not None:
                 shown.differences.extend(differences(mine, link.facts))
@@ -88,7 +92,9 @@ class ClusterVerbs:
             if offset is not None:
                 shown.clock_offset_seconds = offset
             shown.problem = contact.problem
-            if not shown.problem and (contact.last_contact_seconds or 0.0) > CONTACT_SECONDS:
+            # In a larger cluster the peers are called in turn, so only a failed call tells.
+            called_often = len(network.links) <= SMALL_CLUSTER
+            if called_often and not shown.problem and (contact.last_contact_seconds or 0.0) > CONTACT_SECONDS:
                 shown.problem = f"not heard of for {contact.last_contact_seconds:.0f} s"
         return shown
 

@@ -214,3 +214,21 @@ def test_a_pause_outlives_the_daemon(tmp_path: Path) -> None:
     assert not again.verbs.pause(on=False, reason="").paused
     assert FakeCluster(tmp_path).node.paused is None
     assert not again.verbs.pause(on=False, reason="").paused, "twice is no fault"
+
+
+@pytest.mark.parametrize("successor_said", ["master", "follower"])
+def test_peers_show_one_master_whatever_the_nodes_last_said(tmp_path: Path, successor_said: str) -> None:
+    cluster = FakeCluster(tmp_path, master=False)
+    links: Any = cluster.node.membership.network.links
+    links["b"].facts = NodeFacts("b", role=successor_said, epoch=3)
+    links["c"].facts = NodeFacts("c", role="master", epoch=3)
+    cluster.answers.discard("c")
+    shown = [(p.role, p.epoch) for p in cluster.verbs.peers().peers]
+    assert shown[:3] == [("follower", 4), ("master", 4), ("unknown", 3)]
+
+
+def test_peers_name_a_master_that_is_not_heard_of(tmp_path: Path) -> None:
+    cluster = FakeCluster(tmp_path, master=False)
+    assert not cluster.verbs.peers().problems
+    with mock.patch.object(cluster, "age_seconds", return_value=126.0):
+        assert "b has not been heard of for 2m06s" in cluster.verbs.peers().problems[0]

@@ -4,7 +4,15 @@ import json
 from hypothesis import given
 
 from kvtierd.base.events import Event
-from kvtierd.daemon.export.status import HISTORY_POINTS, MAX_EVENTS, History, status_json
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.export.status import (
+    HISTORY_POINTS,
+    MAX_EVENTS,
+    MAX_SHOWN,
+    History,
+    Surroundings,
+    status_json,
+)
 from kvtierd.observe.snapshot import TierWindow
 from tests.support.full_snapshot import NOW, engine, full, snapshot, unit
 from tests.support.hostile_text import FEW, HOSTILE, assert_fit_for_people
@@ -47,6 +55,19 @@ def test_it_is_bounded():
     body = status_json(state, History())
     assert len(told(state)["events"]) == MAX_EVENTS
     assert len(body) < 200_000
+
+
+def test_of_too_many_nodes_and_workers_those_in_trouble_are_kept():
+    nodes = [{"name": "well", "state": "ok"}] * 499 + [
+        {"name": "ill", "state": "problems", "problems": ["x"]}
+    ]
+    workers = [{"state": "in"}] * 499 + [{"state": "out"}]
+    around = Surroundings(pb.Gateway(workers=workers), pb.ClusterStatusReply(nodes=nodes))
+    found = json.loads(status_json(full(), History(), around))
+    cluster, routing = found["cluster_status"], found["routing"]
+    assert (cluster["nodes"][0]["name"], routing["workers"][0]["state"]) == ("ill", "out")
+    assert len(cluster["nodes"]) == len(routing["workers"]) == MAX_SHOWN
+    assert cluster["more_nodes"] == routing["more_workers"] == 500 - MAX_SHOWN
 
 
 def test_text_that_is_no_unicode_does_not_break_it():

@@ -152,3 +152,26 @@ async def test_only_a_worker_that_was_not_listed_lately_is_reported(lab, monkeyp
         await local.accept("a", WorkerReport())
     (message,) = event_messages(lab.node, "gateway.unlisted-worker")
     assert "stranger; its driver cannot remove it" in message
+
+
+async def test_a_node_without_a_gateway_learns_how_many_engines_all_nodes_have(lab, tmp_path):
+    set_settings(lab.node, cluster=CLUSTER)
+
+    async def report_workers(request, read, _seconds):
+        request.sender = "b"
+        return read(await lab.gateway.local.accept_from_peer("b", request))
+
+    (directory := tmp_path / "b").mkdir()
+    far = make_node(directory, A, B)
+    far.supervisor.show(B, "failed", pid=None)
+    workers = {unit: Worker(id=f"b/{unit}", url="http://far:1", served_name="code") for unit in (A, B)}
+    plan = GatewayPlan(driver="smg", nodes=("a",), workers=workers)
+    far.plan = far.plan.model_copy(update={"node": "b", "gateway": plan})
+    far.membership.network.links["a"] = types.SimpleNamespace(report_workers=report_workers)
+    follower = gateway.GatewayMembership(far, lambda _: "")
+    follower.round()
+    await until(lambda: follower.status().workers[0].state == "in")
+    counts = [(count.model, count.routed, count.engines) for count in follower.status().counts]
+    await follower.close()
+    assert counts == [("", 2, 2), ("code", 1, 2)]
+    assert not lab.gateway.status().counts, "it lists them all"

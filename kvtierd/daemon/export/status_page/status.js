@@ -19,8 +19,10 @@ function bytes(v) {
 }
 function seconds(v) { return v === null || v === undefined ? NONE : v < 1 ? Math.round(1000 * v) + " ms" : v.toFixed(1) + " s"; }
 function when(at) { return new Date(1000 * at).toLocaleTimeString("en-GB"); }
+function unitName(id) { return id.replace(/^kvtier-/, ""); }
 const SVG = "http://www.w3.org/2000/svg";
-function spark(ages, values, cls, top) {
+// Draws the values at their places, which go from 0 on the left to 1 on the right.
+function spark(places, values, cls, top) {
   const svg = document.createElementNS(SVG, "svg");
   svg.setAttribute("viewBox", "0 0 240 100");
   svg.setAttribute("preserveAspectRatio", "none");
@@ -40,9 +42,9 @@ function spark(ages, values, cls, top) {
     }
     run = [];
   };
-  ages.forEach((age, i) => {
+  places.forEach((place, i) => {
     if (values[i] === null) return flush();
-    const x = 240 * (1 - Math.min(age, 3600) / 3600), y = 100 - 100 * Math.min(values[i] / top, 1);
+    const x = 240 * place, y = 100 - 100 * Math.min(values[i] / top, 1);
     run.push(x.toFixed(1) + "," + y.toFixed(1));
   });
   flush();
@@ -53,11 +55,16 @@ function axis(labels, cls) {
   div.append(...labels.map(text => el("span", text)));
   return div;
 }
-function chart(history, key, title, top, format) {
-  const figure = el("figure"), svg = spark(history.age_seconds, history[key], key, top);
+// The minutes that hold all figures: an even number, so that the middle of the axis is a whole one.
+function spanMinutes(history, keys) {
+  const ages = history.age_seconds.filter((_, i) => keys.some(key => history[key][i] !== null));
+  return 2 * Math.ceil(Math.max(1, ...ages) / 120);
+}
+function chart(history, minutes, key, title, top, format) {
+  const figure = el("figure"), svg = spark(history.age_seconds.map(age => 1 - age / (60 * minutes)), history[key], key, top);
   const caption = title + (history[key].some(v => v !== null) ? "" : " (no data yet)");
   svg.setAttribute("aria-label", caption);
-  figure.append(el("figcaption", caption), axis([top, top / 2, 0].map(format), "y"), svg, axis(["60 min ago", "30 min ago", "now"], "x"));
+  figure.append(el("figcaption", caption), axis([top, top / 2, 0].map(format), "y"), svg, axis([`${minutes} min ago`, `${minutes / 2} min ago`, "now"], "x"));
   return figure;
 }
 function axisTop(values) {
@@ -78,22 +85,62 @@ function card([name, value]) {
   div.append(el("span", name, "dim"), el("b", value));
   return div;
 }
-function showGateway(g) {
-  $("gateway-box").hidden = !g;
-  if (!g) return;
-  $("gateway-url").textContent = g.url;
-  const models = (g.models || []).map(m => [m.role === "both" ? m.model : `${m.model} ${m.role}`, m.routed]);
-  const empty = models.filter(([, routed]) => !routed).map(([name]) => name).join(", ");
-  const lack = g.healthy_workers === 0 ? "has no healthy worker" : empty && `has no engine for ${empty}`;
-  $("gateway-problem").textContent = g.up ? lack : g.problem || "is not up";
-  fill("gateway", [["Healthy workers", g.healthy_workers], ...(models.length > 1 ? models : []), ["In flight", g.in_flight], ["Requests", g.requests],
+function modelName(m) { return m.role === "both" ? m.model : `${m.model} ${m.role}`.trim(); }
+function gatewayProblem(g, routing) {
+  if (g && !g.up) return "the gateway is not up" + (g.problem && ": " + g.problem);
+  if (g?.healthy_workers === 0) return "the gateway has no healthy worker";
+  const empty = (g?.models || routing?.counts || []).filter(m => m.role && !m.routed).map(modelName).join(", ");
+  return empty && "the gateway has no engine for " + empty;
+}
+function showProblems(s) {
+  const others = (s.cluster_status?.nodes_with_problems || []).filter(name => name !== s.node);
+  const more = others.length > 5 ? ` and ${others.length - 5} more` : "";
+  const elsewhere = others.length && `other nodes need attention: ${others.slice(0, 5).join(", ")}${more} (see Nodes)`;
+  const problems = [...s.problems, gatewayProblem(s.gateway, s.routing), elsewhere].filter(Boolean);
+  fill("problems", problems.map(text => el("li", text)));
+  $("well").hidden = problems.length > 0;
+  $("well").textContent = s.cluster.role && !s.cluster_status ? "None on this node." : "None.";
+}
+function showNodes(s) {
+  const c = s.cluster_status;
+  $("node-box").hidden = !s.cluster.role;
+  const rates = (c?.tiers || []).filter(t => t.hit_rate !== null).map(t => `${t.name} ${percent(t.hit_rate)}`).join(", ");
+  const partial = c?.nodes.some(n => n.engines_planned === null) ? " (without the nodes whose figures are unknown)" : "";
+  $("cluster").textContent = c ? rates && `Hit rate since the engines started: ${rates}${partial}` : "The other nodes are being asked.";
+  fill("nodes", (c?.nodes || []).map(n => {
+    const kind = n.witness ? " (witness)" : n.voter ? "" : " (observer)", none = n.engines_planned === null ? "?" : NONE;
+    const pool = bytes(n.pool_bytes) + (n.pool_bytes === n.planned_pool_bytes ? "" : " of " + bytes(n.planned_pool_bytes));
+    const problems = el("div");
+    problems.append(...n.problems.map(text => el("div", text)));
+    return row([[n.name + (n.this_node ? " (here)" : ""), "w"], [(n.role || NONE) + kind, "w"],
+      [n.state.replace("-", " "), "w " + (GOOD[n.state] || "warn")], [n.engines_planned ? `${n.engines_ready} of ${n.engines_planned}` : none, "n"],
+      [n.planned_pool_bytes ? pool : none, "n"], [n.problems.length ? problems : "", "why"]]);
+  }));
+  $("more-nodes").textContent = c?.more_nodes ? `${c.more_nodes} more: kvtierctl status --cluster --json lists all.` : "";
+}
+function showWorkers(routing, here) {
+  const order = w => [w.model, w.role, w.node, w.unit].join(" ");
+  const workers = [...routing?.workers || []].sort((a, b) => order(a).localeCompare(order(b), "en", {numeric: true}));
+  fill("workers", workers.map(w => row([[w.model || NONE], [w.role || NONE, "w"], [unitName(w.unit), "w"], [w.node, "w"],
+    [w.state, "w " + (GOOD[w.state] || "warn")], [number(w.requests), "n wide"], [w.reason, "why dim"]])));
+  const more = routing?.more_workers ? `${routing.more_workers} more: kvtierctl status lists all.` : "";
+  $("more-workers").textContent = here ? more : `These are this node's workers. The page of node ${routing.nodes[0]} lists all.`;
+}
+// `g` holds the figures of a gateway on this node; `routing` is there on every node with engines behind one.
+function showGateway(g, routing) {
+  $("gateway-box").hidden = !g && !routing;
+  if (!g && !routing) return;
+  showWorkers(routing, Boolean(g));
+  $("gateway-url").textContent = g ? g.url : `Runs on: ${routing.nodes.join(", ")}`;
+  if (!g) return fill("gateway", routing.counts.map(c => card([`Engines in: ${modelName(c) || "others"}`, `${c.routed} of ${c.engines}`])));
+  fill("gateway", [["Healthy workers", g.healthy_workers], ["In flight", g.in_flight], ["Requests", g.requests],
     ["Failed (5xx)", g.failed], ["Rejected (queue)", g.rejected], ["Retries", g.retries]].map(([k, v]) => card([k, number(v)])));
 }
 function showCurve(c) {
   $("curve-box").hidden = !c;
   $("curve-summary").textContent = c ? c.summary : "";
   if (!c || !c.points.length) return fill("curve", []);
-  const places = c.points.map(p => 3600 * (1 - p.factor / c.points.at(-1).factor));  // as ages, for spark
+  const places = c.points.map(p => p.factor / c.points.at(-1).factor);
   const svg = spark(places, c.points.map(p => p.hit_rate), "L3 bound", 1), figure = el("figure");
   svg.append(...spark(places, c.points.map(p => p.lower_bound ? null : p.hit_rate), "L3", 1).querySelectorAll("polyline"));
   svg.setAttribute("aria-label", c.summary);
@@ -101,7 +148,9 @@ function showCurve(c) {
   figure.append(axis(["100 %", "50 %", "0 %"], "y"), svg, axis(sizes, "x"));
   fill("curve", [figure]);
 }
-const GOOD = {ready: "ok", joinable: "ok", failed: "bad", down: "bad"};
+const GOOD = {ready: "ok", joinable: "ok", ok: "ok", in: "ok", failed: "bad", down: "bad", problems: "bad", "no-answer": "bad"};
+const POOL = {down: "The pool is down.", meta_up: "The MetaService is up, but the pool is not ready.",
+  pool_ready: "The pool is ready, but accepts no new clients.", joinable: "The pool is ready."};
 function showSsd(t) {
   $("ssd-box").hidden = !t;
   if (!t) return;
@@ -118,12 +167,12 @@ function show(s) {
   const known = s.cluster.master ? "follows " + s.cluster.master : "knows no master";
   const part = !s.cluster.role ? "single node" : s.cluster.role === "master" ? "master of the cluster" : known;
   $("about").textContent = "kvtierd " + s.version + " \u00b7 " + part + (s.cluster.paused ? " \u00b7 paused" : "");
-  $("tier").textContent = s.tier.state.replace("_", " ");
+  $("tier").textContent = POOL[s.tier.state] || `The pool is ${s.tier.state}.`;
   $("tier").className = GOOD[s.tier.state] || "warn";
-  $("why").textContent = s.tier.reasons.join("; ");
+  fill("why", s.tier.reasons.map(text => el("li", text)));
   const h = s.history;
   fill("tiers", s.tiers.map(t => row([
-    [t.name, "w"], [t.where, "dim"], [percent(t.hit_rate["1m"]), "n"], [percent(t.hit_rate["5m"]), "n"],
+    [t.name, "w"], [t.where, "dim wide"], [percent(t.hit_rate["1m"]), "n"], [percent(t.hit_rate["5m"]), "n"],
     [percent(t.hit_rate["1h"]), "n"], [percent(t.hit_rate_since_start), "n"]])));
   const cards = [];
   const p = s.pool;
@@ -131,13 +180,17 @@ function show(s) {
     ["Segments", number(p.segments)], ["Evicted keys per second", number(p.evicted_keys_per_second, 1)],
     ["Pool turnovers per hour", number(p.turnovers_per_hour, 2)], ["Failed allocations, last minute", number(p.failed_allocations)]);
   if (p && p.hung_seconds > 5) cards.push(["MetaService silent for", seconds(p.hung_seconds)]);
-  if (!p) cards.push(["Pool in use", s.cluster.master && s.cluster.role !== "master" ? "see " + s.cluster.master : NONE]);
+  const c = s.cluster_status;
+  if (!p) cards.push(["Pool in use", c?.pool_capacity_bytes ? bytes(c.pool_used_bytes) + " of " + bytes(c.pool_capacity_bytes) : NONE]);
   cards.push(["Prompt tokens from cache", number(s.saved_tokens)]);
   fill("pool", cards.map(card));
   showSsd(s.ssd);
-  showGateway(s.gateway);
-  const charts = s.tiers.map(t => chart(h, t.name, t.name + " hit rate, " + t.where, 1, v => 100 * v + " %"));
-  if (p) charts.push(chart(h, "evicted", "Evicted keys per second", axisTop(h.evicted), v => number(v, 1)));
+  showNodes(s);
+  showGateway(s.gateway, s.routing);
+  const minutes = spanMinutes(h, [...s.tiers.map(t => t.name), "evicted"]);
+  $("span").textContent = minutes < 60 ? `Last ${minutes} minutes` : "Last hour";
+  const charts = s.tiers.map(t => chart(h, minutes, t.name, t.name + " hit rate, " + t.where, 1, v => 100 * v + " %"));
+  if (p) charts.push(chart(h, minutes, "evicted", "Evicted keys per second", axisTop(h.evicted), v => number(v, 1)));
   fill("charts", charts);
   const engines = new Map(s.engines.map(e => [e.unit, e]));
   fill("units", s.units.map(u => {
@@ -145,17 +198,17 @@ function show(s) {
     const remarks = [u.reason, e.problem, e.registered === false ? "not registered with the MetaService" : "", e.l3_detached ? "L3 detached" : "",
       e.l3_load_p95_seconds > 1 ? "a load from L3 takes " + seconds(e.l3_load_p95_seconds) : "",
       e.l3_saving_requests ? number(e.l3_saving_requests) + " finished requests are still saving to L3" : ""];
-    return row([[u.id, "w"], [u.state, "w " + (GOOD[u.state] || (u.state === "stopped" || u.state === "planned" ? "dim" : "warn"))],
-      [number(u.restarts), "n"], [number(e.running), "n"], [number(e.waiting), "n"], [seconds(e.ttft_p50_seconds), "n"],
-      [seconds(e.ttft_p95_seconds), "n"], [number(e.failed_loads), "n"], [remarks.filter(Boolean).join("; "), "dim"]]);
+    const figures = [number(u.restarts), number(e.running), number(e.waiting), seconds(e.ttft_p50_seconds),
+      seconds(e.ttft_p95_seconds), number(e.failed_loads)];
+    return row([[unitName(u.id), "w"], [u.state, "w " + (GOOD[u.state] || (u.state === "stopped" || u.state === "planned" ? "dim" : "warn"))],
+      ...figures.map(text => [text, "n wide"]), [remarks.filter(Boolean).join("; "), "why dim"]]);
   }));
   showCurve(s.curve);
   $("benefit-box").hidden = !s.benefits.length;
-  fill("benefits", s.benefits.map(b => row([[b.unit, "w"], [b.summary, {pays: "ok", harms: "bad"}[b.verdict] || "dim"], [b.advice]])));
-  $("problem-box").hidden = !s.problems.length;
-  fill("problems", s.problems.map(t => el("li", t)));
+  fill("benefits", s.benefits.map(b => row([[unitName(b.unit), "w"], [b.summary, {pays: "ok", harms: "bad"}[b.verdict] || "dim"], [b.advice]])));
+  showProblems(s);
   fill("events", s.events.slice().reverse().map(e => row([[when(e.at), "w dim"],
-    [e.severity, "w " + ({error: "bad", warning: "warn"}[e.severity] || "dim")], [e.unit, "w"], [e.message]])));
+    [e.severity, "w " + ({error: "bad", warning: "warn"}[e.severity] || "dim")], [unitName(e.unit), "w"], [e.message, "why long"]])));
   $("fresh").textContent = "as of " + when(s.at) + (s.age_seconds !== null && s.age_seconds > 10 ? ", figures " + s.age_seconds.toFixed(0) + " s old" : "");
   $("fresh").className = s.age_seconds !== null && s.age_seconds > 10 ? "warn" : "dim";
 }
@@ -167,6 +220,8 @@ async function poll() {
   } catch (error) {
     $("fresh").textContent = "kvtierd does not answer: these figures are stale";
     $("fresh").className = "bad";
+    $("well").hidden = true;
+    fill("problems", [el("li", $("fresh").textContent)]);
   }
   setTimeout(poll, document.hidden ? 15000 : 2000);
 }

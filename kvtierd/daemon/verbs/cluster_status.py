@@ -1,0 +1,141 @@
+"""The status of the whole cluster. Each node is asked for its summary with one extra heartbeat, and only on demand."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+
+from kvtierd import __version__
+from kvtierd.base.tasks import Job
+from kvtierd.cluster.peers.events import one_line
+from kvtierd.cluster.peers.wire import MAX_PROBLEMS
+from kvtierd.cluster.v1.peers_pb2 import NodeSummary
+from kvtierd.control.handlers import verb
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.status import NodeStatus
+from kvtierd.observe.snapshot import TIERS, TierWindow, sum_engines
+from kvtierd.plan.pool import pool_holders
+from kvtierd.plan.units import pool_id
+
+ASK_SECONDS = 8.0  # for all nodes together
+MAX_PROBLEM_CHARS = 500
+_FIGURES = ("engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes")
+_TIER_FIELDS = NodeSummary.TierCounts.DESCRIPTOR.fields_by_name
+
+
+class ClusterStatusVerbs:
+    """Answers ``kvtierctl status --cluster`` and the status page. Callers that come together share one round of calls.
+
+    Args:
+        peers: Returns the nodes and their roles, as ``kvtierctl peers`` shows them.
+    """
+
+    def __init__(self, status: NodeStatus, peers: Callable[[], pb.PeersReply]) -> None:
+        self._status, self._node, self._peers = status, status.node, peers
+        self.job = Job("cluster status")
+        self._reply = pb.ClusterStatusReply()
+        self._answered_seconds = float("-inf")
+
+    @verb("ClusterStatus")
+    async def cluster_status(self) -> pb.ClusterStatusReply:
+        """Asks all nodes now."""
+        self.job.start(self._ask)
+        await self.job.wait()
+        return self._reply
+
+    def recent(self) -> pb.ClusterStatusReply | None:
+        """Returns the last answers unless they are outdated, and renews them in the background when that is due."""
+        age_seconds = time.monotonic() - self._answered_seconds
+        due_seconds = self._node.membership.network.heartbeat.round_seconds / 2
+        if age_seconds >= due_seconds:
+            self.job.start(self._ask)
+        return self._reply if age_seconds < due_seconds + 2 * ASK_SECONDS else None
+
+    async def _ask(self) -> None:
+        membership = self._node.membership
+        summaries = await membership.network.heartbeat.ask_summaries(ASK_SECONDS)
+        peers, own = self._peers(), self.summary()
+        if not peers.peers:
+            peers.peers.add(name=membership.name, this_node=True, voter=True, version=__version__)
+            own.problems.extend(peers.problems)
+        self._reply = cluster_message(peers, summaries | {membership.name: own})
+        self._reply.at, self._answered_seconds = time.time(), time.monotonic()
+
+    def summary(self) -> NodeSummary:
+        """The short form of this node's status."""
+        state = self._status.read()
+        ready = {view.id for view in state.views if view.ready}
+        engines = {unit.id for unit in state.plan.units if unit.kind == "engine"} if state.plan else set()
+        problems = [one_line(problem)[:MAX_PROBLEM_CHARS] for problem in state.problems]
+        if (more := len(problems) - MAX_PROBLEMS + 1) > 1:
+            problems[-more:] = [f"{more} more problems; kvtierctl status there lists them"]
+        running = {view.id for view in state.views if view.started}
+        running -= {
+            e.unit for e in self._status.observer.current().engines if e.l3_detached or e.registered is False
+        }
+        providers = self._providers()
+        return NodeSummary(
+            engines_ready=len(engines & ready),
+            engines_planned=len(engines),
+            pool_bytes=sum(size_bytes for unit, size_bytes in providers.items() if unit in running),
+            planned_pool_bytes=sum(providers.values()),
+            tiers=[
+                {f.name: value for f, value in t.ListFields() if f.name in _TIER_FIELDS} for t in state.tiers
+            ],
+            problems=problems,
+        )
+
+    def _providers(self) -> dict[str, int]:
+        """The planned units that bring memory to the pool, each with its bytes."""
+        if (plan := self._node.plan) is None:
+            return {}
+        sizes = {pool_id(h.name): h.dram_bytes for h in pool_holders(plan.pool, self._node.adjusted)}
+        sizes |= {share.unit: share.dram_bytes for share in plan.pool.shares}
+        return {unit.id: sizes[unit.id] for unit in plan.units if unit.id in sizes}
+
+
+def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | None]) -> pb.ClusterStatusReply:
+    """Joins the nodes and their summaries. A node without an entry has not answered; one with ``None`` is too old."""
+    reply = pb.ClusterStatusReply(
+        cluster=peers.cluster, mode=peers.mode, master=peers.master, epoch=peers.epoch
+    )
+    for peer in peers.peers:
+        node = reply.nodes.add(
+            name=peer.name, role=peer.role, voter=peer.voter, witness=peer.witness, this_node=peer.this_node,
+            version=peer.version,
+        )  # fmt: skip
+        if (summary := summaries.get(peer.name)) is not None:
+            node.MergeFrom(pb.ClusterNode(**{name: getattr(summary, name) for name in _FIGURES}))
+            node.state = "problems" if summary.problems else "ok"
+            node.problems.extend(summary.problems)
+            if peer.name == peers.master or not peer.role:
+                _add_pool(reply, summary)
+        elif peer.name in summaries:
+            node.state = "too-old"
+            node.problems.append(
+                f"kvtierd {peer.version} is too old to tell its status; run kvtierctl status there"
+            )
+        else:
+            node.state = "no-answer"
+            node.problems.append(peer.problem or f"no answer within {ASK_SECONDS:g} s")
+    reply.tiers.extend(_sum_tiers(filter(None, summaries.values())))
+    return reply
+
+
+def _add_pool(reply: pb.ClusterStatusReply, master: NodeSummary) -> None:
+    for tier in master.tiers:
+        if tier.name == "L3" and tier.HasField("capacity_bytes"):
+            reply.pool_capacity_bytes, reply.pool_used_bytes = tier.capacity_bytes, tier.used_bytes
+
+
+def _sum_tiers(summaries: Iterable[NodeSummary]) -> Iterator[pb.ClusterTier]:
+    """Sums the tokens of the nodes as a node sums those of its engines, so the rates are weighted by tokens."""
+    known = [t for s in summaries for t in s.tiers if t.HasField("query_tokens") and t.HasField("hit_tokens")]
+    for name in TIERS:
+        if total := sum_engines(TierWindow(t.query_tokens, t.hit_tokens) for t in known if t.name == name):
+            yield pb.ClusterTier(
+                name=name,
+                query_tokens=total.query_tokens,
+                hit_tokens=total.hit_tokens,
+                hit_rate=total.hit_rate,
+            )

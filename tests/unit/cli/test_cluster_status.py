@@ -1,0 +1,102 @@
+"""What kvtierctl status --cluster makes of the nodes' answers."""
+
+import json
+from unittest import mock
+
+import pytest
+
+from kvtierd.cli import cluster, cluster_status, main
+from kvtierd.cluster.v1.peers_pb2 import NodeSummary
+from kvtierd.daemon.verbs.cluster_status import cluster_message
+from tests.support.cluster_samples import cluster_samples, healthy_peers, healthy_summaries
+
+
+@pytest.fixture
+def run(capsys, monkeypatch):
+    monkeypatch.delenv("COLUMNS", raising=False)
+
+    def call(peers, summaries, *options):
+        connect = mock.MagicMock()
+        connect().__enter__().cluster_status.return_value = cluster_message(peers, summaries)
+        monkeypatch.setattr(cluster_status, "connect", connect)
+        with pytest.raises(SystemExit) as ended:
+            main(["status", "--cluster", *options])
+        return ended.value.code or 0, [
+            " ".join(line.split()) for line in capsys.readouterr().out.splitlines()
+        ]
+
+    return call
+
+
+def test_a_healthy_cluster(run):
+    code, lines = run(healthy_peers(), healthy_summaries())
+    assert code == 0
+    assert lines[3:] == [
+        "n1 * master ok 2 of 2 256 GiB",
+        "n2 follower ok 2 of 2 256 GiB",
+        "n3 follower ok 2 of 2 256 GiB",
+        "",
+        "engines: 6 of 6 ready",
+        "hit rate: L1 31.2%, L3 68.7%",
+        "pool: 612 GiB of 768 GiB used",
+    ]
+
+
+def test_the_hit_rate_is_weighted_by_tokens_and_skips_half_a_count(run):
+    counts = [
+        {"query_tokens": 900, "hit_tokens": 900},
+        {"query_tokens": 100, "hit_tokens": 0},
+        {"hit_tokens": 50},
+    ]
+    summaries = {f"n{n}": NodeSummary(tiers=[{"name": "L3"} | count]) for n, count in enumerate(counts, 1)}
+    told = json.loads("".join(run(healthy_peers(), summaries, "--json")[1]))
+    assert told["tiers"] == [{"name": "L3", "query_tokens": 1000, "hit_tokens": 900, "hit_rate": 0.9}]
+
+
+def test_a_silent_node_and_an_old_one_are_not_healthy(run):
+    peers, summaries = healthy_peers(), healthy_summaries() | {"n2": None}
+    peers.peers[1].version, peers.peers[2].problem = "0.2.0", "there is no route to it"
+    del summaries["n3"]
+    code, lines = run(peers, summaries)
+    assert code == 1
+    assert lines[4:6] == ["n2 follower too old ? ?", "n3 follower no answer ? ?"]
+    assert "hit rate (1 of 3 nodes): L1 31.2%, L3 68.7%" in lines
+    assert lines[-2].startswith("! n2: kvtierd 0.2.0 is too old")
+    assert lines[-1] == "! n3: there is no route to it"
+    code, lines = run(peers, summaries, "--json")
+    shown = [(node["state"], node["engines_ready"]) for node in json.loads("".join(lines))["nodes"]]
+    assert (code, shown) == (1, [("ok", 2), ("too-old", None), ("no-answer", None)])
+
+
+def test_five_hundred_nodes_fit_a_screen_or_two_and_the_one_in_trouble_is_on_it(run):
+    summaries = healthy_summaries(500)
+    summaries["n444"].problems.append("[red]engine-a has failed")
+    summaries["n444"].pool_bytes = 0
+    code, lines = run(healthy_peers(500), summaries)
+    assert (code, lines[4]) == (1, "n444 follower (observer) problems 2 of 2 0 B of 256 GiB")
+    assert lines[-1] == "! n444: [red]engine-a has failed"
+    assert "and 480 more, 0 of them with problems; --json lists all" in lines
+    for name, summary in summaries.items():
+        summary.problems.extend(["the pool is down", f"only on {name}"])
+    _, lines = run(healthy_peers(500), summaries)
+    assert "! n1, n2, n3 and 497 others: the pool is down" in lines
+    assert len(lines) < 50
+
+
+def test_it_cannot_be_watched(run):
+    assert run(healthy_peers(), healthy_summaries(), "--watch") == (2, [])
+
+
+def test_the_samples_do_not_depend_on_the_terminal(monkeypatch):
+    plain = cluster_samples()
+    monkeypatch.setenv("COLUMNS", "30")
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    assert cluster_samples() == plain
+    assert "master n1 for 2h07m" in plain["peers"]
+
+
+def test_peers_on_a_follower_names_the_master_once(capsys):
+    reply = healthy_peers()
+    reply.role, reply.why = "follower", "n1 is the master: the settings name it"
+    cluster._show(reply, as_json=False)
+    assert "epoch 1; the settings name it" in capsys.readouterr().out

@@ -1,0 +1,101 @@
+"""A node's summary, and how the summaries of all nodes are collected from real peers."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from kvtierd.cluster.peers import heartbeat
+from kvtierd.cluster.peers.wire import MAX_PROBLEMS, checked_summary
+from kvtierd.cluster.v1.peers_pb2 import NodeSummary
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.verbs import cluster_status
+from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
+from kvtierd.plan.model import PoolPlan
+from kvtierd.plan.shares import EngineShare
+from tests.support.node_lab import change_plan, make_node
+from tests.unit.cluster.peer_lab import Lab, running
+
+A, B = "kvtier-engine-a", "kvtier-engine-b"
+
+
+def verbs_of(node, problems=(), engines=()):
+    tiers = [
+        pb.Tier(name="L3", state="ready", query_tokens=8, hit_tokens=2, capacity_bytes=64, used_bytes=16)
+    ]
+    status = SimpleNamespace(
+        node=node,
+        read=lambda: SimpleNamespace(
+            plan=node.plan, views=node.supervisor.views(), problems=problems, tiers=tiers
+        ),
+        observer=SimpleNamespace(current=lambda: Snapshot(0.0, "a", engines=engines)),
+    )
+    return cluster_status.ClusterStatusVerbs(status, lambda: pb.PeersReply(mode="standalone"))
+
+
+async def test_a_single_node_shows_itself_with_what_runs_of_its_plan(tmp_path):
+    node = make_node(tmp_path, A, B, "kvtier-pool-0", "kvtier-pool-1")
+    change_plan(node, pool=PoolPlan(placement="standalone", providers=2, dram_bytes_per_provider=64))
+    for unit in (B, "kvtier-pool-1"):
+        node.supervisor.show(unit, "stopped", pid=None)
+    reply = await verbs_of(node).cluster_status()
+    (shown,) = reply.nodes
+    assert (shown.name, shown.this_node, shown.state) == ("a", True, "ok")
+    assert (shown.engines_ready, shown.engines_planned) == (1, 2)
+    assert (shown.pool_bytes, shown.planned_pool_bytes) == (64, 128)
+    assert (reply.tiers[0].hit_rate, reply.pool_used_bytes) == (0.25, 16)
+
+
+def test_an_engine_that_has_left_the_pool_brings_no_memory(tmp_path):
+    node = make_node(tmp_path, A, B)
+    shares = tuple(EngineShare(unit, 1, size, size, size, size, 1) for unit, size in ((A, 10), (B, 20)))
+    change_plan(node, pool=PoolPlan(shares=shares))
+    summary = verbs_of(node, engines=(EngineSnapshot(A, l3_detached=True),)).summary()
+    assert (summary.pool_bytes, summary.planned_pool_bytes) == (20, 30)
+
+
+@pytest.mark.parametrize(("count", "last"), [(MAX_PROBLEMS, "two"), (100, "93 more problems")])
+def test_any_problems_make_a_summary_that_peers_accept(tmp_path, count, last):
+    summary = verbs_of(make_node(tmp_path), ["two\nlines \x1b[31m\ud800" + "x" * 5000] * count).summary()
+    assert len(checked_summary(summary).problems) == MAX_PROBLEMS
+    assert summary.problems[-1].startswith(last)
+
+
+async def test_the_page_asks_only_when_it_is_due_and_gets_nothing_outdated(tmp_path, monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: 100.0, time=lambda: 0.0)
+    monkeypatch.setattr(cluster_status, "time", clock)
+    verbs = verbs_of(make_node(tmp_path))
+    assert verbs.recent() is None
+    await verbs.job.wait()
+    assert (verbs.recent().nodes[0].name, verbs.job.busy) == ("a", False)
+    clock.monotonic = lambda: 160.0
+    assert (verbs.recent(), verbs.job.busy) == (None, True)
+    await verbs.job.wait()
+
+
+async def test_new_old_faulty_and_dead_peers_are_told_apart(tmp_path):
+    lab = Lab(tmp_path, "abcde", mode="static")
+    async with running(lab, *"abcd"):
+        summary = lab["b"].network.handlers.summary = mock.Mock(return_value=NodeSummary(engines_ready=2))
+        lab["d"].network.handlers.summary = lambda: NodeSummary(problems=["\x1b[2J"])
+        network = lab["a"].network
+        assert all([await network.reach(name, 10) for name in "bcd"])
+        summary.assert_not_called()
+        assert await network.heartbeat.ask_summaries(10) == {"b": NodeSummary(engines_ready=2), "c": None}
+
+
+async def test_hundreds_of_silent_peers_neither_delay_the_answer_nor_hide_the_one_that_lives():
+    async def never(*_):
+        await asyncio.Event().wait()
+
+    links = {
+        f"n{n}": SimpleNamespace(problem="no answer", hello=mock.AsyncMock(side_effect=never))
+        for n in range(500)
+    }
+    links["alive"] = SimpleNamespace(
+        problem="", hello=mock.AsyncMock(return_value=mock.Mock(summary="its summary"))
+    )
+    sender = heartbeat.Heartbeat("lab", links, mock.Mock(newest=None), lambda: heartbeat.NodeFacts("a"))
+    assert await sender.ask_summaries(0.2) == {"alive": "its summary"}
+    assert sum(link.hello.call_count for link in links.values()) == heartbeat.MAX_CONCURRENT + 1
