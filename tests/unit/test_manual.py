@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from kvtierd.cli.app import app
 from tests.support.cluster_samples import cluster_samples
-from tests.support.samples import check_sample
+from tests.support.samples import BLOCK, check_sample
 
 ROOT = Path(__file__).parents[2]
 
@@ -96,7 +96,8 @@ def test_pages_that_other_files_mention_exist() -> None:
 
 @each_page
 def test_commands_exist(page):
-    code = "\n".join(t.content for t in tokens(page.read_text()) if t.type in {"fence", "code_inline"})
+    written = BLOCK.sub("", page.read_text())  # the samples have been run
+    code = "\n".join(t.content for t in tokens(written) if t.type in {"fence", "code_inline"})
     lines = re.findall(r"\bkvtierctl ([^\n|;&#>)]*)", code.replace("\\\n", " "))
     assert [line for line in lines if unknown_word(line)] == []
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from kvtierd.base.wording import with_unit_names
 import collections
 import dataclasses
 import json
 from typing import Any, Final
 
 from kvtierd.base.readable import readable
+from kvtierd.base.wording import with_unit_names
 from kvtierd.control.messages import message_dict
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.export.declared import WINDOW_NAMES, ExporterState

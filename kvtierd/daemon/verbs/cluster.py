@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from kvtierd.cluster.peers.heartbeat import SMALL_CLUSTER
 import time
 
 from kvtierd.base.clock import boottime_seconds
@@ -10,6 +9,7 @@ from kvtierd.base.tasks import wait_until
 from kvtierd.cluster.events import ClusterEvents
 from kvtierd.cluster.membership import CONTACT_SECONDS, Membership
 from kvtierd.cluster.peers.facts import differences
+from kvtierd.cluster.peers.heartbeat import SMALL_CLUSTER
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError
