@@ -9,7 +9,7 @@ from typing import Final
 import platformdirs
 
 from kvtierd.settings.sources import DROP_IN_DIRECTORY
-from kvtierd.workload.compare.sequence import Comparison, ComparisonResult, compare
+from kvtierd.workload.compare.sequence import Comparison, compare
 from kvtierd.workload.dataset.convert import ConvertOptions, convert
 from kvtierd.workload.dataset.sample import write_sample
 from kvtierd.workload.demo import ENGINE, DemoNode, Say
@@ -24,12 +24,7 @@ MAX_TOKENS: Final = 8
 READY_SECONDS: Final = 120.0
 
 
-def report_directory() -> Path:
-    """The directory of the demo's report; each demo replaces it."""
-    return Path(platformdirs.user_cache_dir("kvtierd")) / "demo-report"
-
-
-def compare_briefly(node: DemoNode, say: Say) -> tuple[ComparisonResult, Report]:
+def compare_briefly(node: DemoNode, say: Say) -> Report:
     """Sends four documents twice in each cache mode and writes the report to the user's cache directory.
 
     Raises:
@@ -45,11 +40,10 @@ def compare_briefly(node: DemoNode, say: Say) -> tuple[ComparisonResult, Report]
             inputs=(raw,), output=dataset, min_length=0, max_length=WORDS, repeat=2, output_format="qa"
         )
     )
-    output = report_directory()
+    output = Path(platformdirs.user_cache_dir("kvtierd")) / "demo-report"  # each demo replaces it
     shutil.rmtree(output, ignore_errors=True)
     load = LoadSettings(model="", max_tokens=MAX_TOKENS, api="completions")
     comparison = Comparison(
         ENGINE, node.settings, RunRequest(dataset, node.directory / "compare", load), READY_SECONDS
     )
-    done = compare(comparison, node.client, say=say)
-    return done, write_report(done.last_passes, output)
+    return write_report(compare(comparison, node.client, say=say).last_passes, output)

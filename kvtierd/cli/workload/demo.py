@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import signal
+import statistics
+import sys
 import time
 from collections.abc import Callable
 from importlib import resources
@@ -16,7 +19,6 @@ from kvtierd.cli.common import JsonOption, print_json, print_text
 from kvtierd.cli.progress import progress
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import KvtierError, UsageError
-from kvtierd.quantities import format_duration
 
 if TYPE_CHECKING:
     from kvtierd.workload.demo import DemoNode
@@ -32,6 +34,8 @@ METRICS_SECONDS = 2.5  # until the counters of what was just served have been re
 TEXT = "alice_in_wonderland.txt"
 MAX_TOKENS = 16
 PERSIST_SECONDS = 5.0
+SILENT_SECONDS = 30.0
+SOURCES = ("l1_tokens", "l3_tokens", "computed_tokens")
 
 
 class HitTokens(NamedTuple):
@@ -60,6 +64,9 @@ class Pass:
             return self.prompt_tokens - self.counted.l1 - self.counted.l3
         return self.counted.l1 if field == "l1_tokens" else self.counted.l3
 
+    def share(self, field: str) -> str:
+        return f"{self.tokens(field) / (self.prompt_tokens or 1):.1%}"
+
     @property
     def prompt_tokens(self) -> int:
         return sum(int(a.usage.get("prompt_tokens", 0)) for a in self.answers)
@@ -67,8 +74,29 @@ class Pass:
     @property
     def ttft_seconds(self) -> float:
         """Median time to the first token."""
-        ordered = sorted(a.ttft_seconds for a in self.answers)
-        return ordered[len(ordered) // 2]
+        return statistics.median_high(a.ttft_seconds for a in self.answers)
+
+
+@dataclasses.dataclass
+class _Steps:
+    """Prints a line for each step. Called with a detail, it shows that on a terminal, and elsewhere only now and then."""
+
+    show: Callable[[str], None]
+    quiet: bool
+    shown_at: float = 0.0
+
+    def step(self, title: str) -> None:
+        self.show("")
+        self.shown_at = time.monotonic()
+        if not self.quiet:
+            print_text(f"* {title}", error=True)
+
+    def __call__(self, detail: str) -> None:
+        if sys.stderr.isatty() or (detail and time.monotonic() - self.shown_at >= SILENT_SECONDS):
+            if not sys.stderr.isatty():
+                self.show("")  # or a detail that has not changed would not be repeated
+            self.show(detail)
+            self.shown_at = time.monotonic()
 
 
 def demo(
@@ -102,8 +130,6 @@ def demo(
     passes [{name, ttft_seconds, prompt_tokens, l1_tokens, l3_tokens, computed_tokens}], same_output, seconds, status,
     comparison {runs, files}.
     """
-    import signal
-
     from kvtierd.workload.needs import check_demo_packages
 
     started = time.monotonic()
@@ -115,25 +141,30 @@ def demo(
 
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # all like Ctrl-C: leave nothing behind
         signal.signal(number, interrupt)
-    check_demo_packages(PLUGINS.get(engine, ""), comparison=comparison and engine == REFERENCE)
-    with progress(quiet=as_json) as say, _node(say, engine, python, str(model or HUB_MODEL)) as node:
-        passes = _run(node, _texts(prompts, length), say)
-        time.sleep(3.2)  # wait for the next sample, so that status shows the last pass
-        reply = node.status()
-        seconds = time.monotonic() - started
-        # A real engine's cold prefill may differ in the last bits; what the tiers return must not.
-        compared = passes if engine == REFERENCE else passes[1:]
-        same = all(p.answers[i].text == compared[0].answers[i].text for p in compared for i in range(prompts))
-        say("")
-        if not as_json:
-            _print(passes, reply, engine, same=same, seconds=seconds)
-        report = _compare(node, say) if comparison and engine == REFERENCE else None
-        if as_json:
-            _print_json(passes, reply, report, same=same, seconds=seconds)
-        elif report is not None:
-            _print_comparison(report)
+    comparison = comparison and engine == REFERENCE
+    check_demo_packages(PLUGINS.get(engine, ""), comparison=comparison)
+    with progress(quiet=as_json) as show:
+        say = _Steps(show, quiet=as_json)
+        say.step("Starting MemCache's MetaService, a pool and the engine")
+        with _node(say, engine, python, str(model or HUB_MODEL)) as node:
+            passes = _run(node, _texts(prompts, length), say)
+            if as_json:
+                time.sleep(3.2)  # wait for the next sample, so that status shows the last pass
+            reply, seconds = node.status(), time.monotonic() - started
+            say("")
+            if not as_json:
+                _print_passes(passes)
+            report = _compare(node, say) if comparison else None
+    # A real engine's cold prefill may differ in the last bits; what the tiers return must not.
+    compared = passes if engine == REFERENCE else passes[1:]
+    same = all(p.answers[i].text == compared[0].answers[i].text for p in compared for i in range(prompts))
     if interrupted:  # it came where Python drops exceptions: in a destructor, or a callback of a library
         raise KeyboardInterrupt
+    if as_json:
+        _print_json(passes, reply, report, same=same, seconds=seconds)
+    elif report is not None:
+        print_text(*report.text.partition("\n\n")[0].splitlines())
+        print_text(*(f"report with plots: {path}" for path in report.files if path.suffix == ".html"))
     hit = passes[2].tokens("l3_tokens") > 0 and passes[1].tokens("l1_tokens") > 0
     if not (same and hit):
         raise KvtierError(
@@ -141,21 +172,15 @@ def demo(
             + ("the outputs differ" if not same else "a tier did not answer the prompts it should have"),
             code="demo.failed",
         )
+    if not as_json:
+        _print_result(passes, engine)
 
 
-def _compare(node: DemoNode, say: Callable[[str], None]) -> Report:
+def _compare(node: DemoNode, say: _Steps) -> Report:
     from kvtierd.workload.brief_compare import compare_briefly
 
-    _, report = compare_briefly(node, say)
-    say("")
-    return report
-
-
-def _print_comparison(report: Report) -> None:
-    print_text("", "Without a cache, with the engine's own, and with the pool (kvtierctl bench compare):")
-    print_text(*report.text.splitlines())
-    shown = {path.name: path for path in report.files}
-    print_text(f"plot:   {shown['comparison.png']}", f"report: {shown['report.html']}")
+    say.step("Comparing no cache, L1 alone, and L1 with the pool, on more text than L1 holds")
+    return compare_briefly(node, say)
 
 
 def _node(say: Callable[[str], None], engine: str, python: Path | None, model: str) -> DemoNode:
@@ -192,14 +217,15 @@ def _texts(count: int, length: int) -> list[str]:
     return [text[i * length : (i + 1) * length] for i in range(count)]
 
 
-def _run(node: DemoNode, texts: list[str], say: Callable[[str], None]) -> list[Pass]:
+def _run(node: DemoNode, texts: list[str], say: _Steps) -> list[Pass]:
     from kvtierd.workload.stream import served_model
 
     model = served_model("127.0.0.1", node.engine_port)
+    say.step("Sending long prompts twice; the engine keeps them in its own cache (L1) and in the pool (L3)")
     passes = [_send(node, "cold", texts, model, say), _send(node, "again", texts, model, say)]
     say("waiting until the blocks are in the pool")
     _wait_persisted(node)
-    say("restarting the engine: its own cache is gone, the pool stays")
+    say.step("Restarting the engine, which empties L1, and sending them again")
     node.restart_engine()
     passes.append(_send(node, "after engine restart", texts, model, say))
     return passes
@@ -239,65 +265,34 @@ def _wait_persisted(node: DemoNode) -> None:
         time.sleep(0.7)
 
 
-def _rows(passes: list[Pass]) -> list[dict[str, Any]]:
-    return [
-        {
-            "name": p.name,
-            "ttft_seconds": p.ttft_seconds,
-            "prompt_tokens": p.prompt_tokens,
-            "l1_tokens": p.tokens("l1_tokens"),
-            "l3_tokens": p.tokens("l3_tokens"),
-            "computed_tokens": p.tokens("computed_tokens"),
-        }
+def _print_json(passes: list[Pass], reply: Any, report: Report | None, *, same: bool, seconds: float) -> None:
+    rows = [
+        {"name": p.name, "ttft_seconds": p.ttft_seconds, "prompt_tokens": p.prompt_tokens}
+        | {source: p.tokens(source) for source in SOURCES}
         for p in passes
     ]
+    comparison = report and {"runs": report.rows, "files": [str(path) for path in report.files]}
+    results = {"passes": rows, "same_output": same, "seconds": seconds}
+    print_json(results | {"status": message_dict(reply), "comparison": comparison})
 
 
-def _print_json(passes: list[Pass], reply: Any, report: Report | None, *, same: bool, seconds: float) -> None:
-    print_json(
-        {
-            "passes": _rows(passes),
-            "same_output": same,
-            "seconds": seconds,
-            "status": message_dict(reply),
-            "comparison": None
-            if report is None
-            else {"runs": report.rows, "files": [str(path) for path in report.files]},
-        }
-    )
-
-
-def _print(passes: list[Pass], reply: Any, engine: str, *, same: bool, seconds: float) -> None:
+def _print_passes(passes: list[Pass]) -> None:
     from kvtierd.cli.console import Console, FittedTable
-    from kvtierd.cli.status_text import render
 
-    console = Console()
-    columns = ("TTFT (MEDIAN)", "x FASTER", "FROM L1", "FROM POOL (L3)", "COMPUTED", "PROMPT TOKENS")
+    columns = ("TTFT (MEDIAN)", "FROM L1", "FROM POOL (L3)", "COMPUTED")
     table = FittedTable("PASS", *columns, right=columns)
-    cold = passes[0].ttft_seconds
-    for row in _rows(passes):
-        total = row["prompt_tokens"] or 1
-        table.add_row(
-            row["name"],
-            f"{row['ttft_seconds'] * 1000:.0f} ms",
-            f"{cold / row['ttft_seconds']:.1f}",
-            f"{row['l1_tokens'] / total:.1%}",
-            f"{row['l3_tokens'] / total:.1%}",
-            f"{row['computed_tokens'] / total:.1%}",
-            str(row["prompt_tokens"]),
-        )
-    console.print(table)
-    which = "in all passes" if engine == REFERENCE else "from L1 and from the pool"
-    verdict = "yes" if same else "NO"
-    console.print(f"output the same {which}: {verdict}; {format_duration(seconds)} in all")
-    console.print()
-    console.print("What ran where (kvtierctl status):", style="bold")
-    console.print(render(reply))
-    what = (
-        "the engine is the reference engine" if engine == REFERENCE else f"the real {engine} runs on the CPU"
-    )
+    for p in passes:
+        table.add_row(p.name, f"{p.ttft_seconds * 1000:.0f} ms", *(p.share(source) for source in SOURCES))
+    Console().print(table)
+
+
+def _print_result(passes: list[Pass], engine: str) -> None:
+    cold, _, restored = passes
+    what = "the engine is a small reference engine" if engine == REFERENCE else f"{engine} runs on the CPU"
     print_text(
         "",
-        f"EMULATED: the Ascend driver is a stand-in and {what}. MetaService, pool and",
-        "MemCache's client are the real ones. The times show the principle, not what an NPU does.",
+        f"EMULATED: MemCache is real, the Ascend driver is a stand-in, and {what}.",
+        "The times show the principle, not what an NPU does.",
+        f"Result: after the restart {restored.share('l3_tokens')} of the tokens came from the pool, with the same output.",
+        f"The first token took {restored.ttft_seconds * 1000:.0f} ms instead of {cold.ttft_seconds * 1000:.0f} ms.",
     )

@@ -1,10 +1,28 @@
-"""kvtierctl demo with a real engine: what it says before it starts anything."""
+"""kvtierctl demo: what it says of its progress, and before it starts a real engine."""
 
 import json
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
+
+from kvtierd.cli.progress import progress
+from kvtierd.cli.workload import demo
+
+
+def test_without_a_terminal_a_step_is_one_line_and_a_long_one_shows_signs_of_life(capsys, monkeypatch):
+    now = 0
+    monkeypatch.setattr(demo, "time", SimpleNamespace(monotonic=lambda: now))
+    with progress(quiet=False) as show:
+        say = demo._Steps(show, quiet=False)
+        for title, seconds in (("short", 20), ("long", 70)):
+            say.step(title)
+            for _ in range(seconds):
+                now += 1
+                say("loading")
+    lines = [line.rpartition("] ")[2] for line in capsys.readouterr().err.splitlines()]
+    assert lines == ["* short", "* long", "loading", "loading"]
 
 
 @pytest.mark.parametrize("settings", [None, 'plugin = "vllm-ascend"\n'])

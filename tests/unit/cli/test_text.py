@@ -142,8 +142,7 @@ def show_plugins(text):
 
 def show_demo(text):
     passes = [demo.Pass(text, (Completion("t", 0.1, 0.2, {"prompt_tokens": 9}),), demo.HitTokens(1, 1))]
-    reply = filled(pb.StatusReply.DESCRIPTOR, Texts(text))
-    demo._print(passes, reply, "refengine", same=True, seconds=1.0)
+    demo._print_passes(passes)
 
 
 def show_error(text):
