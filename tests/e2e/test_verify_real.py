@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from kvtierd.workload.demo import REFERENCE_ENGINE, DemoNode
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
@@ -43,6 +44,15 @@ def test_each_tier_gives_back_what_was_put_into_it(node):
     assert kept > 600
     assert tiers(document) == {"cold": (0, 0), "warm": (kept, 0), "restored": (0, kept), "again": (kept, 0)}
     assert len({step["text"] for step in document["steps"]}) == 1
+
+
+def test_an_engine_with_a_short_context_is_waited_for_and_proved():
+    engine = REFERENCE_ENGINE + 'args = { preset = "tiny", max-model-len = 512 }\n'
+    with DemoNode(quiet, pool="64MiB", orderly=False, wait=False, engine=engine) as short:
+        wait_until(short.status, 60)
+        code, document = verify(short, "engine-ref", "--wait", "90")
+    assert (code, document["ok"]) == (0, True)
+    assert 448 < document["steps"][0]["prompt"] <= 512 - 16
 
 
 def test_an_engine_in_use_is_left_alone(node):

@@ -184,13 +184,13 @@ def _verify_handover(
 
 def _wait_for_start(name: str, settings: Path | None, socket: Path | None, seconds: float) -> None:
     """Returns when the engine serves, has ended or will not start, or when the time is over."""
+    from kvtierd.workload.verify.subject import find_engine
+
     deadline, said = time.monotonic() + seconds, ""
     with connect(settings, socket) as client:
         while time.monotonic() < deadline:
             status = client.status()
-            unit = next(
-                (u for u in status.units if name in {u.name, u.id, u.id.removeprefix("kvtier-")}), None
-            )
+            unit = find_engine(name, status.units)
             # A daemon that has just started has no units until it has asked the images and planned.
             planning = not status.units and status.at - status.started < PLANNING_SECONDS
             if not (unit.state in {"planned", "starting"} if unit else planning):

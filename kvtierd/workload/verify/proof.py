@@ -18,6 +18,7 @@ from collections.abc import Callable
 from importlib import resources
 
 from kvtierd.base.http import http_get
+from kvtierd.engines.talk import EngineRefusedError
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
 from kvtierd.workload.verify.subject import EngineUnderTest, miss_memory_seconds
@@ -39,6 +40,8 @@ from kvtierd.workload.verify.verdict import (
 
 TEXT = "alice_in_wonderland.txt"
 TRIES = 3
+MIN_LENGTH = 200
+SPECIAL_TOKENS = 8  # what a tokenizer may add to a prompt, whose characters take at most a token each
 PUSH_OUT_FACTOR = 1.25  # times the tokens of L1
 PUSH_OUT_REQUESTS = 4  # at a time
 STABLE_SECONDS = 1.5
@@ -105,7 +108,6 @@ async def prove(subject: EngineUnderTest, options: ProofOptions, say: Say) -> Pr
 class _Verification:
     def __init__(self, subject: EngineUnderTest, options: ProofOptions, say: Say) -> None:
         self._subject, self._options, self._say = subject, options, say
-        self._prompt = prompt_of(options.seed, options.length)
         self._model = options.model
         self._written_before: int | None = None
         self.steps: list[VerifyStep] = []
@@ -119,14 +121,14 @@ class _Verification:
         self._loses_pool = options.restart and subject.holds_pool
 
     async def run_steps(self) -> None:
-        self._model = self._model or await self._served_model()
+        self._model = self._model or (await self._served_model())[0]
         first = await self._scrape()
         subject = self._subject
         has_l3 = not subject.detached and (subject.spec.uses_pool or bool(first and first.l3_query_tokens))
         if has_l3:
             await self._check_flush_allowed(first)
         self._written_before = None if first is None else first.l3_written_tokens
-        cold = await self._step("cold")
+        cold = await self._first_step()
         seconds = 0.0 if self._options.restart else miss_memory_seconds(subject.driver, subject.spec.argv)
         self._miss_forgotten_at = time.monotonic() + seconds
         if self._stop(judge_cold(cold)):
@@ -154,6 +156,29 @@ class _Verification:
             self.remarks.append(remark)
         if not self._stop(fault):
             self._stop(judge_again(again))
+
+    async def _first_step(self) -> VerifyStep:
+        """Shortens the prompt only after a refusal, since only the engine knows how many tokens it makes of it."""
+        try:
+            return await self._step("cold")
+        except EngineRefusedError as error:
+            if error.status not in {400, 413}:
+                raise
+            limit = 0
+            with contextlib.suppress(KvtierError):
+                _, limit = await self._served_model()
+            length = limit - self._options.max_tokens - SPECIAL_TOKENS
+            if not MIN_LENGTH <= length < self._options.length:
+                message = re.search(r'"message": ?"((?:[^"\\]|\\.)*)', error.why)  # the JSON may be cut off
+                raise EngineRefusedError(
+                    f"{self._subject.spec.name} refuses a prompt of {self._options.length:,} characters",
+                    status=error.status,
+                    why=message[1] if message else error.why,
+                    hint="if it is too long for the engine's max-model-len, lower --length or --max-tokens",
+                ) from None
+        self.remarks.append(f"the engine takes {limit:,} tokens, so --length was lowered to {length:,}")
+        self._options = dataclasses.replace(self._options, length=length)
+        return await self._first_step()
 
     async def _prove_l3_alone(self, cold: VerifyStep) -> None:
         """With prefix caching off, the repeated prompt comes from L3 at once, and only the computed text can judge it."""
@@ -374,7 +399,7 @@ class _Verification:
         """Greedy and of a fixed length. ``return_cached_tokens_details`` is SGLang's; others ignore it."""
         body = {
             "model": self._model,
-            "prompt": self._prompt,
+            "prompt": prompt_of(self._options.seed, self._options.length),
             "max_tokens": self._options.max_tokens,
             "temperature": 0,
             "seed": 0,
@@ -383,10 +408,12 @@ class _Verification:
         }
         return HttpCall(path="/v1/completions", body=body)
 
-    async def _served_model(self) -> str:
+    async def _served_model(self) -> tuple[str, int]:
+        """The first model's name, and its limit in tokens, which adapters share; 0 if it does not say."""
         body = await self._subject.ask(HttpCall(method="GET", path="/v1/models"), timeout_seconds=10.0)
         try:
-            return str(json.loads(body)["data"][0]["id"])
+            model = json.loads(body)["data"][0]
+            return str(model["id"]), int(model.get("max_model_len") or 0)
         except (ValueError, LookupError, TypeError) as error:
             raise WorkloadError(
                 f"{self._subject.spec.name} lists no model at /v1/models",

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
+from typing import TypeVar
 from urllib.parse import urlsplit
 
+from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.talk import ask
 from kvtierd.errors import UsageError, WorkloadError
 from kvtierd.plan.engine import EngineContext, EngineDriver
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import EngineTalk, HttpCall, NodePlan, UnitSpec
+from kvtierd.plan.units import resolve_unit
 from kvtierd.plugins import PluginSet
 
+Unit = TypeVar("Unit", UnitSpec, pb.Unit)
 UPPER_TIERS = ("L1+L2", "L1")
 """The flush targets for the tiers above L3, for engines with and without an L2."""
 
@@ -49,16 +54,22 @@ def miss_memory_seconds(driver: EngineDriver, argv: Sequence[str]) -> float:
     return 0.0 if tell is None else float(tell(argv))
 
 
+def find_engine(name: str, units: Sequence[Unit]) -> Unit | None:
+    engines = {unit.id: unit for unit in units if unit.kind == "engine"}
+    with contextlib.suppress(UsageError):
+        return engines[resolve_unit(name, list(engines))]
+    return None
+
+
 def managed(plan: NodePlan, name: str, plugins: PluginSet, restart: Callable[[str], None]) -> EngineUnderTest:
-    """An engine of this node's plan, by its name or its unit's id.
+    """An engine of this node's plan, by any name of its unit.
 
     Raises:
         WorkloadError: ``verify.unknown-engine``, ``verify.no-http``.
     """
     engines = [u for u in plan.units if u.kind == "engine"]
-    spec = next((u for u in engines if name in {u.name, u.id}), None)
-    if spec is None:
-        known = ", ".join(u.name for u in engines) or "none"
+    if (spec := find_engine(name, engines)) is None:
+        known = ", ".join(u.id.removeprefix("kvtier-") for u in engines) or "none"
         raise WorkloadError(
             f"there is no engine {name!r} here", why=f"engines: {known}", code="verify.unknown-engine"
         )

@@ -1,9 +1,13 @@
 """kvtierctl verify: its usage errors, and how a proof is shown."""
 
+from unittest import mock
+
 import pytest
 
 from kvtierd.cli import main
+from kvtierd.cli.workload import verify
 from kvtierd.cli.workload.verify import _show
+from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.engine import TierTokens
 from kvtierd.workload.verify.proof import Proof
 from kvtierd.workload.verify.verdict import Fault, VerifyStep
@@ -28,6 +32,25 @@ def test_usage_errors(wrong, capsys):
         main(["verify", *wrong])
     assert ended.value.code == 2
     assert capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("name", "polls"),
+    [("main", 3), ("engine-main", 3), ("kvtier-engine-main.service", 3), ("meta", 1), ("other", 1)],
+)
+def test_wait_knows_an_engine_by_every_name_of_its_unit(name, polls, monkeypatch):
+    def status(state):
+        meta = pb.Unit(id="kvtier-meta-main", kind="meta", name="main", state="starting")
+        engine = pb.Unit(id="kvtier-engine-main", kind="engine", name="main", state=state)
+        return pb.StatusReply(units=[meta, engine])
+
+    connect = mock.MagicMock()
+    asked = connect.return_value.__enter__.return_value.status
+    asked.side_effect = map(status, ["planned", "starting", "ready"])
+    monkeypatch.setattr(verify, "connect", connect)
+    monkeypatch.setattr(verify, "time", mock.Mock(monotonic=lambda: 0.0))
+    verify._wait_for_start(name, None, None, 60)
+    assert asked.call_count == polls
 
 
 def test_a_failed_proof_says_which_tier_served_what_and_what_to_do(capsys, monkeypatch):

@@ -15,12 +15,14 @@ from kvtierd.workload.verify.proof import ProofOptions, prompt_of, prove
 from kvtierd.workload.verify.subject import EngineUnderTest
 
 BLOCK = 100
+TOO_LONG = "This is longer than the maximum context length."
 
 
 class Engine:
     """Caches whole blocks of 100 characters. ``faults`` says in what it is wrong."""
 
-    def __init__(self, *faults, written=True, details=True, asked=0):
+    def __init__(self, *faults, written=True, details=True, asked=0, limit=None):
+        self.limit = limit
         self.faults, self.written, self.details = set(faults), written, details
         self.l1, self.l3, self.pending = set(), set(), set()
         self.counts = {"asked": asked, "l1": 0, "l3": 0, "written": 0}
@@ -59,6 +61,10 @@ class Engine:
             usage |= {"l1": l1 * BLOCK, "l3": l3 * BLOCK}
         return {"text": text, "usage": usage}
 
+    def is_too_long(self, body):
+        tokens = len(body["prompt"]) // (4 if "long tokens" in self.faults else 1)
+        return self.limit is not None and tokens + body["max_tokens"] > self.limit
+
     def flush(self):
         self.flushes += 1
         if "no flush" not in self.faults:
@@ -82,7 +88,10 @@ class Engine:
             )
             body = json.loads(await reader.readexactly(size) or b"null")
             _, path, _ = head.split("\r\n")[0].split(" ")
-            if path == "/v1/completions":
+            status = 200
+            if path == "/v1/completions" and self.is_too_long(body):
+                status, answer = 400, {"error": {"message": TOO_LONG, "type": "BadRequestError" * 20}}
+            elif path == "/v1/completions":
                 if "hangs" in self.faults:
                     await asyncio.Event().wait()
                 answer = self.complete(body)
@@ -90,11 +99,15 @@ class Engine:
                 self.flush()
                 answer = {}
             elif path == "/v1/models":
-                answer = {"data": [{"id": "m"}]}
+                answer = {
+                    "data": [
+                        {"id": "m", "max_model_len": None if "hides limit" in self.faults else self.limit}
+                    ]
+                }
             else:
                 answer = self.metrics()
             data = json.dumps(answer).encode()
-            writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(data) + data)
+            writer.write(b"HTTP/1.1 %d X\r\nContent-Length: %d\r\n\r\n" % (status, len(data)) + data)
             await writer.drain()
         writer.close()
 
@@ -179,6 +192,31 @@ async def test_an_engine_that_remembers_a_miss_is_asked_again_when_it_has_forgot
     began = proof_module.time.monotonic()
     assert (await run(Engine(*faults))).fault is None
     assert proof_module.time.monotonic() - began < 5, "the simulated clock: a hit is not waited for"
+
+
+@pytest.mark.parametrize("model", ["", "m"])
+async def test_a_prompt_that_is_too_long_is_fitted_to_the_engine(model):
+    proof = await run(Engine(limit=600), model=model)
+    assert proof.fault is None
+    assert all(550 < step.tokens.prompt <= 600 - 16 for step in proof.steps)
+    assert "--length" in proof.remarks[0]
+
+
+async def test_the_prompts_that_push_it_out_of_l1_are_fitted_too():
+    assert (await run(Engine("small l1", limit=600), flush=None)).fault is None
+
+
+async def test_a_prompt_that_fits_in_tokens_keeps_its_length():
+    proof = await run(Engine("long tokens", limit=600))
+    assert (proof.steps[0].tokens.prompt, proof.remarks) == (1050, ())
+
+
+@pytest.mark.parametrize("engine", [Engine("hides limit", limit=600), Engine(limit=100)])
+async def test_a_prompt_that_cannot_be_fitted_names_the_cause_and_the_flag(engine):
+    with pytest.raises(KvtierError) as caught:
+        await run(engine)
+    assert (caught.value.stable_code, caught.value.why) == ("engine.refused", TOO_LONG)
+    assert "--length" in caught.value.hint
 
 
 async def test_a_sound_engine_is_proved():
