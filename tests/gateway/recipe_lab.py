@@ -1,0 +1,206 @@
+"""Hosts on which the blocks of docs/recipes.md are run, as the page has them."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.cluster_lab import Cluster
+from tests.support.gateway_lab import edit_settings, unused_ports, wait_for_workers
+from tests.support.releases import CHECKOUT
+from tests.support.waiting import wait_until
+
+PAGE = (CHECKOUT / "docs/recipes.md").read_text()
+NET = 34
+ENGINE = 'plugin = "refengine"\nargs.preset = "tiny"\nargs.l3-cooldown = "500ms"'
+
+# All that differs from the page: patterns in its text, and what the lab has in their place.
+IN_THE_LAB = {
+    r"/etc/kvtierd": "<host>",
+    r"/data/weights": "<lab>/weights",
+    r"10\.20\.0\.1(\d)": lambda found: f"127.0.{NET}.{int(found[1]) + 1}",
+    r"port = 8114": "port = <spare port>",
+    r"(\d+)GiB": r"\1MiB",
+    # There is no NPU.
+    r'plugin = "vllm-ascend"': ENGINE,
+    r"devices = .*": "",
+    # tests/host/test_quickstart.py imports an engine that runs, in a container.
+    r"kvtierctl import": "kvtierctl import serve.sh",
+    r"scp (\S+) root@(\S+):": r"cp \1 <lab>/\2/",
+    # There is no systemd, so the lab starts and stops the daemons: see Hosts._run_line.
+    r"systemctl enable --now kvtierd": "<start>",
+    r"systemctl (stop|disable --now) kvtierd": "<stop>",
+    r"systemctl restart kvtierd": "<stop><start>",
+    r"kvtierctl join (?!--no-start).*": r"\g<0><start>",
+    # tests/systemd/test_installed_gateway.py upgrades the real packages under load, which restarts the daemon.
+    r"apt install .*": "<stop><start>",
+}
+
+SETTINGS = f"""[cluster]
+mode = "lease"
+name = "prod-1"
+peers = [
+  {{ name = "host-a", address = "10.20.0.10" }},
+  {{ name = "host-b", address = "10.20.0.11" }},
+  {{ name = "host-c", address = "10.20.0.12" }},
+]
+
+[pool]
+dram = "64GiB"
+
+[gateway]
+nodes = ["host-a"]
+
+[[engine]]
+name = "a"
+model = "/data/weights/qwen3"
+{ENGINE}
+args.prefix-cache = "off"  # so every hit is one of the pool
+"""
+
+
+def blocks(mark: str) -> list[tuple[str, str]]:
+    """The language and text of the blocks that follow ``<!-- tested: MARK -->``."""
+    (run,) = re.findall(rf"<!-- tested: {mark} -->\n((?:```\w+\n[^`]*```\n)+)", PAGE)
+    return re.findall(r"```(\w+)\n([^`]*)```", run)
+
+
+class Hosts(Cluster):
+    """host-a to host-e, with nothing running. What sets them apart on one machine is in a drop-in of each."""
+
+    def __init__(self, placement: str) -> None:
+        super().__init__(5, net=NET)
+        self.nodes = {f"host-{letter}": node for letter, node in self.nodes.items()}
+        self.addresses = {f"host-{letter}": address for letter, address in self.addresses.items()}
+        self.members: list[str] = []  # what "each" stands for
+        self.voters: list[str] = []
+        port, metrics_port, self.spare_port = unused_ports(3, *self.nodes.values())
+        self.url = f"http://127.0.0.1:{port}"
+        self.weights = self.memory / "weights"
+        (self.memory / "ca").mkdir()
+        for name, node in self.nodes.items():
+            own = node.settings.read_text().partition("[[engine]]")[0].replace('dram = "64MiB"\n', "")
+            own = own.replace(f'name = "{node.name}"', f'name = "{name}"')
+            own = own.replace("[pool]\n", f'[pool]\nplacement = "{placement}"\n')
+            tls = {"ca": "ca.pem", "cert": "node.pem", "key": "node.key"}
+            node.name = name
+            node.settings.unlink()
+            (self.memory / name).mkdir()  # root's home
+            (drop_ins := node.directory / "conf.d").mkdir()
+            (drop_ins / "lab-host.toml").write_text(own)
+            (drop_ins / "lab-cluster.toml").write_text(
+                "[cluster.tls]\n"
+                + "".join(f'{key} = "{node.directory / file}"\n' for key, file in tls.items())
+                + f"[gateway]\nport = {port}\nmetrics_port = {metrics_port}\n"
+                + f'[[engine]]\nname = "a"\nhost = "{self.addresses[name]}"\nport = {node.engine_port}\n'
+            )
+
+    def set_up(self) -> None:
+        """The cluster that the page begins with."""
+        (self.memory / "ca/kvtierd.toml").write_text(self._translate(SETTINGS))
+        self.members, self.voters = ["host-a", "host-b", "host-c"], ["host-a", "host-b", "host-c"]
+        self.type("ca$ kvtierctl certs init . && kvtierctl -s kvtierd.toml certs bundle")
+        for name in self.members:
+            self.type(f"ca$ scp {name}.bundle root@{name}:")
+            self.type(f"{name}# kvtierctl join {name}.bundle && rm {name}.bundle")
+        self.settle(pool_mib=192, workers=3)
+        self.make_master("host-a")
+
+    def make_master(self, name: str) -> None:
+        if (master := self.master()) != name:
+            self.type(f"{master}# kvtierctl switchover {name}")
+            self.type(f"{name}# kvtierctl status")
+
+    def follow(self, mark: str, bundle_options: str = "") -> None:
+        """Does what the page's blocks with this mark say."""
+        for language, text in blocks(mark):
+            if language == "toml":
+                host, file = re.match(r"# (\S+): (\S+)", text).groups()
+                Path(self._translate(file, host)).write_text(self._translate(text, host))
+            elif language == "diff":
+                self._patch(self._translate(text))
+            else:
+                for line in text.splitlines():
+                    self.type(line.replace("certs bundle", f"certs bundle {bundle_options}"))
+
+    def type(self, line: str) -> None:
+        """Runs a line on the hosts that its prompt names. It must succeed."""
+        prompt, command = re.fullmatch(r"([\w-]*)[#$] (.*)", line).groups()
+        for host in {"each": self.members, "voters": self.voters, "": ["host-a"]}.get(prompt, [prompt]):
+            self._run_line(host, self._translate(command, host))
+
+    def _run_line(self, host: str, command: str) -> None:
+        script = re.sub("<start>|<stop>", "", command)
+        if script in {"kvtierctl status", "kvtierctl peers"}:  # "Repeat ... until they exit with 0."
+            wait_until(lambda: self._shell(host, script).returncode == 0, 120, self.told, 1.0)
+        elif script:
+            done = self._shell(host, script)
+            assert done.returncode == 0, f"{host}: {script}\n{done.stdout}{done.stderr}\n{self.told()}"
+        if "<stop>" in command and self[host].alive:
+            self[host].stop_daemon()
+        if "<start>" in command:
+            node = self[host]
+            node.start_daemon()
+            wait_until(lambda: not node.alive or node.status(), 90, node.log)  # as systemctl waits
+            assert node.alive, node.log()
+
+    def _shell(self, host: str, script: str) -> subprocess.CompletedProcess[str]:
+        env = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        if host in self.nodes:
+            env["KVTIERD_SETTINGS"] = str(self[host].settings)
+        return subprocess.run(
+            ["bash", "-ec", script], cwd=self.memory / host, env=env,
+            stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=300, check=False,
+        )  # fmt: skip
+
+    def _translate(self, text: str, host: str = "") -> str:
+        for pattern, replacement in IN_THE_LAB.items():
+            text = re.sub(pattern, replacement, text)
+        if host in self.nodes:
+            text = text.replace("<host>", str(self[host].directory))
+        return text.replace("<lab>", str(self.memory)).replace("<spare port>", str(self.spare_port))
+
+    def _patch(self, diff: str) -> None:
+        old, new = ("".join(row[1:] for row in diff.splitlines(True) if row[0] != other) for other in "+-")
+        for name in self.members:
+            edit_settings(self[name], old, new)
+        copy = self.memory / "ca/kvtierd.toml"
+        copy.write_text(copy.read_text().replace(old, new))
+
+    def json(self, host: str, *verb: str) -> dict:
+        return json.loads(self[host].kvtierctl(*verb, "--json").stdout)
+
+    def settle(self, *, pool_mib: int, workers: int) -> None:
+        """Until all members' units are ready, the pool has this size, and the gateway this many engines."""
+
+        def settled() -> bool:
+            told = [self[name].status() for name in self.members]
+            units = [u for s in told for u in s.units if u.kind != "meta" or s.role == "master"]
+            sizes = [t.capacity_bytes for s in told if s.role == "master" for t in s.tiers if t.name == "L3"]
+            return (
+                sizes == [pool_mib << 20]
+                and all(status.tier_state == "joinable" for status in told)
+                and all(unit.state == "ready" and not unit.stale for unit in units)
+            )
+
+        wait_until(settled, 180, self.told, 0.5)
+        wait_for_workers(self["host-a"], workers)
+
+    def pids(self) -> dict[tuple[str, str], int]:
+        return {
+            (name, unit.id.removeprefix("kvtier-")): unit.pid
+            for name in self.members
+            for unit in self[name].status().units
+            if unit.pid
+        }
+
+    def restarted(self, before: dict[tuple[str, str], int]) -> set[tuple[str, str]]:
+        now = self.pids()
+        return {unit for unit, pid in before.items() if now.get(unit) != pid}
+
+    def engine_url(self, host: str) -> str:
+        return f"http://{self.addresses[host]}:{self[host].engine_port}"

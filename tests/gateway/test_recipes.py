@@ -1,0 +1,274 @@
+"""docs/recipes.md as written, on real daemons with TLS: each recipe has its outcome, at the cost that the page states.
+
+The recipes of a cluster build on each other, as on the page, so run this file whole.
+"""
+
+import contextlib
+import itertools
+import re
+import time
+import uuid
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.test_keys_real import write_model
+from tests.gateway.recipe_lab import ENGINE, PAGE, Hosts, blocks
+from tests.support.gateway_clients import Load, ask, errors, reference_texts
+from tests.support.gateway_lab import smg_process
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(600)]
+
+BLOCKS = 40
+
+
+@contextlib.contextmanager
+def hosts(placement):
+    lab = Hosts(placement)
+    try:
+        write_model(lab.weights / "qwen3-v1")
+        write_model(lab.weights / "qwen3-v2", tuned=True)
+        write_model(lab.weights / "coder", tuned=True)
+        (lab.weights / "qwen3").symlink_to("qwen3-v1")
+        yield lab
+    finally:
+        lab.close()
+
+
+@pytest.fixture(scope="class")
+def cluster(request):
+    with hosts(request.cls.placement) as made:
+        made.set_up()
+        yield made, request.session.testsfailed
+
+
+@pytest.fixture
+def lab(cluster, request):
+    made, failed_before = cluster
+    if request.session.testsfailed > failed_before:
+        pytest.skip("the recipe before it has failed")
+    return made
+
+
+def model(lab):
+    return str(lab.weights / "qwen3")
+
+
+def texts(lab):
+    return reference_texts(lab.engine_url("host-a"), model(lab))
+
+
+@contextlib.contextmanager
+def requests(lab):
+    with Load(lab.url, texts(lab), clients=2, pause_seconds=0.2, model=model(lab)) as load:
+        load.wait_for_more(4)
+        yield load
+        load.wait_for_more(10)
+
+
+@pytest.fixture
+def no_request_fails(lab, request, record_property):
+    """Around a recipe: clients use the gateway, and each gets the right text."""
+
+    @contextlib.contextmanager
+    def watch():
+        began = time.monotonic()
+        with requests(lab) as load:
+            yield
+        failed = errors(load.answers)
+        figures = f"{len(failed)} of {len(load.answers)} failed in {time.monotonic() - began:.0f} s"
+        record_property(f"recipe {request.node.name.removeprefix('test_')}, {request.cls.placement}", figures)
+        assert failed == [], lab.told()
+
+    return watch
+
+
+def in_the_pool(lab, host, prompt):
+    return ask(lab.engine_url(host), prompt, model=model(lab)).usage["kvtier"]["l3_tokens"] > 0
+
+
+def store_blocks(lab):
+    """New prompts of one block each, and the hosts that wrote them."""
+    writers = itertools.islice(itertools.cycle(lab.members), BLOCKS)
+    prompts = {f"{uuid.uuid4().hex} was computed on {host} " * 2: host for host in writers}
+    for prompt, host in prompts.items():
+        in_the_pool(lab, host, prompt)
+    for prompt, host in prompts.items():
+        wait_until(lambda h=host, p=prompt: in_the_pool(lab, h, p), 30, lab.told, 0.3)
+    return prompts
+
+
+def lost(lab, prompts):
+    """The writer of each block that has left the pool."""
+    return [host for prompt, host in prompts.items() if not in_the_pool(lab, "host-a", prompt)]
+
+
+def assert_one_hosts_share_is_lost(lab, prompts):
+    """Of four hosts. MemCache spreads the blocks over the pool holders, wherever they were written."""
+    assert 0 < len(lost(lab, prompts)) < 0.6 * BLOCKS
+
+
+def peers(lab):
+    return {peer["name"]: (peer["role"], peer["voter"]) for peer in lab.json("host-a", "peers")["peers"]}
+
+
+def test_every_block_of_the_page_is_run_here():
+    marks = re.findall(r"<!-- tested: (\S+) -->", PAGE)
+    assert set(marks) == set(re.findall(r'\.follow\("([\w-]+)"', Path(__file__).read_text()))
+    assert "```" not in re.sub(r"<!-- tested: \S+ -->\n(```\w+\n[^`]*```\n)+", "", PAGE)
+
+
+def test_move_in():
+    with hosts("standalone") as lab:
+        node = lab["host-a"]
+        node.settings.write_text("")
+        (node.directory / "conf.d/lab-cluster.toml").unlink()
+        (lab.memory / "host-a/serve.sh").write_text(
+            f"vllm serve {model(lab)} --host 127.0.0.1 --port {node.engine_port}\n"
+        )
+        lab.follow("import")
+        no_npu = f'[pool]\ndram = "64MiB"\n[[engine]]\nname = "qwen3"\n{ENGINE}\n'
+        (node.directory / "conf.d/lab-engine.toml").write_text(no_npu)
+        lab.follow("take-over")
+        answer = ask(f"http://127.0.0.1:{node.engine_port}", "where it was before", model=model(lab))
+        assert (answer.status, answer.error) == (200, "")
+
+
+class TestWithPoolHolders:
+    placement = "standalone"
+
+    def test_add_an_engine_or_a_model(self, lab, no_request_fails):
+        prompts, before = store_blocks(lab), lab.pids()
+        coder = str(lab.weights / "coder")
+        assert ask(lab.url, "hello", model=coder).status == 404
+        with no_request_fails():
+            lab.follow("add-engine")
+            assert ask(lab.url, "hello", model=coder).error == ""
+        assert (lab.restarted(before), lost(lab, prompts)) == (set(), [])
+
+    def test_change_weights(self, lab):
+        prompts, before, old = store_blocks(lab), lab.pids(), texts(lab)
+        new = reference_texts(
+            f"http://{lab.addresses['host-c']}:{lab.spare_port}", str(lab.weights / "coder")
+        )
+        assert old != new
+        with requests(lab) as load:
+            lab.follow("weights")
+        assert [e for e in errors(load.answers) if not e.startswith("wrong text")] == [], lab.told()
+        assert {answer.text for answer in load.answers} <= {*old.values(), *new.values()}
+        assert all(reference_texts(lab.engine_url(host), model(lab)) == new for host in lab.members)
+        assert lab.restarted(before) == {(host, "engine-a") for host in lab.members}
+        assert len(lost(lab, prompts)) == BLOCKS
+
+    def test_resize_the_pool(self, lab, no_request_fails):
+        prompts, before = store_blocks(lab), lab.pids()
+        with no_request_fails():
+            lab.follow("resize")
+            lab.settle(pool_mib=288, workers=4)
+        assert lab.restarted(before) == {(host, "pool-0") for host in lab.members}
+        assert len(lost(lab, prompts)) == BLOCKS
+
+    def test_add_a_host(self, lab, no_request_fails):
+        prompts, before = store_blocks(lab), lab.pids()
+        with no_request_fails():
+            lab.follow("add-host")
+            assert peers(lab)["host-d"] == ("follower", False)
+            lab.members.append("host-d")
+            lab.settle(pool_mib=384, workers=5)
+        assert (lab.restarted(before), lost(lab, prompts)) == (set(), [])
+        assert in_the_pool(lab, "host-d", next(iter(prompts)))
+        assert not list(lab.memory.glob("*/host-d.bundle"))
+
+    def test_replace_a_host(self, lab, no_request_fails):
+        prompts = store_blocks(lab)
+        lab["host-c"].kill_host()
+        lab.members.remove("host-c")
+        lab.voters = ["host-a", "host-b", "host-e"]
+        lab.settle(pool_mib=288, workers=3)
+        before = lab.pids()
+        with no_request_fails():
+            lab.follow("replace-host")
+            lab.members.append("host-e")
+            lab.settle(pool_mib=384, workers=4)
+        assert peers(lab) == {
+            "host-a": ("master", True),
+            "host-b": ("follower", True),
+            "host-d": ("follower", False),
+            "host-e": ("follower", True),
+        }
+        assert not lab.restarted(before)
+        assert_one_hosts_share_is_lost(lab, prompts)
+
+    def test_renew_certificates(self, lab, no_request_fails):
+        def files(name):
+            return {(lab[host].directory / name).read_text() for host in lab.members}
+
+        prompts, before, old = store_blocks(lab), lab.pids(), files("node.pem")
+        daemons = [node.daemon_pid for node in lab.living()]
+        with no_request_fails():
+            lab.follow("renew")
+            assert not files("node.pem") & old
+            create, *rounds = re.findall(r"`(kvtierctl certs init .*?|--(?:ca|trust) .*?)`", PAGE)
+            lab.type(f"ca$ {create}")
+            for options in rounds:
+                lab.follow("renew", options)
+            assert files("ca.pem") == {(lab.memory / "ca/new/ca.pem").read_text()}
+        assert (lab.restarted(before), lost(lab, prompts)) == (set(), [])
+        assert [node.daemon_pid for node in lab.living()] == daemons
+
+    def test_upgrade(self, lab, no_request_fails):
+        wait_until((lab["host-e"].directory / "state/cluster/epoch.json").exists, 100, "the new voter votes")
+        prompts, before = store_blocks(lab), lab.pids()
+        gateway = smg_process(lab["host-a"])
+        with no_request_fails():
+            lab.follow("upgrade")
+            lab.settle(pool_mib=384, workers=4)
+        assert (lab.restarted(before), lost(lab, prompts)) == (set(), [])
+        assert smg_process(lab["host-a"]) != gateway
+
+    def test_take_a_host_out_for_maintenance(self, lab, no_request_fails):
+        lab.make_master("host-b")
+        prompts = store_blocks(lab)
+        with no_request_fails():
+            lab.follow("take-out")
+            wait_until(lambda: not lab["host-b"].processes(), 10, "nothing runs on host-b")
+            assert lab.master() == "host-a"
+            lab.follow("bring-back")
+            lab.settle(pool_mib=384, workers=4)
+        assert_one_hosts_share_is_lost(lab, prompts)
+
+    def test_remove_a_host(self, lab, no_request_fails):
+        prompts = store_blocks(lab)
+        lab.members.remove("host-d")
+        before = lab.pids()
+        with no_request_fails():
+            for line in blocks("take-out")[0][1].splitlines()[1:]:  # "likewise"; it is not the master
+                lab.type(line.replace("host-b", "host-d"))
+            lab.follow("remove-host")
+            lab.settle(pool_mib=288, workers=3)
+        assert peers(lab).keys() == set(lab.members)
+        assert not lab.restarted(before)
+        assert_one_hosts_share_is_lost(lab, prompts)
+
+
+class TestWhereEnginesHoldThePool:
+    """As on A2 and A5, for the recipes whose cost differs there."""
+
+    placement = "engine"
+
+    def test_add_an_engine_or_a_model(self, lab, no_request_fails):
+        prompts, before = store_blocks(lab), lab.pids()
+        with no_request_fails():
+            lab.follow("add-engine")
+            lab.settle(pool_mib=192, workers=4)
+        assert lab.restarted(before) == {("host-c", "engine-a")}
+        assert set(lost(lab, prompts)) == {"host-c"}  # an engine writes to its own memory first
+
+    def test_resize_the_pool(self, lab, no_request_fails):
+        prompts, before = store_blocks(lab), lab.pids()
+        with no_request_fails():
+            lab.follow("resize")
+            lab.settle(pool_mib=288, workers=4)
+        assert lab.restarted(before) == {unit for unit in before if unit[1].startswith("engine-")}
+        assert len(lost(lab, prompts)) == BLOCKS
