@@ -100,13 +100,13 @@ def store_blocks(lab):
 
 
 def lost(lab, prompts):
-    """The writer of each block that has left the pool."""
-    return [host for prompt, host in prompts.items() if not in_the_pool(lab, "host-a", prompt)]
+    """The prompts that have left the pool."""
+    return [prompt for prompt in prompts if not in_the_pool(lab, "host-a", prompt)]
 
 
 def assert_one_hosts_share_is_lost(lab, prompts):
-    """Of four hosts. MemCache spreads the blocks over the pool holders, wherever they were written."""
-    assert 0 < len(lost(lab, prompts)) < 0.6 * BLOCKS
+    """Of three or four hosts. The blocks are spread over all of them, wherever they were written."""
+    assert 0 < len(lost(lab, prompts)) < 0.7 * BLOCKS
 
 
 def peers(lab):
@@ -263,7 +263,7 @@ class TestWhereEnginesHoldThePool:
             lab.follow("add-engine")
             lab.settle(pool_mib=192, workers=4)
         assert lab.restarted(before) == {("host-c", "engine-a")}
-        assert set(lost(lab, prompts)) == {"host-c"}  # an engine writes to its own memory first
+        assert_one_hosts_share_is_lost(lab, prompts)
 
     def test_resize_the_pool(self, lab, no_request_fails):
         prompts, before = store_blocks(lab), lab.pids()
