@@ -21,6 +21,7 @@ from types import TracebackType
 from typing import Literal, Self
 
 from kvtierd.base.events import NO_PLAN_EVENT
+from kvtierd.base.wording import state_sentence
 from kvtierd.control.client import ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.emulator.launch import cleanup
@@ -156,7 +157,7 @@ class DemoNode:
         unit = self.client.control_unit(self._engine_name, "ACTION_RESTART", self._ready_seconds).unit
         if unit.state != "ready":
             raise KvtierError(
-                f"the engine did not come back: it is {unit.state}: {unit.reason}",
+                state_sentence("the engine did not come back; it", unit.state, unit.reason),
                 why="\n".join(unit.last_lines),
             )
 
@@ -255,9 +256,9 @@ async def _kill_leftovers(directory: Path, kind: str) -> None:
 def _waiting_for(reply: pb.StatusReply) -> str:
     for unit in reply.units:
         if unit.kind == "engine" and unit.state == "starting":  # its reason is the last line of its log
-            return f"{unit.id.removeprefix('kvtier-')} is starting"
+            return f"{unit.id} is starting"
         if unit.state != "ready":
-            return f"{unit.id.removeprefix('kvtier-')} is {unit.state}{f': {unit.reason}' if unit.reason else ''}"
+            return state_sentence(unit.id, unit.state, unit.reason)
     return reply.problems[0] if reply.problems else "kvtierd is planning"
 
 

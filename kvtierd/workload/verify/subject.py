@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 from urllib.parse import urlsplit
 
+from kvtierd.base.wording import unit_name
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.talk import ask
 from kvtierd.errors import UsageError, WorkloadError
@@ -69,7 +70,7 @@ def managed(plan: NodePlan, name: str, plugins: PluginSet, restart: Callable[[st
     """
     engines = [u for u in plan.units if u.kind == "engine"]
     if (spec := find_engine(name, engines)) is None:
-        known = ", ".join(u.id.removeprefix("kvtier-") for u in engines) or "none"
+        known = ", ".join(unit_name(u.id) for u in engines) or "none"
         raise WorkloadError(
             f"there is no engine {name!r} here", why=f"engines: {known}", code="verify.unknown-engine"
         )
