@@ -53,7 +53,7 @@ setup: $(VENV)/.ready  ## make .venv with kvtierd, kvtierctl and the in-tree plu
 $(VENV)/.ready: pyproject.toml requirements.lock $(PLUGINS:%=%/pyproject.toml)
 	@test -z "$(PYTHON)" || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "kvtierd needs Python >= 3.11, which $(PYTHON) is not; without PYTHON, make looks for one"; exit 1; }
 	@test -x $(BIN)/python || { python="$(or $(PYTHON),$$(packaging/find-python.sh))" && $(STEP) "Making $(VENV)" "$$python" -m venv $(VENV); }
-	@$(STEP) "Installing the libraries (the first time: a few minutes)" $(BIN)/python -m pip install --disable-pip-version-check --require-hashes -r requirements.lock
+	@$(STEP) "Installing the libraries (the first time: a few minutes)" $(BIN)/python -m pip install --progress-bar off --disable-pip-version-check --require-hashes -r requirements.lock
 	@$(STEP) "Installing kvtierd and its plugins" $(BIN)/python -m pip install --disable-pip-version-check --no-deps --no-build-isolation --editable . $(PLUGINS:%=--editable %)
 	@$(STEP) "Compiling them" $(BIN)/python -m compileall -q -j 0 kvtierd $(PLUGINS:%=%/src)
 	@touch $@

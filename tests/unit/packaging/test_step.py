@@ -24,7 +24,7 @@ def test_a_step_shows_signs_of_life_while_it_runs():
     assert step.returncode == 0
 
 
-@pytest.mark.parametrize(("status", "errors"), [(0, "warning\n"), (3, "warning\ndetail\n")])
+@pytest.mark.parametrize(("status", "errors"), [(0, ""), (3, "detail\nwarning\n")])
 def test_details_are_shown_only_after_a_failure(status, errors):
     script = f"echo detail; echo warning >&2; exit {status}"
     done = subprocess.run([STEP, "Title", "sh", "-c", script], capture_output=True, text=True, timeout=60)
