@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from kvtierd.control.client import ControlClient
     from kvtierd.control.v1 import control_pb2 as pb
 
-_BLOCKS = {"kept": "kept", "partly_lost": "PARTLY LOST", "lost": "LOST, this node's pool is emptied"}
+_BLOCKS = {"kept": "kept in the pool", "partly_lost": "PARTLY LOST", "lost": "LOST, all that this node holds"}
 _WAIT_PANEL = "With --wait"
 _DAY_SECONDS = 86400
 
@@ -184,7 +184,7 @@ def _cost(reply: pb.ReloadReply) -> list[str]:
         "restarts": reply.stale_units,
         "starts": reply.new_units,
         "stops": reply.removed_units,
-        "changed, down": reply.changed_down_units,
+        "changed but down": reply.changed_down_units,
     }
     if not any(lists.values()) and not reply.changed_files:
         return []
@@ -197,7 +197,7 @@ def _cost(reply: pb.ReloadReply) -> list[str]:
     table = [*rows.items()]
     for number, text in enumerate(reply.failing_requests or ["none"]):
         table.append(("" if number else "failed requests", text))
-    return ["what apply costs:", *(f"  {label:<17}{text}" for label, text in table), *_notes(reply)]
+    return ["what apply costs:", *(f"  {label:<18}{text}" for label, text in table), *_notes(reply)]
 
 
 def _outcome(reply: pb.ReloadReply, stale_label: str) -> list[str]:

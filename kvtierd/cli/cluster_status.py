@@ -89,12 +89,13 @@ def _totals(reply: pb.ClusterStatusReply) -> list[str]:
     rates = [f"{tier.name} {tier.hit_rate:.1%}" for tier in reply.tiers if tier.HasField("hit_rate")]
     lines = [
         f"engines{scope}: {sum(n.engines_ready for n in known)} of {sum(n.engines_planned for n in known)} ready",
-        f"hit rate{scope}: {', '.join(rates) or 'no lookups yet'}",
+        f"hit rate{scope}: {', '.join(rates) or 'no running engine has had a request'}",
     ]
     if reply.HasField("pool_capacity_bytes"):
-        lines.append(
-            f"pool: {format_size(reply.pool_used_bytes)} of {format_size(reply.pool_capacity_bytes)} used"
-        )
+        line = f"pool: {format_size(reply.pool_used_bytes)} of {format_size(reply.pool_capacity_bytes)} used"
+        if (brought_bytes := sum(node.pool_bytes for node in known)) != reply.pool_capacity_bytes:
+            line += f" at the master's last look; these nodes bring {format_size(brought_bytes)} now"
+        lines.append(line)
     return lines
 
 

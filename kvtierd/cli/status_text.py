@@ -68,9 +68,10 @@ def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) 
         parts.append(f"relay processes: {reply.relay_processes} running{failed}")
     if reply.endpoint_mode not in {"", "serve"}:
         parts.append(styled(f"the endpoint is in mode {reply.endpoint_mode}", style="yellow"))
-    if reply.HasField("curve"):
+    serves = in_full or any(unit.kind == "engine" and unit.pid for unit in reply.units)
+    if serves and reply.HasField("curve"):
         parts.append(styled(f"predicted hit rate by pool size: {reply.curve.summary}"))
-    parts += _benefit_lines(reply.benefits, in_full=in_full)
+    parts += _benefit_lines(reply.benefits if serves else (), in_full=in_full)
     parts += [styled(line, style="cyan") for line in _decisions(reply)]
     parts += [styled(f"note: {note}", style="yellow") for note in reply.notes]
     parts += [styled(f"! {problem}", style="bold red") for problem in reply.problems]
@@ -188,7 +189,7 @@ def _units(reply: pb.StatusReply, summed_up: Collection[str]) -> FittedTable:
         since = max((each.since for each in units if each.HasField("since")), default=None)
         table.add_row(
             unit.id if alone else counted(len(units), _KIND_NOUNS[unit.kind]),
-            state_cell(unit.state),
+            state_cell("standby" if unit.reason.startswith("standby: ") else unit.state),
             str(unit.pid) if alone and unit.HasField("pid") else "-",
             "-" if since is None else format_duration(max(0.0, reply.at - since)),
             str(sum(u.automatic_restarts if u.HasField("automatic_restarts") else u.restarts for u in units)),
@@ -201,7 +202,7 @@ def _units(reply: pb.StatusReply, summed_up: Collection[str]) -> FittedTable:
 
 def _why(unit: pb.Unit) -> str:
     stale = "it runs with older settings" if unit.stale else ""
-    return "; ".join(filter(None, (unit_reason(unit), unit.remark, stale)))
+    return "; ".join(filter(None, (unit_reason(unit).removeprefix("standby: "), unit.remark, stale)))
 
 
 def _gateway_line(gateway: pb.Gateway, node: str) -> str:

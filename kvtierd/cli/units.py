@@ -26,7 +26,11 @@ MoreUnits = Annotated[list[str] | None, typer.Argument(help="Further units.", au
 WaitOption = Annotated[
     float,
     typer.Option(
-        "--wait", metavar="SECONDS", min=0, max=600, help="Wait until it has settled; 0: do not wait."
+        "--wait",
+        metavar="SECONDS",
+        min=0,
+        max=3600,
+        help="Wait until it has settled, up to 3600; 0: do not wait.",
     ),
 ]
 
@@ -198,7 +202,9 @@ def _control(
     action: str, unit: str, settings: Any, socket: Any, wait: float, as_json: bool, *, force: bool = False
 ) -> None:
     with connect(settings, socket) as client:
-        answer = client.control_unit(unit, f"ACTION_{action.upper()}", wait, force=force).unit
+        reply = client.control_unit(unit, f"ACTION_{action.upper()}", wait, force=force)
+    answer = reply.unit
+    final_warnings.update(filter(None, [reply.note]))
     if as_json:
         print_json(message_dict(answer))
     else:

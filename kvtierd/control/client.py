@@ -103,7 +103,7 @@ class ControlClient(ClientMethods):
             return DaemonUnreachableError(
                 f"this user may not use the control socket {self._path}",
                 why="Permission denied",
-                hint="run kvtierctl as root, or as a member of the group kvtierd",
+                hint="be root, or a member of the group kvtierd",
             )
         if not self._path.exists():
             return DaemonUnreachableError(

@@ -61,6 +61,7 @@ from kvtierd.node.pool_fit import PoolFit
 from kvtierd.node.replanning import Replanner
 from kvtierd.node.restart_queue import Constraints, RestartQueue
 from kvtierd.node.restart_record import RestartRecord
+from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
@@ -92,6 +93,7 @@ BUSY_ROUND_SECONDS = 0.5  # while a unit or the tier is changing
 RECOVERY_ROUND_SECONDS = 0.1  # while clients are held up because the MetaService died
 STEADY_STATES = frozenset({UnitState.READY, UnitState.STOPPED, UnitState.FAILED})
 STOP_ALL_SECONDS = 60.0
+FILES_SECONDS = 4.0  # between two looks at the free space and the settings file
 NO_BUDGET = Constraints(over_budget=lambda _: "the settings have not been planned yet")
 
 
@@ -111,6 +113,7 @@ class NodeDaemon:
         self._applier = SettingsApplier(node, pool.follow_plan, self._workers_in)
         self._restart_record = RestartRecord(node, self._applier.restart_changed)
         self._storage = StorageWatch(node)
+        self._settings_watch = SettingsWatch(node)
         self._replanner = Replanner(node, self._applier, self._join_cluster)
         self._fit = PoolFit(node, self._applier)
         self._mastership = mastership = Mastership(node, pool)
@@ -147,6 +150,7 @@ class NodeDaemon:
             observer,
             self._restart_record,
             self._storage,
+            self._settings_watch,
             choice.note,
             self._exporter_problem,
         )
@@ -238,7 +242,7 @@ class NodeDaemon:
             f"kvtierd {__version__} started, {counted(len(adopted), 'running unit')} found",
         )
         service.ready()
-        self._tasks.start(self._storage.run())
+        self._tasks.start(self._watch_files())
         if not node.witness:
             # In the background: a hung npu-smi must block neither the watchdog nor supervision.
             self._tasks.start(self._plan())
@@ -271,11 +275,18 @@ class NodeDaemon:
             await asyncio.to_thread(homes.trim_logs, self.node.settings.paths.state)
             await sleep_to_tick(traces.PRUNE_SECONDS)
 
+    async def _watch_files(self) -> None:
+        while True:
+            await sleep_to_tick(FILES_SECONDS)
+            await self._storage.check()
+            await self._settings_watch.refresh()
+
     async def _record_validated(self) -> None:
         await asyncio.to_thread(record_validated, self.node.settings_file, self.node.runtime)
 
     async def _reload(self, restart_changed: bool) -> pb.ReloadReply:
         self._tasks.start(self._record_validated())
+        await self._settings_watch.refresh()
         reply = await self._applier.reload(restart_changed)
         self._replanner.stop_waiting()
         if self.node.planned:

@@ -14,6 +14,7 @@ from kvtierd.engines.monitor import EngineMonitor
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.ceilings import has_older_peers
 from kvtierd.node.restart_record import RestartRecord
+from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Observer
 from kvtierd.plan.resize import pending_notes
@@ -41,6 +42,7 @@ class NodeStatus:
     observer: Observer
     restart_record: RestartRecord
     storage: StorageWatch
+    settings_watch: SettingsWatch
     backend_note: str
     exporter_problem: Callable[[], str]
     started_unix_seconds: float = dataclasses.field(default_factory=time.time)
@@ -101,7 +103,11 @@ class NodeStatus:
 
     def _notes(self) -> list[str]:
         """What an operator should know although nothing is wrong."""
-        notes = [*self.restart_record.notes(), *self.node.membership.notes()]
+        notes = [
+            *filter(None, [self.settings_watch.note]),
+            *self.restart_record.notes(),
+            *self.node.membership.notes(),
+        ]
         if (plan := self.node.plan) is None:
             return notes
         notes += pending_notes(plan.pool, older_peers=has_older_peers(self.node))

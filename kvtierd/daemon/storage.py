@@ -6,11 +6,9 @@ import asyncio
 import os
 from typing import Final
 
-from kvtierd.base.tasks import sleep_to_tick
 from kvtierd.base.wording import counted
 from kvtierd.node.state import Node
 
-CHECK_SECONDS: Final = 4.0
 FULL_BYTES: Final = 1024 * 1024  # with less room than this, the next few writes fail
 _CONSEQUENCES: Final = {
     "state": "changed settings cannot be applied",
@@ -25,11 +23,6 @@ class StorageWatch:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._full: list[str] = []
-
-    async def run(self) -> None:
-        while True:
-            await sleep_to_tick(CHECK_SECONDS)
-            await self.check()
 
     async def check(self) -> None:
         self._full = await asyncio.to_thread(self._full_directories)

@@ -472,6 +472,9 @@ class SettingsApplier:
                 "daemon.plan",
                 f"new plan: {counted(len(written), 'file')} written, {counted(len(plan.units), 'unit')}, {changed} changed",
             )
+        for view in map(node.view, reply.changed_down_units):
+            if view is not None and view.state is UnitState.BACKOFF:  # the delay was for the old settings
+                node.supervisor.request_start(view.id)
         if restart_changed:
             self.restart_changed(plan)
         return reply
@@ -503,7 +506,7 @@ class SettingsApplier:
             elif running.get(unit.id, unit.digest) != unit.digest:
                 force = unit.id in oversized and self._group_waits_for(unit.id, plan)
                 self.node.queue_restart(
-                    Restart(unit.id, "settings", "its specification changed", cause, force=force)
+                    Restart(unit.id, "settings", "its settings changed", cause, force=force)
                 )
             else:
                 self.node.restarts.withdraw(unit.id, "settings", "the change was reverted")

@@ -64,6 +64,9 @@ class RestartRecord:
         node = self._node
         views = node.supervisor.views()
         under_way = {r.unit for r in node.restarts.requests if r.pending}
+        under_way -= {
+            v.id for v in views if v.state in {UnitState.BACKOFF, UnitState.FAILED}
+        }  # they are problems
         if self._interrupted:
             under_way |= {v.id for v in views if v.stale or v.state is UnitState.STARTING}
         notes = [f"restarts are under way: {listed(sorted(under_way))}"] if under_way else []

@@ -180,7 +180,11 @@ class PoolLink:
         view = membership.view
         if view is None or not membership.master:
             return TierView(reasons=(membership.leadership.why or "no master is known",))
-        reasons = () if view.tier_state == "joinable" else (f"reported by the master {view.master}",)
+        reasons = (
+            ()
+            if view.tier_state == "joinable"
+            else (f"the master {view.master} says so, and its status says why",)
+        )
         return TierView(view.tier_state, reasons, "serving")  # type: ignore[arg-type]
 
 

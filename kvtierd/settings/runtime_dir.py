@@ -59,7 +59,7 @@ def record_validated(file: Path, runtime: Path) -> None:
     from kvtierd.settings.load import check_settings
 
     with contextlib.suppress(OSError, StateError):
-        fingerprint = _fingerprint(file)  # first, so that a concurrent edit invalidates it
+        fingerprint = fingerprint_of(file)  # first, so that a concurrent edit invalidates it
         settings, _ = check_settings(file, {})
         if settings is not None and Path(settings.paths.runtime) == runtime:
             write_atomic(runtime / VALIDATED_FILE, fingerprint.encode())
@@ -70,12 +70,12 @@ def validated_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | 
     with contextlib.suppress(OSError, ValueError):
         # A pipe can be read only once.
         runtime = find_runtime_dir(file, {}) if file.is_file() and not has_overrides(environment) else None
-        if runtime and (runtime / VALIDATED_FILE).read_text(encoding="ascii") == _fingerprint(file):
+        if runtime and (runtime / VALIDATED_FILE).read_text(encoding="ascii") == fingerprint_of(file):
             return runtime
     return None
 
 
-def _fingerprint(file: Path) -> str:
+def fingerprint_of(file: Path) -> str:
     """Metadata only: a digest of the contents would let others test guesses of the secrets in them."""
     stats = (path.stat() for path in (file, *drop_ins(file)))
     return "".join(f"{s.st_dev} {s.st_ino} {s.st_size} {s.st_ctime_ns}\n" for s in stats)

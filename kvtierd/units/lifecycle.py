@@ -136,9 +136,7 @@ class _Pass:
         )
         stale = known and changed and self.sample.desired == "run"
         if stale and not self.status.stale:
-            self.emit(
-                "stale", "runs with an older specification; it takes effect at the next restart", "warning"
-            )
+            self.emit("stale", "it runs with older settings until its next restart")
         if stale != self.status.stale:
             self.update(stale=stale)
 
@@ -158,7 +156,8 @@ class _Pass:
             if max(held, adopted_age) >= readiness.holdoff_seconds:
                 return self.become_ready()
             self.enter(
-                UnitState.STARTING, f"probes hold, must hold for {format_duration(readiness.holdoff_seconds)}"
+                UnitState.STARTING,
+                f"it answers, and must keep doing so for {format_duration(readiness.holdoff_seconds)}",
             )
         else:
             self.update(holdoff_since=None)
@@ -228,7 +227,7 @@ class _Pass:
             cause=cause, stop_issued=False, retry_stop_at=None, hung=hung, saw_fatal_sign=saw_fatal_sign
         )
         self.enter(UnitState.STOPPING, reason)
-        self.emit("stopping", reason, "error" if cause is Cause.FAILURE else "info")
+        self.emit("stopping", f"stopping: {reason}", "error" if cause is Cause.FAILURE else "info")
         return self.stopping()
 
     def stopping(self) -> Transition:
@@ -298,7 +297,7 @@ class _Pass:
         elif cause is None and not end.requested:
             self.fail_with_exit(end, description)
         else:
-            self.emit("stopped", description)
+            self.emit("stopped", f"stopped: {description}")
             self.enter(UnitState.STOPPED if cause is Cause.WANTED else UnitState.PLANNED, reason)
 
     @staticmethod
@@ -354,7 +353,7 @@ class _Pass:
         asked = self.sample.start_requested or self.sample.restart_requested is not None
         if state is UnitState.FAILED and not asked and self.status.failed_digest != self.spec.digest:
             asked = True
-            self.emit("retry", "its specification changed, so it is tried again")
+            self.emit("retry", "its settings changed, so it is tried again")
         if asked and state in {UnitState.FAILED, UnitState.BACKOFF}:
             self.update(failures=0, after_failure=False, next_try_at=None, failed_digest=None)
             self.enter(UnitState.PLANNED, "start requested")

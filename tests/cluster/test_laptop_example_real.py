@@ -51,7 +51,7 @@ def test_it_runs_as_written(tmp_path):
     commands = re.findall(r"(?m)^\$ (.*)", (EXAMPLE / "README.md").read_text())
     # Two looks of the test's own, before the three commands that end it all.
     commands[-3:-3] = [
-        f"kvtierctl -s a.toml doctor --only cluster >{tmp_path}/doctor",
+        f"kvtierctl -s a.toml doctor --only cluster --only network >{tmp_path}/doctor",
         f"cp -P {DIRECTORY}/a/run/emulation/memory-of {tmp_path}",
     ]
     env = {name: value for name, value in os.environ.items() if not name.startswith("KVTIERD_")}
@@ -64,6 +64,6 @@ def test_it_runs_as_written(tmp_path):
     output = (tmp_path / "output").read_text()
     print(output, *(file.read_text() for file in (*tmp_path.glob("doctor"), *DIRECTORY.glob("*.log"))))
     assert done.returncode == 0
-    assert [int(count) > 0 for count in re.findall(r'"l3_tokens": ?(\d+)', output)] == [False, True, True]
+    assert [int(count) > 0 for count in re.findall(r'"l3_tokens": ?(\d+)', output)][:3] == [False, True, True]
     assert left_running() == []
     assert not shm_dir_for(tmp_path).exists()

@@ -135,7 +135,11 @@ class Hosts(Cluster):
 
     def _run_line(self, host: str, command: str) -> None:
         script = re.sub("<start>|<stop>", "", command)
-        if script in {"kvtierctl status", "kvtierctl peers"}:  # "Repeat ... until they exit with 0."
+        if script in {
+            "kvtierctl status",
+            "kvtierctl status --cluster",
+            "kvtierctl peers",
+        }:  # they are repeated
             wait_until(lambda: self._shell(host, script).returncode == 0, 120, self.told, 1.0)
         elif script:
             done = self._shell(host, script)

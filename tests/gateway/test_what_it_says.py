@@ -67,7 +67,7 @@ def test_an_apply_is_a_note_until_it_is_done_also_when_the_daemon_is_killed():
         old = {node.pid(FIRST), node.pid(SECOND)}
         edit_settings(node, TINY, f'{TINY}env = {{ CHANGED = "1" }}\n')
         said = kvtierctl(node, "apply")
-        assert "failed requests  none" in said
+        assert "failed requests   none" in said
         assert "still under way" in said
         assert "note: restarts are under way: engine-ref and engine-ref2" in kvtierctl(node, "status")
         node.stop_daemon(signal.SIGKILL)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvtierd.base.wording import state_sentence
 from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, load, print_json, print_text
 from kvtierd.cli.completion import engine_names
 from kvtierd.errors import UsageError, WorkloadError
@@ -211,10 +212,12 @@ def _managed(name: str, settings: Path | None, socket: Path | None, wait_seconds
 
     def restart(unit: str) -> None:
         with connect(settings, socket) as client:
-            after = client.control_unit(unit, "ACTION_RESTART", min(wait_seconds, 600.0)).unit
+            after = client.control_unit(unit, "ACTION_RESTART", min(wait_seconds, 3600.0)).unit
         if after.state != "ready":
             raise WorkloadError(
-                f"{unit} did not come back: it is {after.state}", why=after.reason, code="verify.restart"
+                state_sentence(f"{unit} did not come back; it", after.state),
+                why=after.reason,
+                code="verify.restart",
             )
 
     subject = managed(plan, name, load_plugins(), restart)
@@ -222,8 +225,8 @@ def _managed(name: str, settings: Path | None, socket: Path | None, wait_seconds
     state = "not there" if unit is None else unit.state
     if state not in {"ready", "degraded"}:
         raise WorkloadError(
-            f"{subject.spec.name} is {state}",
-            hint=f"kvtierctl why {subject.spec.name}",
+            state_sentence(subject.spec.id, state),
+            hint=f"kvtierctl why {subject.spec.id}",
             code="verify.not-ready",
         )
     return dataclasses.replace(subject, detached=unit.remark if unit else "")

@@ -74,7 +74,7 @@ class NodeVerbs:
     @verb("Status")
     async def status(self) -> pb.StatusReply:
         """The node as last seen."""
-        await self._node.supervisor.refresh_lines()
+        await asyncio.gather(self._node.supervisor.refresh_lines(), self._status.settings_watch.refresh())
         reply = status_message(self._status.read())
         for unit in reply.units:
             unit.other_parts.extend(part_messages(self._whole.others(unit.id)))
@@ -114,9 +114,11 @@ class NodeVerbs:
             return await self._drain(unit, wait_seconds)
         if action not in _ACTIONS:
             raise KvtierError("the request names no action", code="control.bad-request")
-        return pb.ControlUnitReply(
-            unit=await self._control(unit, _ACTIONS[action], wait_seconds, force=force)
-        )
+        answer = await self._control(unit, _ACTIONS[action], wait_seconds, force=force)
+        if action == pb.ControlUnitRequest.ACTION_STOP:
+            return pb.ControlUnitReply(unit=answer)
+        await self._status.settings_watch.refresh()  # an operator may believe that a start reads them
+        return pb.ControlUnitReply(unit=answer, note=self._status.settings_watch.note)
 
     async def _control(self, unit: str, action: str, wait_seconds: float, *, force: bool = False) -> pb.Unit:
         """Starts, stops or restarts a unit, and waits until it has settled.

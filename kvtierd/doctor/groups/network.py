@@ -135,6 +135,8 @@ async def _peer(context: CheckContext, peer: PeerSettings, *, ours: bool) -> Out
     if address is None:
         return warn(f"{peer.name}: {peer.address} is a name that does not resolve here")
     if ipaddress.ip_address(address).is_loopback:
+        if context.settings is not None and context.settings.node.series == "emulated":
+            return ok(f"{peer.name}: {address} is on this machine, as emulation needs")
         return fail(f"{peer.name}: {address} is a loopback address, which other hosts cannot reach")
     if ipaddress.ip_address(address).is_unspecified:
         return fail(f"{peer.name}: {address} is an unspecified address")

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvtierd.base.files import write_atomic
+from kvtierd.base.wording import state_sentence
 from kvtierd.control.client import ControlClient
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plugins import load_plugins
@@ -191,9 +192,9 @@ def _apply(comparison: Comparison, client: ControlClient, unit_id: str) -> None:
     client.control_unit(unit_id, "ACTION_RESTART", comparison.ready_seconds)
     unit = next((u for u in client.status().units if u.id == unit_id), None)
     if unit is None or unit.state != "ready" or unit.stale:
-        what = "is gone" if unit is None else f"is {unit.state}: {unit.reason}"
+        what = "it is gone" if unit is None else state_sentence("it", unit.state, unit.reason)
         raise WorkloadError(
-            f"the engine is not ready after its restart: it {what}",
+            f"the engine is not ready after its restart: {what}",
             why="" if unit is None else "\n".join(unit.last_lines[-5:]),
             hint="kvtierctl status and kvtierctl logs say more; --ready gives it longer",
             code="compare.engine",

@@ -125,7 +125,7 @@ def test_when_apply_asks(daemon, monkeypatch, terminal, blocks, flags, answer, c
     if "--json" in flags:
         assert json.loads(out)["stale_units"] == ["kvtier-pool-0"]
     else:
-        assert "restarts         pool-0" in out
+        assert "restarts          pool-0" in out
 
 
 def test_a_dry_run_never_makes_an_older_daemon_apply(daemon):

@@ -247,7 +247,7 @@ async def test_a_process_of_a_unit_is_refused_every_rpc(served, monkeypatch):
             assert await refused.code() == grpc.StatusCode.PERMISSION_DENIED, rpc
 
 
-@pytest.mark.parametrize(("asked", "granted"), [(9999.0, 600.0), (-1.0, 0.0), (float("nan"), 0.0)])
+@pytest.mark.parametrize(("asked", "granted"), [(9999.0, 3600.0), (-1.0, 0.0), (float("nan"), 0.0)])
 async def test_waiting_is_bounded(served, asked, granted):
     await call(served[1], "switch_l3", "ref", on=True, wait_seconds=asked)
     assert served[0].calls == [("ref", "l3", True, granted)]

@@ -17,6 +17,7 @@ from kvtierd.daemon.export import server as server_module
 from kvtierd.daemon.export.server import MetricsServer
 from kvtierd.daemon.status import NodeStatus
 from kvtierd.node.restart_record import RestartRecord
+from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.observe.snapshot import Snapshot
 from tests.support.mentions import InOrder
 from tests.support.node_lab import (
@@ -49,7 +50,16 @@ class ServerDriver:
         self.node = make_node(directory, plan_problem="a problem")
         quiet = mock.Mock(problems=list, notes=(), pool_memory=SimpleNamespace(note=""))
         observer = SimpleNamespace(current=lambda: Snapshot(0.0, ""))
-        parts = (quiet, quiet, quiet, quiet, observer, RestartRecord(self.node, print), quiet)
+        parts = (
+            quiet,
+            quiet,
+            quiet,
+            quiet,
+            observer,
+            RestartRecord(self.node, print),
+            quiet,
+            SettingsWatch(self.node),
+        )
         self.status = NodeStatus(self.node, make_pool(self.node), *parts, "", str)
         self.metrics_server = MetricsServer(
             self.node, self.status.read, lambda: None, lambda: {("pool-small", "done"): 2}

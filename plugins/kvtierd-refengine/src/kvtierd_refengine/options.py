@@ -204,7 +204,11 @@ def arguments_from(args: Mapping[str, Any]) -> tuple[list[str], list[ArgProblem]
                 option.parse(value)
             except ValueError as error:
                 problems.append(
-                    ArgProblem("engine.arg-value", f"args.{written}: {error}", f"default: {option.default}")
+                    ArgProblem(
+                        "engine.arg-value",
+                        f"args.{written}: {error}",
+                        f"correct it, or leave it out for the default {option.default}",
+                    )
                 )
             else:
                 text = ("on" if value else "off") if isinstance(value, bool) else str(value)

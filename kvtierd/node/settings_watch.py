@@ -1,0 +1,53 @@
+"""Notices that the settings file differs from the settings in force. It never applies anything."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+from kvtierd.base.tasks import Job
+from kvtierd.errors import KvtierError
+from kvtierd.node.state import Node
+from kvtierd.settings import Settings, load_settings
+from kvtierd.settings.runtime_dir import fingerprint_of
+
+READ_SECONDS = 1.0
+
+
+class SettingsWatch:
+    """Reads the files again only when they have changed."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._job = Job("read the settings")
+        self._fingerprint = ""
+        self._written: Settings | None = node.settings  # None: they are not valid
+
+    @property
+    def note(self) -> str:
+        """What the operator has yet to do about the file as it was at the last ``refresh``, or ""."""
+        if self._written == self._node.settings or self._node.plan_problem:
+            return ""
+        if self._written is None:
+            return (
+                f"the settings were edited and are not valid; kvtierctl conf check {self._node.settings_file}"
+            )
+        return "the settings were edited, and the changes are not in force; kvtierctl apply"
+
+    async def refresh(self) -> None:
+        """Looks at the files, but does not wait for a file system that hangs."""
+        self._job.start(self._read)
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._job.wait(), READ_SECONDS)
+
+    async def _read(self) -> None:
+        node, before = self._node, self._written
+        try:
+            fingerprint = await asyncio.to_thread(fingerprint_of, node.settings_file)
+            if fingerprint != self._fingerprint:
+                self._fingerprint = fingerprint
+                self._written = await asyncio.to_thread(load_settings, node.settings_file)
+        except (KvtierError, OSError):
+            self._written = None
+        if node.plan_state.accepted and before != self._written == node.settings:
+            node.plan_problem = ""  # the edit that was refused has been taken back
