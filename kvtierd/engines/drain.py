@@ -11,6 +11,7 @@ import dataclasses
 import time
 from collections.abc import Awaitable, Callable
 
+from kvtierd.base.wording import counted
 from kvtierd.plan.engine import EngineObservation
 
 DRAIN_SECONDS = 30.0  # before a restart or a stop
@@ -36,7 +37,7 @@ class Drained:
         if self.left is None:
             return f"it does not say how many requests it has; waited {self.seconds:.1f} s"
         if self.left:
-            return f"{self.left} request(s) were still running after {self.seconds:.0f} s and are cut off"
+            return f"{counted(self.left, 'request')} were still running after {self.seconds:.0f} s and are cut off"
         return f"drained in {self.seconds:.1f} s"
 
 

@@ -11,6 +11,7 @@ import dataclasses
 import time
 from collections.abc import Awaitable, Callable
 
+from kvtierd.base.wording import counted
 from kvtierd.engines.drain import Observe, drain
 from kvtierd.engines.talk import EngineRefusedError
 from kvtierd.errors import UnitError
@@ -52,7 +53,7 @@ class Switched:
     refusals: int
 
     def describe(self) -> str:
-        again = f", after {self.refusals} refusal(s) because of requests" if self.refusals else ""
+        again = f", after {counted(self.refusals, 'refusal')} because of requests" if self.refusals else ""
         return f"in {self.seconds:.1f} s{again}"
 
 
@@ -89,7 +90,7 @@ async def switch(
                 if drained.left:
                     raise UnitError(
                         f"{unit_id} was not without requests for {deadline_seconds:.0f} s",
-                        why=f"{drained.left} request(s) run or wait, and it does this between requests only",
+                        why=f"{counted(drained.left, 'request')} run or wait, and it does this between requests only",
                         hint="take it out of your balancer first, or wait longer: --wait",
                         code="engine.busy",
                     )

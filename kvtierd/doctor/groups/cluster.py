@@ -6,6 +6,7 @@ import ipaddress
 from collections.abc import Mapping
 from typing import Any
 
+from kvtierd.base.wording import counted
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.cluster.certificates.identity import check_identity
 from kvtierd.cluster.election.config import ElectorConfig
@@ -85,7 +86,7 @@ def voters(context: CheckContext) -> Outcome:
         return (
             ok(f"etcd with {count} members")
             if count >= 3
-            else warn(f"etcd with {count} member(s) cannot lose one")
+            else warn(f"etcd with {counted(count, 'member')} cannot lose one")
         )
     quorum = len(cluster.voters) // 2 + 1
     return ok(

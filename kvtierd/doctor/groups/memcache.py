@@ -156,7 +156,7 @@ async def confs(context: CheckContext) -> Outcome:
         "memcache.confs",
         lambda: [o for conf in files for o in check_file(context.view, conf, version, a3=a3)],
     )
-    return merge_outcomes(found, f"{len(files)} file(s) as MemCache {version} reads them")
+    return merge_outcomes(found, f"{counted(len(files), 'file')} as MemCache {version} reads them")
 
 
 @GROUP.check(
@@ -196,11 +196,11 @@ async def per_rank(context: CheckContext) -> Outcome:
             engine_bytes = min(same_pool, default=0)
             total, detail = size + engine_bytes * ranks, f"{format_size(size)} once (standalone pool process)"
             if engine_bytes:
-                detail += f" + {format_size(engine_bytes)} x {ranks} rank(s) = {format_size(total)}"
+                detail += f" + {format_size(engine_bytes)} x {counted(ranks, 'rank')} = {format_size(total)}"
             fix = "lower dram.size; beside a standalone pool process, engines have dram.size = 0GB"
         else:
             total, fix = size * ranks, ""
-            detail = f"{format_size(size)} x {ranks} rank(s) = {format_size(total)}"
+            detail = f"{format_size(size)} x {counted(ranks, 'rank')} = {format_size(total)}"
         found.append(_fits_memory(f"{conf.place}: {detail}", total, inventory)._replace(fix=fix))
     return worst(found, "; ".join(o.found for o in found) or "no size is set")
 

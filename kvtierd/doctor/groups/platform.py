@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from kvtierd.base.wording import counted
 from kvtierd.checks import (
     CheckContext,
     Group,
@@ -101,7 +102,9 @@ async def numa(context: CheckContext) -> Outcome:
     lost = [str(npu.device) for npu in inventory.npus if npu.numa_node is None]
     if lost and len(nodes) > 1:
         bad.append(note(f"the NUMA node of device {', '.join(lost)} is unknown"))
-    return worst(bad, f"{len(nodes)} node(s)") if nodes else unknown("the kernel lists no NUMA nodes")
+    return (
+        worst(bad, f"{counted(len(nodes), 'node')}") if nodes else unknown("the kernel lists no NUMA nodes")
+    )
 
 
 @GROUP.check(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from kvtierd.base.wording import counted
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.doctor.processes import CONF_VARIABLES, read_processes, user_processes
 from kvtierd.doctor.unit_files import Assignment, Unit, is_on, read_unit
@@ -283,7 +284,7 @@ def memlock(context: CheckContext) -> Outcome:
     found += [make(f"{', '.join(who)} may lock {size} bytes") for size, who in limited.items()]
     if own.file is None and not seen and not found:
         return absent("kvtierd.service is not installed and no engine runs")
-    return worst(found, "infinity" + (f", {seen} running engine(s)" if seen else ""))
+    return worst(found, "infinity" + (f", {counted(seen, 'running engine')}" if seen else ""))
 
 
 def _memlock_of(view: HostView, pid: int) -> str | None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 
+from kvtierd.base.wording import counted
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DiskHealth:
@@ -30,7 +32,7 @@ def complaints(health: DiskHealth) -> str:
     if health.temperature_ok is False:
         found.append("its temperature is outside its limits")
     if health.media_errors:
-        found.append(f"it has had {health.media_errors} media error(s)")
+        found.append(f"it has had {counted(health.media_errors, 'media error')}")
     return "; ".join(found)
 
 
