@@ -37,7 +37,7 @@ class Drained:
         if self.left is None:
             return f"it does not say how many requests it has; waited {self.seconds:.1f} s"
         if self.left:
-            return f"{counted(self.left, 'request')} were still running after {self.seconds:.0f} s and are cut off"
+            return f"after {self.seconds:.0f} s the stop cuts off {counted(self.left, 'request')} that had not finished"
         return f"drained in {self.seconds:.1f} s"
 
 

@@ -90,7 +90,7 @@ async def switch(
                 if drained.left:
                     raise UnitError(
                         f"{unit_id} was not without requests for {deadline_seconds:.0f} s",
-                        why=f"{counted(drained.left, 'request')} run or wait, and it does this between requests only",
+                        why=f"it still has {counted(drained.left, 'request')}, and it does this between requests only",
                         hint="take it out of your balancer first, or wait longer: --wait",
                         code="engine.busy",
                     )

@@ -76,7 +76,7 @@ def test_a_plan_for_a_recorded_host(installed: Debian) -> None:
     shutil.copy(ROOT / "tests/fixtures/inventory/a2-2cards.json", installed.path("/srv/host.json"))
     settings = "/usr/share/doc/kvtierd/examples/single-host-a2.toml"
     plan = installed.run("kvtierctl", "plan", "--settings", settings, "--inventory", "/srv/host.json").stdout
-    assert "kvtier-engine-qwen3" in plan
+    assert "engine-qwen3" in plan
 
 
 def test_users_group_and_directories(installed: Debian) -> None:

@@ -102,9 +102,7 @@ async def numa(context: CheckContext) -> Outcome:
     lost = [str(npu.device) for npu in inventory.npus if npu.numa_node is None]
     if lost and len(nodes) > 1:
         bad.append(note(f"the NUMA node of device {', '.join(lost)} is unknown"))
-    return (
-        worst(bad, f"{counted(len(nodes), 'node')}") if nodes else unknown("the kernel lists no NUMA nodes")
-    )
+    return worst(bad, counted(len(nodes), "node")) if nodes else unknown("the kernel lists no NUMA nodes")
 
 
 @GROUP.check(
