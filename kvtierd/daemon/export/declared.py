@@ -52,6 +52,7 @@ class ExporterState:
         problems: As listed by ``kvtierctl status``.
         events: The latest events, newest last; only for the status page.
         actions: Number of policy actions and advice since kvtierd started, by rule and outcome.
+        automatic_restarts: By unit, since the host booted; only for the status page.
     """
 
     now_seconds: float
@@ -64,6 +65,7 @@ class ExporterState:
     problems: Sequence[str] = ()
     events: Sequence[Event] = ()
     actions: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
+    automatic_restarts: Mapping[str, int] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -116,6 +116,7 @@ class MetricsServer:
             problems=state.problems,
             events=node.events.last(SHOWN_EVENTS),
             actions=dict(self._actions()),
+            automatic_restarts=state.automatic_restarts,
         )
 
     async def close(self) -> None:

@@ -120,6 +120,7 @@ def _status(state: ExporterState, history: History) -> dict[str, Any]:
                 "state": str(unit.state),
                 "reason": _text(unit.reason or ""),
                 "restarts": unit.restarts,
+                "automatic_restarts": state.automatic_restarts.get(unit.id, 0),
                 "since": unit.since_unix_seconds,
             }
             for unit in state.units[:MAX_SHOWN]

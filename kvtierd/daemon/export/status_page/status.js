@@ -198,7 +198,7 @@ function show(s) {
     const remarks = [u.reason, e.problem, e.registered === false ? "not registered with the MetaService" : "", e.l3_detached ? "L3 detached" : "",
       e.l3_load_p95_seconds > 1 ? "a load from L3 takes " + seconds(e.l3_load_p95_seconds) : "",
       e.l3_saving_requests ? number(e.l3_saving_requests) + " finished requests are still saving to L3" : ""];
-    const figures = [number(u.restarts), number(e.running), number(e.waiting), seconds(e.ttft_p50_seconds),
+    const figures = [number(u.automatic_restarts), number(e.running), number(e.waiting), seconds(e.ttft_p50_seconds),
       seconds(e.ttft_p95_seconds), number(e.failed_loads)];
     return row([[unitName(u.id), "w"], [u.state, "w " + (GOOD[u.state] || (u.state === "stopped" || u.state === "planned" ? "dim" : "warn"))],
       ...figures.map(text => [text, "n wide"]), [remarks.filter(Boolean).join("; "), "why dim"]]);
