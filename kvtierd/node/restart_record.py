@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import RESTARTS
@@ -13,6 +13,13 @@ from kvtierd.errors import StateError
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan
 from kvtierd.units.unit_state import UnitState
+
+
+class _Record(NamedTuple):
+    automatic: dict[str, int]
+    """By unit, the restarts that no operator asked for."""
+    applying: list[str]
+    """The digests of the plan that an apply is putting into force; empty if none is."""
 
 
 class RestartRecord:
@@ -25,8 +32,9 @@ class RestartRecord:
     def __init__(self, node: Node, restart_changed: Callable[[NodePlan], None]) -> None:
         self._node, self._restart_changed = node, restart_changed
         self._file = StateFile(node.runtime / RESTARTS.name, RESTARTS, node.events.damaged)
-        self._saved: tuple[dict[str, int], list[str]] = self._file.load(_parse, ({}, []))
-        self._earlier_counts, self._interrupted = self._saved  # the second: digests of the plan being applied
+        self._saved = self._file.load(_parse, _Record({}, []))
+        self._earlier_counts = self._saved.automatic
+        self._interrupted = self._saved.applying
 
     def automatic_restarts(self) -> dict[str, int]:
         """By unit, the restarts that no operator asked for; units without any are left out."""
@@ -39,13 +47,10 @@ class RestartRecord:
         if self._interrupted and self._node.plan_state.accepted:
             self._resume(plan)
         applying = any(r.pending and r.requester == "settings" for r in self._node.restarts.requests)
-        counts, digests = record = (
-            self.automatic_restarts(),
-            _digests(plan) if applying else self._interrupted,
-        )
+        record = _Record(self.automatic_restarts(), _digests(plan) if applying else self._interrupted)
         if record != self._saved:
             with contextlib.suppress(StateError):  # the status reports a full directory
-                self._file.write({"automatic": counts, "applying": digests})
+                self._file.write(record._asdict())
                 self._saved = record
 
     def _resume(self, plan: NodePlan) -> None:
@@ -64,9 +69,8 @@ class RestartRecord:
         node = self._node
         views = node.supervisor.views()
         under_way = {r.unit for r in node.restarts.requests if r.pending}
-        under_way -= {
-            v.id for v in views if v.state in {UnitState.BACKOFF, UnitState.FAILED}
-        }  # they are problems
+        # A unit that does not come up is a problem, not a note.
+        under_way -= {v.id for v in views if v.state in {UnitState.BACKOFF, UnitState.FAILED}}
         if self._interrupted:
             under_way |= {v.id for v in views if v.stale or v.state is UnitState.STARTING}
         notes = [f"restarts are under way: {listed(sorted(under_way))}"] if under_way else []
@@ -81,5 +85,6 @@ def _digests(plan: NodePlan) -> list[str]:
     return [unit.digest for unit in plan.units]
 
 
-def _parse(content: dict[str, Any]) -> tuple[dict[str, int], list[str]]:
-    return {unit: int(count) for unit, count in content["automatic"].items()}, list(content["applying"])
+def _parse(content: dict[str, Any]) -> _Record:
+    counts = {unit: int(count) for unit, count in content["automatic"].items()}
+    return _Record(counts, list(content["applying"]))
