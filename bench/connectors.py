@@ -1,7 +1,7 @@
 """``python -m bench.connectors``: what kvtierd costs an engine with upstream's connector, beside one started by hand.
 
 Every figure comes from pairs: the same work for both engines, one right after the other, in random order.
-docs/benchmarks.md describes the method.
+bench/README.md describes the method.
 """
 
 from __future__ import annotations

@@ -222,8 +222,10 @@ def test_logs_are_safe_on_a_terminal_and_as_they_are_in_a_file(terminal, capsys)
 def test_json_has_what_was_written(terminal, verb):
     with answering(LINE):
         told = terminal(lambda: kvtierctl(*verb.split(), "--json"))
-    assert json.dumps(LINE) in told
-    json.loads(told)
+    document, _, warning = told.partition("kvtierctl: warning: ")  # a terminal shows stderr too
+    assert json.dumps(LINE) in document
+    json.loads(document)
+    assert "\x1b" not in warning
 
 
 def test_a_locale_without_the_characters_is_no_reason_to_fail(monkeypatch):

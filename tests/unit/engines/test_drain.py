@@ -44,7 +44,7 @@ async def test_a_short_lull_is_not_the_end():
 async def test_what_is_cut_off_is_said():
     outcome = await run(Script((3, 2)), deadline=4)
     assert (outcome.left, outcome.complete) == (5, False)
-    assert outcome.describe() == Mentions("5 request", "running")
+    assert outcome.describe() == Mentions("cuts off 5 requests", "not finished")
     assert outcome.seconds < 6
 
 
