@@ -107,7 +107,7 @@ test-cluster: setup  ## whole clusters of real daemons and what each fault costs
 test-endurance: setup  ## a simulated week of load and faults on three nodes; MINUTES=N, SEED=S, FAULTS=N, ONLY="KIND ..." (root, an hour)
 	@$(BIN)/python tests/endurance/run.py $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) $(if $(FAULTS),--faults $(FAULTS)) $(if $(ONLY),--only $(ONLY))
 
-test-gateway: setup  ## the real SMG under replacements and faults; failed requests, latency and cache share as a table, and the recipes of the manual (50 minutes)
+test-gateway: setup  ## the real SMG under replacements and faults; failed requests, latency and cache share as a table, and the recipes of the manual (half an hour or more)
 	test -x $(ANSIBLE)/bin/ansible-playbook || { $(BIN)/python -m venv $(ANSIBLE) && $(ANSIBLE)/bin/python -m pip install --quiet --disable-pip-version-check -r tests/gateway/ansible-requirements.txt; }
 	ANSIBLE_PLAYBOOK=$(ANSIBLE)/bin/ansible-playbook $(BIN)/pytest -rs tests/gateway $(PYTEST_ARGS)
 

@@ -113,6 +113,11 @@ def peers(lab):
     return {peer["name"]: (peer["role"], peer["voter"]) for peer in lab.json("host-a", "peers")["peers"]}
 
 
+def wait_for_roles(lab, roles):
+    """A node that has just started reports no role in its first greeting, and the right one in the next."""
+    wait_until(lambda: roles.items() <= peers(lab).items(), 30, lambda: str(peers(lab)))
+
+
 def test_every_block_of_the_page_is_run_here():
     marks = re.findall(r"<!-- tested: (\S+) -->", PAGE)
     assert set(marks) == set(re.findall(r'\.follow\("([\w-]+)"', Path(__file__).read_text()))
@@ -173,7 +178,7 @@ class TestWithPoolHolders:
         prompts, before = store_blocks(lab), lab.pids()
         with no_request_fails():
             lab.follow("add-host")
-            assert peers(lab)["host-d"] == ("follower", False)
+            wait_for_roles(lab, {"host-d": ("follower", False)})
             lab.members.append("host-d")
             lab.settle(pool_mib=384, workers=5)
         assert (lab.restarted(before), lost(lab, prompts)) == (set(), [])
@@ -191,12 +196,14 @@ class TestWithPoolHolders:
             lab.follow("replace-host")
             lab.members.append("host-e")
             lab.settle(pool_mib=384, workers=4)
-        assert peers(lab) == {
+        roles = {
             "host-a": ("master", True),
             "host-b": ("follower", True),
             "host-d": ("follower", False),
             "host-e": ("follower", True),
         }
+        wait_for_roles(lab, roles)
+        assert peers(lab) == roles
         assert not lab.restarted(before)
         assert_one_hosts_share_is_lost(lab, prompts)
 

@@ -1,7 +1,7 @@
 """An HTTP/1.1 client for many concurrent streams that delivers each chunk as soon as it is read.
 
 It is built directly on asyncio protocols. A library that wakes a task for every chunk takes twice the CPU time
-(``make bench-load``) and adds the task's scheduling delay to each timestamp.
+and adds the task's scheduling delay to each timestamp.
 """
 
 from __future__ import annotations
