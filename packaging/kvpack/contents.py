@@ -7,7 +7,7 @@ import json
 import re
 from pathlib import Path
 
-from kvpack import completion, conffile, man
+from kvpack import completion, conffile, man, manual
 from kvpack.stage import HOME, SITE, write_gzip, write_text
 
 SYSTEM = {
@@ -38,15 +38,11 @@ def stage_system(root: Path, source: Path, *, version: str, epoch: int) -> None:
         write_gzip(root / f"usr/share/man/man{name[-1]}" / f"{name}.gz", text)
     write_text(root / "usr/share/bash-completion/completions/kvtierctl", completion.bash())
     documents = root / "usr/share/doc/kvtierd"
-    for path in sorted(p for p in (source / "examples").rglob("*") if p.is_file()):
-        write_text(documents / path.relative_to(source), path.read_text(encoding="utf-8"))
+    for path, text in manual.installed_files(source).items():
+        write_text(documents / path, text)
     for name in EXAMPLE_DROP_INS:
         text = (source / "systemd" / name).read_text(encoding="utf-8")
         write_text(documents / "examples/kvtierd.service.d" / name, text)
-    for path in sorted(p for p in (source / "docs").iterdir() if p.suffix in {".md", ".svg"}):
-        write_text(documents / path.name, path.read_text(encoding="utf-8"))
-    for path in sorted((source / "docs/dashboards").iterdir()):
-        write_text(documents / "dashboards" / path.name, path.read_text(encoding="utf-8"))
 
 
 def stage_format(

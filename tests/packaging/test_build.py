@@ -114,6 +114,7 @@ def test_contents_of_the_deb(dist: Path) -> None:
         "/usr/lib/tmpfiles.d/kvtierd.conf", "/usr/share/kvtierd/kvtierd.toml", "/usr/share/man/man8/kvtierd.8.gz",
         "/usr/share/man/man1/kvtierctl.1.gz", "/usr/share/man/man5/kvtierd.toml.5.gz",
         "/usr/share/bash-completion/completions/kvtierctl", "/usr/share/zsh/vendor-completions/_kvtierctl",
+        "/usr/share/doc/kvtierd/README.md", "/usr/share/doc/kvtierd/plugins/kvtierd-vllm/README.md",
         "/usr/share/doc/kvtierd/operator.md", "/usr/share/doc/kvtierd/copyright", f"{SITE}/kvtierd/daemon/loop.py",
     ):  # fmt: skip
         assert path in files, path

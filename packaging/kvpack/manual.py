@@ -1,0 +1,53 @@
+"""Lays out the manual as the package installs it, with links that work there.
+
+The pages of docs/ lie at the top, where alerts and man pages look for them. All other files keep their path.
+"""
+
+from __future__ import annotations
+
+import os.path
+import re
+from pathlib import Path
+
+FILES = (
+    "README.md",
+    "docs/*.md",
+    "docs/*.svg",
+    "docs/dashboards/*",
+    "examples/**/*",
+    "plugins/*/README.md",
+)
+_RELATIVE_LINK = re.compile(r"\[(?P<label>[^\[\]]+)\]\((?P<path>[\w./-]+)(?P<anchor>#[\w-]*)?\)")
+
+
+def installed_files(source: Path) -> dict[Path, str]:
+    """The text of each file, by its path below the package's directory of documents."""
+    texts = {
+        path.relative_to(source): path.read_text(encoding="utf-8")
+        for pattern in FILES
+        for path in sorted(source.glob(pattern))
+        if path.is_file()
+    }
+    shipped = {*texts, *(directory for path in texts for directory in path.parents)}
+    return {
+        _installed(path): _relinked(path, text, shipped) if path.suffix == ".md" else text
+        for path, text in texts.items()
+    }
+
+
+def _installed(path: Path) -> Path:
+    return path.relative_to("docs") if path.is_relative_to("docs") else path
+
+
+def _relinked(page: Path, text: str, shipped: set[Path]) -> str:
+    """Points each link to the installed file. A link to a file that is not installed says where to find it."""
+
+    def relink(link: re.Match[str]) -> str:
+        target = Path(os.path.normpath(page.parent / link["path"]))
+        if target not in shipped:
+            place = f"`{target}` in the source"
+            return place if link["label"] == str(target) else f"{link['label']} [{place}]"
+        path = os.path.relpath(_installed(target), _installed(page).parent)
+        return f"[{link['label']}]({path}{link['anchor'] or ''})"
+
+    return _RELATIVE_LINK.sub(relink, text)
