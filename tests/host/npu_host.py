@@ -170,7 +170,8 @@ class NpuHost:
             systemctl stop 'kvtier-*'
             systemctl reset-failed
             systemctl start docker
-            docker ps --all --quiet | xargs --no-run-if-empty docker rm --force
+            # docker refuses to remove a container that it is already removing.
+            until docker ps --all --quiet | xargs --no-run-if-empty docker rm --force; do sleep 0.2; done
             rm -rf /var/lib/kvtierd/* /run/kvtierd/* /var/log/kvtierd/* /etc/kvtierd/conf.d/* /dev/shm/*
             systemd-tmpfiles --create kvtierd.conf
             systemctl restart ascend-driver

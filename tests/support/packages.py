@@ -22,10 +22,10 @@ NEXT_VERSION, OTHER_VERSION = "99.0.0", "99.1.0"
 OTHER_SETTINGS = "# What this version says about its settings.\n"
 
 
-def build(out: Path, *arguments: str, source: Path = ROOT) -> Path:
+def build(out: Path, *arguments: str, source: Path = ROOT, python: str = sys.executable) -> Path:
     """Packages of this machine's architecture."""
     command = [
-        sys.executable,
+        python,
         str(source / "packaging/build.py"),
         "--out",
         str(out),
@@ -47,9 +47,13 @@ def released(commit: str = RELEASED_COMMITS[0]) -> Path:
             pytest.skip(f"the released commit {commit} is not in this checkout: git fetch --unshallow")
         with tempfile.TemporaryDirectory(dir=out.parent) as source:
             subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
+            # The build reads the dependencies from what is installed, so a release needs its own environment.
+            set_up = ["make", "-C", source, ".venv/.packages-ready", "VENV=.venv", f"PYTHON={sys.executable}"]
+            subprocess.run(set_up, check=True, timeout=900)
+            python = f"{source}/.venv/bin/python"
             wheels = str(ROOT / ".cache/packages")
             fast = ["--fast"] if commit != RELEASED_COMMITS[0] else []  # the first release has no such option
-            build(out, "--form", "deb", "--cache", wheels, *fast, source=Path(source))
+            build(out, "--form", "deb", "--cache", wheels, *fast, source=Path(source), python=python)
 
     return cached(f"packaging/released-{commit}-{X_Y}", fill)
 
