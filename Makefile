@@ -124,10 +124,10 @@ test-conf: setup  ## conf check against the real MemCache; SEED=S generates othe
 test-observe: setup  ## dashboards, alerts and the status page in the real Prometheus and Chromium (says what is missing)
 	$(BIN)/pytest -rs tests/observe $(PYTEST_ARGS)
 
-test-workload: setup  ## bench run and compare, and hit rates by size, over the real pool (minutes)
+test-workload: setup  ## bench run and compare, and hit rates by size, over the real pool (a quarter of an hour)
 	$(BIN)/pytest -rs $(WORKLOAD) $(PYTEST_ARGS)
 
-test-engines: setup  ## vLLM and SGLang with upstream's connectors on the CPU, and their faults (ROUNDS=2); installs them into a cache (GBs)
+test-engines: setup  ## vLLM and SGLang with upstream's connectors on the CPU, and their faults (ROUNDS=2); installs them into a cache (40 minutes, GBs)
 	@$(SET_UP_ASCEND)
 	@$(SET_UP_SGLANG)
 	$(BIN)/pytest -rs tests/engines $(PYTEST_ARGS)
@@ -136,7 +136,7 @@ test-aisbench: setup  ## kvtierctl bench and the real AISBench side by side; ins
 	test -x $(AISBENCH)/bin/ais_bench || { $(BIN)/python -m venv $(AISBENCH) && $(AISBENCH)/bin/python -m pip install --quiet --disable-pip-version-check -r tests/aisbench/requirements.txt; }
 	AISBENCH=$(AISBENCH)/bin/ais_bench $(BIN)/pytest -rs tests/aisbench $(PYTEST_ARGS)
 
-test-systemd: setup  ## units, daemon, faults and the packages inside a booted systemd (root)
+test-systemd: setup  ## units, daemon, faults and the packages inside a booted systemd (root, half an hour)
 	$(BIN)/pytest -rs tests/systemd/test_systemd.py $(PYTEST_ARGS)
 	$(MAKE) $(VENV)/.packages-ready
 	$(BIN)/pytest -rs tests/systemd --ignore tests/systemd/test_systemd.py --ignore tests/systemd/guest $(PYTEST_ARGS)
@@ -161,7 +161,7 @@ $(VENV)/.packages-ready: $(VENV)/.ready packaging/requirements.txt
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r packaging/requirements.txt
 	touch $@
 
-test-packages: $(VENV)/.packages-ready  ## packages and sdist: built twice, checked, installed into a small Debian (minutes)
+test-packages: $(VENV)/.packages-ready  ## packages and sdist: built twice, checked, installed into a small Debian (20 minutes)
 	$(BIN)/pytest -rs tests/packaging --ignore tests/packaging/test_aarch64.py $(PYTEST_ARGS)
 
 test-aarch64: $(VENV)/.packages-ready  ## the arm64 packages' demo on an emulated aarch64 machine (root, a quarter of an hour)
