@@ -18,7 +18,7 @@ from kvtierd.errors import KvtierError
 from kvtierd.host.inventory import take_inventory
 from kvtierd.host.view import HostView
 from kvtierd.node.assembly import inventory_of_this_host, plan_for
-from kvtierd.node.host_plan import beside_last_plan, owned_pids_and_pages
+from kvtierd.node.host_plan import beside_last_plan, owned_pids_and_pages, without_ended_listeners
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
 from kvtierd.plugins import PluginSet
@@ -81,6 +81,7 @@ def build_context(
                 KvtierError
             ):  # only root can read the ledger; without it our own pages count as foreign
                 pids, pages = await owned_pids_and_pages(settings, found)
+            found = await without_ended_listeners(found)
         made = await asyncio.to_thread(
             lambda: plan_for(settings, found, plugins, owned_pids=pids, owned_pages=pages)
         )

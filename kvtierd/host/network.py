@@ -6,6 +6,7 @@ The live host is read with psutil. Under another root only files are available: 
 from __future__ import annotations
 
 import socket
+from collections.abc import Iterable
 
 import psutil
 
@@ -67,6 +68,16 @@ def read_ports(view: HostView) -> tuple[PortOwner, ...]:
     return tuple(
         _with_process_name(PortOwner(address=address, port=port, pid=pid))
         for (port, address), pid in sorted(owners.items())
+    )
+
+
+def still_listening(owners: Iterable[PortOwner]) -> tuple[PortOwner, ...]:
+    """Those of an earlier ``read_ports`` of this host whose socket and process still exist."""
+    listening = {(one.port, one.address) for one in listeners_on(ALL_PORTS)}
+    return tuple(
+        owner
+        for owner in owners
+        if (owner.port, owner.address) in listening and (owner.pid is None or psutil.pid_exists(owner.pid))
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from kvtierd.host.network import still_listening
 from kvtierd.host.view import HostView
 from kvtierd.node.adjusted import adjustments_file, read_adjustments
 from kvtierd.node.assembly import inventory_of_this_host, plan_for
@@ -43,6 +44,7 @@ async def plan_this_host(
         inventory_of_this_host(settings, plugins), container_problems(settings, HostView())
     )
     pids, pages = await owned_pids_and_pages(settings, inventory)
+    inventory = await without_ended_listeners(inventory)
     plan = await asyncio.to_thread(
         lambda: plan_for(
             settings,
@@ -73,3 +75,14 @@ async def owned_pids_and_pages(settings: Settings, inventory: Inventory) -> tupl
     """The pids of kvtierd's running units, and the number of hugepages it has reserved."""
     pages = await owned_pages(settings, inventory.default_hugepage_size_bytes)
     return await asyncio.to_thread(owned_pids, Path(settings.paths.runtime)), pages
+
+
+async def without_ended_listeners(inventory: Inventory) -> Inventory:
+    """Drops the listeners that have ended since the inventory was taken. Call it after ``owned_pids_and_pages``.
+
+    A unit that has stopped in between is no longer among the owned processes, so its ports would count as taken.
+    """
+    if not inventory.ports_in_use:
+        return inventory
+    ports = await asyncio.to_thread(still_listening, inventory.ports_in_use)
+    return inventory.model_copy(update={"ports_in_use": ports})
