@@ -21,6 +21,16 @@ class GatewayError(KvtierError):
     code = "gateway"
 
 
+class GatewayRefusedError(GatewayError):
+    """The gateway answered with a status that does not mean success."""
+
+    code = "gateway.refused"
+
+    def __init__(self, url: str, status: int, *, hint: str = "") -> None:
+        super().__init__(f"{url} answered with status {status}", hint=hint)
+        self.status = status
+
+
 async def list_workers(
     plan: GatewayPlan, driver: GatewayDriver, *, timeout_seconds: float = 2.0
 ) -> dict[str, WorkerState]:
@@ -68,10 +78,10 @@ async def ask(base_url: str, call: HttpCall | None, read: Callable[[bytes], T], 
     except HttpError as error:
         raise GatewayError(error.message, why=error.why, code="gateway.no-answer") from error
     if answer.status not in call.ok:
-        raise GatewayError(
-            f"{url} answered with status {answer.status}",
+        raise GatewayRefusedError(
+            url,
+            answer.status,
             hint="it was started with another key: kvtierctl restart gateway" if answer.status == 401 else "",
-            code="gateway.refused",
         )
     try:
         return read(answer.body)

@@ -66,7 +66,15 @@ async def prove_handover(
         "max_tokens": options.max_tokens,
     }
     call = HttpCall(path="/v1/completions", body=body, bearer_file=key_file)
-    prompt_tokens = await client.ask(gateway.url, call, _prompt_tokens, options.deadline_seconds)
+    try:
+        prompt_tokens = await client.ask(gateway.url, call, _prompt_tokens, options.deadline_seconds)
+    except client.GatewayRefusedError as error:
+        if error.status in {400, 413}:
+            error.why = f"a prompt of {options.length:,} characters was refused"
+            error.hint = "if it is too long for the engines' max-model-len, lower --length or --max-tokens"
+        elif error.status == 401:
+            error.hint = "give the clients' key with --api-key-file"
+        raise
     if not counted:
         return HandoverProof(model, prompt_tokens, None)
     deadline = time.monotonic() + COUNTED_SECONDS
