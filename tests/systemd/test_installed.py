@@ -28,7 +28,7 @@ CLIENT = """
     import json, pathlib, sys, time
     from kvtierd.workload.stream import complete
     answers, failures, longest = 0, [], 0.0
-    out = pathlib.Path("/mnt/client.json")
+    out = pathlib.Path("/mnt/client.new")
     while not pathlib.Path("/mnt/enough").exists():
         started = time.monotonic()
         try:
@@ -38,6 +38,7 @@ CLIENT = """
             failures.append(str(error))
         longest = max(longest, time.monotonic() - started)
         out.write_text(json.dumps([answers, failures[:5], longest]))
+        out.replace("/mnt/client.json")  # the test reads it at any moment
         time.sleep(0.05)
 """
 
