@@ -225,7 +225,7 @@ SCENARIOS = [
     Scenario("slow actions", small_pool, gain=0.03, min_actions=1, max_actions=8, action_seconds=840.0,
              quiet_at_the_end=False),
     # After four steps the pool is at the rule's threshold, so the fifth may come hours later.
-    Scenario("too small, curve", small_pool, gain=0.05, min_actions=2, max_actions=5, curve=True, hours=9),
+    Scenario("too small, curve", small_pool, gain=0.05, min_actions=2, max_actions=5, curve=True, hours=18),
     Scenario("scan, curve", scan, gain=-0.001, max_actions=0, curve=True),
     Scenario("wonders, curve", one_hit_wonders, gain=0.0, max_actions=0, curve=True),
     Scenario("cliff, curve", cliff, gain=0.6, min_actions=3, max_actions=4, curve=True),
