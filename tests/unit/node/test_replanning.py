@@ -64,6 +64,7 @@ class Host:
 def host(tmp_path, monkeypatch):
     made = Host(tmp_path)
     monkeypatch.setattr(host_plan, "inventory_of_this_host", made.take_inventory)
+    monkeypatch.setattr(host_plan, "still_listening", tuple)  # the recorded listeners are not on this machine
     monkeypatch.setattr(applier, "reserve_hugepages", made.reserve)
     return made
 
