@@ -18,6 +18,7 @@ KEYS = (
     "double_masters",
     "epoch_faults",
     "stuck",
+    "starved",
     "runs",
     "faults",
     "partitions",

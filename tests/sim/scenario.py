@@ -13,9 +13,11 @@ from tests.sim.world import Node, World, make_config
 
 Profile = Literal["calm", "rough"]
 NAMES = ("a", "b", "c", "d", "e")
-STUCK_SECONDS = (
-    3600.0  # faults heal within 30 s; without an election for so long something is wrong with the elector
-)
+# Faults can prevent an election for any length of time: every restart of a voter begins its wait anew. So after
+# STARVED_SECONDS without one they pause. STUCK_SECONDS leaves time for the last fault to end (30 s), for the longest
+# promise (73 s), and for attempts that a lossy network spoils.
+STARVED_SECONDS = 3600.0
+STUCK_SECONDS = 300.0
 REAL_DRIFT = 1e-4
 
 
@@ -63,7 +65,7 @@ class Scenario:
         self._lost_at: float | None = None
         self._planned = False
         self._healthy_at = 0.0
-        self._healing = 0
+        self._faults_paused = False
         count = voters or (3 if draw() < 0.7 else 5)
         names = NAMES[:count]
         # One voter with an older, shorter list: the mistake that the digest is for.
@@ -111,14 +113,26 @@ class Scenario:
         """Plays until so many leases were gained, or something went wrong."""
         world = self.world
         while world.elections < elections and not world.violations:
-            seen, before = world.elections, world.now
-            world.run(seen + 1, latest=before + STUCK_SECONDS)
-            if world.elections == seen and not world.violations:
-                world.counts["stuck"] += 1
-                world.violate(f"no master for {STUCK_SECONDS:g} s: {self._why_stuck()}")
+            if not self._elects_within(STARVED_SECONDS):
+                self._pause_faults()
         self.result.counts = Counter(world.counts, elections=world.elections, runs=1)
         self.result.violations = [f"{self.label} {what}" for what in world.violations]
         return self.result
+
+    def _elects_within(self, seconds: float) -> bool:
+        """Plays until the next election. A violation ends the wait too."""
+        world, seen = self.world, self.world.elections
+        world.run(seen + 1, latest=world.now + seconds)
+        return world.elections > seen or bool(world.violations)
+
+    def _pause_faults(self) -> None:
+        """Starts no fault until the next election, which must come soon. The network stays as bad as it is."""
+        self.world.counts["starved"] += 1
+        self._faults_paused = True
+        if not self._elects_within(STUCK_SECONDS):
+            self.world.counts["stuck"] += 1
+            self.world.violate(f"no master after {STUCK_SECONDS:g} s without faults: {self._why_stuck()}")
+        self._faults_paused = False
 
     def _why_stuck(self) -> str:
         parts = []
@@ -176,6 +190,8 @@ class Scenario:
     def _strike(self, *_: object) -> None:
         world, choose = self.world, self.random.random
         world.at(self._pause(), self._strike)
+        if self._faults_paused:
+            return
         node = self.random.choice(self.nodes)
         if choose() < 0.6:
             node = world.nodes.get(world.master, node)

@@ -28,4 +28,4 @@ FIRST_RUN = {
 def test_the_simulation_catches(name):
     elections, how = hunt(name, seed=1, first_run=FIRST_RUN.get(name, 0))
     assert how, f"{elections} elections and nothing was noticed"
-    assert "no master for" not in how
+    assert "no master after" not in how

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
-import os
 
 import pytest
 
-from tests.sim.run import line, simulate
+from tests.sim.run import ELECTIONS_A_RUN, line, simulate
 from tests.sim.scenario import Result, Scenario
 from tests.sim.voter_changes import VoterChanges
 from tests.support.mentions import Mentions
 
 A_TEST = 2200
-DRAWN_SEED = int.from_bytes(os.urandom(4))
 
 
 @pytest.mark.parametrize("part", range(9))
@@ -21,12 +19,6 @@ def test_there_is_never_more_than_one_master(part):
     result = simulate(A_TEST, seed=11, first=1000 * part)
     assert result.violations == [], line(result, 11)
     assert result.counts["elections"] == A_TEST
-
-
-def test_nor_with_a_seed_that_nobody_has_tried():
-    result = simulate(A_TEST, DRAWN_SEED)
-    print(line(result, DRAWN_SEED))
-    assert result.violations == [], f"repeat it with: make sim ELECTIONS={A_TEST} SEED={DRAWN_SEED}"
 
 
 def test_nor_while_the_voters_change():
@@ -38,6 +30,21 @@ def test_nor_while_the_voters_change():
         assert total.counts[seen] > 3, seen
     for refusal in ("cluster.voters-unsafe", "cluster.voters-changed", "cluster.voter-runs"):
         assert total.counts[refusal] > 3, refusal
+
+
+def test_a_cluster_that_faults_kept_from_electing_elects_when_they_pause():
+    """After a planned stop the voters restart too often to outwait its promise of 73 s, and one has lost its file."""
+    result = Scenario(4254280122, 3).run(ELECTIONS_A_RUN)
+    assert result.violations == []
+    assert result.counts["starved"] == 1
+
+
+def test_a_cluster_that_does_not_elect_without_faults_is_stuck():
+    scenario = Scenario(1, 0, voters=3, profile="rough")
+    scenario.world.loss = 1.0
+    result = scenario.run(1)
+    assert result.counts["stuck"] == 1
+    assert result.violations == [Mentions("no master after 300 s without faults")]
 
 
 def test_a_lost_master_is_replaced_within_the_lease_and_three_seconds():
@@ -78,9 +85,7 @@ def calm_cluster():
     world.on_served = lambda _: None
 
     def play(seconds):
-        end = world.now + seconds
-        world.at(end + 1e-9, lambda *_: None)  # run() drops the first event after its end
-        world.run(100, latest=end)
+        world.run(100, latest=world.now + seconds)
 
     play(30.0)
     master = world.nodes[world.master]

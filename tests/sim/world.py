@@ -65,10 +65,10 @@ class World:
         """Plays events until so many leases were gained, something is wrong or the time is over."""
         heap, pop = self.heap, heapq.heappop
         while self.elections < elections and not self.violations:
-            when, _, call, first, second = pop(heap)
-            if when > latest:
+            if not heap or heap[0][0] > latest:
                 self.now = latest
                 return
+            when, _, call, first, second = pop(heap)
             self.now = when
             call(first, second)
 
