@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Annotated, Any
 
 import typer
@@ -19,8 +20,10 @@ from kvtierd.cli.common import (
 )
 from kvtierd.cli.completion import EngineArgument, UnitArgument, unit_names
 from kvtierd.control.messages import message_dict
-from kvtierd.errors import KvtierError, UsageError
+from kvtierd.errors import KvtierError, PlanError, UsageError
 from kvtierd.quantities import format_duration
+
+PLAN_POLL_SECONDS = 0.1
 
 MoreUnits = Annotated[list[str] | None, typer.Argument(help="Further units.", autocompletion=unit_names)]
 WaitOption = Annotated[
@@ -54,7 +57,7 @@ def start(
         _control("start", unit, settings, socket, wait, as_json)
         return
     with connect(settings, socket) as client:
-        ids = _resolve(client, [unit, *more]) if more else [u.id for u in client.status().units]
+        ids = _resolve(client, [unit, *more], wait) if more else _all_units(client, wait)
         _start_each(client, ids, 0.0)  # at once, since they wait for one another
         units = _start_each(client, ids, wait)
         # One that was ready may have ended, or been stopped by somebody else, while the others were starting.
@@ -85,7 +88,7 @@ def restart(
         return
     units = []
     with connect(settings, socket) as client:
-        remaining = _resolve(client, [unit, *more])
+        remaining = _resolve(client, [unit, *more], wait)
         try:
             while remaining:
                 units.append(client.control_unit(remaining.pop(0), "ACTION_RESTART", wait, force=force).unit)
@@ -118,9 +121,10 @@ def stop(
         return
     with connect(settings, socket) as client:
         if more:
-            ids = _resolve(client, [unit, *more])
+            ids = _resolve(client, [unit, *more], wait)
             units = [client.control_unit(unit_id, "ACTION_STOP", wait).unit for unit_id in ids]
         else:
+            _planned_status(client, wait)
             units = list(client.stop_all(wait).units)
     _show_all(units, as_json, wanted={"stopped", "failed"} if all_units or wait > 0 else set())
 
@@ -180,11 +184,39 @@ def _start_each(client: Any, ids: list[str], wait_seconds: float) -> list[Any]:
     return units
 
 
-def _resolve(client: Any, names: list[str]) -> list[str]:
+def _planned_status(client: Any, wait_seconds: float) -> Any:
+    """The status, once the daemon knows its units: at its first start it answers before it has planned them."""
+    deadline = time.monotonic() + wait_seconds
+    while not (status := client.status()).units and status.planning:
+        if time.monotonic() >= deadline:
+            raise PlanError(
+                "this node has no units yet",
+                why="kvtierd is still making its first plan",
+                hint="try again, or allow more time with --wait",
+                code="plan.none",
+            )
+        time.sleep(PLAN_POLL_SECONDS)
+    return status
+
+
+def _all_units(client: Any, wait_seconds: float) -> list[str]:
+    """The ids of all units. Without a plan that is an error, except on a witness, which has a role and never a plan."""
+    status = _planned_status(client, wait_seconds)
+    if status.problems and not (status.units or status.node or status.role):
+        raise PlanError(
+            "this node has no units, because no plan is in force",
+            why="\n".join(status.problems),
+            hint="remove the cause, then run kvtierctl apply",
+            code="plan.none",
+        )
+    return [unit.id for unit in status.units]
+
+
+def _resolve(client: Any, names: list[str], wait_seconds: float) -> list[str]:
     """The units' ids, each once. Called before any action, so that a misspelled name changes nothing."""
     from kvtierd.plan.units import resolve_unit
 
-    known = [unit.id for unit in client.status().units]
+    known = [unit.id for unit in _planned_status(client, wait_seconds).units]
     return list(dict.fromkeys(resolve_unit(name, known) for name in names))
 
 
@@ -202,6 +234,7 @@ def _control(
     action: str, unit: str, settings: Any, socket: Any, wait: float, as_json: bool, *, force: bool = False
 ) -> None:
     with connect(settings, socket) as client:
+        _planned_status(client, wait)
         reply = client.control_unit(unit, f"ACTION_{action.upper()}", wait, force=force)
     answer = reply.unit
     final_warnings.update(filter(None, [reply.note]))

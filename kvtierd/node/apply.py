@@ -464,6 +464,7 @@ class SettingsApplier:
         if self.accepted:
             node.plan_state = PlanState.INCOMPLETE if new.gaps else PlanState.COMPLETE
         await self._on_plan()
+        node.supervisor.wake()
         self._report_problems(plan, await asyncio.to_thread(writable_program_warnings, plan))
         changed = len(reply.stale_units) + len(reply.changed_down_units)
         if written or changed or reply.new_units or reply.removed_units:

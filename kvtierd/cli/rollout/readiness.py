@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 from kvtierd.base.wording import state_sentence
@@ -22,10 +23,16 @@ def watched_units(before: pb.StatusReply, change: pb.ReloadReply, now: pb.Status
     return [u for u in now.units if u.state != "stopped" and u.id not in unhealthy]
 
 
-def check_units(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> RolloutCheck:
-    """Passes when the watched units are ready with the new settings. ``now`` may still show the old plan."""
+def check_units(
+    before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply, planned: Collection[str] = ()
+) -> RolloutCheck:
+    """Passes when the watched units are ready with the new settings.
+
+    ``now`` may still show the old plan, or none. ``planned`` are the ids of the new one: ``change`` does not name those
+    that the daemon's own first plan, or another reload, added just before.
+    """
     changed, earlier = changed_units(change), {u.id: u for u in before.units}
-    waiting = [f"{name} has not started" for name in sorted(changed - {u.id for u in now.units})]
+    waiting = [f"{name} has not started" for name in sorted({*changed, *planned} - {u.id for u in now.units})]
     units = watched_units(before, change, now)
     for unit in units:
         old = earlier.get(unit.id, pb.Unit())

@@ -103,7 +103,7 @@ class RolloutWatch:
         workers = set(plan.gateway.workers if plan.gateway else ())
         while True:
             status = self._status()
-            checks = [check_units(self._before, self._change, status)]
+            checks = [check_units(self._before, self._change, status, [u.id for u in plan.units])]
             engines = workers & {u.id for u in watched_units(self._before, self._change, status)}
             if engines and checks[0].result == "pass":
                 checks.append(check_routing(engines, status))

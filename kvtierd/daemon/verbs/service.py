@@ -76,6 +76,8 @@ class NodeVerbs:
         """The node as last seen."""
         await asyncio.gather(self._node.supervisor.refresh_lines(), self._status.settings_watch.refresh())
         reply = status_message(self._status.read())
+        plan = self._node.plan
+        reply.planning = not reply.units and (bool(plan.units) if plan else not self._node.planned)
         for unit in reply.units:
             unit.other_parts.extend(part_messages(self._whole.others(unit.id)))
         self._policy.decisions(reply)

@@ -142,6 +142,13 @@ def test_a_restarted_unit(now, result):
     assert check_units(status(), pb.ReloadReply(stale_units=["e"]), now).result == result
 
 
+def test_units_that_another_reload_has_just_planned_are_waited_for():
+    nothing, unchanged = pb.StatusReply(), pb.ReloadReply()
+    check = check_units(nothing, unchanged, nothing, ["e"])
+    assert (check.result, check.detail) == ("unknown", "e has not started")
+    assert check_units(nothing, unchanged, status(), ["e"]).result == "pass"
+
+
 def test_a_unit_that_had_failed_before():
     failed = status(state="failed", since=5)
     assert check_units(failed, pb.ReloadReply(changed_down_units=["e"]), failed).result == "unknown"
