@@ -15,6 +15,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from kvtierd.base.liveness import is_zombie
 from kvtierd.base.sockets import listeners_on
 from kvtierd.endpoint.clients import Identity
 
@@ -56,10 +57,12 @@ def socket_inode(local: HostPort, remote: HostPort) -> int | None:
 
 
 def identity_of(pid: int) -> Identity | None:
-    """The process with this id now; ``None`` if there is none."""
+    """The process with this id now; ``None`` if there is none, or only a zombie."""
     try:
-        stat = Path(f"/proc/{pid}/stat").read_bytes()
-        return Identity(pid, int(stat[stat.rindex(b")") + 2 :].split()[19]))
+        stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
+        if is_zombie(stat):
+            return None
+        return Identity(pid, int(stat[stat.rindex(")") + 2 :].split()[19]))
     except (OSError, ValueError, IndexError):
         return None
 

@@ -21,6 +21,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from types import FrameType
 
+from kvtierd.base.liveness import is_running
 from kvtierd.errors import HostError
 from kvtierd.host.docker_client import CHANGE_SECONDS, OWNER_LABEL, ContainerState, DockerClient
 
@@ -177,7 +178,7 @@ class _Run:
             try:
                 return self._inspect()
             except HostError:
-                if self._pid and not Path(f"/proc/{self._pid}").exists():
+                if self._pid and not is_running(self._pid):
                     raise
             time.sleep(AGAIN_SECONDS)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 
+from kvtierd.base.liveness import is_zombie
 from kvtierd.host.view import HostView
 from kvtierd.plan.device_files import driver_number
 from kvtierd.plan.inventory import Npu, NpuOwner
@@ -43,3 +44,8 @@ def _owners(view: HostView) -> dict[int, NpuOwner]:
         )
         owners |= dict.fromkeys(map(int, rows.split()[1::2]), owner)
     return owners
+
+
+def has_ended(view: HostView, pid: int) -> bool:
+    """Whether a process that the driver lists is gone, or is a zombie."""
+    return not view.exists(f"/proc/{pid}") or is_zombie(view.text(f"/proc/{pid}/stat"))

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 
 import psutil
 
+from kvtierd.base.liveness import is_running
 from kvtierd.base.sockets import ALL_PORTS, listeners_on, parse_listeners, socket_inodes
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import Nic, PortOwner
@@ -77,7 +78,7 @@ def still_listening(owners: Iterable[PortOwner]) -> tuple[PortOwner, ...]:
     return tuple(
         owner
         for owner in owners
-        if (owner.port, owner.address) in listening and (owner.pid is None or psutil.pid_exists(owner.pid))
+        if (owner.port, owner.address) in listening and (owner.pid is None or is_running(owner.pid))
     )
 
 

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 
 from kvtierd.base.tasks import Job
+from kvtierd.host.card_owners import has_ended
 from kvtierd.host.inventory import read_npus
 from kvtierd.host.view import HostView
 from kvtierd.node.state import Node
@@ -156,7 +157,7 @@ class Cards:
         if processes or any(npu.owner for npu in npus):  # finding ours may take a call of docker
             ours, unit_pids = await asyncio.to_thread(self._our_pids, units)
         listed = [*(process.pid for process in processes), *(npu.owner.pid for npu in npus if npu.owner)]
-        gone = frozenset(pid for pid in listed if not self._view.exists(f"/proc/{pid}"))
+        gone = frozenset(pid for pid in listed if has_ended(self._view, pid))
         self._reading = _Reading(began, self._now(), npus, processes, ours, unit_pids, gone)
         self._report_health(npus)
         self._npu_smi_problem = "; ".join(problems)

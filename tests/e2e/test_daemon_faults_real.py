@@ -9,9 +9,9 @@ import sys
 import time
 from pathlib import Path
 
-import psutil
 import pytest
 
+from kvtierd.base.liveness import is_running
 from kvtierd.control.client import ControlClient
 from kvtierd.errors import KvtierError
 from kvtierd.workload.demo import DemoNode
@@ -30,7 +30,7 @@ def node():
 def test_sigterm_leaves_the_units_running(node):
     before = {name: u.pid for name, u in units(node).items()}
     assert node.stop_daemon() == 0
-    assert all(psutil.pid_exists(pid) for pid in before.values())
+    assert all(is_running(pid) for pid in before.values())
 
 
 def test_a_pool_holder_that_dies_owing_an_answer_does_not_hang_the_meta_service(node):
@@ -55,7 +55,7 @@ def test_a_hung_meta_service_is_seen_and_replaced(node):
     wait_until(
         lambda: units(node)["meta-main"].pid not in {0, pid} and node.status().tier_state == "joinable", 60
     )
-    assert not psutil.pid_exists(pid)
+    assert not is_running(pid)
     ask(node)
 
 
@@ -71,7 +71,7 @@ def test_broken_settings_leave_everything_running(node):
     node.start_daemon()
     assert node._daemon.wait(20) == 1
     assert "apples" in (node.directory / "kvtierd.log").read_text()
-    assert all(psutil.pid_exists(pid) for pid in before.values())
+    assert all(is_running(pid) for pid in before.values())
     node.settings.write_text(good)
     node.start_daemon()
     node.wait_ready()
@@ -104,7 +104,7 @@ def test_without_any_plan_the_running_units_are_known_and_can_be_stopped(node):
     assert any("plan.json cannot be used (it is empty)" in e.message for e in node.client.events())
     stopped = kvtierctl(node, "stop", "--all")
     assert all(name in stopped for name in before)
-    assert not any(psutil.pid_exists(pid) for pid in before.values())
+    assert not any(is_running(pid) for pid in before.values())
 
 
 def test_two_daemons_on_one_state_directory(node):

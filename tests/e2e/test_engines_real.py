@@ -11,9 +11,9 @@ import threading
 import time
 import types
 
-import psutil
 import pytest
 
+from kvtierd.base.liveness import is_running
 from kvtierd.errors import KvtierError
 from kvtierd.workload.demo import DemoNode, free_ports
 from kvtierd.workload.stream import complete
@@ -123,7 +123,7 @@ def test_an_engine_that_hangs_but_keeps_its_port_open_is_degraded_and_a_stop_lea
         time.sleep(0.2)
     assert any("two" in p for p in node.status().problems)
     node.client.control_unit("two", "ACTION_STOP", 60.0)
-    assert not psutil.pid_exists(pid)
+    assert not is_running(pid)
     assert states(node)["ref"] == "ready"
 
 

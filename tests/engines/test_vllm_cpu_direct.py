@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from kvtierd.base.liveness import is_running
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.plan.engine import EngineContext
 from kvtierd.plan.inventory import Inventory
@@ -105,7 +106,9 @@ def stop(bare: Bare, most_seconds: float) -> None:
     bare.left = tuple(bare.processes())
     began = time.monotonic()
     assert bare.unit.stop(most_seconds) == 0, bare.unit.output()[-3000:]
-    wait_until(lambda: not any(p.is_running() for p in bare.left), most_seconds, "all its processes are gone")
+    wait_until(
+        lambda: not any(is_running(p.pid) for p in bare.left), most_seconds, "all its processes are gone"
+    )
     assert time.monotonic() - began < most_seconds
 
 

@@ -17,6 +17,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from kvtierd.base.liveness import is_running
 from kvtierd.errors import UnitError
 from kvtierd.gateway import client
 from kvtierd.workload.demo import free_ports
@@ -172,7 +173,7 @@ def test_a_stop_during_the_start_leaves_no_process(gateway) -> None:
         time.sleep(0.05)  # the launcher waits for it
         launcher.terminate()
         assert launcher.wait(10) == 0
-    assert not child.is_running()
+    assert not is_running(child.pid)
 
 
 def test_which_routes_need_no_key(gateway) -> None:

@@ -20,6 +20,7 @@ from kvtierd.checks import (
 )
 from kvtierd.doctor.groups.ascend import GROUP, no_npus
 from kvtierd.doctor.host_files import container_mark
+from kvtierd.host.card_owners import has_ended
 from kvtierd.host.inventory import accelerators
 from kvtierd.plan.device_files import UB_DEVICES, die_devices, shared_devices
 from kvtierd.plan.devices import describe_owner, idle_limit_bytes, owner_fault
@@ -101,7 +102,7 @@ async def hbm(context: CheckContext) -> Outcome:
     found, busy = [], 0
     for npu in inventory.npus:
         held = [p for p in inventory.npu_processes if (p.card, p.chip) == (npu.card, npu.chip)]
-        gone = [p for p in held if not context.view.exists(f"/proc/{p.pid}")]
+        gone = [p for p in held if has_ended(context.view, p.pid)]
         for process in gone:
             detail = f"device {npu.device} is held by pid {process.pid} ({process.name or '?'}), which is not running here"
             found.append(note(f"{detail}: perhaps outside this container") if in_container else warn(detail))

@@ -144,6 +144,7 @@ async def test_scrapes_keep_their_own_connection_and_replace_a_closed_one():
     await asyncio.wait_for(writers[2].wait_closed(), 5)
 
 
+@pytest.mark.skipif(os.getppid() == 0, reason="needs its parent process, which is outside this PID namespace")
 async def test_processes_are_looked_up_again_only_when_the_clients_change():
     cache, units = ProcessCache(), [(mock.Mock(id="a", pid=os.getppid()), ("a",))]
     before = await cache.find(units, [])

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from kvtierd.base.liveness import is_running
 from kvtierd.host.view import OUTPUT_LIMIT_BYTES, CommandResult, HostView, RecordedRunner, SystemRunner
 from tests.support.waiting import PATIENCE_SECONDS, until
 from tests.unit.host.tree import plant
@@ -48,14 +49,7 @@ async def test_a_hung_program_is_killed_with_its_children(tmp_path: Path) -> Non
     assert result.stdout == "started\n"
     assert "no answer within" in result.describe()
     child = int(pid_file.read_text())
-    await until(lambda: not _alive(child))  # the kernel reaps it a moment later
-
-
-def _alive(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
-    except OSError:
-        return False
+    await until(lambda: not is_running(child))  # the kernel reaps it a moment later
 
 
 async def test_a_leftover_child_that_keeps_the_pipe_open_does_not_hang() -> None:

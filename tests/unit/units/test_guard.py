@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.liveness import is_running
 from kvtierd.units.guard import BOOT_GUARD, EXIT_NO_LEASE, guarded_argv
 from kvtierd.units.guard_file import read_deadline, write_deadline
 from tests.support.waiting import wait_until
@@ -120,7 +121,7 @@ def test_the_guard_goes_with_its_unit_and_the_unit_s_status_is_its_own(tmp_path:
         guard = guard_of(process.pid)
         process.communicate("\n", timeout=20)
         assert process.returncode == 7
-        wait_until(lambda: not Path(f"/proc/{guard}").exists(), what="the guard ends")
+        wait_until(lambda: not is_running(guard), what="the guard ends")
 
 
 def test_a_sigterm_to_the_group_is_for_the_unit(tmp_path: Path) -> None:
