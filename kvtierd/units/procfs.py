@@ -154,11 +154,24 @@ def descendants(root_pids: Iterable[int], table: Mapping[int, Stat]) -> list[Sta
     return [stat for stat in result.values() if not stat.ended]
 
 
+def queued_seconds(pid: int) -> float:
+    """How long a process's first thread has waited for a processor; zero if the kernel does not tell."""
+    try:
+        with open(f"/proc/{pid}/schedstat", "rb", buffering=0) as file:  # noqa: PTH123
+            return int(file.read().split()[1]) / 1e9
+    except (OSError, ValueError, IndexError):
+        return 0.0
+
+
 def usage(pid: int) -> tuple[float, int]:
-    """Seconds of processor time and bytes of memory that a process and all below it have used; zeros when it has ended."""
+    """Seconds of work and bytes of memory of a process and all below it; zeros when it has ended.
+
+    Waiting for a processor counts as work: on a busy machine a process gets little of the time that it asks for.
+    """
     table = process_table()
     tree = process_tree(pid, table)
     seconds = sum(stat.cpu_ticks for stat in tree) / os.sysconf("SC_CLK_TCK")
+    seconds += sum(queued_seconds(stat.pid) for stat in tree)
     return seconds, sum(stat.memory_pages for stat in tree) * os.sysconf("SC_PAGE_SIZE")
 
 

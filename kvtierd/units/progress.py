@@ -31,6 +31,13 @@ def informative_line(lines: Sequence[str]) -> str:
     return ""
 
 
+def has_worked(before: tuple[float, int], after: tuple[float, int], passed_seconds: float) -> bool:
+    """Whether two results of ``procfs.usage``, this long apart, show more than a process that only waits."""
+    worked_seconds = after[0] - before[0]
+    grown_bytes = after[1] - before[1]
+    return worked_seconds >= BUSY_SHARE * passed_seconds or grown_bytes >= GROWN_BYTES
+
+
 class Progress:
     """One unit's progress, over all its runs.
 
@@ -60,8 +67,6 @@ class Progress:
         if since < USAGE_SECONDS:
             return
         before, self._usage_at = self._usage, now
-        self._usage = seconds, memory_bytes = await asyncio.to_thread(procfs.usage, process.pid)
-        if before is not None and (
-            seconds - before[0] >= BUSY_SHARE * since or memory_bytes - before[1] >= GROWN_BYTES
-        ):
+        self._usage = await asyncio.to_thread(procfs.usage, process.pid)
+        if before is not None and has_worked(before, self._usage, since):
             self.at = now

@@ -65,3 +65,15 @@ def test_usage_counts_what_runs_below_a_process() -> None:
     assert alone is not None
     assert seconds > 0
     assert memory_bytes > alone.memory_pages * os.sysconf("SC_PAGE_SIZE")
+
+
+async def test_waiting_for_a_processor_is_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    queued_seconds = iter([0.0, 0.0, 9.0])
+    monkeypatch.setattr(procfs, "queued_seconds", lambda pid: next(queued_seconds))
+    progress = Progress()
+    seen = []
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as starved:
+        for now in (10.0, 20.0, 30.0):
+            await progress.sample(UnitProcess("u", "run-1", starved.pid, 0.0, ""), now)
+            seen.append(progress.at)
+    assert seen == [float("-inf"), float("-inf"), 30.0]
