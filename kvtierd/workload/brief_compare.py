@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
+import tempfile
+import time
 from pathlib import Path
 from typing import Final
 
 import platformdirs
 
+from kvtierd.errors import StateError
 from kvtierd.settings.sources import DROP_IN_DIRECTORY
 from kvtierd.workload.compare.sequence import Comparison, compare
 from kvtierd.workload.dataset.convert import ConvertOptions, convert
@@ -21,7 +25,7 @@ DOCUMENTS: Final = 4
 WORDS: Final = 130  # about 750 bytes, which are the reference engine's tokens
 L1: Final = "8MiB"  # holds two documents
 MAX_TOKENS: Final = 8
-READY_SECONDS: Final = 120.0
+KEPT_REPORTS: Final = 10
 
 
 def compare_briefly(node: DemoNode, say: Say) -> Report:
@@ -40,10 +44,37 @@ def compare_briefly(node: DemoNode, say: Say) -> Report:
             inputs=(raw,), output=dataset, min_length=0, max_length=WORDS, repeat=2, output_format="qa"
         )
     )
-    output = Path(platformdirs.user_cache_dir("kvtierd")) / "demo-report"  # each demo replaces it
-    shutil.rmtree(output, ignore_errors=True)
     load = LoadSettings(model="", max_tokens=MAX_TOKENS, api="completions")
     comparison = Comparison(
-        ENGINE, node.settings, RunRequest(dataset, node.directory / "compare", load), READY_SECONDS
+        ENGINE, node.settings, RunRequest(dataset, node.directory / "compare", load), node.longest_seconds
     )
-    return write_report(compare(comparison, node.client, say=say).last_passes, output)
+    runs = compare(comparison, node.client, say=say).last_passes
+    return write_report(runs, new_report_directory(Path(platformdirs.user_cache_dir("kvtierd"))))
+
+
+def new_report_directory(cache: Path) -> Path:
+    """Makes a directory that no other demo writes, links ``demo-report`` to it, and removes the oldest ones.
+
+    Raises:
+        StateError: it cannot be made.
+    """
+    reports = cache / "demo-reports"
+    try:
+        reports.mkdir(parents=True, exist_ok=True)
+        earlier = sorted(reports.iterdir(), reverse=True)
+        directory = Path(
+            tempfile.mkdtemp(prefix=time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime()), dir=reports)
+        )
+    except OSError as error:
+        raise StateError(
+            f"cannot make a directory for the report in {reports}: {error.strerror}",
+            hint="set XDG_CACHE_HOME to a directory that this user may write",
+        ) from error
+    for old in earlier[KEPT_REPORTS - 1 :]:
+        shutil.rmtree(old, ignore_errors=True)
+    newest = cache / "demo-report"
+    shutil.rmtree(newest, ignore_errors=True)  # a directory up to 0.3.0; a link is not followed
+    with contextlib.suppress(OSError):  # another demo has made its link in between
+        newest.unlink(missing_ok=True)
+        newest.symlink_to(directory.relative_to(cache))
+    return directory

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import collections
 import contextlib
 import itertools
 import json
 import os
-import random
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -22,32 +21,32 @@ from typing import Literal, Self
 
 from kvtierd.base.events import NO_PLAN_EVENT
 from kvtierd.base.wording import state_sentence
-from kvtierd.control.client import ControlClient
+from kvtierd.control.client import CALL_SECONDS, ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.emulator.launch import cleanup
 from kvtierd.errors import KvtierError
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.systemd.backend import SystemdBackend
+from kvtierd.workload.orphans import Orphans
+from kvtierd.workload.patience import Patience
+from kvtierd.workload.port_claims import PortClaims
 from kvtierd.workload.signals import stop_signals_ignored
 
 ENGINE = "ref"
-READY_SECONDS = 60.0
+READY_SECONDS = 60.0  # without any progress
+SLOWEST_FACTOR = 10  # a wait that makes progress may take this many times as long
+MAX_RUNS = 3  # the work of a unit that is started more often within one wait is no progress
 REFERENCE_ENGINE = 'plugin = "refengine"\n'
+# By default it computes what the pool has not returned within a second, which on a busy machine is everything.
+PATIENT_ENGINE = REFERENCE_ENGINE + 'args.l3-call-limit = "60s"\nargs.l3-init-deadline = "50s"\n'
 Say = Callable[[str], None]
-_PORTS = itertools.cycle(random.sample(range(20000, 32000), 12000))
+_PORTS = PortClaims()
 
 
 def free_ports(count: int) -> list[int]:
-    """Unused ports below the kernel's ephemeral range. They differ from recent ones, which may not be bound yet."""
-    found: list[int] = []
-    for port in itertools.islice(_PORTS, 1000):
-        with socket.socket() as listener, contextlib.suppress(OSError):
-            listener.bind(("127.0.0.1", port))
-            found.append(port)
-        if len(found) == count:
-            return found
-    raise KvtierError("there are no free ports between 20000 and 32000", code="demo.ports")
+    """Unused ports. They differ from those that any process has got here lately, which may not be bound yet."""
+    return [_PORTS.take() for _ in range(count)]
 
 
 def hub_environment() -> str:
@@ -70,7 +69,9 @@ class DemoNode:
         wait: wait until every unit is ready.
         engine: the engine's settings, TOML lines; its port is written by the demo.
         engine_name: its name in the settings.
-        ready_seconds: how long everything may take to be ready.
+        ready_seconds: how long a wait may see no progress.
+        call_seconds: how long the daemon may take to answer a quick call.
+        reap: end and reap every new child of this process with the node; for a process that starts nothing else.
         backend: the unit backend; shims do not collide with the systemd units of a real kvtierd.
         orderly: stop units as kvtierd would; else kill them, which spares the tests ten seconds.
     """
@@ -88,6 +89,8 @@ class DemoNode:
         engine: str = REFERENCE_ENGINE,
         engine_name: str = ENGINE,
         ready_seconds: float = READY_SECONDS,
+        call_seconds: float = CALL_SECONDS,
+        reap: bool = False,
     ) -> None:
         self._say = say
         self._wait = wait
@@ -95,10 +98,11 @@ class DemoNode:
         self._backend = backend
         self._ready_seconds = ready_seconds
         self._engine_name = engine_name
+        self._orphans = Orphans() if reap else None
+        ports = free_ports(7)
         # Short, since a unix socket's path must be; private, since it holds the control socket.
         self.directory = Path(tempfile.mkdtemp(prefix="kvtierd-demo-"))
         self.settings = self.directory / "kvtierd.toml"
-        ports = free_ports(7)
         self.port, self.store_port = ports[0], ports[1]
         self.metrics_port, self.engine_port = ports[4], ports[5]
         settings = _settings(self.directory, ports, pool, protocol, backend)
@@ -106,7 +110,7 @@ class DemoNode:
         self.settings.write_text(settings, encoding="utf-8")
         self._log = self.directory / "kvtierd.log"
         self._daemon: subprocess.Popen[bytes] | None = None
-        self.client = ControlClient(self.directory / "run" / "kvtierd.sock")
+        self.client = ControlClient(self.directory / "run" / "kvtierd.sock", call_seconds=call_seconds)
 
     def __enter__(self) -> Self:
         try:
@@ -127,6 +131,11 @@ class DemoNode:
     def daemon_pid(self) -> int | None:
         """Process id of the daemon while it runs."""
         return self._daemon.pid if self._daemon is not None and self._daemon.poll() is None else None
+
+    @property
+    def longest_seconds(self) -> float:
+        """The longest that one step may take, however much progress it makes."""
+        return SLOWEST_FACTOR * self._ready_seconds
 
     def start_daemon(self) -> None:
         """Starts kvtierd and does not wait."""
@@ -155,34 +164,53 @@ class DemoNode:
     def restart_engine(self) -> None:
         """Restarts the engine and waits until it is ready."""
         unit = self.client.control_unit(self._engine_name, "ACTION_RESTART", self._ready_seconds).unit
+
+        def is_back(reply: pb.StatusReply) -> bool:
+            return any(each.id == unit.id and each.state == "ready" for each in reply.units)
+
         if unit.state != "ready":
-            raise KvtierError(
-                state_sentence("the engine did not come back; it", unit.state, unit.reason),
-                why="\n".join(unit.last_lines),
-            )
+            self.wait_for("the engine's restart", is_back)
 
     def wait_ready(self) -> None:
-        """Waits until every unit is ready and the node reports no problem.
+        """Waits until every unit is ready and the node reports no problem. Raises what ``wait_for`` does."""
+        self.wait_for("the node to be ready", lambda reply: not _obstacle(reply))
+
+    def wait_for(self, what: str, is_reached: Callable[[pb.StatusReply], bool]) -> pb.StatusReply:
+        """Waits for such a status, and returns it, as long as units reach new states or the node's processes work.
 
         Raises:
             KvtierError: there is no plan (with its own code), a unit failed, the daemon ended, or it took too long.
         """
-        deadline = time.monotonic() + self._ready_seconds
-        while time.monotonic() < deadline:
+        assert self._daemon is not None
+        patience = Patience(self._ready_seconds, self.longest_seconds)
+        runs: dict[str, set[int]] = collections.defaultdict(set)  # the process ids that each unit has had
+        while True:
             self._check_daemon()
             reply = self._status_or_none()
             if reply is not None:
                 self._check_plan(reply)
                 self._check_units(reply)
-                if reply.units and not reply.problems and all(u.state == "ready" for u in reply.units):
-                    return
-                self._say(_waiting_for(reply))
+                if is_reached(reply):
+                    return reply
+                self._say(_obstacle(reply) or f"waiting for {what}")
+                for unit in reply.units:
+                    patience.note_state((unit.id, unit.state))
+                    if unit.pid and len(runs[unit.id]) < MAX_RUNS:
+                        runs[unit.id].add(unit.pid)
+            patience.note_work(itertools.chain([self._daemon.pid], *runs.values()))
+            if why_over := patience.why_over():
+                raise KvtierError(
+                    f"gave up waiting for {what}: {why_over}",
+                    why=self._why_stuck(reply),
+                    code="demo.timeout",
+                )
             time.sleep(0.1)
-        raise KvtierError(
-            f"not everything was ready within {self._ready_seconds:.0f} s",
-            why=self._tail(),
-            code="demo.timeout",
-        )
+
+    def _why_stuck(self, reply: pb.StatusReply | None) -> str:
+        if reply is None:
+            return f"kvtierd does not answer\n{self._tail()}".rstrip()
+        unready = [state_sentence(u.id, u.state, u.reason) for u in reply.units if u.state != "ready"]
+        return "\n".join(unready or reply.problems)
 
     def _status_or_none(self) -> pb.StatusReply | None:
         try:
@@ -210,7 +238,7 @@ class DemoNode:
         assert self._daemon is not None
         if self._daemon.poll() is not None:
             raise KvtierError(
-                f"kvtierd ended at once (exit {self._daemon.returncode})",
+                f"kvtierd ended (exit {self._daemon.returncode})",
                 why=self._tail(),
                 code="demo.daemon",
             )
@@ -233,6 +261,9 @@ class DemoNode:
                 self.stop_daemon()
             self.client.close()
             asyncio.run(_kill_leftovers(self.directory, self._backend))
+            # Before the files go: a unit that was just being started would make them again.
+            if self._orphans is not None:
+                self._orphans.end_all()
             cleanup(self.directory / "run" / "emulation")
             shutil.rmtree(self.directory, ignore_errors=True)
 
@@ -253,13 +284,16 @@ async def _kill_leftovers(directory: Path, kind: str) -> None:
         await backend.close()
 
 
-def _waiting_for(reply: pb.StatusReply) -> str:
+def _obstacle(reply: pb.StatusReply) -> str:
+    """What keeps the node from being ready; "" when it is."""
     for unit in reply.units:
         if unit.kind == "engine" and unit.state == "starting":  # its reason is the last line of its log
             return f"{unit.id} is starting"
         if unit.state != "ready":
             return state_sentence(unit.id, unit.state, unit.reason)
-    return reply.problems[0] if reply.problems else "kvtierd is planning"
+    if reply.problems:
+        return reply.problems[0]
+    return "" if reply.units else "kvtierd is planning"
 
 
 def _settings(directory: Path, ports: list[int], pool: str, protocol: str, backend: str) -> str:

@@ -10,6 +10,7 @@ import pytest
 from kvtierd.emulator.build import EmulatedDriver, ensure_driver
 from kvtierd.errors import KvtierError
 from kvtierd.workload.demo import DemoNode
+from tests.support.pool_files import no_pool_files_left
 from tests.support.real_tier import RealTier
 
 MAX_EVENTS = 40
@@ -35,6 +36,18 @@ def _told_by(node: DemoNode) -> str:
     lines += [f"{u.id} {u.state} pid {u.pid} since {u.since:.2f}: {u.reason}" for u in status.units]
     lines += [f"{e.at:.2f} {e.kind} {e.unit} {e.message}" for e in events[-MAX_EVENTS:]]
     return "\n".join(lines)
+
+
+@pytest.fixture(autouse=True)
+def pool_files_of_the_test() -> Iterator[None]:
+    with no_pool_files_left():
+        yield
+
+
+@pytest.fixture(autouse=True, scope="module")
+def pool_files_of_the_module() -> Iterator[None]:
+    with no_pool_files_left():
+        yield
 
 
 @pytest.fixture(scope="session")

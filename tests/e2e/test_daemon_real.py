@@ -11,17 +11,28 @@ import time
 import psutil
 import pytest
 
+from kvtierd.base.liveness import is_running
 from kvtierd.errors import KvtierError
-from kvtierd.workload.demo import DemoNode
+from kvtierd.workload.demo import PATIENT_ENGINE, DemoNode
+from kvtierd.workload.demo_figures import wait_persisted
 from tests.support.demo_node import TEXT, ask, kvtierctl, quiet, units, was_started_with
-from tests.support.waiting import wait_until
+from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]
 
 
 @pytest.fixture
 def node():
-    with DemoNode(quiet, pool="64MiB", orderly=False) as running:
+    with DemoNode(quiet, pool="64MiB", orderly=False, call_seconds=PATIENCE_SECONDS) as running:
+        yield running
+
+
+@pytest.fixture
+def patient_node():
+    """For tests that count hits: its engine waits for a slow pool."""
+    with DemoNode(
+        quiet, pool="64MiB", orderly=False, call_seconds=PATIENCE_SECONDS, engine=PATIENT_ENGINE
+    ) as running:
         yield running
 
 
@@ -29,7 +40,7 @@ def test_kill_9_of_the_daemon_costs_nothing_and_the_next_one_adopts(node):
     first = ask(node)
     before = {name: u.pid for name, u in units(node).items()}
     node.stop_daemon(signal.SIGKILL)
-    assert all(psutil.pid_exists(pid) for pid in before.values())
+    assert all(is_running(pid) for pid in before.values())
     assert ask(node).text == first.text, "the engine serves without the daemon"
     node.start_daemon()
     node.wait_ready()
@@ -67,11 +78,15 @@ def test_a_killed_meta_service_comes_back_purged_and_no_request_fails(node):
     client = threading.Thread(target=load)
     client.start()
     os.kill(meta.pid, signal.SIGKILL)
-    wait_until(
-        lambda: units(node)["meta-main"].pid not in {0, meta.pid} and node.status().tier_state == "joinable"
-    )
-    stop.set()
-    client.join()
+    try:
+        wait_until(
+            lambda: (
+                units(node)["meta-main"].pid not in {0, meta.pid} and node.status().tier_state == "joinable"
+            )
+        )
+    finally:
+        stop.set()
+        client.join()
     assert failures == []
     assert units(node)["engine-ref"].pid == engine.pid
     assert units(node)["pool-0"].pid == pool.pid
@@ -84,10 +99,10 @@ def _l3_used(node: DemoNode) -> int:
     return next(t.used_bytes for t in node.status().tiers if t.name == "L3")
 
 
-def test_an_engine_restart_finds_a_warm_pool(node):
+def test_an_engine_restart_finds_a_warm_pool(patient_node):
+    node = patient_node
     cold = ask(node)
-    wait_until(lambda: _l3_used(node) > 0)
-    time.sleep(1)
+    wait_persisted(node)
     node.restart_engine()
     warm = ask(node)
     assert warm.text == cold.text
@@ -105,15 +120,15 @@ def test_killed_units_come_back(node):
         )
         # Once in hundreds of such kills the MetaService itself hangs on what it was telling the one that died;
         # kvtierd then replaces it, which takes longer than waiting for the unit alone.
-        wait_until(lambda: not node.status().problems, 75)
+        wait_until(lambda: not node.status().problems, idle_seconds=75)
         assert units(node)[name].restarts >= 1
         ask(node)
 
 
-def test_a_planned_restart_of_the_meta_service_needs_no_purge(node):
+def test_a_planned_restart_of_the_meta_service_needs_no_purge(patient_node):
+    node = patient_node
     ask(node)
-    wait_until(lambda: _l3_used(node) > 0)
-    time.sleep(1)
+    wait_persisted(node)
     pid = units(node)["meta-main"].pid
     kvtierctl(node, "restart", "meta")
     wait_until(lambda: node.status().tier_state == "joinable")

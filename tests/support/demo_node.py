@@ -9,6 +9,7 @@ import psutil
 
 from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.stream import complete
+from tests.support.waiting import LONGEST_SECONDS
 
 TEXT = "The quick brown fox jumps over the lazy dog and thinks about caches. " * 12  # about 800 tokens
 
@@ -18,7 +19,14 @@ def quiet(_text: str) -> None:
 
 
 def ask(node: DemoNode, prompt: str = TEXT, tokens: int = 4):
-    return complete("127.0.0.1", node.engine_port, model="refengine", prompt=prompt, max_tokens=tokens)
+    return complete(
+        "127.0.0.1",
+        node.engine_port,
+        model="refengine",
+        prompt=prompt,
+        max_tokens=tokens,
+        timeout_seconds=LONGEST_SECONDS,
+    )
 
 
 def units(node: DemoNode):
@@ -33,7 +41,7 @@ def told(node: DemoNode) -> list[str]:
 def kvtierctl(node: DemoNode, *arguments: str, code: int = 0):
     result = subprocess.run(
         [sys.executable, "-m", "kvtierd.cli", "--settings", str(node.settings), *arguments],
-        capture_output=True, text=True, timeout=90,
+        capture_output=True, text=True, timeout=LONGEST_SECONDS,
     )  # fmt: skip
     assert result.returncode == code, (result.stdout, result.stderr)
     return result.stdout

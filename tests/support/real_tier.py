@@ -40,7 +40,7 @@ from kvtierd.errors import MemcacheError
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.hardware import series_env
 from kvtierd.workload.demo import DemoNode, free_ports
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONGEST_SECONDS, wait_until
 
 SCRIPTS = Path(kvtierd.memcache.__file__).parent
 RAW_CLIENT = Path(__file__).with_name("raw_client.py")
@@ -81,7 +81,7 @@ class Unit:
         """The exit status (negative: the signal). Raises subprocess.TimeoutExpired."""
         return self.process.wait(timeout_seconds)
 
-    def stop(self, timeout_seconds: float = 15.0) -> int:
+    def stop(self, timeout_seconds: float = LONGEST_SECONDS) -> int:
         """SIGTERM and wait: the exit status."""
         self.signal(signal.SIGTERM)
         return self.wait(timeout_seconds)
@@ -90,7 +90,7 @@ class Unit:
         """SIGKILL and wait. Fine on a process that has ended."""
         if self.alive:
             self.process.kill()
-        self.process.wait(10)
+        self.process.wait(LONGEST_SECONDS)
 
     def output(self) -> str:
         return self.log.read_text(encoding="utf-8", errors="replace")
@@ -106,7 +106,7 @@ class Unit:
             )
             return line
 
-        line = wait_until(found, timeout_seconds, f"{self.name} says {text!r}")
+        line = wait_until(found, what=f"{self.name} says {text!r}", idle_seconds=timeout_seconds)
         assert line is not None
         return line
 
@@ -139,7 +139,7 @@ class RawClient:
             self.unit.process.stdin.flush()
         return future
 
-    def call(self, op: str, *, timeout_seconds: float = 20.0, **arguments: Any) -> Any:
+    def call(self, op: str, *, timeout_seconds: float = LONGEST_SECONDS, **arguments: Any) -> Any:
         """Makes a call and returns its result. Raises TimeoutError, or AssertionError when it failed."""
         answer = self.submit(op, **arguments).result(timeout_seconds)
         assert "error" not in answer, f"{self.unit.name} {op}: {answer['error']}"
@@ -157,7 +157,7 @@ class RawClient:
 
         return call
 
-    def leave(self, timeout_seconds: float = 30.0) -> int:
+    def leave(self, timeout_seconds: float = LONGEST_SECONDS) -> int:
         """Closes the client in good order (2.5 s, under load more) and ends its process: the exit status."""
         self.call("close", timeout_seconds=timeout_seconds)
         assert self.unit.process.stdin is not None
@@ -291,7 +291,7 @@ class RealTier:
         max_dram: str = "",
         init: bool = True,
         device: int = 0,
-        timeout_seconds: float = 20.0,
+        timeout_seconds: float = LONGEST_SECONDS,
     ) -> RawClient:
         """Starts a raw client: "F" by default, "S" with ``init_bm=False``."""
         kind = "full" if init_bm else "lookup"
@@ -319,7 +319,7 @@ class RealTier:
         conf = self.write_local_conf("purge", dram="0", max_dram=self.max_dram)
         argv = [self.python, str(SCRIPTS / "run_purge.py"), "--deadline", str(deadline_seconds)]
         unit = self.spawn("purge", argv, {"MMC_LOCAL_CONFIG_PATH": str(conf)})
-        unit.wait(deadline_seconds + 5)
+        unit.wait(deadline_seconds + LONGEST_SECONDS)
         return unit
 
     # -- configuration ---------------------------------------------------------------------------
@@ -391,7 +391,7 @@ class RealTier:
             assert unit.alive, f"the MetaService ended ({unit.process.returncode}):\n{unit.output()[-2000:]}"
             return self.healthy()
 
-        wait_until(healthy, timeout_seconds, "/health says ok")
+        wait_until(healthy, what="/health says ok", idle_seconds=timeout_seconds)
 
     # -- the end ---------------------------------------------------------------------------------
 

@@ -2,20 +2,34 @@
 
 import asyncio
 import inspect
+import os
 import time
 
 from kvtierd.errors import KvtierError
+from kvtierd.workload.patience import Patience
 
 PATIENCE_SECONDS = 30.0  # only a failing test waits this long
+SLOWEST_FACTOR = 5  # while the test's processes work, or wait for a processor
+LONGEST_SECONDS = SLOWEST_FACTOR * PATIENCE_SECONDS  # for a blocking call, whose progress cannot be seen
 POLL_SECONDS = 0.005
 
 
-def wait_until(condition, seconds=PATIENCE_SECONDS, what="", max_poll_seconds=0.05):
+def _patience(seconds, idle_seconds, clock):
+    if seconds is not None:
+        return Patience(seconds, seconds, clock)
+    return Patience(idle_seconds, SLOWEST_FACTOR * idle_seconds, clock)
+
+
+def wait_until(condition, seconds=None, what="", max_poll_seconds=0.05, *, idle_seconds=PATIENCE_SECONDS):
     """Blocks until ``condition()`` is true, and returns its value.
+
+    It fails after ``idle_seconds`` in which this process and those below it did not work. ``seconds`` sets a fixed
+    limit instead, for a test that is about that limit.
 
     A ``KvtierError`` counts as false, since the daemon may be away. ``what`` explains a failure; it may be a function.
     """
-    deadline, pause_seconds = time.monotonic() + seconds, POLL_SECONDS
+    patience = _patience(seconds, idle_seconds, time.monotonic)
+    pause_seconds = POLL_SECONDS
     while True:
         try:
             if value := condition():
@@ -23,29 +37,32 @@ def wait_until(condition, seconds=PATIENCE_SECONDS, what="", max_poll_seconds=0.
             last_error = ""
         except KvtierError as error:
             last_error = f"\n{error}"
-        assert time.monotonic() < deadline, (
-            f"not within {seconds:g} s: {what() if callable(what) else what}{last_error}"
+        if seconds is None:
+            patience.note_work([os.getpid()])
+        assert not patience.why_over(), (
+            f"{patience.why_over()}: {what() if callable(what) else what}{last_error}"
         )
         time.sleep(min(pause_seconds, max_poll_seconds))  # real time: the shared poll
         pause_seconds = min(1.5 * pause_seconds, 10.0)
 
 
-def seconds_until(condition, seconds=PATIENCE_SECONDS, what=""):
+def seconds_until(condition, seconds=None, what=""):
     """``wait_until``, which returns how long it took."""
     started = time.monotonic()
     wait_until(condition, seconds, what)
     return time.monotonic() - started
 
 
-async def until(condition, seconds=PATIENCE_SECONDS, describe=str):
+async def until(condition, seconds=None, describe=str):
     """The same on the running loop and its clock. ``condition`` may be async; ``describe()`` explains a failure."""
-    now = asyncio.get_running_loop().time
-    deadline = now() + seconds
+    patience = _patience(seconds, PATIENCE_SECONDS, asyncio.get_running_loop().time)
     while True:
         value = condition()
         if inspect.isawaitable(value):
             value = await value
         if value:
             return value
-        assert now() < deadline, f"not within {seconds} s: {describe()}"
+        if seconds is None:
+            patience.note_work([os.getpid()])
+        assert not patience.why_over(), f"{patience.why_over()}: {describe()}"
         await asyncio.sleep(POLL_SECONDS)  # real time: the shared poll

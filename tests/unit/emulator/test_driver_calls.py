@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.emulator.build import EmulatedDriver, ensure_driver
+from tests.support.waiting import LONGEST_SECONDS
 
 INVALID_PARAM = 107000
 DRV_INVALID_VALUE = 3
@@ -112,6 +113,6 @@ def test_trace_names_the_calls(built: EmulatedDriver) -> None:
         check=False,
         capture_output=True,
         text=True,
-        timeout=20,
+        timeout=LONGEST_SECONDS,
     )
     assert traced.stderr == "ascend emulator: RaInit\n"
