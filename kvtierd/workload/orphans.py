@@ -8,7 +8,7 @@ import signal
 import time
 
 from kvtierd.units import procfs
-from kvtierd.units.shim.start import become_subreaper
+from kvtierd.units.subreaper import become_subreaper
 
 END_SECONDS = 30.0
 POLL_SECONDS = 0.02

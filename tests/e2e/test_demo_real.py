@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
 # Like process 1 of a container, it gets the orphans and does not reap them. Its last line names them.
 NO_REAPER = """
 import subprocess, sys, psutil
-from kvtierd.units.shim.start import become_subreaper
+from kvtierd.units.subreaper import become_subreaper
 
 assert become_subreaper()
 status = subprocess.call(sys.argv[1:])

@@ -48,7 +48,8 @@ def no_pool_files_left():
                 patch.setattr(kind, name, noting(getattr(kind, name)))
         yield
     directories.update(map(_pool_directory, owners))
-    left = {str(path): [file.name for file in path.iterdir()] for path in directories if path.exists()}
+    left = {path: list(path.glob("*")) for path in directories if path.exists() or path.is_symlink()}
     for path in left:
-        shutil.rmtree(path)
+        shutil.rmtree(path.resolve(), ignore_errors=True)
+        path.unlink(missing_ok=True)  # a link, where the files are in a roomier place
     assert not left, f"pool files were left: {left}"

@@ -15,7 +15,6 @@ With ``adopt`` nothing is started: a keeper is put beside a unit whose own one w
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import fcntl
 import json
@@ -35,6 +34,7 @@ from kvtierd.units import procfs
 from kvtierd.units.guard_file import read_deadline
 from kvtierd.units.shim import record as shim_record
 from kvtierd.units.shim.log import OutputLog
+from kvtierd.units.subreaper import become_subreaper
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     Answer = dict[str, Any]
 
 BOOT_KEEPER = "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.shim.keeper import main; main()"
-PR_SET_CHILD_SUBREAPER = 36
 NO_SUBREAPER = (
     "this kernel or emulator has no subreapers: a process that leaves the unit's session may outlive it"
 )
@@ -214,11 +213,6 @@ def reset_signals_and_limits() -> None:
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "r+", encoding="ascii") as file:  # noqa: PTH123
         if int(file.read()) < 0:  # the daemon's own protection
             file.write("0")
-
-
-def become_subreaper() -> bool:
-    """Makes the unit's orphans children of the shim. An emulator may refuse that."""
-    return bool(ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0)
 
 
 def listen() -> int:

@@ -82,6 +82,10 @@ def test_a_shim_that_dies_says_why(request_of_a_start, tmp_path):
 
 
 def test_a_unit_starts_where_there_are_no_subreapers(request_of_a_start, tmp_path):
-    answer = answer_of_a_launcher(request_of_a_start, tmp_path, "start.PR_SET_CHILD_SUBREAPER = -1")
+    answer = answer_of_a_launcher(
+        request_of_a_start,
+        tmp_path,
+        "from kvtierd.units import subreaper; subreaper.PR_SET_CHILD_SUBREAPER = -1",
+    )
     assert answer["record"]["note"] == shim_start.NO_SUBREAPER
     wait_until(lambda: shim_record.read_record(str(tmp_path))["exit"])

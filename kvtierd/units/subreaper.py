@@ -1,0 +1,12 @@
+"""Lets a process inherit the orphans below it, which otherwise go to process 1."""
+
+from __future__ import annotations
+
+import ctypes
+
+PR_SET_CHILD_SUBREAPER = 36
+
+
+def become_subreaper() -> bool:
+    """Makes the orphans below this process its children. An emulator may refuse that."""
+    return bool(ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0)
