@@ -9,11 +9,14 @@ from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordination import HASH_SEED
 from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
 from kvtierd.cluster.peers.wire import MAX_TEXT_CHARS
+from kvtierd.emulator.memory import shm_dir_for
 from kvtierd.engines.monitor import EngineMonitor
 from kvtierd.engines.output import merged
 from kvtierd.gateway.local import LocalGateway
 from kvtierd.gateway.scraper import GatewayScraper, GatewayTarget
+from kvtierd.host.memory import SHM
 from kvtierd.host.view import HostView
+from kvtierd.node.assembly import emulation_root
 from kvtierd.node.state import Node
 from kvtierd.observe.derive import EngineSample, PoolSample
 from kvtierd.observe.observer import Poll, Sources
@@ -52,6 +55,7 @@ class NodeSources:
             pool=self._pool,
             meta_tls=lambda: tls_files(self._node.plan.tls) if self._node.plan is not None else None,
             headroom_bytes=lambda: self._node.settings.pool.host_free,
+            shm_directory=self._shm_directory,
             holders=self._holders,
             shares=self._shares,
             room_bytes=self._room_bytes,
@@ -209,6 +213,13 @@ class NodeSources:
         return spec.group or (
             f"{worker.role} {worker.served_name or worker.model}"[:MAX_TEXT_CHARS] if worker else ""
         )
+
+    def _shm_directory(self) -> str:
+        plan = self._node.plan
+        if plan is None or not plan.emulated:
+            return SHM
+        directory = shm_dir_for(emulation_root(self._node.settings))
+        return str(directory) if directory.is_dir() else SHM  # stop --all removes it
 
     def _room_bytes(self, host: HostSnapshot) -> int | None:
         plan, pool = self._node.plan, self._node.settings.pool

@@ -15,7 +15,9 @@
 #define _GNU_SOURCE
 #include <dirent.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <pthread.h>
+#include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -257,7 +259,7 @@ struct physical {
     int fd;
     size_t size;
     uint64_t number;
-    char path[64]; /* empty unless this process has exported it */
+    char path[PATH_MAX]; /* empty if another process owns it */
 };
 static pthread_mutex_t extents_lock = PTHREAD_MUTEX_INITIALIZER;
 static struct extent *reservations, *mappings;
@@ -319,37 +321,86 @@ API int halMemAddressFree(void *address)
     return OK;
 }
 
+/*
+ * Physical memory is a file with a random number in its name. It has a name from the start, since the overlay
+ * file system of a container cannot make a file without one. Its owner locks it; one without a lock has lost its owner.
+ */
+#define MEMORY_PREFIX "ascend-memory-"
+
+static void memory_path(char path[PATH_MAX], const void *number_bytes)
+{
+    unsigned long long number;
+    memcpy(&number, number_bytes, sizeof number);
+    snprintf(path, PATH_MAX, SHARED_DIRECTORY "/" MEMORY_PREFIX "%016llx", number);
+}
+
+static void remove_abandoned_memory(void)
+{
+    DIR *directory = opendir(SHARED_DIRECTORY);
+    if (!directory)
+        return;
+    for (struct dirent *entry; (entry = readdir(directory));) {
+        if (strncmp(entry->d_name, MEMORY_PREFIX, strlen(MEMORY_PREFIX)) != 0)
+            continue;
+        int fd = openat(dirfd(directory), entry->d_name, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC);
+        if (fd < 0)
+            continue;
+        /* An empty file may be one that its owner has just made and not yet locked. */
+        bool is_empty = lseek(fd, 0, SEEK_END) == 0;
+        if (!is_empty && flock(fd, LOCK_EX | LOCK_NB) == 0)
+            unlinkat(dirfd(directory), entry->d_name, 0);
+        close(fd);
+    }
+    closedir(directory);
+}
+
+/* What cannot fit would end the process with SIGBUS, long after the memory was created. */
+static bool can_fit(int fd, size_t size)
+{
+    struct statvfs room;
+    return fstatvfs(fd, &room) == 0 && (!room.f_blocks || size / room.f_frsize <= room.f_blocks);
+}
+
+static void release(struct physical *memory)
+{
+    if (memory->path[0])
+        unlink(memory->path);
+    close(memory->fd);
+    free(memory);
+}
+
 API int halMemCreate(void **handle, size_t size, const void *properties, uint64_t flag)
 {
     TRACE();
     (void)properties, (void)flag;
-    struct physical *made = calloc(1, sizeof *made);
-    if (!made)
+    struct physical *memory = calloc(1, sizeof *memory);
+    if (!memory)
         return DRV_OUT_OF_MEMORY;
-    made->size = size;
-    made->fd = open(SHARED_DIRECTORY, O_TMPFILE | O_RDWR | O_CLOEXEC, 0600);
-    struct statvfs room; /* what cannot fit would end the process with SIGBUS, long after this call */
-    if (made->fd < 0 || fstatvfs(made->fd, &room) != 0 || (room.f_blocks && size / room.f_frsize > room.f_blocks) ||
-        ftruncate(made->fd, (off_t)size) != 0) {
-        if (made->fd >= 0)
-            close(made->fd);
-        free(made);
+    remove_abandoned_memory();
+    memory->size = size;
+    memory->fd = -1;
+    if (getrandom(&memory->number, sizeof memory->number, 0) == sizeof memory->number) {
+        memory_path(memory->path, &memory->number);
+        memory->fd = open(memory->path, O_CREAT | O_EXCL | O_RDWR | O_CLOEXEC, 0600);
+    }
+    if (memory->fd < 0) {
+        free(memory);
         return DRV_OUT_OF_MEMORY;
     }
-    *handle = made;
+    if (flock(memory->fd, LOCK_SH) != 0 || !can_fit(memory->fd, size) || ftruncate(memory->fd, (off_t)size) != 0) {
+        release(memory);
+        return DRV_OUT_OF_MEMORY;
+    }
+    *handle = memory;
     return OK;
 }
 
 API int halMemRelease(void *handle)
 {
     TRACE();
-    struct physical *made = handle;
-    if (!made)
+    if (!handle)
         return DRV_INVALID_VALUE;
-    if (made->path[0])
-        unlink(made->path);
-    close(made->fd);
-    free(made);
+    release(handle);
     return OK;
 }
 
@@ -414,53 +465,15 @@ API int drvMemGetAttribute(uint64_t address, uint32_t *memory_type)
 
 /*
  * ---- Memory shared between processes: protocol device_sdma --------------------------------------
- * Exporting gives the memory's file a random name, and the shareable handle is that number. The owner
- * locks the file. One without a lock has lost its owner, and the next export removes it.
+ * The shareable handle is the number in the name of the memory's file.
  */
-#define EXPORTED "ascend-memory-"
-
-static void exported_path(char *path, size_t room, const void *shareable)
-{
-    unsigned long long number;
-    memcpy(&number, shareable, sizeof number);
-    snprintf(path, room, SHARED_DIRECTORY "/" EXPORTED "%016llx", number);
-}
-
-static void remove_abandoned_exports(void)
-{
-    DIR *directory = opendir(SHARED_DIRECTORY);
-    if (!directory)
-        return;
-    for (struct dirent *entry; (entry = readdir(directory));) {
-        if (strncmp(entry->d_name, EXPORTED, strlen(EXPORTED)) != 0)
-            continue;
-        int fd = openat(dirfd(directory), entry->d_name, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC);
-        if (fd < 0)
-            continue;
-        if (flock(fd, LOCK_EX | LOCK_NB) == 0)
-            unlinkat(dirfd(directory), entry->d_name, 0);
-        close(fd);
-    }
-    closedir(directory);
-}
-
 API int halMemExportToShareableHandleV2(struct physical *memory, int type, uint64_t flags, void *shareable)
 {
     TRACE();
     (void)type, (void)flags;
-    if (!memory->path[0]) {
-        char unnamed[32], path[sizeof memory->path];
-        remove_abandoned_exports();
-        if (getrandom(&memory->number, sizeof memory->number, 0) != sizeof memory->number)
-            return DRV_INVALID_VALUE;
-        exported_path(path, sizeof path, &memory->number);
-        snprintf(unnamed, sizeof unnamed, "/proc/self/fd/%d", memory->fd);
-        /* Ranks run as different users. */
-        if (flock(memory->fd, LOCK_SH) != 0 || fchmod(memory->fd, 0666) != 0 ||
-            linkat(AT_FDCWD, unnamed, AT_FDCWD, path, AT_SYMLINK_FOLLOW) != 0)
-            return DRV_INVALID_VALUE;
-        strcpy(memory->path, path);
-    }
+    /* Ranks run as different users. */
+    if (!memory->path[0] || fchmod(memory->fd, 0666) != 0)
+        return DRV_INVALID_VALUE;
     memcpy(shareable, &memory->number, sizeof memory->number);
     return OK;
 }
@@ -469,9 +482,9 @@ API int halMemImportFromShareableHandleV2(int type, const void *shareable, uint3
 {
     TRACE();
     (void)type, (void)device;
-    char path[64];
+    char path[PATH_MAX];
     struct stat status;
-    exported_path(path, sizeof path, shareable);
+    memory_path(path, shareable);
     int fd = open(path, O_RDWR | O_NOFOLLOW | O_CLOEXEC);
     if (fd < 0)
         return DRV_INVALID_VALUE;

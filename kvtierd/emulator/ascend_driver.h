@@ -4,7 +4,9 @@
 #include <stdlib.h>
 
 #define API __attribute__((visibility("default")))
+#ifndef SHARED_DIRECTORY
 #define SHARED_DIRECTORY "/dev/shm" /* all units of one emulation see the same, whatever their user or container */
+#endif
 
 enum { OK = 0 };
 

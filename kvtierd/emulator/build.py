@@ -5,6 +5,7 @@ The result is a directory that MemCache takes for an Ascend installation::
     <cache_dir>/ascend-driver-<hash>-<machine>/
         lib64/libascendcl.so, libascend_hal.so, libra.so, libtsdclient.so, libhccl.so   (one file, five names)
         driver/version.info
+        libkvtierd_redirect.so   (preloaded into the units: see ``launch``)
 
 Building is atomic: the directory appears complete under its final name or not at all, and processes that
 build at the same time all get a good one.
@@ -25,6 +26,7 @@ from collections.abc import Iterable, Mapping
 from importlib import resources
 from pathlib import Path
 
+from kvtierd.emulator import REDIRECT_LIBRARY
 from kvtierd.errors import EmulatorError
 
 LIBRARY_NAMES = ("libascendcl.so", "libascend_hal.so", "libra.so", "libtsdclient.so", "libhccl.so")
@@ -34,10 +36,12 @@ so that the loader maps a single instance and all names share its state."""
 VERSION_INFO = "Innerversion=V100R001C23SPC005B219\n"
 """The content of driver/version.info: MemFabric parses it and picks the symbols it looks up by it."""
 
-_SOURCE_NAMES = ("ascend_driver.h", "ascend_driver.c", "ascend_rdma.c")
+_DRIVER_SOURCES = ("ascend_driver.c", "ascend_rdma.c")
+_REDIRECT_SOURCE = "redirect.c"
+_SOURCE_NAMES = ("ascend_driver.h", *_DRIVER_SOURCES, _REDIRECT_SOURCE)
 _DIGEST = "library.sha256"
 _FLAGS = ("-std=gnu11", "-O2", "-shared", "-fPIC", "-fvisibility=hidden", "-Wall", "-pthread")
-_BUILD_TIMEOUT_SECONDS = 60.0
+_BUILD_TIMEOUT_SECONDS = 600.0  # it takes a second; this only ends a compiler that hangs
 _MAX_OUTPUT_CHARS = 4000
 
 
@@ -123,13 +127,9 @@ def _find_compiler() -> list[str]:
     )
 
 
-def _build_into(directory: Path, compiler: list[str]) -> None:
-    libraries = directory / "lib64"
-    libraries.mkdir()
-    for name in _SOURCE_NAMES:
-        (directory / name).write_bytes(_source(name))
-    first = libraries / LIBRARY_NAMES[0]
-    argv = [*compiler, *_FLAGS, "-o", str(first), *sorted(map(str, directory.glob("*.c")))]
+def _compile(compiler: list[str], sources: Iterable[Path], library: Path) -> None:
+    # Before glibc 2.34, dlsym is in a library of its own.
+    argv = [*compiler, *_FLAGS, "-o", str(library), *map(str, sources), "-ldl"]
     try:
         result = subprocess.run(
             argv, stdin=subprocess.DEVNULL, capture_output=True, timeout=_BUILD_TIMEOUT_SECONDS, check=False
@@ -147,7 +147,7 @@ def _build_into(directory: Path, compiler: list[str]) -> None:
             hint="set CC to a C compiler that runs",
             code="emulator.compile",
         ) from error
-    if result.returncode != 0 or not first.is_file():
+    if result.returncode != 0 or not library.is_file():
         output = (result.stderr + result.stdout).decode(errors="replace").strip()[:_MAX_OUTPUT_CHARS]
         raise EmulatorError(
             f"the C compiler failed on the emulated Ascend driver (exit {result.returncode})",
@@ -155,7 +155,18 @@ def _build_into(directory: Path, compiler: list[str]) -> None:
             hint=f"check the compiler: {shlex.join(argv[: len(compiler)])} --version",
             code="emulator.compile",
         )
-    first.chmod(0o755)
+    library.chmod(0o755)
+
+
+def _build_into(directory: Path, compiler: list[str]) -> None:
+    libraries = directory / "lib64"
+    libraries.mkdir()
+    for name in _SOURCE_NAMES:
+        (directory / name).write_bytes(_source(name))
+    first = libraries / LIBRARY_NAMES[0]
+    redirect = directory / REDIRECT_LIBRARY
+    _compile(compiler, [directory / name for name in _DRIVER_SOURCES], first)
+    _compile(compiler, [directory / _REDIRECT_SOURCE], redirect)
     for name in LIBRARY_NAMES[1:]:
         os.link(first, libraries / name)
     version = directory / "driver" / "version.info"
@@ -165,20 +176,21 @@ def _build_into(directory: Path, compiler: list[str]) -> None:
     for path in (directory, libraries, version.parent):
         path.chmod(0o755)
     digest = directory / _DIGEST
-    digest.write_text(_sha256(first), encoding="ascii")
+    digest.write_text(_libraries_digest(directory), encoding="ascii")
     for file in (version, digest):
         file.chmod(0o644)
-    _sync((first, version, digest, libraries, version.parent, directory))
+    _sync((first, redirect, version, digest, libraries, version.parent, directory))
 
 
-def _sha256(file: Path) -> str:
-    return hashlib.sha256(file.read_bytes()).hexdigest()
+def _libraries_digest(home: Path) -> str:
+    libraries = (home / "lib64" / LIBRARY_NAMES[0], home / REDIRECT_LIBRARY)
+    return hashlib.sha256(b"".join(library.read_bytes() for library in libraries)).hexdigest()
 
 
 def _is_whole(home: Path) -> bool:
-    """Whether the library is what was built: a power cut can leave it empty, and MetaService and pool would then hang."""
+    """Whether the libraries are what was built: a power cut can leave them empty, and the pool would then hang."""
     try:
-        return _sha256(home / "lib64" / LIBRARY_NAMES[0]) == (home / _DIGEST).read_text(encoding="ascii")
+        return _libraries_digest(home) == (home / _DIGEST).read_text(encoding="ascii")
     except OSError:
         return False
 

@@ -1,124 +1,59 @@
-"""Runs a command where MemCache finds the emulated driver and shares nothing with the host.
+"""Runs a command so that MemCache finds the emulated driver and shares none of its fixed paths with the host.
 
-``python -m kvtierd.emulator.launch --root DIR [--] ARGV...`` enters a private mount namespace and becomes
-ARGV: same process id, no process in between. The environment is passed on; it must hold what
-``EmulatedDriver.env`` gives. What ARGV sees differs from the host in this, all of it private to DIR and shared
-by everything launched with the same DIR:
+``python -m kvtierd.emulator.launch --root DIR [--] ARGV...`` becomes ARGV: same process id, no process in between. The
+environment is passed on; it must hold what ``EmulatedDriver.env`` gives. A preloaded library (``redirect.c``), which
+needs no privilege, gives these paths another place. Everything launched with the same DIR shares them:
 
 ====================================  ==========================================================================
 /etc/ascend_install.info              names the emulated driver
 /tmp/mmc_meta_service.lock            DIR/mmc_meta_service.lock: one MetaService per DIR instead of one per host
-/dev/shm                              ``shm_dir_for(DIR)`` on the host, where the pool's memory is
+/dev/shm                              ``shm_dir_for(DIR)``, where the pool's memory is
 /dev/hugepages                        an empty directory: the emulation never takes the host's hugepages
-/var/log/memfabric_hybrid,            DIR/log/...
-/var/log/memcache_hybrid
+MemCache's directories in /var/log    DIR/log/...
+$TMPDIR, unless it is set             DIR/tmp: engines of different emulated hosts give their sockets one name
 ====================================  ==========================================================================
 
-/etc, /tmp and /var/log otherwise show the host's entries as of the launch. Entries that ARGV makes at their top
-level are private to it. The host is not touched, apart from DIR and ``shm_dir_for(DIR)``; ``cleanup`` removes
-the latter when no unit of DIR runs any more.
-
-Several emulated hosts of one pool: each has a DIR of its own, and in it a link ``memory-of`` that names the memory
-they share (``share_memory``). The MetaService's lock stays each host's own, as it is between real ones.
+Units of releases before 0.4 see the same places through a mount namespace, so old and new units form one pool.
 """
 
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
-import stat
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from kvtierd.emulator import namespace
+from kvtierd.emulator import REDIRECT_LIBRARY
+from kvtierd.emulator.memory import MEMORY_OF as MEMORY_OF  # noqa: PLC0414
+from kvtierd.emulator.memory import SHM, make_memory, make_shared_directory, short_link_for
+from kvtierd.emulator.memory import cleanup as cleanup  # noqa: PLC0414
+from kvtierd.emulator.memory import shm_dir_for as shm_dir_for  # noqa: PLC0414
 from kvtierd.errors import EmulatorError, KvtierError, UsageError
 
 EXIT_CANNOT_ENTER = 77
-"""The namespace or the command could not be entered (sysexits EX_NOPERM)."""
+"""The emulation could not be prepared, or the command could not be run (sysexits EX_NOPERM)."""
 
 META_LOCK_NAME = "mmc_meta_service.lock"
-MEMORY_OF = "memory-of"
+INSTALL_INFO_NAME = "ascend_install.info"
 LOG_DIR_NAMES = ("memfabric_hybrid", "memcache_hybrid", "ubsio")
-_SHM = Path("/dev/shm")  # noqa: S108 - where MemCache looks
-_TMP = Path("/tmp")  # noqa: S108 - where MemCache looks
-_HUGEPAGES = Path("/dev/hugepages")
-_CLUSTERS = Path("/kvtierd-emulated-clusters")  # only a name: nothing is ever there
-_USED_BY = ".used-by-"
 
 
-def shm_dir_for(root: Path) -> Path:
-    """The directory on the host that units launched with this root see as /dev/shm."""
-    link = root / MEMORY_OF
-    return _SHM / f"kvtierd-emulation-{_digest(link if link.is_symlink() else root)}"
+def redirected_paths(root: Path) -> dict[str, Path]:
+    """Maps each of MemCache's fixed paths to its place in the emulation of ``root``."""
+    root = root.resolve()
+    return {
+        f"/etc/{INSTALL_INFO_NAME}": root / INSTALL_INFO_NAME,
+        f"/tmp/{META_LOCK_NAME}": root / META_LOCK_NAME,  # noqa: S108 - where MemCache looks
+        str(SHM): shm_dir_for(root),
+        "/dev/hugepages": root / "hugepages",
+        **{f"/var/log/{name}": root / "log" / name for name in LOG_DIR_NAMES},
+    }
 
 
-def share_memory(root: Path, cluster: str) -> None:
-    """Gives ``root`` the memory that this user's hosts of that cluster share, unless it has a link already."""
-    with contextlib.suppress(OSError):  # ``prepare`` reports a root that cannot be used
-        root.mkdir(parents=True, exist_ok=True)
-        (root / MEMORY_OF).symlink_to(_CLUSTERS / str(os.geteuid()) / cluster)
-
-
-def _user_mark(root: Path) -> Path | None:
-    """The entry in a cluster's memory that says that ``root`` uses it; ``None`` if its memory is not a cluster's."""
-    if not (root / MEMORY_OF).resolve().is_relative_to(_CLUSTERS):
-        return None
-    return shm_dir_for(root) / f"{_USED_BY}{_digest(root)}"
-
-
-def _digest(path: Path) -> str:
-    return hashlib.sha256(os.fsencode(path.resolve())).hexdigest()[:16]
-
-
-def cleanup(root: Path) -> None:
-    """Removes ``shm_dir_for(root)`` with the pool's memory in it. Nothing else; missing is fine.
-
-    Call it when no unit of this root runs any more: a running pool keeps its memory but new units would not
-    find it. The memory of a cluster goes with its last host.
-    """
-    import shutil  # here, since it would slow every launch down
-
-    directory = shm_dir_for(root)
-    if mark := _user_mark(root):
-        shutil.rmtree(mark, ignore_errors=True)
-        if any(directory.glob(f"{_USED_BY}*")):
-            return
-    elif (root / MEMORY_OF).is_symlink():
-        return  # it is another root's
-    if directory.is_symlink() or not directory.is_dir():
-        return
-    shutil.rmtree(directory, ignore_errors=True)
-
-
-def enter(root: Path, ascend_home: Path) -> None:
-    """Puts the calling process into the emulation of ``root``; see the module's text. Cannot be undone.
-
-    Raises:
-        EmulatorError: The kernel does not allow it, or ``root`` or its shared memory cannot be used.
-    """
-    shm, lock, hugepages, install_info = prepare(root, ascend_home)
-    logs = root.resolve() / "log"
-    try:
-        working_directory = Path.cwd()
-    except FileNotFoundError:
-        working_directory = Path("/")  # it was deleted
-    namespace.enter_private_namespace()
-    namespace.mirror(Path("/etc").resolve(), add={"ascend_install.info": install_info})
-    namespace.mirror(_TMP.resolve(), add={META_LOCK_NAME: lock})
-    if Path("/var/log").is_dir():
-        namespace.mirror(Path("/var/log").resolve(), add={name: logs / name for name in LOG_DIR_NAMES})
-    if _HUGEPAGES.is_dir():
-        namespace.bind(hugepages, _HUGEPAGES)
-    namespace.bind(shm, _SHM)
-    # The old working directory may lie below a mount that is now covered: look it up again.
-    os.chdir(working_directory)
-
-
-def prepare(root: Path, ascend_home: Path) -> tuple[Path, Path, Path, Path]:
-    """Makes what the namespace shows: (shared memory, lock file, empty directory, install info).
+def prepare(root: Path, ascend_home: Path) -> None:
+    """Makes the places that ``redirected_paths`` names.
 
     Each launch does so. Where units run as other users, who may not write to ``root``, its owner has to do it first.
 
@@ -133,50 +68,32 @@ def prepare(root: Path, ascend_home: Path) -> tuple[Path, Path, Path, Path]:
             hint="pass the environment of kvtierd.emulator.build.EmulatedDriver.env",
             code="emulator.driver",
         )
-    if root.is_relative_to(_SHM):
+    if root.is_relative_to(SHM):
         raise EmulatorError(
-            f"the emulation root {root} lies in {_SHM}, which the emulation replaces",
+            f"the emulation root {root} lies in {SHM}, which the emulation replaces",
             hint="choose another directory",
             code="emulator.root",
         )
-    shm, lock, hugepages = shm_dir_for(root), root / META_LOCK_NAME, root / "hugepages"
-    install_info = root / "ascend_install.info"
+    lock = root / META_LOCK_NAME
     try:
-        for directory in (root, root / "log", hugepages):
-            directory.mkdir(parents=True, exist_ok=True)
+        (root / "hugepages").mkdir(parents=True, exist_ok=True)
         # Units of one root may run as different users, as they share /tmp, /dev/shm and /var/log on a real host.
-        for directory in (shm, *(root / "log" / name for name in LOG_DIR_NAMES)):
-            _make_shared(directory, 0o1777)
-        if mark := _user_mark(root):
-            mark.mkdir(exist_ok=True)
+        for name in LOG_DIR_NAMES:
+            make_shared_directory(root / "log" / name)
         lock.touch(exist_ok=True)
-        _chmod_if_owned(lock, 0o666)
-        _write_install_info(install_info, ascend_home)
+        if lock.lstat().st_uid == os.geteuid():
+            lock.chmod(0o666)
+        _write_install_info(root / INSTALL_INFO_NAME, ascend_home)
+        make_memory(root, cache_dir=ascend_home.parent)
+        make_shared_directory(root / "tmp")
+        with contextlib.suppress(FileExistsError):
+            short_link_for(root).symlink_to(root / "tmp")
     except OSError as error:
         raise EmulatorError(
             f"cannot prepare the emulation root {root}: {error.strerror}: {error.filename}",
             hint="choose a directory that this user may write",
             code="emulator.root",
         ) from error
-    return shm, lock, hugepages, install_info
-
-
-def _make_shared(directory: Path, mode: int) -> None:
-    """Creates a directory that other users may write. Its path is predictable, so one owned by another user is refused."""
-    directory.mkdir(exist_ok=True)
-    status = directory.lstat()
-    if not stat.S_ISDIR(status.st_mode) or status.st_uid not in (0, os.geteuid()):
-        raise EmulatorError(
-            f"{directory} is not a directory of this user or root (owner uid {status.st_uid})",
-            hint="remove it, or choose another emulation root",
-            code="emulator.root",
-        )
-    _chmod_if_owned(directory, mode)
-
-
-def _chmod_if_owned(path: Path, mode: int) -> None:
-    if path.lstat().st_uid == os.geteuid():
-        path.chmod(mode)
 
 
 def _write_install_info(path: Path, ascend_home: Path) -> None:
@@ -193,7 +110,8 @@ def _parse(argv: Sequence[str]) -> tuple[Path, list[str]]:
     """``--root DIR [--] ARGV...``, by hand: argparse would double the time that every launch takes."""
     rest = list(argv)
     if len(rest) >= 2 and rest[0] == "--root":
-        root, rest = Path(rest[1]), rest[2:]
+        root = Path(rest[1])
+        rest = rest[2:]
         if rest and rest[0] == "--":
             rest = rest[1:]
         if rest:
@@ -202,6 +120,35 @@ def _parse(argv: Sequence[str]) -> tuple[Path, list[str]]:
         "the emulation needs its directory and a command",
         hint="python -m kvtierd.emulator.launch --root DIR [--] COMMAND [ARGUMENT ...]",
     )
+
+
+def _redirect_library(ascend_home: Path) -> Path:
+    """The library to preload. The loader would only warn of a missing one, and MemCache would use the host's paths."""
+    library = ascend_home / REDIRECT_LIBRARY
+    if library.is_file():
+        return library
+    # A unit that a release before 0.4 has planned names that release's driver, which lacks the library.
+    from kvtierd.emulator.build import ensure_driver
+
+    return ensure_driver(ascend_home.parent).home / REDIRECT_LIBRARY
+
+
+def _with_redirection(env: Mapping[str, str], root: Path, library: Path) -> dict[str, str]:
+    """Returns ``env`` with the variables that load ``library`` and tell it the paths."""
+    # TMPDIR is a link because the path of a socket may have only 107 bytes.
+    result = {"TMPDIR": str(short_link_for(root)), **env}
+
+    def append(variable: str, entry: str) -> None:
+        result[variable] = f"{env[variable]}:{entry}" if env.get(variable) else entry
+
+    if " " in str(library):  # the loader splits LD_PRELOAD at spaces, but not its search path
+        append("LD_LIBRARY_PATH", str(library.parent))
+        append("LD_PRELOAD", library.name)
+    else:
+        append("LD_PRELOAD", str(library))
+    for number, (fixed, actual) in enumerate(redirected_paths(root).items()):
+        result[f"EMULATED_PATH_{number}"] = f"{fixed}={actual}"
+    return result
 
 
 def launch(root: Path, argv: Sequence[str], env: Mapping[str, str]) -> NoReturn:
@@ -213,7 +160,8 @@ def launch(root: Path, argv: Sequence[str], env: Mapping[str, str]) -> NoReturn:
             hint="pass the environment of kvtierd.emulator.build.EmulatedDriver.env",
             code="emulator.driver",
         )
-    enter(root, Path(home))
+    prepare(root, Path(home))
+    env = _with_redirection(env, root, _redirect_library(Path(home)))
     try:
         os.execvpe(argv[0], list(argv), env)  # noqa: S606 - becoming the command is the point
     except OSError as error:

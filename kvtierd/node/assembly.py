@@ -18,7 +18,8 @@ from kvtierd.base.accounts import find_account
 from kvtierd.base.extras import is_packaged
 from kvtierd.base.text_files import TextFileError, read_json
 from kvtierd.emulator.build import ensure_driver, locate_driver
-from kvtierd.emulator.launch import prepare, share_memory, shm_dir_for
+from kvtierd.emulator.launch import prepare
+from kvtierd.emulator.memory import room_outside_shm_bytes, share_memory, shm_dir_for
 from kvtierd.errors import HostError, KvtierError
 from kvtierd.models.layers import is_hybrid
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
@@ -187,6 +188,8 @@ async def inventory_of_this_host(
         state_dir=settings.paths.state,
         **limits,
     )
+    if settings.node.series == "emulated" and host.live:
+        found = await asyncio.to_thread(_with_emulated_shm, found, settings)
     cache = cache_directory().parent
     asker = Asker(host, settings, make_toolchain(settings), found)
     environments = await asker.environments(packages, cache, command_seconds or ASK_SECONDS)
@@ -200,6 +203,14 @@ async def inventory_of_this_host(
     )
     hybrid = await asyncio.to_thread(_hybrid_models, settings, host)
     return found.model_copy(update={"engines": profiles, "hybrid_models": hybrid})
+
+
+def _with_emulated_shm(inventory: Inventory, settings: Settings) -> Inventory:
+    """Returns the inventory with the size of the directory that emulated units see as /dev/shm."""
+    room_bytes = room_outside_shm_bytes(emulation_root(settings), cache_directory())
+    if room_bytes is None:
+        return inventory
+    return inventory.model_copy(update={"shm_total_bytes": room_bytes})
 
 
 def _hybrid_models(settings: Settings, host: HostView) -> dict[str, bool]:

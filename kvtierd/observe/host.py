@@ -28,6 +28,7 @@ def read_host(
     at_seconds: float,
     *,
     headroom_bytes: int = 0,
+    shm_directory: str = SHM,
     free_bytes: Callable[[str], int | None] | None = None,
 ) -> HostSnapshot:
     """Reads the host's memory from a few dozen small files. Blocks; never raises: unreadable values are unknown.
@@ -37,7 +38,7 @@ def read_host(
     meminfo = parse_meminfo(view.text("/proc/meminfo") or "")
     free_space = free_bytes or _free_bytes
     try:
-        shm = str(view.path(SHM))
+        shm = str(view.path(shm_directory))
     except OSError:
         shm = ""
     return HostSnapshot(

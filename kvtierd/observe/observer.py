@@ -20,6 +20,7 @@ from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.http import TlsFiles
 from kvtierd.base.tasks import Job, next_tick
 from kvtierd.errors import KvtierError
+from kvtierd.host.memory import SHM
 from kvtierd.host.view import HostView
 from kvtierd.memcache.health import PoolState
 from kvtierd.memcache.rest import MetaClient
@@ -63,6 +64,7 @@ class Sources:
         pool: The MetaService; ``None`` if another node runs it.
         headroom_bytes, holders, shares, room_bytes: See ``HostSnapshot``.
         peers, engines_elsewhere, curve: See ``Snapshot``.
+        shm_directory: The directory that the units see as /dev/shm.
         meta_tls: Client certificate for an ``https://`` metrics URL.
         gateway: ``None`` unless this node runs one.
         disks: This node's ``[pool] ssd``.
@@ -74,6 +76,7 @@ class Sources:
     engines: Callable[[], Sequence[EngineSample]] = tuple
     pool: Callable[[], PoolSample | None] = lambda: None
     headroom_bytes: Callable[[], int] = lambda: 0
+    shm_directory: Callable[[], str] = lambda: SHM
     holders: Callable[[], tuple[str, ...]] = tuple
     shares: Callable[[], tuple[EngineShare, ...]] = tuple
     room_bytes: Callable[[HostSnapshot], int | None] = lambda _: None
@@ -227,6 +230,7 @@ class Observer:
             node,
             at_seconds,
             headroom_bytes=self._read_source("headroom", self._sources.headroom_bytes, 0),
+            shm_directory=self._read_source("shm", self._sources.shm_directory, SHM),
         )
 
     def _host_now(self) -> HostSnapshot | None:

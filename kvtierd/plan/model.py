@@ -227,7 +227,7 @@ class UnitSpec(Record):
     """A supervised process, complete: nothing else is needed to start it.
 
     ``id`` is ``kvtier-<kind>-<name>``. ``env`` is the whole environment: nothing is inherited.
-    ``namespace`` is the emulation root whose private mounts the unit enters, or ``None``.
+    ``namespace`` is the root directory of the emulation that the unit runs in, or ``None``.
     ``after`` names units that must be ready first. ``files`` are the paths of plan files the unit reads;
     their content enters ``digest`` through ``files_digest``. ``secret_files`` are those of them
     whose last word must not show in the unit's captured output.

@@ -43,5 +43,5 @@ class Toolchain(Record):
 
     @property
     def namespace(self) -> str | None:
-        """The emulation root whose private mounts units enter, or ``None``."""
+        """The root directory of the emulation that units run in, or ``None``."""
         return self.emulation.root if self.emulation else None

@@ -38,7 +38,7 @@ META_FATAL = (
     "exists more than once",
     "is a symlink",
 )
-# Of our own start scripts (78: no usable MemCache or configuration) and the emulation's launcher (77: not allowed).
+# Of our own start scripts (78: no usable MemCache or configuration) and the emulation's launcher (77: cannot launch).
 FATAL_EXITS = (77, 78)
 STOP_SECONDS = 15.0
 # Docker kills the container after this. Less than STOP_SECONDS, so that its client outlives the container.

@@ -189,7 +189,7 @@ class PoolLink:
 
 
 def _purge_command(settings: Settings, meta: UnitSpec) -> tuple[str, ...]:
-    """The command that purges the pool, with the MetaService's interpreter and in its namespace or container.
+    """The command that purges the pool, with the MetaService's interpreter and in its emulation or container.
 
     A MetaService from the run package has no interpreter: then ``[meta] python`` is used, or the daemon's own.
     """

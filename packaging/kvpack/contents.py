@@ -19,7 +19,6 @@ SYSTEM = {
     "kvtierd.tmpfiles": "usr/lib/tmpfiles.d/kvtierd.conf",
 }
 IN_CONTAINER = "usr/lib/kvtierd/in-container"
-EXAMPLE_DROP_INS = ("emulation.conf",)
 DEBIAN_ONLY, RPM_ONLY = "deb", "rpm"
 # dpkg stops to ask about a conffile that both sides changed, even with DEBIAN_FRONTEND=noninteractive. So the .deb has a
 # template, which postinst copies at the first installation. rpm never asks.
@@ -40,9 +39,6 @@ def stage_system(root: Path, source: Path, *, version: str, epoch: int) -> None:
     documents = root / "usr/share/doc/kvtierd"
     for path, text in manual.installed_files(source).items():
         write_text(documents / path, text)
-    for name in EXAMPLE_DROP_INS:
-        text = (source / "systemd" / name).read_text(encoding="utf-8")
-        write_text(documents / "examples/kvtierd.service.d" / name, text)
 
 
 def stage_format(

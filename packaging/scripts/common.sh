@@ -52,7 +52,7 @@ stop_everything() {
         systemctl reset-failed 'kvtier-*.service' 'kvtierd*.service' || true
         # An emulated pool's memory outlives its processes.
         if [ -d /run/kvtierd/emulation ]; then
-            /usr/lib/kvtierd/bin/python -I -c 'from pathlib import Path; from kvtierd.emulator.launch import cleanup
+            /usr/lib/kvtierd/bin/python -I -c 'from pathlib import Path; from kvtierd.emulator.memory import cleanup
 cleanup(Path("/run/kvtierd/emulation"))' || true
         fi
     fi

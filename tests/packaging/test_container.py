@@ -45,7 +45,7 @@ from kvtierd.workload.stream import complete
 print(complete("127.0.0.1", 8113, model="refengine", prompt="tell me more " * 40, max_tokens=8).text)
 """
 READY_SECONDS = 90
-EMULATION = {"add": ("sys_admin",), "shm_bytes": 256 * MIB}
+EMULATION = {"shm_bytes": 256 * MIB}
 
 
 @pytest.fixture(scope="module")
@@ -206,30 +206,17 @@ def test_without_the_loop_the_container_ends_with_the_daemon(fresh: Path, host: 
 
 
 def test_what_docker_does_not_give_is_named(fresh: Path, host: Path, tmp_path: Path) -> None:
-    """Docker's own capabilities and system calls: the emulation cannot have its mounts, and hugepages are read-only."""
+    """With docker's own capabilities and system calls, hugepages are read-only."""
     run = documented(host, pool="hugepages = 64", shm_bytes=1024 * MIB)
     with running(fresh, tmp_path / "bundle", run) as container:
-        found = until(container, lambda s: any(u["state"] == "failed" for u in s["units"]))
-        (meta,) = (u for u in found["units"] if u["kind"] == "meta")
-        assert "unshare: Operation not permitted" in meta["reason"]
-        assert "CAP_SYS_ADMIN" in meta["reason"]
-        assert any("hugepages" in p for p in found["problems"]), found["problems"]
+        until(container, lambda s: any("hugepages" in p for p in s["problems"]))
         reserve = container.execute("kvtierctl", "hugepages", "reserve", check=False)
         assert reserve.returncode != 0
         assert "read-only" in (reserve.stdout + reserve.stderr).lower()
 
-        started = time.monotonic()
-        demo = container.execute("kvtierctl", "demo", check=False)
-        assert demo.returncode != 0
-        assert "CAP_SYS_ADMIN" in demo.stderr
-        assert time.monotonic() - started < 45, "it does not wait for what cannot come"
-        assert container.is_running()
 
-
-def test_a_dev_shm_that_is_too_small_is_refused(fresh: Path, host: Path, tmp_path: Path) -> None:
-    """Else the first process that writes beyond docker's 64 MB is killed, long after the start."""
-    with running(fresh, tmp_path / "bundle", documented(host, add=("sys_admin",))) as container:
-        found = until(container, lambda s: s["problems"] and "being made" not in s["problems"][0])
-        assert "128 MiB do not fit into /dev/shm, which has 64 MiB" in found["problems"][0]
-        said = container.execute("kvtierctl", "reload", check=False).stderr
-        assert "--shm-size" in said
+def test_the_emulation_runs_with_the_defaults_of_docker(fresh: Path, host: Path, tmp_path: Path) -> None:
+    """No CAP_SYS_ADMIN, and a /dev/shm that is smaller than the pool."""
+    with running(fresh, tmp_path / "bundle", documented(host, shm_bytes=64 * MIB)) as container:
+        until(container, lambda s: s["units"] and all(u["state"] == "ready" for u in s["units"]))
+        assert "emptied: from L3" in container.execute("kvtierctl", "verify", "ref", "--yes").stdout

@@ -80,13 +80,12 @@ class Host:
         return self.run("bash", "-c", script, check=check)
 
     def allow_emulation(self) -> None:
-        """The drop-in, and the emulated driver made outside, since there is no C compiler in the guest."""
+        """The emulated driver made outside, since there is no C compiler in the guest."""
         self.run("mkdir", "-p", "/var/cache/kvtierd", "/etc/systemd/system/kvtierd.service.d")
         self.run("cp", "-a", str(cache_directory()), "/var/cache/kvtierd/")
-        self.run(
-            "cp", "/usr/share/doc/kvtierd/examples/kvtierd.service.d/emulation.conf",
-            "/etc/systemd/system/kvtierd.service.d/",
-        )  # fmt: skip
+        # Releases before 0.4 need a drop-in, which they bring.
+        drop_in = "/usr/share/doc/kvtierd/examples/kvtierd.service.d/emulation.conf"
+        self.run("sh", "-c", 'test ! -f "$0" || cp "$0" /etc/systemd/system/kvtierd.service.d/', drop_in)
 
     def stand_in_for_hugepages(self) -> None:
         """The kernel's are this machine's and stay as they are; ``test_reboot`` uses the real ones."""

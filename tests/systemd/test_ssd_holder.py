@@ -39,7 +39,6 @@ chmod 755 /root
 systemd-sysusers "$1/kvtierd.sysusers"
 systemd-tmpfiles --create "$1/kvtierd.tmpfiles"
 cp "$1/kvtierd.service" "$1/kvtierd.slice" /etc/systemd/system/
-install -Dm644 -t /etc/systemd/system/kvtierd.service.d "$1/emulation.conf"
 install -Dm644 -t /etc/kvtierd /mnt/kvtierd.toml
 ln -s "$2/kvtierd" /usr/sbin/
 ln -s "$2/kvtierctl" /usr/bin/

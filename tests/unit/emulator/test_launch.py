@@ -7,55 +7,44 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
 
 import kvtierd
-from kvtierd.emulator.launch import EXIT_CANNOT_ENTER, cleanup, prepare, share_memory, shm_dir_for
+from kvtierd.emulator import REDIRECT_LIBRARY
+from kvtierd.emulator.launch import EXIT_CANNOT_ENTER, prepare
+from kvtierd.emulator.memory import cleanup, share_memory, shm_dir_for
 from tests.support.mentions import Mentions
 
 REPOSITORY = Path(kvtierd.__file__).parent.parent
 LOOK = """
-import json, os, sys
+import glob, json, os, sys, tempfile
 from pathlib import Path
 Path("/dev/shm/mark").write_text(sys.argv[1])
-Path("/tmp/private-to-the-unit").write_text("")
+Path(tempfile.gettempdir(), "private-to-the-host").write_text("")
 Path("/var/log/memcache_hybrid/a.log").write_text(sys.argv[1])
 Path("/tmp/mmc_meta_service.lock").write_text(sys.argv[1])
 print(json.dumps({
     "pid": os.getpid(), "uid": os.getuid(), "cwd": os.getcwd(),
     "install": Path("/etc/ascend_install.info").read_text(),
-    "shm": sorted(os.listdir("/dev/shm")), "etc": sorted(os.listdir("/etc")), "tmp": sorted(os.listdir("/tmp")),
+    "shm": glob.glob("/dev/shm/*"), "namespace": os.readlink("/proc/self/ns/mnt"),
     "hosts": Path("/etc/hosts").read_text(), "localtime": os.path.islink("/etc/localtime"),
-    "hugepages": os.listdir("/dev/hugepages") if os.path.isdir("/dev/hugepages") else [],
+    "hugepages": os.listdir("/dev/hugepages"),
 }))
 """
 
 
 def succeeds(*argv: str, env: dict[str, str] | None = None) -> bool:
     return (
-        subprocess.run(argv, env=env, cwd="/", capture_output=True, check=False, timeout=30).returncode == 0
+        subprocess.run(argv, env=env, cwd="/", capture_output=True, check=False, timeout=240).returncode == 0
     )
 
 
-def may_have_a_namespace() -> bool:
-    """Asked with util-linux, not with the code under test."""
-    flags = ["--mount"] if os.geteuid() == 0 else ["--user", "--map-current-user", "--mount"]
-    return shutil.which("unshare") is not None and succeeds("unshare", *flags, "true")
-
-
-needs_namespace = pytest.mark.skipif(
-    not may_have_a_namespace(), reason="this kernel or container forbids mount namespaces"
-)
-
-
 @pytest.fixture
-def ascend_home(tmp_path: Path) -> Path:
-    home = tmp_path / "ascend"
-    (home / "driver").mkdir(parents=True)
-    (home / "driver/version.info").write_text("Innerversion=V1\n")
-    return home
+def ascend_home(emulated_driver) -> Path:
+    return emulated_driver.home
 
 
 def launch(
@@ -68,14 +57,12 @@ def launch(
         check=False,
         capture_output=True,
         text=True,
-        timeout=30,
+        timeout=240,
     )
 
 
-@needs_namespace
 def test_what_a_unit_sees(tmp_path: Path, ascend_home: Path) -> None:
     root = tmp_path / "root"
-    host_before = sorted(p.name for p in Path("/etc").iterdir()), Path("/proc/self/mountinfo").read_text()
     try:
         done = launch(root, ascend_home, "--", sys.executable, "-c", LOOK, "one", cwd=tmp_path)
         assert done.returncode == 0, done.stderr
@@ -83,26 +70,21 @@ def test_what_a_unit_sees(tmp_path: Path, ascend_home: Path) -> None:
         assert seen["install"] == f"Driver_Install_Path_Param={ascend_home}\n"
         assert seen["uid"] == os.getuid()
         assert seen["cwd"] == str(tmp_path)
-        assert seen["shm"] == ["mark"]
-        assert set(host_before[0]) | {"ascend_install.info"} == set(seen["etc"])
+        assert seen["shm"] == ["/dev/shm/mark"]
+        assert seen["namespace"] == os.readlink("/proc/self/ns/mnt")
         assert seen["hosts"] == Path("/etc/hosts").read_text()
         assert seen["localtime"] == Path("/etc/localtime").is_symlink()
-        assert tmp_path.parts[2] in seen["tmp"] or tmp_path.parts[1] != "tmp"
         assert seen["hugepages"] == []
         assert (root / "log/memcache_hybrid/a.log").read_text() == "one"
         assert (root / "mmc_meta_service.lock").read_text() == "one"
         assert (shm_dir_for(root) / "mark").read_text() == "one"
-        assert not Path("/tmp/private-to-the-unit").exists()
-        assert (
-            sorted(p.name for p in Path("/etc").iterdir()),
-            Path("/proc/self/mountinfo").read_text(),
-        ) == host_before
+        assert (root / "tmp/private-to-the-host").exists()
+        assert not Path("/dev/shm/mark").exists()
     finally:
         cleanup(root)
     assert not shm_dir_for(root).exists()
 
 
-@needs_namespace
 def test_one_root_is_shared_and_two_are_apart(tmp_path: Path, ascend_home: Path) -> None:
     roots = [tmp_path / "a", tmp_path / "b"]
     try:
@@ -116,7 +98,6 @@ def test_one_root_is_shared_and_two_are_apart(tmp_path: Path, ascend_home: Path)
             cleanup(root)
 
 
-@needs_namespace
 def test_it_becomes_the_command(tmp_path: Path, ascend_home: Path) -> None:
     process = subprocess.Popen(
         [
@@ -134,14 +115,13 @@ def test_it_becomes_the_command(tmp_path: Path, ascend_home: Path) -> None:
         text=True,
     )
     try:
-        output, _ = process.communicate(timeout=30)
+        output, _ = process.communicate(timeout=240)
         assert int(output) == process.pid
         assert process.returncode == 7
     finally:
         cleanup(tmp_path / "r")
 
 
-@needs_namespace
 def test_relative_root_means_the_same_place(tmp_path: Path, ascend_home: Path) -> None:
     try:
         done = launch(Path("r"), ascend_home, "sh", "-c", "echo x > /dev/shm/x", cwd=tmp_path)
@@ -151,10 +131,9 @@ def test_relative_root_means_the_same_place(tmp_path: Path, ascend_home: Path) -
         cleanup(tmp_path / "r")
 
 
-@needs_namespace
 @pytest.mark.root
 @pytest.mark.parametrize("prepared", [False, True], ids=["alone", "in a directory of root's"])
-def test_an_ordinary_user_gets_the_same(prepared: bool) -> None:
+def test_an_ordinary_user_gets_the_same(prepared: bool, ascend_home: Path) -> None:
     if os.geteuid() != 0:
         pytest.skip(
             "needs root to become another user; every other test here already runs as an ordinary one"
@@ -166,14 +145,11 @@ def test_an_ordinary_user_gets_the_same(prepared: bool) -> None:
     env = {"PATH": "/usr/bin:/bin", "PYTHONPATH": str(REPOSITORY), "PYTHONDONTWRITEBYTECODE": "1"}
     if not python or not succeeds(*become, python, "-c", probe, env=env):
         pytest.skip("nobody has no Python >= 3.11 that can read this checkout")
-    if not succeeds(*become, "unshare", "--user", "--mount", "true", env=env):
-        pytest.skip("this kernel forbids user namespaces to ordinary users")
     # pytest's tmp_path is closed to others.
-    base = Path("/tmp") / f"kvtierd-test-nobody-{os.getpid()}"
-    base.mkdir()
+    base = Path(tempfile.mkdtemp(prefix="kvtierd-test-nobody-", dir="/tmp"))
+    base.chmod(0o755)
     try:
-        (base / "ascend/driver").mkdir(parents=True)
-        (base / "ascend/driver/version.info").write_text("Innerversion=V1\n")
+        shutil.copytree(ascend_home, base / "ascend")
         if prepared:
             prepare(base / "root", base / "ascend")
         else:
@@ -196,7 +172,7 @@ def test_an_ordinary_user_gets_the_same(prepared: bool) -> None:
             check=False,
             capture_output=True,
             text=True,
-            timeout=30,
+            timeout=240,
         )
         assert done.returncode == 0, done.stderr
         seen = json.loads(done.stdout)
@@ -207,6 +183,38 @@ def test_an_ordinary_user_gets_the_same(prepared: bool) -> None:
     finally:
         cleanup(base / "root")
         shutil.rmtree(base)
+
+
+@pytest.mark.parametrize("cache_name", ["cache", "a cache with spaces"])
+@pytest.mark.parametrize(
+    "earlier_release", [False, True], ids=["today's driver", "an earlier release's driver"]
+)
+def test_the_library_is_found_for_every_driver(tmp_path, ascend_home, cache_name, earlier_release):
+    home = shutil.copytree(ascend_home, tmp_path / cache_name / ascend_home.name)
+    if earlier_release:
+        home = shutil.copytree(home, home.with_name("earlier"))
+        (home / REDIRECT_LIBRARY).unlink()
+    try:
+        done = launch(tmp_path / "r", home, "cat", "/etc/ascend_install.info")
+    finally:
+        cleanup(tmp_path / "r")
+    assert done.stderr == ""
+    assert done.stdout == f"Driver_Install_Path_Param={home}\n"
+
+
+def test_engines_of_two_hosts_can_give_their_sockets_one_name(tmp_path, ascend_home):
+    listen = (
+        "import socket, tempfile; socket.socket(socket.AF_UNIX).bind(tempfile.gettempdir() + '/' + 'n' * 40)"
+    )
+    roots = [tmp_path / ("deep" * 30) / name for name in "ab"]
+    try:
+        for root in roots:
+            share_memory(root, f"sockets-{tmp_path}")
+            assert launch(root, ascend_home, sys.executable, "-c", listen).stderr == ""
+        assert "already in use" in launch(roots[0], ascend_home, sys.executable, "-c", listen).stderr
+    finally:
+        for root in roots:
+            cleanup(root)
 
 
 def test_usage(tmp_path: Path, ascend_home: Path) -> None:
@@ -229,7 +237,6 @@ def test_root_inside_shared_memory_is_refused(ascend_home: Path) -> None:
     assert not Path("/dev/shm/kvtierd-no-such-root").exists()
 
 
-@needs_namespace
 def test_missing_command_is_said(tmp_path: Path, ascend_home: Path) -> None:
     try:
         done = launch(tmp_path / "r", ascend_home, "/no/such/command")
@@ -263,7 +270,7 @@ def test_the_memory_of_a_cluster_goes_with_its_last_host(tmp_path):
     (tmp_path / "driver" / "version.info").touch()
     a, b, stranger = roots = [tmp_path / name for name in ("a", "b", "stranger")]
     for root, cluster in zip(roots, ("one", "one", "another"), strict=True):
-        share_memory(root, f"{cluster}-{os.getpid()}")
+        share_memory(root, f"{cluster}-{tmp_path}")
         prepare(root, tmp_path)
     assert shm_dir_for(a) == shm_dir_for(b) != shm_dir_for(stranger)
     cleanup(a)

@@ -24,10 +24,11 @@ def test_the_shipped_units_are_well(host, check):
     assert host.find(check).severity == "ok"
 
 
-def test_the_shipped_drop_in_for_the_emulation_breaks_nothing(host):
-    host.put(
-        "/etc/systemd/system/kvtierd.service.d/emulation.conf", (SHIPPED / "emulation.conf").read_bytes()
+def test_the_drop_in_that_earlier_releases_needed_for_the_emulation_breaks_nothing(host):
+    drop_in = (
+        b"[Service]\nCapabilityBoundingSet=CAP_SYS_ADMIN\nRestrictNamespaces=no\nSystemCallFilter=@mount\n"
     )
+    host.put("/etc/systemd/system/kvtierd.service.d/emulation.conf", drop_in)
     assert host.find("systemd.sandbox").severity == "ok"
     assert host.find("systemd.kill-mode").severity == "ok"
 
