@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import shlex
 import shutil
 import subprocess
 import sys
@@ -22,7 +23,11 @@ PAGES = 2 * 1024**2
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> EmulatedDriver:
-    return ensure_driver(tmp_path_factory.mktemp("driver"))
+    """A driver that keeps its memory in its own cache directory, not in this machine's /dev/shm."""
+    directory = tmp_path_factory.mktemp("driver")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("CC", shlex.join(["cc", f'-DSHARED_DIRECTORY="{directory}"']))
+        return ensure_driver(directory)
 
 
 @pytest.fixture(scope="module")
@@ -92,8 +97,8 @@ def test_reserve_map_unmap_free(acl: ctypes.CDLL) -> None:
     assert acl.halMemAddressFree(address) == DRV_INVALID_VALUE
 
 
-def test_memory_that_cannot_fit_is_refused_at_once(acl: ctypes.CDLL) -> None:
-    size = shutil.disk_usage("/dev/shm").total + PAGES
+def test_memory_that_cannot_fit_is_refused_at_once(built: EmulatedDriver, acl: ctypes.CDLL) -> None:
+    size = shutil.disk_usage(built.home).total + PAGES
     assert acl.halMemCreate(byref(c_void_p()), c_size_t(size), None, 0) == DRV_OUT_OF_MEMORY
 
 
