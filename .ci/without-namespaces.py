@@ -1,4 +1,4 @@
-"""without-namespaces.py COMMAND...: runs a command that can neither make a namespace nor mount, as in a default container."""
+"""without-namespaces.py COMMAND...: runs a command that may not unshare or mount, as in a default container."""
 
 import ctypes
 import errno
