@@ -1,6 +1,6 @@
-"""Makes ``stored/VERSION/``: what the kvtierd of this checkout stores, for the tests of all later ones.
+"""Makes ``stored/COMMIT/``: what the kvtierd of this checkout stores, for the tests of all later ones.
 
-    .venv/bin/python tests/compat/stored_make.py VERSION
+    .venv/bin/python -m tests.compat.stored_make COMMIT
 
 Run it (five minutes, on a quiet machine) at the last commit before a release that stores something in another format than
 the newest sample, and write beside the tests of the older samples what this one holds. A sample is never changed or made
@@ -29,6 +29,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from kvtierd.base.clock import kernel_boot_id
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.host.ledger import Intent, Ledger, LedgerEntry
 from kvtierd.pool.client_recovery import ClientRecovery
@@ -135,7 +136,7 @@ def make_host(to: Path) -> None:
     """Hugepages, one change of which was cut off, and a unit that systemd has forgotten."""
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "hugepages.json"
-        ledger = Ledger(path, boot_id())
+        ledger = Ledger(path, kernel_boot_id())
         with ledger.locked():
             counts = {"page_size_bytes": 2 << 20, "before_pages": 8, "asked_pages": 64, "others_pages": 3}
             ledger.put(LedgerEntry(**counts, raised_pages=40))
@@ -166,7 +167,8 @@ def keep(file: Path, to: Path, node: DemoNode | None = None) -> None:
     if file.name == "record.json":
         record = json.loads(text)
         text = json.dumps(record | {"last_lines": record["last_lines"][-3:]})
-    words = {boot_id(): "BOOT_ID", sys.executable: "PYTHON", sys.prefix: "PREFIX", str(CODE): "CODE"}
+    words = {boot_id(): "BOOT_ID", kernel_boot_id(): "BOOT_ID"}
+    words |= {sys.executable: "PYTHON", sys.prefix: "PREFIX", str(CODE): "CODE"}
     if node is not None:
         ports = re.findall(r'(?:port = |exporter = "127.0.0.1:)(\d+)', node.settings.read_text())
         words = {str(node.directory): "ROOT"} | {port: f"PORT_{n}" for n, port in enumerate(ports)} | words

@@ -10,18 +10,20 @@ import sqlite3
 import sys
 from pathlib import Path
 
+from kvtierd.base.clock import kernel_boot_id
 from kvtierd.units.procfs import boot_id
 from kvtierd.workload.demo import free_ports
 
 STORED = Path(__file__).parent / "stored"
 CODE = Path(__file__).parents[2]
+# In a container these files name its start as well as the kernel's boot; all others name only the boot.
+WITH_CONTAINER_START = {"record.json", "decider.json"}
 
 
 def open_sample(source: str, to: Path) -> Path:
     """Copies ``stored/<source>``, a file or a folder, to ``to``, with this machine's paths, ports and boot in it."""
     words = {
         "ROOT": to,
-        "BOOT_ID": boot_id(),
         "PYTHON": sys.executable,
         "PREFIX": sys.prefix,
         "CODE": CODE,
@@ -31,6 +33,7 @@ def open_sample(source: str, to: Path) -> Path:
     found = STORED / source
     assert found.exists(), found
     for file in [found] if found.is_file() else [f for f in found.rglob("*") if f.is_file()]:
+        words["BOOT_ID"] = boot_id() if file.name in WITH_CONTAINER_START else kernel_boot_id()
         text = re.sub(r"@([A-Z_0-9]+)@", lambda match: str(words[match[1]]), file.read_text())
         target = to / (file.name if found.is_file() else file.relative_to(found))
         target.parent.mkdir(parents=True, exist_ok=True)

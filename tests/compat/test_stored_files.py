@@ -45,15 +45,17 @@ from kvtierd.units.systemd.record import UnitRecords
 from tests.compat.stored_sample import open_sample
 from tests.support.act_lab import FakeActions
 
-
-@pytest.fixture
-def node(tmp_path: Path) -> Path:
-    return open_sample("d7d3cdf/node", tmp_path)
+in_every_whole_sample = pytest.mark.parametrize("sample", ["d7d3cdf", "8dcd927"])
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Path:
-    return open_sample("d7d3cdf/cluster", tmp_path)
+def node(sample: str, tmp_path: Path) -> Path:
+    return open_sample(f"{sample}/node", tmp_path)
+
+
+@pytest.fixture
+def cluster(sample: str, tmp_path: Path) -> Path:
+    return open_sample(f"{sample}/cluster", tmp_path)
 
 
 def lost(stored: Any, read: Any, where: str = "") -> Iterator[str]:
@@ -68,6 +70,7 @@ def lost(stored: Any, read: Any, where: str = "") -> Iterator[str]:
         yield f"{where} was {stored!r} and is {read!r}"
 
 
+@in_every_whole_sample
 def test_the_plan_in_force(node: Path) -> None:
     plan = last_plan(load_settings(node / "kvtierd.toml"), print)
     assert plan is not None
@@ -78,7 +81,16 @@ def test_the_plan_in_force(node: Path) -> None:
     assert list(lost(stored, plan.model_dump(mode="json"))) == []
 
 
-async def test_what_the_policy_has_done_lately(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("sample", "at_seconds"),
+    [
+        ("d7d3cdf", [453.064845121, 485.066003254, 492.774163774]),
+        ("8dcd927", [356.043903192, 386.055718708, 391.261186324]),
+    ],
+)
+async def test_what_the_policy_has_done_lately(
+    node: Path, monkeypatch: pytest.MonkeyPatch, at_seconds: list[float]
+) -> None:
     monkeypatch.setattr(controller, "boottime_seconds", lambda: 500.0)  # soon after what it remembers
     state = node / "state"
     there: Any = SimpleNamespace(
@@ -86,9 +98,9 @@ async def test_what_the_policy_has_done_lately(node: Path, monkeypatch: pytest.M
     )
     flown = controller.PolicyController(there, FakeActions(), observe=None)
     assert flown.decider.limits.done == [
-        ChargedAction(453.064845121, "thresholds", "pool", disruptive=False, direction="lower"),
-        ChargedAction(485.066003254, "pool-small", "pool", disruptive=False, direction="grow"),
-        ChargedAction(492.774163774, "meta-hung", "pool", disruptive=True, direction=""),
+        ChargedAction(at_seconds[0], "thresholds", "pool", disruptive=False, direction="lower"),
+        ChargedAction(at_seconds[1], "pool-small", "pool", disruptive=False, direction="grow"),
+        ChargedAction(at_seconds[2], "meta-hung", "pool", disruptive=True, direction=""),
     ]
     stored = json.loads((state / "decider.json").read_text())
     del stored["version"], stored["boot"]
@@ -102,7 +114,11 @@ async def test_what_the_policy_has_done_lately(node: Path, monkeypatch: pytest.M
     flown.journal.close()
 
 
-def test_what_is_known_of_the_pool(node: Path) -> None:
+@pytest.mark.parametrize(
+    ("sample", "instance", "recovering"),
+    [("d7d3cdf", "56b39286ef9d2dd9", True), ("8dcd927", "78d396b746cc9ed7", False)],
+)
+def test_what_is_known_of_the_pool(node: Path, instance: str, recovering: bool) -> None:
     machine = TierMachine(ExpectedPool(0, 0, 1), purge_on_unclean=True)
     plan = last_plan(load_settings(node / "kvtierd.toml"), print)
     assert plan is not None
@@ -111,21 +127,37 @@ def test_what_is_known_of_the_pool(node: Path) -> None:
         events=EventLog(node),
     ).restore()  # fmt: skip
     assert machine.save() == {
-        "instance": "56b39286ef9d2dd9", "purge_due": False, "members": {}, "recovering": True
+        "instance": instance, "purge_due": False, "members": {}, "recovering": recovering
     }  # fmt: skip
 
 
-def test_how_far_logs_were_read(node: Path) -> None:
+@pytest.mark.parametrize(
+    ("sample", "position"),
+    [
+        ("d7d3cdf", Position(inode=2172175, offset=1386422, mark=(128, 3679801677), inside=False)),
+        ("8dcd927", Position(inode=2253353, offset=971481, mark=(128, 811194022), inside=False)),
+    ],
+)
+def test_how_far_logs_were_read(node: Path, position: Position) -> None:
     kept = PositionStore(node / "state" / "log-positions.json").get(node / "logs/memcache/logs/mmc-meta.log")
-    assert kept == Position(inode=2172175, offset=1386422, mark=(128, 3679801677), inside=False)
+    assert kept == position
 
 
-async def test_how_units_ended(node: Path) -> None:
+@pytest.mark.parametrize(
+    ("sample", "instance", "pid", "digest", "started", "ended"),
+    [
+        ("d7d3cdf", "75e943c546354244", 22095, "e0385089012aedd1", 1798141827.437906, 1798141948.3766503),
+        ("8dcd927", "e54c64110d465fef", 6641, "073d43941d9189ba", 1798464274.3850763, 1798464381.5252113),
+    ],
+)
+async def test_how_units_ended(
+    node: Path, instance: str, pid: int, digest: str, started: float, ended: float
+) -> None:
     backend = ShimBackend(node / "run", node / "logs")
     assert await backend.find("kvtier-pool-0") == UnitProcess(
-        unit_id="kvtier-pool-0", instance="75e943c546354244", pid=22095, started_unix_seconds=1798141827.437906,
-        spec_digest="e0385089012aedd1", note="",
-        exit=ProcessExit(code=0, signal=None, at_unix_seconds=1798141948.3766503, requested=True),
+        unit_id="kvtier-pool-0", instance=instance, pid=pid, started_unix_seconds=started,
+        spec_digest=digest, note="",
+        exit=ProcessExit(code=0, signal=None, at_unix_seconds=ended, requested=True),
     )  # fmt: skip
     lines = await backend.tail("kvtier-pool-0")
     assert [line.rpartition("] ")[2] for line in lines][1:] == [
@@ -134,8 +166,9 @@ async def test_how_units_ended(node: Path) -> None:
     assert await backend.logged("kvtier-pool-0", "kvtierd-pool ready")
 
 
-def test_how_a_unit_ended_that_systemd_has_forgotten(tmp_path: Path) -> None:
-    records = UnitRecords(open_sample("d7d3cdf/host", tmp_path) / "systemd")
+@in_every_whole_sample
+def test_how_a_unit_ended_that_systemd_has_forgotten(sample: str, tmp_path: Path) -> None:
+    records = UnitRecords(open_sample(f"{sample}/host", tmp_path) / "systemd")
     assert records.ids() == ["kvtier-pool-0"]
     assert records.ended("kvtier-pool-0") == UnitProcess(
         unit_id="kvtier-pool-0", instance="a38e4b02d690f460", pid=4711, started_unix_seconds=1798134161.25,
@@ -144,8 +177,9 @@ def test_how_a_unit_ended_that_systemd_has_forgotten(tmp_path: Path) -> None:
     )  # fmt: skip
 
 
-def test_hugepages_that_were_raised_and_a_change_that_was_cut_off(tmp_path: Path) -> None:
-    open_sample("d7d3cdf/host", tmp_path)
+@in_every_whole_sample
+def test_hugepages_that_were_raised_and_a_change_that_was_cut_off(sample: str, tmp_path: Path) -> None:
+    open_sample(f"{sample}/host", tmp_path)
     for where, total in (("kernel/mm/hugepages", 80), ("devices/system/node/node1/hugepages", 30)):
         pool = tmp_path / "sys" / where / "hugepages-2048kB"
         pool.mkdir(parents=True)
@@ -161,20 +195,26 @@ def test_hugepages_that_were_raised_and_a_change_that_was_cut_off(tmp_path: Path
     )
 
 
-def test_a_voter_s_memory_the_fence_and_a_master_by_name(cluster: Path) -> None:
+@pytest.mark.parametrize(
+    ("sample", "incarnation"), [("d7d3cdf", 395067667991871), ("8dcd927", 3530092977700804)]
+)
+def test_a_voter_s_memory_the_fence_and_a_master_by_name(cluster: Path, incarnation: int) -> None:
     config = ElectorConfig("lab", "c", ("a", "b", "c"))
     assert EpochStore(cluster / "epoch.json", config).load() == EpochState(
-        epoch=1, granted_to="c", granted_incarnation=395067667991871, promise_seconds=7.333333333333334,
-        incarnation=395067667991871,
+        epoch=1, granted_to="c", granted_incarnation=incarnation, promise_seconds=7.333333333333334,
+        incarnation=incarnation,
     )  # fmt: skip
     seen = SeenEpochStore(cluster / "seen-epoch.json", "lab")
     assert (seen.load(), seen.master) == (1, "c")
     assert MasterStore(cluster / "master.json", "lab").load() == MasterRecord(epoch=3, master="b", named="a")
 
 
-def test_a_lease_that_the_guard_still_enforces(cluster: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(coordination, "boottime_seconds", lambda: 540.0)
-    assert coordination.held_lease(cluster) == HeldLease(epoch=1, until_seconds=540.286488)
+@pytest.mark.parametrize(("sample", "until_seconds"), [("d7d3cdf", 540.286488), ("8dcd927", 428.602276)])
+def test_a_lease_that_the_guard_still_enforces(
+    cluster: Path, monkeypatch: pytest.MonkeyPatch, until_seconds: float
+) -> None:
+    monkeypatch.setattr(coordination, "boottime_seconds", lambda: until_seconds - 0.25)
+    assert coordination.held_lease(cluster) == HeldLease(epoch=1, until_seconds=until_seconds)
 
 
 def node_of(state: Path) -> Any:
@@ -185,6 +225,7 @@ def node_of(state: Path) -> Any:
     )
 
 
+@in_every_whole_sample
 def test_clients_that_were_back_are_not_waited_for_again(cluster: Path) -> None:
     away = PoolClient("kvtier-engine-ref", "run", linked=False)
 
@@ -197,37 +238,59 @@ def test_clients_that_were_back_are_not_waited_for_again(cluster: Path) -> None:
     assert (missing(1), missing(2)) == (0, 1)
 
 
+@in_every_whole_sample
 def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:
     assert DirectClients(node_of(cluster), ClientRecovery()).target == ClientsTarget(epoch=3, master="b")
 
 
-def test_the_endpoint_s_epochs_and_clients(cluster: Path) -> None:
+@pytest.mark.parametrize(
+    ("sample", "instance", "meta", "holder", "engine"),
+    [
+        (
+            "d7d3cdf",
+            3348572870971850219,
+            Identity(2247, 52708),
+            Identity(22095, 38541),
+            Identity(22143, 38581),
+        ),
+        (
+            "8dcd927",
+            410238477186570259,
+            Identity(14365, 41594),
+            Identity(14522, 41665),
+            Identity(14701, 41973),
+        ),
+    ],
+)
+def test_the_endpoint_s_epochs_and_clients(
+    cluster: Path, instance: int, meta: Identity, holder: Identity, engine: Identity
+) -> None:
     state = EndpointState(None, purge_on_unclean=True, cluster="lab")
     StateSaver(cluster / "endpoint-state.json", state).restore()
     stored = json.loads((cluster / "endpoint-state.json").read_text())
-    assert (state.epochs.assigned, state.epochs.seen, state.backend.instance_id) == (
-        1,
-        1,
-        3348572870971850219,
-    )
+    assert (state.epochs.assigned, state.epochs.seen, state.backend.instance_id) == (1, 1, instance)
     assert target_dict(state.epochs.master) == target_dict(state.target) == stored["target"]
-    assert state.backend.process == Identity(2247, 52708)
+    assert state.backend.process == meta
     clients = {
         c.identity: (c.name, c.joined, c.has_rank, c.rank, c.provider, c.fenced) for c in state.clients
     }
     assert clients == {
-        Identity(22095, 38541): ("python", True, True, 0, True, False),
-        Identity(22143, 38581): ("python", True, True, 3, False, False),
+        holder: ("python", True, True, 0, True, False),
+        engine: ("python", True, True, 3, False, False),
     }
 
 
-def test_a_plan_with_a_gateway_and_what_its_units_were_started_with(tmp_path: Path) -> None:
+def test_a_plan_with_a_gateway(tmp_path: Path) -> None:
     node = open_sample("cd3b8ac/node", tmp_path)
     plan = last_plan(load_settings(node / "kvtierd.toml"), pytest.fail)
     stored = json.loads((node / "state" / "plan.json").read_text())
     assert (len(plan.units), plan.gateway.unit) == (6, "kvtier-gateway-main")
     assert list(lost(stored, plan.model_dump(mode="json"))) == []
-    for unit in plan.units:
+
+
+@pytest.mark.parametrize("sample", ["cd3b8ac", "8dcd927"])
+def test_what_units_were_started_with(node: Path) -> None:
+    for unit in last_plan(load_settings(node / "kvtierd.toml"), pytest.fail).units:
         started = StartedSpecs(node / "run", pytest.fail).load(unit.id)
         stored = json.loads((node / "run" / f"started-{unit.id}.json").read_text())
         assert list(lost(stored, {"version": 1} | started.model_dump(mode="json"))) == []

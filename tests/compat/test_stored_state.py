@@ -7,6 +7,7 @@ import contextlib
 import hashlib
 import json
 import signal
+import sqlite3
 import subprocess
 import sys
 import time
@@ -25,47 +26,36 @@ from tests.compat.stored_sample import STORED, open_sample
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 
-SAMPLE = "d7d3cdf"
+SHIM_STARTERS = {"d7d3cdf": "kvtierd.units.shim_start", "8dcd927": "kvtierd.units.shim.start"}
 ENGINE, ENDPOINT = "kvtier-engine-ref", "kvtier-endpoint-main"
-CODE = str(STORED / SAMPLE / "units.zip")
-LAUNCHER = "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.shim_start import main; main()"
+LAUNCHER = "import sys; sys.path.append(sys.argv[1]); from {} import main; main()"
 IN_DIGEST = ("id", "argv", "env", "user", "cwd", "devices", "namespace", "files_digest")
 
-EVENTS = [
-    (19, 1798141902.302126, "info", "policy.done", "",
-     "set the eviction thresholds to 92/91 %: in force: the MetaService took 92/91 over, as its log says"),
-    (26, 1798141929.751814, "info", "policy.done", "",
-     "add a pool holder of 2 MiB on demo: kvtier-pool-added-0 on demo holds 2 MiB; the pool has 4 MiB"),
-    (42, 1798141938.6541517, "warning", "policy.half-done", "",
-     "kvtierd ended while it was to restart kvtier-meta-main in place: how far it came is not known"),
-    (44, 1798141941.5067587, "warning", "engine.l3-detached", ENGINE,
-     ("L3 detached by an operator in 2.6 s: it computes what L1 and L2 do not have, until kvtierctl l3 attach ref, "
-      "or until it restarts")),
-    (53, 1798141954.196938, "info", "node.paused", "", "paused by an operator: its DIMMs are being replaced"),
-]  # fmt: skip
+STORED_EVENT = ("id", "at_unix_seconds", "severity", "kind", "unit", "message")
 ACTION = "id at ended node rule target what why precondition state step outcome undo".split()
-ACTIONS = [
-    (1, 1798141895.0918648, 1798141902.300937, "demo", "thresholds", "pool", "set the eviction thresholds to 92/91 %",
-     "100.0% of 88 allocations failed at 98% use; eviction begins at 99 %, values of 36 KiB need 7.0 % above it",
-     "pool 2 MiB, 98 % used, evicts at 99/98 %", "done", "",
-     "in force: the MetaService took 92/91 over, as its log says", ""),
-    (2, 1798141927.096852, 1798141929.7514842, "demo", "pool-small", "pool", "add a pool holder of 2 MiB on demo",
-     "the pool turns over 702.62 times an hour at a hit rate of 28%",
-     "pool 2 MiB, 95 % used, evicts at 92/91 %", "done", "",
-     "kvtier-pool-added-0 on demo holds 2 MiB; the pool has 4 MiB", ""),
-    (3, 1798141934.8035834, 0.0, "demo", "meta-hung", "pool", "restart kvtier-meta-main in place",
-     "the MetaService runs and has not answered for 5.1s",
-     "pool 4 MiB, 59 % used, evicts at 92/91 %; added holders added-0", "half done", "",
-     "kvtierd ended while this was under way", ""),
-]  # fmt: skip
+STORED_ACTIONS = """
+    SELECT id, at_unix_seconds, coalesce(ended_unix_seconds, 0.0), node, rule, target, what, why, precondition, state,
+    step, outcome, undo FROM actions ORDER BY id"""
+
+
+def events_in(sample: str) -> list[tuple[Any, ...]]:
+    lines = (STORED / sample / "node/state/events.jsonl").read_text().splitlines()
+    return [tuple(event[name] for name in STORED_EVENT) for event in map(json.loads, lines)]
+
+
+def actions_in(sample: str) -> list[tuple[Any, ...]]:
+    with contextlib.closing(sqlite3.connect(":memory:")) as journal:
+        journal.executescript((STORED / sample / "node/state/actions.sql").read_text())
+        return journal.execute(STORED_ACTIONS).fetchall()
 
 
 def digest(value: object) -> str:
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]
 
 
-def start_as_then(root: Path, unit_id: str) -> dict[str, Any]:
+def start_as_then(sample: str, root: Path, unit_id: str) -> dict[str, Any]:
     """Starts a unit as that release did, as the run that the sample knows; the shim's record."""
+    code = str(STORED / sample / "units.zip")
     plan_file, directory = root / "state" / "plan.json", root / "run" / "units" / unit_id
     kept, plan = json.loads((directory / "record.json").read_text()), json.loads(plan_file.read_text())
     unit = next(u for u in plan["units"] if u["id"] == unit_id)
@@ -80,15 +70,15 @@ def start_as_then(root: Path, unit_id: str) -> dict[str, Any]:
         argv = argv[argv.index("--") + 1 :]
         argv[argv.index("--l3") + 1] = argv[argv.index("--l3-switch") + 1] = "off"
     else:
-        env = env | {"PYTHONPATH": CODE}
+        env = env | {"PYTHONPATH": code}
     names = ("unit_id", "instance", "spec_digest", "watch", "secret_files", "guard_file", "stop_signal")
     request = {name: kept[name] for name in (*names, "stop_timeout_seconds")} | {
-        "directory": str(directory), "root": CODE, "adopt": False, "argv": argv, "env": env, "cwd": "/", "user": None,
+        "directory": str(directory), "root": code, "adopt": False, "argv": argv, "env": env, "cwd": "/", "user": None,
         "cpus": [], "nice": 0, "note": "", "log": str(root / "logs" / "units" / f"{unit_id}.log"),
         "log_max_bytes": 16 << 20, "log_keep": 4,
     }  # fmt: skip
     done = subprocess.run(
-        [sys.executable, "-I", "-S", "-c", LAUNCHER, CODE, unit_id],
+        [sys.executable, "-I", "-S", "-c", LAUNCHER.format(SHIM_STARTERS[sample]), code, unit_id],
         input=json.dumps(request), env={"LC_ALL": "C.UTF-8"}, cwd="/", capture_output=True, text=True, timeout=30,
     )  # fmt: skip
     answer = json.loads(done.stdout)
@@ -100,15 +90,16 @@ def start_as_then(root: Path, unit_id: str) -> dict[str, Any]:
 class Upgraded(DemoNode):
     """The sample's node with its engine and its endpoint running, and today's daemon over it."""
 
-    def __init__(self) -> None:
+    def __init__(self, sample: str) -> None:
         super().__init__(lambda _: None, orderly=False)
-        open_sample(f"{SAMPLE}/node", self.directory)
+        self.sample = sample
+        open_sample(f"{sample}/node", self.directory)
         (self.directory / "logs" / "units").mkdir(parents=True)
         self.runs: dict[str, dict[str, Any]] = {}
 
     def start_daemon(self) -> None:
         for unit in (ENDPOINT, ENGINE):
-            self.runs[unit] = start_as_then(self.directory, unit)
+            self.runs[unit] = start_as_then(self.sample, self.directory, unit)
         super().start_daemon()
 
     def wait_ready(self) -> None:
@@ -126,9 +117,9 @@ class Upgraded(DemoNode):
         return {u.id: u for u in self.status().units}[unit_id]
 
 
-@pytest.fixture(scope="module")
-def node() -> Iterator[Upgraded]:
-    upgraded = Upgraded()
+@pytest.fixture(scope="module", params=SHIM_STARTERS)
+def node(request: pytest.FixtureRequest) -> Iterator[Upgraded]:
+    upgraded = Upgraded(request.param)
     try:
         with upgraded:
             yield upgraded
@@ -161,8 +152,10 @@ def test_the_pause_and_its_reason(node: Upgraded) -> None:
 
 def test_events(node: Upgraded) -> None:
     stored = [(e.id, e.at, e.severity, e.kind, e.unit, e.message) for e in node.client.events()]
-    assert stored[: len(EVENTS)] == EVENTS
-    assert stored[len(EVENTS)][0] == EVENTS[-1][0] + 1, "numbers go on"
+    events = events_in(node.sample)
+    assert len(events) == 5
+    assert stored[: len(events)] == events
+    assert stored[len(events)][0] == events[-1][0] + 1, "numbers go on"
 
 
 def test_what_the_policy_has_changed_and_why(node: Upgraded) -> None:
@@ -170,7 +163,8 @@ def test_what_the_policy_has_changed_and_why(node: Upgraded) -> None:
         "evict_high": 92, "evict_low": 91, "holders": [{"index": 0, "dram_bytes": 2 << 20}]
     }  # fmt: skip
     why = node.client.why(last=20)
-    assert [tuple(getattr(a, name) for name in ACTION) for a in why.actions] == ACTIONS
+    assert [tuple(getattr(a, name) for name in ACTION) for a in why.actions] == actions_in(node.sample)
+    assert [action.state for action in why.actions] == ["done", "done", "half done"]
     last = node.status().last_decision
     assert (last.rule, last.what) == ("meta-hung", "restart kvtier-meta-main in place")
     assert last.outcome == "failed: kvtierd ended while it was under way"

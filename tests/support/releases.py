@@ -1,5 +1,6 @@
 """The releases' own code, from the history."""
 
+import os
 import subprocess
 import sysconfig
 import venv
@@ -8,7 +9,8 @@ from pathlib import Path
 import pytest
 
 CHECKOUT = Path(__file__).parents[2]
-RELEASES = {"0.1.0": "d7d3cdf", "0.2.0": "cd3b8ac"}
+RELEASES = {"0.1.0": "d7d3cdf", "0.2.0": "cd3b8ac", "0.3.0": "8dcd927"}
+BEFORE_0_3 = ("0.1.0", "0.2.0")
 
 
 def unpack(version, directory):
@@ -31,3 +33,10 @@ def install(source, environment):
     paths = [source, *source.glob("plugins/*/src"), sysconfig.get_path("purelib")]
     (site / "kvtierd.pth").write_text("".join(f"{path}\n" for path in paths))
     return str(environment / "bin" / "python")
+
+
+def require_mount_namespace():
+    """Skips the test where the releases up to 0.3.0 cannot emulate a node."""
+    as_root = [] if os.geteuid() == 0 else ["--map-root-user"]
+    if subprocess.run(["unshare", *as_root, "--mount", "true"], capture_output=True, check=False).returncode:
+        pytest.skip("a release's emulation needs a mount namespace: CAP_SYS_ADMIN, or user namespaces")
