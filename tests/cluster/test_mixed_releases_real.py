@@ -1,14 +1,16 @@
-"""A node of release 0.2.0 and one of this checkout share a pool."""
+"""A node of a release and one of this checkout share a pool."""
 
 import sys
 
 import pytest
 
 from tests.support.cluster_lab import Cluster
-from tests.support.releases import CHECKOUT, install, unpack
+from tests.support.releases import CHECKOUT, install, require_mount_namespace, unpack
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(400)]
+
+CEILINGS = {"0.2.0": "64MB", "0.3.0": "1TB"}
 
 
 def start_with(node, python):
@@ -27,17 +29,22 @@ def ranks(lab, master):
 
 
 @pytest.mark.parametrize("master", ["a", "b"])
-def test_the_old_ceilings_hold_while_it_is_a_member_and_its_upgrade_restarts_nothing(master, tmp_path):
+@pytest.mark.parametrize("release", CEILINGS)
+def test_the_old_ceilings_hold_while_it_is_a_member_and_its_upgrade_restarts_nothing(
+    release, master, tmp_path
+):
+    require_mount_namespace()
     lab = Cluster(2, f'mode = "static"\nmaster = "{master}"', net=33)
     try:
-        python = install(unpack("0.2.0", tmp_path / "release"), tmp_path / "a")
+        python = install(unpack(release, tmp_path / "release"), tmp_path / "a")
         start_with(lab["a"], python)
         wait_until(lambda: lab["a"].pid("endpoint-main"), 60, lab.told)
         lab["b"].start_daemon()
         wait_until(lambda: ranks(lab, master) == 2 and lab["a"].pid("engine-ref"), 120, lab.told)
         for node in lab.nodes.values():
             wait_until(lambda n=node: (unit := n.unit("engine-ref")) and unit.state == "ready", 60, lab.told)
-        assert "max.dram.size = 64MB" in (lab["b"].directory / "state/conf/mmc-local.conf").read_text()
+        conf = (lab["b"].directory / "state/conf/mmc-local.conf").read_text()
+        assert f"max.dram.size = {CEILINGS[release]}" in conf
         assert "full restart" not in str(lab["b"].status().notes)
 
         before = [unit.pid for node in lab.nodes.values() for unit in node.status().units]
@@ -47,6 +54,9 @@ def test_the_old_ceilings_hold_while_it_is_a_member_and_its_upgrade_restarts_not
         lab.wait_well()
         assert [unit.pid for node in lab.nodes.values() for unit in node.status().units] == before
         for node in lab.nodes.values():
-            wait_until(lambda n=node: "after a full restart" in str(n.status().notes), 30, lab.told)
+            if release == "0.2.0":
+                wait_until(lambda n=node: "after a full restart" in str(n.status().notes), 30, lab.told)
+            else:
+                assert "full restart" not in str(node.status().notes)
     finally:
         lab.close()

@@ -11,8 +11,6 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-import httptools
-import yaml
 from kvpack.contents import SYSTEM, project_version
 from kvpack.stage import SITE
 
@@ -41,10 +39,6 @@ def repack(out: Path) -> Path:
             shutil.copytree(source, root / SITE / source.name)
             texts = {"DEBIAN/control": (root / "DEBIAN/control").read_text().replace(old_version, version)}
             if name == "kvtierd":
-                for library in (httptools, yaml):  # the release lacks them
-                    shutil.copytree(
-                        Path(library.__file__).parent, root / SITE / library.__name__, dirs_exist_ok=True
-                    )
                 texts |= {target: (ROOT / "systemd" / file).read_text() for file, target in SYSTEM.items()}
             for target in (*texts, "DEBIAN/md5sums"):
                 (root / target).unlink(missing_ok=True)

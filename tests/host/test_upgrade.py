@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from kvtierd import __version__
 from tests.host.engine_image import PYTHON
 from tests.host.npu_host import META, MODEL, POOL, engine
-from tests.support.packages import RELEASED_COMMITS, released
+from tests.support.packages import released
+from tests.support.releases import BEFORE_0_3, RELEASES
 
 ENGINE, METASERVICE = "kvtier-engine-qwen3", "kvtier-meta-main"
 # The first release neither mounts the model nor takes the engine's interpreter from [meta].
@@ -26,17 +28,20 @@ def processes(host):
     return units, {name: container["State"]["Pid"] for name, container in host.containers().items()}
 
 
-@pytest.mark.parametrize("commit", RELEASED_COMMITS)
-def test_an_upgrade_restarts_no_container(boot, dist, commit):
-    host = boot(dist=released(commit))
-    share_cards(host, True)  # the released daemons claim every card, and no engine would get one
+@pytest.mark.parametrize("release", RELEASES)
+def test_an_upgrade_restarts_no_container(boot, dist, release):
+    host = boot(dist=released(RELEASES[release]))
+    before_0_3 = release in BEFORE_0_3
+    share_cards(host, before_0_3)  # those daemons claim every card, and no engine would get one
     host.start(SETTINGS)
     before = _, containers = processes(host)
     assert containers.keys() == {ENGINE, METASERVICE}
     old_daemon = host.run("systemctl", "show", "-P", "MainPID", "kvtierd")
 
     host.install(dist)
-    host.until(lambda: "started before the last upgrade" in host.call("kvtierctl", "status").stdout)
+    host.until(lambda: f"kvtierd {__version__} in" in host.run("cat", "/var/lib/kvtierd/plan.json"))
+    if before_0_3:
+        host.until(lambda: "started before the last upgrade" in host.call("kvtierctl", "status").stdout)
     assert host.run("systemctl", "show", "-P", "MainPID", "kvtierd") != old_daemon
     share_cards(host, False)
     assert host.cards.owners() == {0: [containers[ENGINE]]}
@@ -51,7 +56,8 @@ def test_an_upgrade_restarts_no_container(boot, dist, commit):
     assert processes(host) == before
     assert host.json("status")["problems"] == []
 
-    assert not host.containers()[ENGINE]["HostConfig"].get("Init")
+    lacks_init = not host.containers()[ENGINE]["HostConfig"].get("Init")
+    assert lacks_init == before_0_3
     host.run("kvtierctl", "stop", "qwen3")
     assert host.containers().keys() == {METASERVICE}
     host.run("kvtierctl", "start", "qwen3")

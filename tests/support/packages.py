@@ -16,8 +16,9 @@ from kvpack.nfpm import Package, Release, make
 from kvpack.stage import X_Y
 
 from tests.support.guest import ROOT, cached
+from tests.support.releases import RELEASES
 
-RELEASED_COMMITS = ("d7d3cdf", "cd3b8ac")
+RELEASED_COMMITS = tuple(RELEASES.values())
 NEXT_VERSION, OTHER_VERSION = "99.0.0", "99.1.0"
 OTHER_SETTINGS = "# What this version says about its settings.\n"
 
