@@ -2,6 +2,7 @@
 
 When a release is made, ``.venv/bin/python -m tests.compat.record > VERSION.json`` records it, once; the file goes to
 tests/compat/released. Records of earlier releases are never made again: they say what was promised.
+README.md lists what else is recorded.
 """
 
 from __future__ import annotations

@@ -7,8 +7,10 @@ import sys
 import psutil
 import pytest
 
-from kvtierd.workload.demo import DemoNode
-from tests.support.releases import CHECKOUT, RELEASES, install, unpack
+from tests.compat.installed_node import InstalledNode
+from tests.compat.outcomes import PARTS, exits_on_a_node, recorded
+from tests.compat.promises import changes, unaccepted_changes
+from tests.support.releases import BEFORE_0_3, CHECKOUT, RELEASES, install, require_mount_namespace, unpack
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
@@ -19,20 +21,13 @@ VERBS = (
 )  # fmt: skip
 
 
-class UpgradedNode(DemoNode):
+class UpgradedNode(InstalledNode):
     """A node that a release has started, whose installation was then replaced by this checkout."""
 
     def __init__(self, release, directory):
-        super().__init__(lambda _: None, pool="64MiB", orderly=False, ready_seconds=120)
+        super().__init__(install(release, directory / "node"))
         self.old_python = install(release, directory / "old")
-        self.python = install(release, directory / "node")
         self._environment = directory / "node"
-
-    def start_daemon(self):
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(sys, "executable", self.python)
-            patch.chdir("/")
-            super().start_daemon()
 
     def upgrade(self):
         self.started_as = self.processes()
@@ -53,9 +48,10 @@ class UpgradedNode(DemoNode):
         return done.stdout
 
 
-@pytest.fixture(params=RELEASES)
-def node(request, tmp_path):
-    with UpgradedNode(unpack(request.param, tmp_path / "release"), tmp_path) as started:
+@pytest.fixture
+def node(version, tmp_path):
+    require_mount_namespace()
+    with UpgradedNode(unpack(version, tmp_path / "release"), tmp_path) as started:
         started.upgrade()
         yield started
 
@@ -65,7 +61,8 @@ def form_of(pid):
     return process.cmdline(), process.environ(), process.cwd()
 
 
-def test_an_upgrade_restarts_nothing_and_the_old_client_works(node):
+@pytest.mark.parametrize("version", RELEASES)
+def test_an_upgrade_restarts_nothing_and_the_old_client_works(node, version):
     applied = json.loads(node.kvtierctl(node.python, "apply --json"))
     assert (applied["stale_units"], applied["cached_blocks"]) == ([], "kept")
     printed = {words: node.kvtierctl(node.old_python, words) for words in VERBS}
@@ -77,12 +74,29 @@ def test_an_upgrade_restarts_nothing_and_the_old_client_works(node):
     status = node.status()
     assert node.processes() == node.started_as
     assert not any(unit.stale for unit in status.units)
-    ceilings, upgrade = status.notes
-    assert "16 ranks of up to 64 MiB; after a full restart" in ceilings
-    assert ENGINE in upgrade
+    if version in BEFORE_0_3:
+        ceilings, upgrade = status.notes
+        assert "16 ranks of up to 32 MiB; after a full restart" in ceilings
+        assert ENGINE in upgrade
+    else:
+        assert [note for note in status.notes if not note.startswith("started before the last upgrade")] == []
+    new_form_announced = any(ENGINE in note for note in status.notes)
 
     old_form = form_of(node.started_as[ENGINE])
     node.kvtierctl(node.python, "restart ref")
-    assert form_of(node.processes()[ENGINE]) != old_form
+    form_changed = form_of(node.processes()[ENGINE]) != old_form
+    assert form_changed == new_form_announced
     assert not any(ENGINE in note for note in node.status().notes)
     assert "emptied: from L3" in node.kvtierctl(node.python, "verify ref --yes")
+
+
+def test_verbs_end_on_a_node_as_they_did():
+    assert unaccepted_changes({"exits on a node": exits_on_a_node(sys.executable)}) == []
+
+
+@pytest.mark.parametrize("version", RELEASES)
+def test_a_release_does_what_its_record_says(version, tmp_path):
+    require_mount_namespace()
+    python = install(unpack(version, tmp_path / "release"), tmp_path / "environment")
+    observed = {part: observe(python) for part, observe in PARTS.items()}
+    assert changes(recorded(version), observed) == []

@@ -131,6 +131,11 @@ async def test_addresses_and_localhost_are_answered(host):
         assert status_of(answer) == 200
 
 
+async def test_http_1_0_needs_no_host():
+    async with serving() as (_, __, port):
+        assert status_of(await ask(port, b"GET /metrics HTTP/1.0\r\n\r\n")) == 200
+
+
 async def test_slow_and_silent_clients_are_hung_up_on(monkeypatch):
     monkeypatch.setattr(http_server, "IDLE_SECONDS", 0.4)
     async with serving() as (_, url, port):
