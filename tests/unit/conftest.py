@@ -8,6 +8,7 @@ import structlog
 from hypothesis import HealthCheck, settings
 
 from tests.support.virtual_time import virtual_clocks
+from tests.unit import any_machine
 
 # The same examples in every run, however slow the machine is. --hypothesis-profile default tries new ones.
 settings.register_profile(
@@ -20,6 +21,14 @@ structlog.get_config()["processors"][-1].exception_formatter = structlog.dev.pla
 
 def pytest_collection_finish():
     gc.freeze()  # otherwise each full garbage collection walks through all modules and thousands of tests
+
+
+@pytest.fixture(scope="module", autouse=True)
+def on_any_machine():
+    with pytest.MonkeyPatch.context() as patch:
+        any_machine.fix_inventory(patch)
+        any_machine.lengthen_deadlines(patch)
+        yield
 
 
 @pytest.fixture

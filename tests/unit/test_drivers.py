@@ -49,10 +49,11 @@ def test_one_that_hangs_raises_in_time(refengine):
         def read_line(self, line):
             return EngineObservation(running=1)
 
-    bounded = BoundedDriver(Hangs(), DeadlineCalls(), seconds=0.05)
+    calls = DeadlineCalls()
+    bounded = BoundedDriver(Hangs(), calls)
     context = engine_context()
     with pytest.raises(PluginError, match=r"refengine's launch\(\) has not come back"):
-        bounded.launch(context)
+        BoundedDriver(Hangs(), calls, seconds=0.05).launch(context)
     with pytest.raises(PluginError, match="still hangs"):
         bounded.launch(context)
     assert bounded.read_line("x").running == 1

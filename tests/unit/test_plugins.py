@@ -5,6 +5,7 @@ import types
 
 import pytest
 
+from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.checks import Check, ok
 from kvtierd.doctor.registry import all_checks, built_in
 from kvtierd.errors import PluginError
@@ -102,7 +103,12 @@ def test_a_broken_plugin_is_named_and_the_others_work(plugin, implementation, pr
 
 
 def test_a_plugin_that_hangs_is_named_and_costs_one_thread(plugin, monkeypatch):
-    monkeypatch.setattr("kvtierd.plugins.LOAD_SECONDS", 0.05)
+    call = DeadlineCalls.call
+
+    def impatient_with_the_hung_one(self, key, function, *, seconds):
+        return call(self, key, function, seconds=0.05 if "hangs" in key else seconds)
+
+    monkeypatch.setattr(DeadlineCalls, "call", impatient_with_the_hung_one)
     release = threading.Event()
     entries = [plugin("hangs", lambda: release.wait(20)), plugin("good", lambda: [Driver()])]
     first, second = load_plugins(entries), load_plugins(entries)

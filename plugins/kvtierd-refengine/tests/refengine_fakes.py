@@ -7,7 +7,7 @@ import threading
 from collections.abc import Sequence
 
 from kvtierd_refengine.l3store import KEY_GONE, SIZE_DIFFERS, Span
-from kvtierd_refengine.l3tier import FailedLoad
+from kvtierd_refengine.l3tier import FailedLoad, L3Tier
 
 
 class FakeStore:
@@ -100,3 +100,18 @@ class CountingEvents:
 
     def not_saved(self, blocks: int) -> None:
         self.refused += blocks
+
+
+def give_up_soon_at_gates(tier: L3Tier, store: FakeStore) -> None:
+    """Gives a short limit only to calls that will hang at a gate, so that a busy machine fails no other."""
+    guard = tier._guard
+    call = guard.call
+    usual_seconds = guard.limit_seconds
+
+    def limited_call(what, function, **options):
+        gate = store.gates.get("exists" if what == "exist" else what)
+        will_hang = gate is not None and not gate.is_set()
+        guard.limit_seconds = 0.5 if will_hang else usual_seconds
+        return call(what, function, **options)
+
+    guard.call = limited_call

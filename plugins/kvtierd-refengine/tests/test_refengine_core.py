@@ -22,10 +22,10 @@ from kvtierd_refengine.l3tier import L3Tier, TierOptions
 from kvtierd_refengine.model import PRESETS, Model
 from kvtierd_refengine.stats import EngineStats
 from kvtierd_refengine.tokenizer import decode, encode
-from refengine_fakes import FakeStore
+from refengine_fakes import FakeStore, give_up_soon_at_gates
 
 from tests.support.mentions import Mentions
-from tests.support.waiting import wait_until
+from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
 BLOCK = 16
 BLOCK_BYTES = PRESETS["tiny"].kv_bytes_per_token * BLOCK
@@ -57,7 +57,7 @@ class Request:
         )
 
     def next(self) -> Event:
-        return self.events.get(timeout=20)
+        return self.events.get(timeout=PATIENCE_SECONDS)
 
     def result(self) -> Result:
         while isinstance(event := self.next(), Token):
@@ -90,11 +90,12 @@ class Engine:
         if store is not None:
             self.tier = L3Tier(
                 store,
-                TierOptions("test", call_limit_seconds=0.2, cooldown_seconds=0.2),
+                TierOptions("test", call_limit_seconds=PATIENCE_SECONDS, cooldown_seconds=0.2),
                 model_identity=self.core.identity,
                 block_bytes=BLOCK_BYTES,
                 events=self.stats,
             )
+            give_up_soon_at_gates(self.tier, store)
             self.tier.start()
             wait_until(lambda: self.tier is not None and self.tier.settled, what="attached")
         self.core.start(self.stats, self.tier)
@@ -109,7 +110,7 @@ class Engine:
         return self.stats.registry.get_sample_value(name, {"engine": "0", "model_name": "tiny", **labels})
 
     def close(self) -> None:
-        assert self.core.stop(5)
+        assert self.core.stop(PATIENCE_SECONDS)
         if self.tier is not None:
             self.tier.close(1)
 
@@ -352,7 +353,7 @@ def test_end_of_text_stops_unless_ignored(
     monkeypatch.setattr(engine.core.model, "forward", ends)
     events: queue.SimpleQueue[Event] = queue.SimpleQueue()
     engine.core.submit(PROMPT, 5, ignore_eos=False, sink=events.put)
-    end = events.get(timeout=10)
+    end = events.get(timeout=PATIENCE_SECONDS)
     assert isinstance(end, Finished)
     assert (end.reason, end.usage.completion_tokens) == ("stop", 1)
     assert engine.ask(max_tokens=5).usage.completion_tokens == 5

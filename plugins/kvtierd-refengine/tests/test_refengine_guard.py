@@ -8,7 +8,7 @@ import pytest
 from kvtierd_refengine.l3guard import CallGuard, TierUnavailableError
 
 from tests.support.mentions import Mentions
-from tests.support.waiting import wait_until
+from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
 
 class Clock:
@@ -35,7 +35,7 @@ def hang(guard: CallGuard, gate: threading.Event, late: list[str]) -> None:
 
 
 def test_a_result_comes_through() -> None:
-    guard, _, trips = make(limit_seconds=5)
+    guard, _, trips = make(limit_seconds=PATIENCE_SECONDS)
     assert guard.call("exist", lambda: [1, 0]) == [1, 0]
     assert not guard.skipping
     assert trips == []
@@ -51,7 +51,7 @@ def test_a_hanging_call_lets_the_caller_go_and_opens_the_breaker() -> None:
         guard.call("exist", lambda: pytest.fail("must not run"))
     assert caught.value.reason == "skipped"
     clock.now += 5
-    guard.limit_seconds = 5
+    guard.limit_seconds = PATIENCE_SECONDS
     assert guard.call("exist", lambda: 1) == 1  # works again while the old call is still stuck
     assert (guard.stuck, guard.in_flight) == (1, 1)
     assert late == []
@@ -78,7 +78,7 @@ def test_stuck_calls_are_bounded() -> None:
 
 
 def test_a_call_that_raises_is_an_error_and_opens_the_breaker() -> None:
-    guard, clock, trips = make(limit_seconds=5)
+    guard, clock, trips = make(limit_seconds=PATIENCE_SECONDS)
     late: list[str] = []
 
     def fail() -> int:

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.mentions import Mentions
-from tests.support.waiting import wait_until
+from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
 Start = Callable[..., "Server"]
 
@@ -38,7 +38,9 @@ class Server:
 
     def ready(self) -> bool:
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{self.port}/health", timeout=2) as answer:
+            with urllib.request.urlopen(
+                f"http://127.0.0.1:{self.port}/health", timeout=PATIENCE_SECONDS
+            ) as answer:
                 return answer.status == 200
         except (urllib.error.URLError, OSError):
             assert self.process.poll() is None, self.output()
@@ -51,7 +53,9 @@ class Server:
             return answer.status, json.load(answer)["choices"][0]["text"]
 
     def running(self) -> bool:
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.port}/metrics", timeout=5) as answer:
+        with urllib.request.urlopen(
+            f"http://127.0.0.1:{self.port}/metrics", timeout=PATIENCE_SECONDS
+        ) as answer:
             return b'vllm:num_requests_running{engine="0",model_name="refengine"} 1.0' in answer.read()
 
     def output(self) -> str:
@@ -73,7 +77,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
     yield make
     for server in servers:
         server.process.kill()
-        server.process.wait(10)
+        server.process.wait(PATIENCE_SECONDS)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
@@ -83,7 +87,7 @@ def test_it_serves_says_what_it_is_and_stops_cleanly(start: Start, number: signa
     assert server.ask(3)[0] == 200
     wait_until(lambda: "Engine 000: Avg prompt throughput:" in server.output(), what="the hit-rate line")
     server.process.send_signal(number)
-    assert server.process.wait(5) == 0
+    assert server.process.wait(PATIENCE_SECONDS) == 0
     assert "not for serving" in server.output()
     assert "External prefix" not in server.output()  # there is no L3
 
@@ -97,12 +101,12 @@ def test_a_running_request_is_finished_before_the_end(start: Start) -> None:
     wait_until(server.running, what="it runs")
     server.process.send_signal(signal.SIGTERM)
     assert server.process.wait(90) == 0
-    asking.join(5)
+    asking.join(PATIENCE_SECONDS)
     assert [(status, len(text)) for status, text in answers] == [(200, 800)]
 
 
 def test_a_second_signal_ends_it_at_once(start: Start) -> None:
-    server = start("--max-model-len", "10000")
+    server = start("--max-model-len", "10000", "--drain", "600s")
     wait_until(server.ready, what="ready")
     cut_off: list[OSError] = []
 
@@ -119,8 +123,8 @@ def test_a_second_signal_ends_it_at_once(start: Start) -> None:
     wait_until(lambda: "stopping: finishing" in server.output(), what="it drains")
     assert server.process.poll() is None
     server.process.send_signal(signal.SIGTERM)
-    assert server.process.wait(5) == 0
-    asking.join(5)
+    assert server.process.wait(PATIENCE_SECONDS) == 0
+    asking.join(PATIENCE_SECONDS)
     assert len(cut_off) == 1
 
 

@@ -12,9 +12,9 @@ from kvtierd_refengine.blockobject import HEADER_BYTES, object_key
 from kvtierd_refengine.l3attach import Attachment
 from kvtierd_refengine.l3store import Span
 from kvtierd_refengine.l3tier import FloatArray, L3Tier, LoadJob, SaveJob, TierBusyError, TierOptions
-from refengine_fakes import CountingEvents, FakeStore
+from refengine_fakes import CountingEvents, FakeStore, give_up_soon_at_gates
 
-from tests.support.waiting import wait_until
+from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
 MODEL = b"m" * 32
 SHAPE = (2, 2, 1, 4, 8)
@@ -27,11 +27,11 @@ BLOCKS = [np.full(SHAPE, i, dtype=np.float32) for i in range(COUNT)]
 class Lab:
     """A tier over a fake store, attached."""
 
-    def __init__(self, *, max_pending_saves: int = 100, call_limit_seconds: float = 1.0) -> None:
+    def __init__(self, *, max_pending_saves: int = 100) -> None:
         self.store, self.events = FakeStore(), CountingEvents()
         options = TierOptions(
             namespace="test",
-            call_limit_seconds=call_limit_seconds,
+            call_limit_seconds=PATIENCE_SECONDS,
             cooldown_seconds=0.2,
             max_pending_saves=max_pending_saves,
         )
@@ -39,6 +39,7 @@ class Lab:
             self.store, options, model_identity=MODEL, block_bytes=BLOCK_BYTES, events=self.events
         )
         self.released: list[int] = []
+        give_up_soon_at_gates(self.tier, self.store)
         self.tier.start()
         wait_until(lambda: self.tier.settled, what="attached")
 
@@ -220,7 +221,7 @@ def test_an_unexpected_fault_costs_a_hit_not_the_tier(lab: Lab) -> None:
 
 def test_close_says_goodbye_and_takes_nothing_more(lab: Lab) -> None:
     lab.save()
-    assert lab.tier.close(1)
+    assert lab.tier.close(PATIENCE_SECONDS)
     assert lab.store.closed
     assert not lab.tier.submit_load(LoadJob(HASHES, BLOCKS, lambda _: None))
     assert lab.tier.state == "closed"
@@ -252,7 +253,7 @@ def test_nothing_is_asked_of_a_pool_that_was_never_joined() -> None:
     assert store.calls == ["open"]
 
 
-def attach(store: FakeStore, deadline_seconds: float = 5.0) -> tuple[Attachment, list[str]]:
+def attach(store: FakeStore, deadline_seconds: float = PATIENCE_SECONDS) -> tuple[Attachment, list[str]]:
     changes: list[str] = []
     attachment = Attachment(
         store,
@@ -367,14 +368,14 @@ def test_a_load_under_way_ends_before_the_client_is_closed(lab: Lab) -> None:
     time.sleep(0.1)  # real time: the other thread must not close it
     assert not lab.store.closed, "never under a call"
     gate.set()
-    leaving.join(10)
+    leaving.join(PATIENCE_SECONDS)
     wait_until(lambda: results, what="the request went on")
     assert lab.store.closed
     assert results[0] < COUNT, "the rest is computed"
 
 
 def test_with_a_call_stuck_it_stays_as_it_is() -> None:
-    lab = Lab(call_limit_seconds=0.1)
+    lab = Lab()
     lab.save()
     gate = lab.store.gates["get"] = threading.Event()
     assert lab.load()[0] == 0  # given up on, but the call is still there

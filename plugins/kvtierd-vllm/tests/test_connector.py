@@ -51,7 +51,7 @@ class FakeStore:
     def _call(self, what: str) -> None:
         self.calls.append(what)
         if self.hang:
-            self.release.wait(10)
+            self.release.wait(PATIENCE_SECONDS)
 
     def open(self) -> int:
         self._call("open")
@@ -440,7 +440,7 @@ def test_after_a_reset_everything_is_saved_again() -> None:
 
 
 def test_a_call_gives_its_result_or_its_error() -> None:
-    guard = TierGuard("test", limit_seconds=5)
+    guard = TierGuard("test", limit_seconds=PATIENCE_SECONDS)
     assert guard.call("fine", lambda: [1]) == [1]
 
     def fail() -> list[int]:
@@ -459,12 +459,12 @@ def test_a_hanging_call_is_left_behind_and_told_of_when_it_ends() -> None:
     release, late = threading.Event(), threading.Event()
     guard = TierGuard("test", limit_seconds=0.02, probe_seconds=30)
     with pytest.raises(TierUnavailableError, match="not returned") as caught:
-        guard.call("slow", lambda: release.wait(10), on_late=late.set)
+        guard.call("slow", lambda: release.wait(PATIENCE_SECONDS), on_late=late.set)
     assert caught.value.late
     assert guard.in_flight == 1
     assert not late.is_set()
     release.set()
-    assert late.wait(5)
+    assert late.wait(PATIENCE_SECONDS)
     assert guard.in_flight == 0
     guard.shut()
 
@@ -479,7 +479,7 @@ def test_a_hang_costs_one_caller_and_a_probe_brings_the_tier_back() -> None:
         if broken.is_set():
             raise RuntimeError("still down")
 
-    guard = TierGuard("test", limit_seconds=1, probe=probe, probe_seconds=0.005)
+    guard = TierGuard("test", limit_seconds=PATIENCE_SECONDS, probe=probe, probe_seconds=0.005)
     guard.trip("it broke")
     guard.trip("it broke again")  # one prober is enough
     wait_until(lambda: len(probes) >= 2)
@@ -491,7 +491,9 @@ def test_a_hang_costs_one_caller_and_a_probe_brings_the_tier_back() -> None:
 
 def test_no_more_than_so_many_calls_are_left_behind() -> None:
     release = threading.Event()
-    guard = TierGuard("test", limit_seconds=0.001, probe=lambda: release.wait(10), probe_seconds=0.001)
+    guard = TierGuard(
+        "test", limit_seconds=0.001, probe=lambda: release.wait(PATIENCE_SECONDS), probe_seconds=0.001
+    )
     guard.trip("hang")
     time.sleep(0.3)  # real time: no further probe may start
     assert guard.in_flight <= TierGuard.MAX_LATE + 1
@@ -694,7 +696,7 @@ def test_nothing_is_looked_up_outside_the_pool_or_after_a_failed_load() -> None:
 
 def test_joining_registers_and_leaving_closes() -> None:
     store = FakeStore()
-    membership = Membership("test", store, [Span(0, 64)], deadline_seconds=5)
+    membership = Membership("test", store, [Span(0, 64)], deadline_seconds=PATIENCE_SECONDS)
     membership.start()
     wait_until(lambda: membership.state == "joined")
     assert membership.leave(5)
@@ -704,7 +706,7 @@ def test_joining_registers_and_leaving_closes() -> None:
 def test_a_failed_join_is_tried_again() -> None:
     store = FakeStore()
     store.open_code = -1
-    membership = Membership("test", store, [], deadline_seconds=5, first_retry_seconds=0.01)
+    membership = Membership("test", store, [], deadline_seconds=PATIENCE_SECONDS, first_retry_seconds=0.01)
     membership.start()
     wait_until(lambda: store.calls.count("open") >= 2)
     store.open_code = 0
@@ -733,7 +735,7 @@ def test_leaving_while_joining_hangs_does_not_wait() -> None:
 
 def test_leaving_waits_only_so_long() -> None:
     store = FakeStore()
-    membership = Membership("test", store, [], deadline_seconds=5)
+    membership = Membership("test", store, [], deadline_seconds=PATIENCE_SECONDS)
     membership.start()
     wait_until(lambda: membership.state == "joined")
     store.hang = True

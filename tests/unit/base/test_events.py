@@ -2,6 +2,7 @@ import asyncio
 
 from kvtierd.base import events as module
 from kvtierd.base.events import EventLog
+from tests.support.waiting import PATIENCE_SECONDS
 
 
 def test_events_survive_a_restart_with_their_numbers(tmp_path):
@@ -49,6 +50,6 @@ async def test_followers_get_old_then_new_and_a_slow_one_holds_nobody_up(tmp_pat
     assert (await anext(stream)).message == "old"
     for i in range(50):
         log.add("info", "a", f"new {i}")
-    assert (await asyncio.wait_for(anext(stream), 1)).message == "new 0"
+    assert (await asyncio.wait_for(anext(stream), PATIENCE_SECONDS)).message == "new 0"
     await stream.aclose()
     assert not log._followers

@@ -15,6 +15,7 @@ from kvtierd.base.http import HttpError, TlsFiles, http_get, kept_connections
 from kvtierd.cluster.certificates.authority import Authority, make_authority
 from kvtierd.plan.model import HttpProbe, HttpTls
 from kvtierd.units.probes import run_probe
+from tests.support.waiting import PATIENCE_SECONDS
 
 pytestmark = pytest.mark.usefixtures("quick_keys")
 
@@ -63,7 +64,7 @@ async def test_the_right_node_is_asked_and_answers(tmp_path: Path) -> None:
         async def never(_: str) -> bool:
             return False
 
-        assert (await run_probe(probe, timeout_seconds=5, has_logged=never)).ok
+        assert (await run_probe(probe, timeout_seconds=PATIENCE_SECONDS, has_logged=never)).ok
 
 
 @pytest.mark.parametrize("wrong", ["another node", "another authority here", "a missing key"])

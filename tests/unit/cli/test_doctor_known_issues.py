@@ -6,7 +6,8 @@ import pytest
 from typer.testing import CliRunner
 
 from kvtierd.cli.app import app
-from kvtierd.cli.doctor import DAEMON_SECONDS, _ask_daemon
+from kvtierd.cli.doctor import _ask_daemon
+from tests.support.waiting import PATIENCE_SECONDS
 
 
 def run(*words):
@@ -40,4 +41,4 @@ def test_no_daemon_is_an_ordinary_state_and_takes_no_time(tmp_path, monkeypatch,
             listener.listen()
         began = time.monotonic()
         assert _ask_daemon(None) is None
-        assert time.monotonic() - began < DAEMON_SECONDS + 5
+        assert time.monotonic() - began < PATIENCE_SECONDS

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from kvtierd.cli import main
+from tests.support.waiting import PATIENCE_SECONDS
 
 GB = 1000**3
 GIB = 1024**3
@@ -135,7 +136,7 @@ def engine() -> Iterator[str]:
         thread.start()
         yield f"http://127.0.0.1:{server.server_port}"
         server.shutdown()
-        thread.join(5)
+        thread.join(PATIENCE_SECONDS)
 
 
 def test_a_running_engine_s_metrics(ctl: Ctl, engine: str) -> None:

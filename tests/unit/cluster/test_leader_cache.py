@@ -8,6 +8,7 @@ from structlog.testing import capture_logs
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.refusals import Refusals
+from tests.support.waiting import PATIENCE_SECONDS
 
 
 @pytest.fixture
@@ -163,9 +164,9 @@ def test_a_memory_gives_way_to_any_word_in_the_same_epoch(leader_cache):
 async def test_waiting_for_a_change(leader_cache):
     first = leader_cache.entry
     assert await leader_cache.changed(first, 0.01) is first
-    waiting = asyncio.create_task(leader_cache.changed(first, 10.0))
+    waiting = asyncio.create_task(leader_cache.changed(first, 2 * PATIENCE_SECONDS))
     await asyncio.sleep(0)
     leader_cache.publish(view(1, "a"))
-    async with asyncio.timeout(1):
+    async with asyncio.timeout(PATIENCE_SECONDS):
         assert (await waiting).view == view(1, "a")
     assert (await leader_cache.changed(first, 10.0)).view == view(1, "a")

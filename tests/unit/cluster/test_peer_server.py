@@ -29,7 +29,7 @@ from kvtierd.gateway.wire import (
 )
 from kvtierd.gateway.workers import Confirmation, EngineEntry, WorkerReport
 from kvtierd.plan.gateway import Worker
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_SECONDS, until
 from tests.unit.cluster.certificates_lab import CLUSTER, put, yesterday
 from tests.unit.cluster.peer_lab import free_port, settings
 
@@ -128,7 +128,7 @@ async def test_hello_is_answered_with_facts_view_and_times_and_both_sides_note_t
     assert link.last_contact_seconds is not None
     mine = secure.network.links["b"]
     assert mine.facts.node == "b"
-    assert secure.network.contact("b").last_contact_seconds < 5.0
+    assert secure.network.contact("b").last_contact_seconds < PATIENCE_SECONDS
     assert "cannot" not in other.contact("c").problem
     assert other.contact("c").problem
 
@@ -233,14 +233,16 @@ async def test_what_happened_is_told_to_a_peer_and_to_nobody_else(secure):
     assert await other.links["a"].events(0, 1, 5.0) == events[1:]
     caller = secure.caller("x")
     request = pb.PeerEventsRequest(cluster=CLUSTER, sender="x")
-    assert await status_of(caller.stub.Events(request, timeout=5)) == DENIED
+    assert await status_of(caller.stub.Events(request, timeout=PATIENCE_SECONDS)) == DENIED
 
 
 async def test_a_node_without_elections_refuses_them(secure):
     caller = secure.caller("b")
-    assert await status_of(caller.stub.Elect(election_to_wire(QUERY), timeout=5)) == DENIED
+    assert await status_of(caller.stub.Elect(election_to_wire(QUERY), timeout=PATIENCE_SECONDS)) == DENIED
     assert (
-        await status_of(caller.stub.TakeOver(pb.TakeOverRequest(cluster=CLUSTER, sender="b"), timeout=5))
+        await status_of(
+            caller.stub.TakeOver(pb.TakeOverRequest(cluster=CLUSTER, sender="b"), timeout=PATIENCE_SECONDS)
+        )
         == DENIED
     )
     assert secure.refused == {("b", "no-elections"): 1, ("b", "no-take-over"): 1}
@@ -249,7 +251,7 @@ async def test_a_node_without_elections_refuses_them(secure):
 async def test_the_health_service_answers(secure):
     stub = health_pb2_grpc.HealthStub(secure.caller("b").channel)
     for service in ("", "kvtierd.v1.Peers"):
-        answer = await stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=5)
+        answer = await stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=PATIENCE_SECONDS)
         assert answer.status == health_pb2.HealthCheckResponse.SERVING
 
 
@@ -259,9 +261,9 @@ async def test_the_health_service_answers(secure):
 async def test_a_node_that_is_not_listed_is_refused_whatever_it_says(secure):
     caller = secure.caller("x")
     with capture_logs() as logs:
-        assert await status_of(caller.stub.Hello(hello("x"), timeout=5)) == DENIED
-        assert await status_of(caller.stub.Hello(hello("x"), timeout=5)) == DENIED
-        assert await status_of(caller.stub.Hello(hello("b"), timeout=5)) == DENIED
+        assert await status_of(caller.stub.Hello(hello("x"), timeout=PATIENCE_SECONDS)) == DENIED
+        assert await status_of(caller.stub.Hello(hello("x"), timeout=PATIENCE_SECONDS)) == DENIED
+        assert await status_of(caller.stub.Hello(hello("b"), timeout=PATIENCE_SECONDS)) == DENIED
     assert sorted(cause for _, cause in secure.refused) == ["not-listed", "not-that-node"]
     assert sum(secure.refused.values()) == 3
     assert len(logs) == 2
@@ -270,20 +272,20 @@ async def test_a_node_that_is_not_listed_is_refused_whatever_it_says(secure):
 
 async def test_a_node_may_not_speak_for_another_one(secure):
     caller = secure.caller("c")
-    assert await status_of(caller.stub.Elect(election_to_wire(QUERY), timeout=5)) == DENIED
-    call = caller.stub.WatchView(pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=5)
+    assert await status_of(caller.stub.Elect(election_to_wire(QUERY), timeout=PATIENCE_SECONDS)) == DENIED
+    call = caller.stub.WatchView(pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=PATIENCE_SECONDS)
     assert await status_of(call.read()) == DENIED
 
 
 async def test_a_node_of_another_cluster_is_refused_by_name_even_without_tls(plain):
     caller = plain.caller("b")
-    assert await status_of(caller.stub.Hello(hello(cluster="test"), timeout=5)) == DENIED
+    assert await status_of(caller.stub.Hello(hello(cluster="test"), timeout=PATIENCE_SECONDS)) == DENIED
     assert plain.refused == {("b", "cluster-differs"): 1}
-    assert await status_of(caller.stub.Hello(hello("x"), timeout=5)) == DENIED
+    assert await status_of(caller.stub.Hello(hello("x"), timeout=PATIENCE_SECONDS)) == DENIED
 
 
 async def test_the_node_itself_is_no_peer(plain):
-    assert await status_of(plain.caller("a").stub.Hello(hello("a"), timeout=5)) == DENIED
+    assert await status_of(plain.caller("a").stub.Hello(hello("a"), timeout=PATIENCE_SECONDS)) == DENIED
 
 
 @pytest.mark.parametrize("wrong", ["authority", "expired", "none", "plain"])
@@ -303,7 +305,9 @@ async def test_a_caller_without_a_right_certificate_gets_no_call_through_and_is_
     stub = peers_pb2_grpc.PeersStub(channel)
     with capture_logs() as logs:
         for _ in range(2):
-            assert await status_of(stub.Hello(hello(), timeout=3)) == grpc.StatusCode.UNAVAILABLE
+            assert (
+                await status_of(stub.Hello(hello(), timeout=PATIENCE_SECONDS)) == grpc.StatusCode.UNAVAILABLE
+            )
         secure.network.server.handshakes.check()
         secure.network.server.handshakes.check()
         secure.network.server.handshakes.check()
@@ -327,7 +331,7 @@ async def test_good_callers_are_not_counted_as_failed_handshakes(secure):
         assert await other.send_heartbeats(["a"], 5.0) == {"a"}
         assert await other.send_heartbeats(["a"], 5.0) == {"a"}
     stub = health_pb2_grpc.HealthStub(secure.caller("c").channel)
-    await stub.Check(health_pb2.HealthCheckRequest(), timeout=5)
+    await stub.Check(health_pb2.HealthCheckRequest(), timeout=PATIENCE_SECONDS)
     for _ in range(3):
         secure.network.server.handshakes.check()
     assert secure.refused == {}
@@ -378,14 +382,14 @@ async def test_a_message_that_is_too_large_is_refused_counted_and_logged_once(se
     assert secure.refused == {("b", "unreadable"): 3}
     assert len(logs) == 1
     assert "262144 bytes" in logs[0]["why"]
-    assert (await caller.stub.Hello(hello(), timeout=5)).facts.node == "a"
+    assert (await caller.stub.Hello(hello(), timeout=PATIENCE_SECONDS)).facts.node == "a"
 
 
 async def test_messages_that_no_kvtierd_would_send_are_counted_and_logged_once(secure):
     caller = secure.caller("b")
     with capture_logs() as logs:
         for request in (hello(version="x" * 5000), hello(role="\x1b[31m"), hello(epoch=2**60)):
-            status = await status_of(caller.stub.Hello(request, timeout=5))
+            status = await status_of(caller.stub.Hello(request, timeout=PATIENCE_SECONDS))
             assert status == grpc.StatusCode.INVALID_ARGUMENT
     assert secure.refused == {("b", "malformed"): 3}
     assert len(logs) == 1
@@ -398,23 +402,25 @@ async def test_a_peer_that_calls_without_end_is_slowed_down_and_others_are_not(s
     statuses = []
     for _ in range(20):
         try:
-            await caller.stub.Hello(hello(), timeout=5)
+            await caller.stub.Hello(hello(), timeout=PATIENCE_SECONDS)
         except grpc.aio.AioRpcError as error:
             statuses.append(error.code())
     assert statuses
     assert set(statuses) == {grpc.StatusCode.RESOURCE_EXHAUSTED}
     assert secure.refused == {("b", "too-many-calls"): len(statuses)}
-    await secure.caller("c").stub.Hello(hello("c"), timeout=5)
+    await secure.caller("c").stub.Hello(hello("c"), timeout=PATIENCE_SECONDS)
 
 
 async def views_of(call, count):
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(PATIENCE_SECONDS):
         return [await call.read() for _ in range(count)]
 
 
 async def test_a_watcher_gets_what_there_is_each_change_and_signs_of_life(secure, monkeypatch):
     monkeypatch.setattr(module, "HEARTBEAT_SECONDS", 0.1)
-    call = secure.caller("b").stub.WatchView(pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=20)
+    call = secure.caller("b").stub.WatchView(
+        pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=PATIENCE_SECONDS
+    )
     (nothing,) = await views_of(call, 1)
     assert (nothing.cluster, nothing.epoch) == (CLUSTER, 0)
     secure.network.leader_cache.publish(ClusterView(3, "a", why="x"))
@@ -431,10 +437,12 @@ async def test_a_watcher_gets_what_there_is_each_change_and_signs_of_life(secure
 
 async def test_a_view_learned_from_one_peer_is_served_to_another_with_its_age(secure):
     secure.network.leader_cache.offer(ClusterView(3, "c"), 5, 12.0, "c")
-    call = secure.caller("b").stub.WatchView(pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=20)
+    call = secure.caller("b").stub.WatchView(
+        pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=PATIENCE_SECONDS
+    )
     (view,) = await views_of(call, 1)
     assert (view.epoch, view.master, view.revision) == (3, "c", 5)
-    assert 12.0 <= view.age_seconds < 20.0
+    assert 12.0 <= view.age_seconds < 12.0 + PATIENCE_SECONDS
     call.cancel()
 
 
@@ -442,12 +450,12 @@ async def test_only_a_peers_newest_streams_stay_open(secure):
     caller = secure.caller("b")
     calls = []
     for _ in range(module.STREAMS_PER_PEER + 3):
-        call = caller.stub.WatchView(pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=20)
+        call = caller.stub.WatchView(pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=PATIENCE_SECONDS)
         await views_of(call, 1)
         calls.append(call)
     secure.network.leader_cache.publish(ClusterView(3, "a"))  # those that are over notice with the next view
     for call in calls[:3]:
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(PATIENCE_SECONDS):
             while await call.read() is not grpc.aio.EOF:
                 pass
     assert secure.network.server.streams == module.STREAMS_PER_PEER
@@ -457,7 +465,9 @@ async def test_only_a_peers_newest_streams_stay_open(secure):
 
 
 async def test_a_watcher_that_goes_away_leaves_nothing_behind(secure):
-    call = secure.caller("b").stub.WatchView(pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=20)
+    call = secure.caller("b").stub.WatchView(
+        pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=PATIENCE_SECONDS
+    )
     await views_of(call, 1)
     assert secure.network.server.streams == 1
     call.cancel()

@@ -10,6 +10,7 @@ from kvtierd.cluster.certificates import authority as certs
 from kvtierd.cluster.certificates import tls
 from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.errors import ClusterError
+from tests.support.waiting import PATIENCE_SECONDS
 from tests.unit.cluster.certificates_lab import cluster_settings, put, yesterday
 
 METHOD = "/test/Who"
@@ -47,7 +48,7 @@ async def ask(peer_tls, port, *, peer="host-a", claimed=""):
     """The name that the server knows the caller by, or the code of its refusal, or UNAVAILABLE."""
     channel = peer_tls.channel(peer, port=port, options=[("grpc.use_local_subchannel_pool", 1)])
     try:
-        return (await channel.unary_unary(METHOD)(claimed.encode(), timeout=10)).decode()
+        return (await channel.unary_unary(METHOD)(claimed.encode(), timeout=PATIENCE_SECONDS)).decode()
     except grpc.aio.AioRpcError as error:
         return error.details() if error.code() is grpc.StatusCode.PERMISSION_DENIED else error.code().name
     finally:
@@ -125,7 +126,7 @@ async def test_no_certificate(server, ca):
     options = [("grpc.ssl_target_name_override", "host-a")]
     async with grpc.aio.secure_channel(f"127.0.0.1:{server}", credentials, options) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as refused:
-            await channel.unary_unary(METHOD)(b"host-b", timeout=10)
+            await channel.unary_unary(METHOD)(b"host-b", timeout=PATIENCE_SECONDS)
     assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from kvtierd.control import callers
 from kvtierd.control.callers import is_operator
+from tests.support.other_user import system_python
 
 CONNECT = "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect(sys.argv[1]); print(flush=True); input()"
 
@@ -69,7 +70,7 @@ async def test_what_the_daemon_runs_as_another_user_is_no_operator(listener, tmp
             parent.chmod(0o755)
     Path(listener.getsockname()).chmod(0o777)
     for user, expected in (("nobody", False), ("root", True)):
-        command = ["/usr/bin/python3", "-c", CONNECT, listener.getsockname()]
+        command = [system_python(), "-c", CONNECT, listener.getsockname()]
         with subprocess.Popen(command, user=user, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
             process.stdout.readline()
             link, _ = listener.accept()

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import pwd
 import stat
 import subprocess
 import sys
@@ -28,6 +29,8 @@ from kvtierd.errors import (
     StateError,
     UnitError,
 )
+from tests.support.other_user import system_python
+from tests.support.waiting import PATIENCE_SECONDS
 
 
 class FakeNode:
@@ -218,7 +221,7 @@ async def test_a_follower_that_goes_away_leaves_nothing_behind(served):
             return next(client.events(last=1, follow=True)).message
 
     assert await asyncio.to_thread(first) == "m3"
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(PATIENCE_SECONDS):
         while served[0].events._followers:
             await call(served[1], "status")
 
@@ -243,7 +246,7 @@ async def test_a_process_of_a_unit_is_refused_every_rpc(served, monkeypatch):
     monkeypatch.setattr("kvtierd.control.server.is_operator", mock.AsyncMock(return_value=False))
     async with grpc.aio.insecure_channel(f"unix:{served[1]}") as channel:
         for rpc in [*SERVICE.methods_by_name, "AddedLater"]:
-            refused = channel.unary_unary(f"/{SERVICE.full_name}/{rpc}")(b"", timeout=10)
+            refused = channel.unary_unary(f"/{SERVICE.full_name}/{rpc}")(b"", timeout=PATIENCE_SECONDS)
             assert await refused.code() == grpc.StatusCode.PERMISSION_DENIED, rpc
 
 
@@ -274,7 +277,7 @@ async def test_a_reload_finishes_after_its_caller_is_cancelled(tmp_path):
 
     verbs = node_verbs(reload)
     caller = asyncio.create_task(verbs.reload(restart_changed=False))
-    await asyncio.wait_for(finished.wait(), 10)
+    await asyncio.wait_for(finished.wait(), PATIENCE_SECONDS)
 
 
 async def test_only_owner_and_group_may_use_the_socket(served):
@@ -291,12 +294,12 @@ async def test_another_user_is_refused(tmp_path_factory, served):
             parent.chmod(0o755)
     result = await asyncio.to_thread(
         subprocess.run,
-        ["/usr/bin/python3", "-c", script],
+        [system_python(), "-c", script],
         user="nobody",
-        group="nogroup",
+        group=pwd.getpwnam("nobody").pw_gid,
         extra_groups=[],
         capture_output=True,
-        timeout=20,
+        timeout=PATIENCE_SECONDS,
     )
     assert b"PermissionError" in result.stderr
 

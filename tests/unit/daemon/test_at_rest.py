@@ -25,6 +25,7 @@ from kvtierd.units.choice import BOOTED
 from kvtierd.units.shim import file_watch
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.shim.log_reader import OutputFollower
+from tests.support.waiting import PATIENCE_SECONDS
 
 
 def test_the_daemon_imports_nothing_large_that_it_does_not_use():
@@ -141,7 +142,7 @@ async def test_scrapes_keep_their_own_connection_and_replace_a_closed_one():
         assert [await fetch_text(url, keep=each) for each in (True, False, True)] == ["0", "1", "0"]
         writers[0].close()
         assert await fetch_text(url, keep=True) == "2"
-    await asyncio.wait_for(writers[2].wait_closed(), 5)
+    await asyncio.wait_for(writers[2].wait_closed(), PATIENCE_SECONDS)
 
 
 @pytest.mark.skipif(os.getppid() == 0, reason="needs its parent process, which is outside this PID namespace")
@@ -161,7 +162,7 @@ def test_an_idle_plugin_thread_ends_and_is_replaced(monkeypatch):
     monkeypatch.setattr("kvtierd.base.foreign.IDLE_SECONDS", 0.001)
     calls = DeadlineCalls()
     first = calls.call("a", threading.current_thread, seconds=5)
-    first.join(5)
+    first.join(PATIENCE_SECONDS)
     assert calls.call("a", threading.current_thread, seconds=5) is not first
 
 

@@ -14,7 +14,7 @@ from kvtierd.daemon.export.exporter import Exporter, ExporterError, ListenAddres
 from kvtierd.daemon.export.page import load_page
 from kvtierd.daemon.export.tls import ServerFiles
 from tests.support.full_snapshot import full, snapshot
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_SECONDS, until
 
 LOCAL = ListenAddress("127.0.0.1", 0)
 
@@ -34,7 +34,7 @@ async def ask(port, request, *, read=True):
     try:
         writer.write(request)
         await writer.drain()
-        return await asyncio.wait_for(reader.read(), 10) if read else b""
+        return await asyncio.wait_for(reader.read(), PATIENCE_SECONDS) if read else b""
     finally:
         writer.close()
 
@@ -143,8 +143,8 @@ async def test_slow_and_silent_clients_are_hung_up_on(monkeypatch):
         slow = await asyncio.open_connection("127.0.0.1", port)
         slow[1].write(b"GET /met")
         assert (await http_get(f"{url}/metrics")).status == 200
-        assert await asyncio.wait_for(slow[0].read(), 5) == b""
-        assert await asyncio.wait_for(silent[0].read(), 5) == b""
+        assert await asyncio.wait_for(slow[0].read(), PATIENCE_SECONDS) == b""
+        assert await asyncio.wait_for(silent[0].read(), PATIENCE_SECONDS) == b""
 
 
 async def test_many_clients_neither_grow_nor_shut_out_a_scrape(monkeypatch):
@@ -297,7 +297,7 @@ async def test_mutual_tls(files):
         if not await reader.read(100):
             raise ConnectionResetError
     with pytest.raises(HttpError):
-        await http_get(f"http://127.0.0.1:{port}/metrics", timeout_seconds=1)
+        await http_get(f"http://127.0.0.1:{port}/metrics", timeout_seconds=PATIENCE_SECONDS)
     await exporter.close()
 
 

@@ -10,13 +10,14 @@ from kvtierd.daemon.notify import ServiceManager
 from kvtierd.errors import SettingsError
 from kvtierd.node.witness import is_witness
 from kvtierd.settings import load_settings
+from tests.support.waiting import PATIENCE_SECONDS
 
 
 @pytest.fixture
 def manager_socket(tmp_path, monkeypatch):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as server:
         server.bind(str(tmp_path / "notify"))
-        server.settimeout(2)
+        server.settimeout(PATIENCE_SECONDS)
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
         monkeypatch.setenv("WATCHDOG_USEC", "30000000")
         monkeypatch.delenv("WATCHDOG_PID", raising=False)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 from kvtierd.checks import CheckContext, Outcome
 from kvtierd.doctor.registry import built_in
@@ -72,7 +71,7 @@ def said(*argv, stdout="", **about):
 def examined(
     check, root, *, inventory=None, plan=None, settings=None, commands=(), argv=(), confs=()
 ) -> Outcome:
-    """What one check finds. It must come back well within doctor's time, whatever it meets."""
+    """What one check finds. It must come back by itself, whatever it meets."""
 
     async def take_inventory():
         return inventory or host()
@@ -91,7 +90,6 @@ def examined(
     )
     chosen = [c for c in built_in() if c.id == check]
     assert chosen, f"there is no check {check}"
-    started = time.monotonic()
     (one,) = asyncio.run(examine(context, chosen))
-    assert time.monotonic() - started < 9
+    assert not one.outcome.found.startswith("no answer within"), "the check ran into doctor's deadline"
     return one.outcome

@@ -84,7 +84,7 @@ async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
     rig.fake.kill()
     if rig.process is not None:
         rig.process.kill()
-        rig.process.wait(10)
+        rig.process.wait(PATIENCE_SECONDS)
 
 
 async def test_relays_counts_and_ends_on_sigterm(rig: Rig) -> None:
@@ -95,7 +95,7 @@ async def test_relays_counts_and_ends_on_sigterm(rig: Rig) -> None:
         assert answer_of(await client.ask(exist(sequence))) == 0
     store_reader, store_writer = await asyncio.open_connection("127.0.0.1", rig.store)
     store_writer.write(b"hello")
-    assert await asyncio.wait_for(store_reader.read(100), 5) == b"HELLO"
+    assert await asyncio.wait_for(store_reader.read(100), PATIENCE_SECONDS) == b"HELLO"
     status = await rig.control.status()
     (row,) = status["clients"]
     assert (row["pid"], row["kind"], row["links"]) == (os.getpid(), "F", 2)
@@ -281,7 +281,7 @@ async def test_a_restarted_endpoint_knows_the_survivors(rig: Rig) -> None:
     await until_saved(rig.folder, lambda s: s["mode"] == "recover" and s["survivors"])
     assert rig.process is not None
     rig.process.kill()
-    rig.process.wait(10)
+    rig.process.wait(PATIENCE_SECONDS)
     await client.ended()
     await rig.start()
     status = await rig.control.status()
@@ -332,7 +332,7 @@ async def test_set_target_moves_new_connections(rig: Rig) -> None:
 async def test_an_unknown_protocol_is_relayed_as_it_is(rig: Rig) -> None:
     await rig.start()
     client = await Client.connect(rig.meta, b"\x16\x03\x01hello")
-    assert await asyncio.wait_for(client.reader.readexactly(8), 5) == b"olleh\x01\x03\x16"
+    assert await asyncio.wait_for(client.reader.readexactly(8), PATIENCE_SECONDS) == b"olleh\x01\x03\x16"
     status = await rig.control.status()
     assert status["plain_relay"]["count"] == 1
     assert "not a MetaService handshake" in status["plain_relay"]["reasons"][0]
@@ -414,7 +414,7 @@ async def test_a_second_endpoint_on_one_control_socket_is_refused(rig: Rig) -> N
 async def raw_control(rig: Rig, data: bytes) -> dict[str, Any]:
     reader, writer = await asyncio.open_unix_connection(str(rig.folder / "control.sock"))
     writer.write(data)
-    answer: dict[str, Any] = json.loads(await asyncio.wait_for(reader.readline(), 5))
+    answer: dict[str, Any] = json.loads(await asyncio.wait_for(reader.readline(), PATIENCE_SECONDS))
     writer.close()
     return answer
 

@@ -61,7 +61,7 @@ async def store_link(
     """A connection on a node's config-store port that works."""
     reader, writer = await asyncio.open_connection(cluster[letter].ip, cluster[letter].store)
     writer.write(b"hello")
-    assert await asyncio.wait_for(reader.read(100), 5) == b"HELLO"
+    assert await asyncio.wait_for(reader.read(100), PATIENCE_SECONDS) == b"HELLO"
     return reader, writer
 
 

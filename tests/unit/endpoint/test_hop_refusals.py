@@ -17,6 +17,7 @@ from kvtierd.endpoint.peers import hop
 from kvtierd.endpoint.peers.hop import ANSWER_BYTES, Hello, HopReply, HopVerdict, Port
 from kvtierd.memcache import framing
 from tests.support.endpoint_lab import CLUSTER, NEVER_SECONDS, Client, EndpointCluster, Node, answer_of, exist
+from tests.support.waiting import PATIENCE_SECONDS
 
 
 @pytest.fixture
@@ -126,7 +127,7 @@ async def test_certificates(cluster: EndpointCluster) -> None:
 
 async def test_a_certificate_of_ones_own_authority_with_a_plain_name(cluster: EndpointCluster) -> None:
     files = cluster.authority.issue("node-b", "127.0.0.2", names=("node-b",), suffix=".plain")
-    answer = await asyncio.wait_for(_first(cluster["a"], context(files), hello()), 5)
+    answer = await asyncio.wait_for(_first(cluster["a"], context(files), hello()), PATIENCE_SECONDS)
     assert HopReply.decode(answer).verdict == HopVerdict.ACCEPTED
 
 

@@ -7,6 +7,7 @@ import sys
 
 from kvtierd.endpoint import identity
 from kvtierd.endpoint.clients import Identity
+from tests.support.waiting import PATIENCE_SECONDS
 
 
 def test_finds_the_process_at_the_other_end() -> None:
@@ -15,7 +16,7 @@ def test_finds_the_process_at_the_other_end() -> None:
             "import socket, sys; s = socket.create_connection(('127.0.0.1', int(sys.argv[1]))); s.recv(1)"
         )
         child = subprocess.Popen([sys.executable, "-c", script, str(server.getsockname()[1])])
-        server.settimeout(10)
+        server.settimeout(PATIENCE_SECONDS)
         connection, remote = server.accept()
         with connection:
             found, name = identity.find_client(remote, connection.getsockname())
@@ -25,7 +26,7 @@ def test_finds_the_process_at_the_other_end() -> None:
             assert identity.find_client(remote, connection.getsockname(), [child.pid])[0] == found
             assert identity.is_alive(found)
             assert not identity.is_alive(Identity(found.pid, found.start_ticks + 1))
-        child.wait(10)
+        child.wait(PATIENCE_SECONDS)
     assert not identity.is_alive(found)
 
 

@@ -11,6 +11,7 @@ from kvtierd.endpoint.relay.actions import RetireServer
 from kvtierd.endpoint.relay.retirement import MAX_ANSWERS, RETIREMENT_SECONDS, Retirement, retire
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import FrameDecoder, Opcode
+from tests.support.waiting import PATIENCE_SECONDS
 
 NOTHING: frozenset[tuple[int, int]] = frozenset()
 
@@ -71,7 +72,7 @@ async def _served(start: RetireServer, then: bytes) -> tuple[bytes, float]:
         transport.pause_reading()
         began = loop.time()
         retire(transport, start)
-        return await asyncio.wait_for(done, 5), loop.time() - began
+        return await asyncio.wait_for(done, PATIENCE_SECONDS), loop.time() - began
 
 
 def test_on_a_connection() -> None:

@@ -17,6 +17,7 @@ from kvtierd.endpoint.state import Admission, EndpointState
 from kvtierd.endpoint.targets import Address, AnyTarget, PeerTarget, Target
 from kvtierd.errors import EndpointError
 from kvtierd.memcache import framing
+from tests.support.waiting import PATIENCE_SECONDS
 
 TARGET = Target(Address("127.0.0.1", 15000), Address("127.0.0.1", 16000))
 ELSEWHERE = Target(Address("10.0.0.7", 15000), Address("10.0.0.7", 16000))
@@ -346,7 +347,7 @@ async def test_a_slow_periodic_save_does_not_replace_the_last_one(tmp_path: Path
         if began.is_set():
             return save_state(file, value)
         began.set()
-        go_on.wait(10)
+        go_on.wait(PATIENCE_SECONDS)
         save_state(file, value)
         return ended.set()
 
@@ -361,6 +362,6 @@ async def test_a_slow_periodic_save_does_not_replace_the_last_one(tmp_path: Path
         await asyncio.sleep(0)
     go_on.set()
     await asyncio.gather(periodic, return_exceptions=True)
-    assert ended.wait(10)
+    assert ended.wait(PATIENCE_SECONDS)
     StateSaver(tmp_path / "state.json", after).restore()
     assert [c.take_carried() for c in after.clients] == [answer]

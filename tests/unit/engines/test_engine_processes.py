@@ -75,6 +75,9 @@ def test_an_engine_is_busy_while_it_or_another_compiles_under_a_lock(child, tmp_
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may read any process and become another user")
 def test_py_spy_runs_as_the_units_user(child, tmp_path):
+    sibling = subprocess.run(["head", "--bytes=0", f"/proc/{child.pid}/mem"], capture_output=True)
+    if sibling.returncode:
+        pytest.skip("needs CAP_SYS_PTRACE: here a process may not read another's memory")
     text = EngineProcesses(SPEC, child.pid).dump_stacks(tmp_path, "why").read_text()
     assert "stuck_here (" in text
     assert "word-on-the-command-line" not in text

@@ -47,7 +47,6 @@ def _reading(unit):
 
 
 async def test_a_driver_that_hangs_costs_one_thread_and_only_its_engine(monkeypatch):
-    monkeypatch.setattr("kvtierd.engines.scraper.DRIVER_SECONDS", 0.05)
     release = threading.Event()
 
     class Hangs:
@@ -62,6 +61,9 @@ async def test_a_driver_that_hangs_costs_one_thread_and_only_its_engine(monkeypa
         "hangs": ScrapeTarget("hangs", "http://x", Hangs()),
         "good": target("good", EngineObservation(running=1)),
     }
+    with monkeypatch.context() as patch:
+        patch.setattr("kvtierd.engines.scraper.DRIVER_SECONDS", 0.05)
+        await observer.scrape({"hangs": targets["hangs"]})
     for _ in range(5):
         await observer.scrape(targets)
     assert _reading("hangs") == 1

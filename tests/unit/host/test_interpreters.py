@@ -9,6 +9,7 @@ import pytest
 from kvtierd.host.interpreters import parse_set_env, probe_interpreter, probe_run_package
 from kvtierd.host.view import CommandResult, HostView
 from tests.support.mentions import Mentions
+from tests.support.waiting import PATIENCE_SECONDS
 from tests.unit.host.tree import plant
 
 HOME = "/usr/local/memcache_hybrid"
@@ -112,7 +113,8 @@ async def test_strange_interpreters(tmp_path: Path, script: str, words: str) -> 
     fake = tmp_path / "python"
     fake.write_text(script)
     fake.chmod(fake.stat().st_mode | stat.S_IXUSR)
-    install = await probe_interpreter(HostView(), str(fake), timeout_seconds=0.7)
+    timeout_seconds = 0.1 if "sleep" in script else PATIENCE_SECONDS
+    install = await probe_interpreter(HostView(), str(fake), timeout_seconds=timeout_seconds)
     assert install.problem is not None
     assert words in install.problem
     assert str(fake) in install.problem

@@ -13,6 +13,8 @@ from kvtierd.host.view import CommandResult, HostView, RecordedRunner
 from kvtierd.plan.inventory import Inventory, MemcacheInstall
 from kvtierd.plan.series import detect_series
 from tests.support.mentions import Mentions
+from tests.support.waiting import PATIENCE_SECONDS
+from tests.unit.any_machine import MEMORY
 from tests.unit.host.tree import DRIVER_INFO, DRIVER_VERSION, FIXTURES, plant, toolkit_info
 
 MIB2 = 2 * 1024 * 1024
@@ -87,7 +89,7 @@ async def test_no_npu_smi(tmp_path: Path) -> None:
 
 async def test_a_hung_npu_smi_costs_one_time_limit(tmp_path: Path) -> None:
     tool = tmp_path / "npu-smi"
-    tool.write_text("#!/bin/sh\ntrap '' TERM\nsleep 30\n")
+    tool.write_text("#!/bin/sh\ntrap '' TERM\nsleep 600\n")
     tool.chmod(0o755)
 
     class Redirect:
@@ -105,7 +107,7 @@ async def test_a_hung_npu_smi_costs_one_time_limit(tmp_path: Path) -> None:
     view = HostView(plant(tmp_path / "root", HOST), Redirect())
     started = time.monotonic()
     inventory = await take_inventory(view, python=[], npu_smi_timeout_seconds=0.5)
-    assert time.monotonic() - started < 10
+    assert time.monotonic() - started < PATIENCE_SECONDS
     assert inventory.npus == ()
     assert any(problem == Mentions("npu-smi info", "no answer") for problem in inventory.problems)
 
@@ -117,7 +119,7 @@ async def test_no_memory_no_inventory(tmp_path: Path) -> None:
 
 async def test_this_host() -> None:
     inventory = await take_inventory(HostView(), python=[])
-    assert inventory.memory_total_bytes > 0
+    assert inventory.shm_total_bytes == MEMORY.shm_total_bytes, "unit tests must not see the real memory"
     assert any(nic.name == "lo" for nic in inventory.nics)
 
 

@@ -15,34 +15,43 @@ from tests.unit.host.tree import plant
 
 async def test_output_code_and_stderr_are_kept() -> None:
     script = "import sys; print('out'); print('err', file=sys.stderr); sys.exit(3)"
-    result = await SystemRunner().run([sys.executable, "-c", script], timeout_seconds=20)
+    result = await SystemRunner().run([sys.executable, "-c", script], timeout_seconds=PATIENCE_SECONDS)
     assert (result.code, result.stdout, result.stderr) == (3, "out\n", "err\n")
     assert not result.ok
     assert result.describe().endswith("exit 3: err")
 
 
 async def test_nothing_is_given_to_a_shell() -> None:
-    result = await SystemRunner().run(["echo", "$HOME; `id` > /tmp/x"], timeout_seconds=20)
+    result = await SystemRunner().run(["echo", "$HOME; `id` > /tmp/x"], timeout_seconds=PATIENCE_SECONDS)
     assert result.stdout == "$HOME; `id` > /tmp/x\n"
     assert result.ok
     assert result.describe() == ""
 
 
 async def test_a_missing_program_and_one_that_may_not_run(tmp_path: Path) -> None:
-    missing = await SystemRunner().run(["kvtierd-no-such-program"], timeout_seconds=1)
+    missing = await SystemRunner().run(["kvtierd-no-such-program"], timeout_seconds=PATIENCE_SECONDS)
     assert "not installed" in missing.describe()
     plain = tmp_path / "plain"
     plain.write_text("no program")
-    refused = await SystemRunner().run([str(plain)], timeout_seconds=1)
+    refused = await SystemRunner().run([str(plain)], timeout_seconds=PATIENCE_SECONDS)
     assert "Permission denied" in refused.describe()
-    assert (await SystemRunner().run(["a\0b"], timeout_seconds=1)).error
+    assert (await SystemRunner().run(["a\0b"], timeout_seconds=PATIENCE_SECONDS)).error
+
+
+async def time_out_after_output(argv: list[str]) -> CommandResult:
+    """Runs a program that prints and then hangs. It gets more time if the machine was too busy to let it print."""
+    for timeout_seconds in (0.5, 3.0, 15.0):
+        result = await SystemRunner().run(argv, timeout_seconds=timeout_seconds)
+        if result.stdout:
+            break
+    return result
 
 
 async def test_a_hung_program_is_killed_with_its_children(tmp_path: Path) -> None:
     pid_file = tmp_path / "pid"
     script = 'trap "" TERM; sleep 60 & echo $! > "$0"; echo started; wait'
     started = time.monotonic()
-    result = await SystemRunner().run(["sh", "-c", script, str(pid_file)], timeout_seconds=1.5)
+    result = await time_out_after_output(["sh", "-c", script, str(pid_file)])
     assert time.monotonic() - started < PATIENCE_SECONDS
     assert result.timed_out
     assert result.code is None
@@ -54,20 +63,22 @@ async def test_a_hung_program_is_killed_with_its_children(tmp_path: Path) -> Non
 
 async def test_a_leftover_child_that_keeps_the_pipe_open_does_not_hang() -> None:
     script = "import subprocess; subprocess.Popen(['sleep', '30']); print('gone')"
-    result = await SystemRunner().run([sys.executable, "-c", script], timeout_seconds=1.0)
+    result = await time_out_after_output([sys.executable, "-c", script])
     assert result.timed_out
     assert result.stdout == "gone\n"
 
 
 async def test_endless_output_is_cut_and_the_program_killed() -> None:
-    result = await SystemRunner().run(["yes"], timeout_seconds=20)
+    result = await SystemRunner().run(["yes"], timeout_seconds=PATIENCE_SECONDS)
     assert result.truncated
     assert len(result.stdout) == OUTPUT_LIMIT_BYTES
     assert "more output than" in result.describe()
 
 
 async def test_the_environment_is_what_was_given() -> None:
-    result = await SystemRunner().run(["/usr/bin/env"], timeout_seconds=20, env={"ONLY": "this"})
+    result = await SystemRunner().run(
+        ["/usr/bin/env"], timeout_seconds=PATIENCE_SECONDS, env={"ONLY": "this"}
+    )
     assert result.stdout == "ONLY=this\n"
 
 

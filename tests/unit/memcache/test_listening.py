@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 from kvtierd.memcache.listening import listening_addresses
+from tests.support.waiting import PATIENCE_SECONDS
 
 CHILD = """
 import socket, sys
@@ -36,5 +37,5 @@ def test_children_count_and_the_dead_listen_nowhere() -> None:
         port = int(parent.stdout.readline())
         assert ("127.0.0.1", port) in listening_addresses(parent.pid)
     finally:
-        parent.communicate(timeout=10)
+        parent.communicate(timeout=PATIENCE_SECONDS)
     assert listening_addresses(parent.pid) == frozenset()

@@ -14,6 +14,7 @@ import pytest
 
 import kvtierd.memcache
 from tests.support.mentions import Mentions
+from tests.support.waiting import PATIENCE_SECONDS
 
 SCRIPTS = Path(kvtierd.memcache.__file__).parent
 NAMES = ("run_meta.py", "run_pool.py", "run_purge.py")
@@ -75,7 +76,7 @@ def start(tmp_path: Path):  # type: ignore[no-untyped-def]
     yield run
     for process in started:
         process.kill()
-        process.communicate(timeout=10)
+        process.communicate(timeout=PATIENCE_SECONDS)
 
 
 def await_line(process: subprocess.Popen[str], text: str) -> str:
@@ -103,7 +104,7 @@ ARGUMENTS = {"run_meta.py": (), "run_pool.py": ("--device", "0"), "run_purge.py"
 @pytest.mark.parametrize("name", NAMES)
 def test_an_interpreter_without_the_wheel(start, name: str) -> None:  # type: ignore[no-untyped-def]
     process = start(name, *ARGUMENTS[name], wheel=False)
-    _, errors = process.communicate(timeout=20)
+    _, errors = process.communicate(timeout=PATIENCE_SECONDS)
     assert process.returncode == 78
     assert len(errors.splitlines()) == 1
     assert "has no usable memcache_hybrid" in errors
@@ -113,7 +114,7 @@ def test_an_interpreter_without_the_wheel(start, name: str) -> None:  # type: ig
 @pytest.mark.parametrize("name", NAMES)
 def test_no_configuration_named(start, name: str) -> None:  # type: ignore[no-untyped-def]
     process = start(name, *ARGUMENTS[name], named="/no/such/file")
-    _, errors = process.communicate(timeout=20)
+    _, errors = process.communicate(timeout=PATIENCE_SECONDS)
     assert process.returncode == 78
     assert errors == Mentions("/no/such/file", "not a file")
 
@@ -121,7 +122,7 @@ def test_no_configuration_named(start, name: str) -> None:  # type: ignore[no-un
 @pytest.mark.parametrize(("plan", "status"), [("", 0), ("main-fails", 1)])
 def test_meta_exit_status(start, plan: str, status: int) -> None:  # type: ignore[no-untyped-def]
     process = start("run_meta.py", plan=plan)
-    process.communicate(timeout=20)
+    process.communicate(timeout=PATIENCE_SECONDS)
     assert process.returncode == status
 
 
@@ -134,7 +135,7 @@ def test_pool_closes_when_told_to_stop(start, number: signal.Signals) -> None:  
     time.sleep(0.1)  # real time: the process must not end
     assert process.poll() is None
     process.send_signal(number)
-    output, _ = process.communicate(timeout=10)
+    output, _ = process.communicate(timeout=PATIENCE_SECONDS)
     assert "called close" in output
     assert process.returncode == 0
 
@@ -143,21 +144,21 @@ def test_pool_stops_while_init_hangs(start) -> None:  # type: ignore[no-untyped-
     process = start("run_pool.py", "--device", "0", plan="init-hangs")
     await_line(process, "init device")
     process.terminate()
-    _, errors = process.communicate(timeout=10)
+    _, errors = process.communicate(timeout=PATIENCE_SECONDS)
     assert process.returncode == 0
     assert "stop before" in errors
 
 
 def test_pool_gives_up_on_init(start) -> None:  # type: ignore[no-untyped-def]
     process = start("run_pool.py", "--device", "0", "--init-deadline", "0.2", plan="init-hangs")
-    process.communicate(timeout=10)
+    process.communicate(timeout=PATIENCE_SECONDS)
     assert process.returncode == 75
 
 
 @pytest.mark.parametrize("plan", ["init-fails", "init-raises"])
 def test_pool_is_refused(start, plan: str) -> None:  # type: ignore[no-untyped-def]
     process = start("run_pool.py", "--device", "0", plan=plan)
-    output, errors = process.communicate(timeout=10)
+    output, errors = process.communicate(timeout=PATIENCE_SECONDS)
     assert process.returncode == 1
     assert "init was refused" in errors
     assert "ready" not in output
@@ -167,14 +168,14 @@ def test_pool_ends_although_close_hangs(start) -> None:  # type: ignore[no-untyp
     process = start("run_pool.py", "--device", "0", "--close-deadline", "0.2", plan="close-hangs")
     await_line(process, "ready")
     process.terminate()
-    _, errors = process.communicate(timeout=10)
+    _, errors = process.communicate(timeout=PATIENCE_SECONDS)
     assert process.returncode == 70
     assert "close did not end" in errors
 
 
 def test_purge_takes_no_rank_and_closes(start) -> None:  # type: ignore[no-untyped-def]
     process = start("run_purge.py")
-    output, _ = process.communicate(timeout=10)
+    output, _ = process.communicate(timeout=PATIENCE_SECONDS)
     assert process.returncode == 0
     lines = output.splitlines()
     assert lines[0] == "init device=0 init_bm=False"
@@ -193,15 +194,16 @@ def test_purge_takes_no_rank_and_closes(start) -> None:  # type: ignore[no-untyp
     ],
 )
 def test_purge_that_fails_never_says_done(start, plan: str, status: int) -> None:  # type: ignore[no-untyped-def]
-    process = start("run_purge.py", "--deadline", "0.5", plan=plan)
-    output, _ = process.communicate(timeout=10)
+    deadline_seconds = 0.5 if plan.endswith("hangs") else PATIENCE_SECONDS
+    process = start("run_purge.py", "--deadline", str(deadline_seconds), plan=plan)
+    output, _ = process.communicate(timeout=PATIENCE_SECONDS)
     assert process.returncode == status
     assert "done" not in output
 
 
 def test_purge_stops_when_told_to(start) -> None:  # type: ignore[no-untyped-def]
-    process = start("run_purge.py", plan="remove_all-hangs")
+    process = start("run_purge.py", "--deadline", "600", plan="remove_all-hangs")
     await_line(process, "called init")
     process.terminate()
-    process.communicate(timeout=5)
+    process.communicate(timeout=PATIENCE_SECONDS)
     assert process.returncode == 75

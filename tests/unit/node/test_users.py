@@ -31,6 +31,7 @@ from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import TierMachine
 from kvtierd.settings import Settings
 from tests.support.node_lab import make_applier
+from tests.support.waiting import PATIENCE_SECONDS
 from tests.unit.node.test_apply import emulated_node, write_settings
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root runs units as other users")
@@ -310,12 +311,15 @@ async def test_the_system_s_own_interpreter_is_run_as_the_unit_s_user_too(place:
     program.write_text("#!/bin/sh\nid -u\n")
     program.chmod(0o755)
     run = HostView().runner.run
-    assert (await run([str(program)], timeout_seconds=5)).stdout == "0\n"
-    assert (await run([str(program)], timeout_seconds=5, user=USER)).stdout == f"{OWNER[0]}\n"
+    assert (await run([str(program)], timeout_seconds=PATIENCE_SECONDS)).stdout == "0\n"
+    assert (await run([str(program)], timeout_seconds=PATIENCE_SECONDS, user=USER)).stdout == f"{OWNER[0]}\n"
     program.chmod(0o700)
-    refused = await run([str(program)], timeout_seconds=5, user=USER)
+    refused = await run([str(program)], timeout_seconds=PATIENCE_SECONDS, user=USER)
     assert refused.error == f"cannot be run as {USER}: Permission denied"
-    assert "no user 'no-such-user'" in (await run(["id"], timeout_seconds=5, user="no-such-user")).error
+    assert (
+        "no user 'no-such-user'"
+        in (await run(["id"], timeout_seconds=PATIENCE_SECONDS, user="no-such-user")).error
+    )
 
 
 async def test_the_pool_is_purged_by_the_interpreter_s_owner(place: Path) -> None:

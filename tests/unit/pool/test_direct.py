@@ -35,6 +35,7 @@ from tests.support.node_lab import (
     make_pool,
 )
 from tests.support.stand_in_docker import StandInDocker
+from tests.support.waiting import PATIENCE_SECONDS
 
 NAME = "kvtierd-meta.prod-1"
 CONF = "conf/mmc-local-pool.conf"
@@ -187,7 +188,7 @@ async def test_links_rank_role_and_memory_of_real_processes_are_looked_at(tmp_pa
             finally:
                 for process in processes.values():
                     process.kill()
-                    process.wait(10)
+                    process.wait(PATIENCE_SECONDS)
             store.close()
 
 

@@ -35,6 +35,7 @@ from tests.support.node_lab import (
     set_settings,
     unit_spec,
 )
+from tests.support.waiting import PATIENCE_SECONDS
 
 PEERS = tuple({"name": n, "address": f"10.0.0.{i}"} for i, n in enumerate("abc", start=1))
 MASTER = LeadershipState("master", 4, "a", "elected", serve_after_seconds=0.0)
@@ -302,7 +303,7 @@ async def test_the_target_of_a_switchover_has_its_meta_service_up_first(tmp_path
     assert not (tmp_path / LEASE_EPOCH_FILE).exists(), "it is no lease"
     assert not task.done()
     cluster.node.supervisor.show(META_ID, pid=9, run="i", state="ready", reason="")
-    await asyncio.wait_for(task, 5.0)
+    await asyncio.wait_for(task, PATIENCE_SECONDS)
     cluster.told.calls.clear()
     await cluster.mastership.round()
     assert "kill" not in cluster.told.kinds()

@@ -19,6 +19,7 @@ from tests.support.node_lab import (
     make_node,
     make_pool,
 )
+from tests.support.waiting import PATIENCE_SECONDS
 
 PARENT = """
 import subprocess, sys, time
@@ -37,7 +38,7 @@ def family() -> Iterator[tuple[int, int]]:
     child = int(process.stdout.readline())
     yield process.pid, child
     subprocess.run(["kill", "-9", str(process.pid), str(child)], check=False)
-    process.wait(10)
+    process.wait(PATIENCE_SECONDS)
 
 
 def row(pid: int, **more: Any) -> dict[str, Any]:

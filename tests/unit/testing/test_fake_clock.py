@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from kvtierd.testing import FakeClock
+from tests.support.waiting import PATIENCE_SECONDS
 
 
 async def settle() -> None:
@@ -45,4 +46,4 @@ def test_both_clocks_move_together_and_never_back() -> None:
 
 
 async def test_no_time_is_no_wait() -> None:
-    await asyncio.wait_for(FakeClock().sleep(0), 1)
+    await asyncio.wait_for(FakeClock().sleep(0), PATIENCE_SECONDS)

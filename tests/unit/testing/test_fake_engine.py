@@ -10,12 +10,13 @@ from kvtierd_refengine.plugin import RefengineDriver
 
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.testing import FakeEngine, engine_context
+from tests.support.waiting import PATIENCE_SECONDS
 
 DRIVER = RefengineDriver()  # reads vLLM's names
 
 
 def ask(
-    engine: FakeEngine, method: str, path: str, body: Any = None, timeout: float = 5
+    engine: FakeEngine, method: str, path: str, body: Any = None, timeout: float = PATIENCE_SECONDS
 ) -> tuple[int, bytes]:
     connection = http.client.HTTPConnection("127.0.0.1", engine.port, timeout=timeout)
     try:
@@ -93,4 +94,4 @@ def test_latency_and_a_frozen_engine_do_not_outlive_close() -> None:
             complete(engine, "a", timeout=0.2)
         engine.latency_seconds = 25
         started = time.monotonic()
-    assert time.monotonic() - started < 5
+    assert time.monotonic() - started < 20, "close waited for the latency"

@@ -13,6 +13,7 @@ from kvtierd.errors import MemcacheError
 from kvtierd.memcache.answers import parse_capacity, parse_cluster_status, parse_health, parse_segments
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.testing import FakeMetaService, FakeRank
+from tests.support.waiting import PATIENCE_SECONDS
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "memcache"
 USED_BYTES = 245760
@@ -77,7 +78,7 @@ async def test_a_refusal_is_200_and_kvtierd_sees_that() -> None:
 
 
 def ask(service: FakeMetaService, method: str, **options: Any) -> tuple[int, bytes]:
-    connection = http.client.HTTPConnection("127.0.0.1", service.port, timeout=5)
+    connection = http.client.HTTPConnection("127.0.0.1", service.port, timeout=PATIENCE_SECONDS)
     try:
         connection.request(method, "/health", **options)
         answer = connection.getresponse()
@@ -100,10 +101,10 @@ def test_its_quirks() -> None:
 
 async def test_one_that_hangs_and_one_that_is_gone() -> None:
     with FakeMetaService(keys=["a", "b"]) as service:
-        client = MetaClient(service.url, timeout_seconds=0.2)
+        client = MetaClient(service.url)
         service.freeze()
         with pytest.raises(MemcacheError) as caught:
-            await client.health()
+            await MetaClient(service.url, timeout_seconds=0.2).health()
         assert caught.value.stable_code == "memcache.timeout"
         service.thaw()
         assert await client.keys() == ("a", "b")

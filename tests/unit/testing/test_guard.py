@@ -91,9 +91,12 @@ def test_in_another_thread_too() -> None:
 
     def work() -> None:
         outcome.append(timed(lambda: 7, 1))
-        for call in (lambda: threading.Event().wait(5), lambda: 1 / 0):
+        for call, cpu_seconds in (
+            (lambda: threading.Event().wait(PATIENCE_SECONDS), 0.01),
+            (lambda: 1 / 0, 1),
+        ):
             try:
-                timed(call, 0.01)
+                timed(call, cpu_seconds)
             except Exception as error:
                 outcome.append(type(error))
 

@@ -16,7 +16,7 @@ from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.liveness import is_running
 from kvtierd.units.guard import BOOT_GUARD, EXIT_NO_LEASE, guarded_argv
 from kvtierd.units.guard_file import read_deadline, write_deadline
-from tests.support.waiting import wait_until
+from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
 SLEEPER = (sys.executable, "-I", "-S", "-c", "import time; print('up', flush=True); time.sleep(60)")
 LATE_SECONDS = 1.0  # the promised kill margin
@@ -55,7 +55,7 @@ def test_without_a_lease_nothing_starts(tmp_path: Path, ago: float | None) -> No
     if ago is not None:
         write_deadline(str(file), boottime_seconds() - ago)
     process = start(file, stderr=subprocess.PIPE)
-    output, errors = process.communicate(timeout=20)
+    output, errors = process.communicate(timeout=PATIENCE_SECONDS)
     assert (process.returncode, output) == (EXIT_NO_LEASE, "")
     assert "no lease" in errors
 
@@ -71,7 +71,7 @@ def test_it_runs_as_long_as_it_may_and_not_longer(tmp_path: Path) -> None:
             until = boottime_seconds() + 1.5
             write_deadline(str(file), until)
         assert process.poll() is None
-        assert process.wait(20) == -signal.SIGKILL
+        assert process.wait(PATIENCE_SECONDS) == -signal.SIGKILL
         assert 0 <= boottime_seconds() - until < LATE_SECONDS
 
 
@@ -85,7 +85,7 @@ def test_it_needs_no_call_that_linux_4_19_or_condas_python_lacks(tmp_path: Path)
     with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout.readline() == "up\n"
         write_deadline(str(file), boottime_seconds())
-        assert process.wait(20) == -signal.SIGKILL
+        assert process.wait(PATIENCE_SECONDS) == -signal.SIGKILL
 
 
 def test_a_lease_that_is_taken_back_ends_it_at_once(tmp_path: Path) -> None:
@@ -96,7 +96,7 @@ def test_a_lease_that_is_taken_back_ends_it_at_once(tmp_path: Path) -> None:
         process.stdout.readline()
         began = boottime_seconds()
         write_deadline(str(file), 0.0)
-        assert process.wait(20) == -signal.SIGKILL
+        assert process.wait(PATIENCE_SECONDS) == -signal.SIGKILL
         assert boottime_seconds() - began < LATE_SECONDS
 
 
@@ -108,7 +108,7 @@ def test_a_frozen_unit_is_killed_all_the_same(tmp_path: Path) -> None:
         process.stdout.readline()
         os.kill(process.pid, signal.SIGSTOP)
         write_deadline(str(file), boottime_seconds() + 0.2)
-        assert process.wait(20) == -signal.SIGKILL
+        assert process.wait(PATIENCE_SECONDS) == -signal.SIGKILL
 
 
 def test_the_guard_goes_with_its_unit_and_the_unit_s_status_is_its_own(tmp_path: Path) -> None:
@@ -119,7 +119,7 @@ def test_the_guard_goes_with_its_unit_and_the_unit_s_status_is_its_own(tmp_path:
         assert process.stdout is not None
         process.stdout.readline()
         guard = guard_of(process.pid)
-        process.communicate("\n", timeout=20)
+        process.communicate("\n", timeout=PATIENCE_SECONDS)
         assert process.returncode == 7
         wait_until(lambda: not is_running(guard), what="the guard ends")
 
@@ -134,7 +134,7 @@ def test_a_sigterm_to_the_group_is_for_the_unit(tmp_path: Path) -> None:
         os.kill(guard_of(process.pid), signal.SIGTERM)
         time.sleep(0.3)  # real time: the guard must not end
         write_deadline(str(file), 0.0)
-        assert process.wait(20) == -signal.SIGKILL, "the guard is still there"
+        assert process.wait(PATIENCE_SECONDS) == -signal.SIGKILL, "the guard is still there"
 
 
 def test_systemd_is_fed_up_to_the_deadline_and_the_unit_knows_nothing_of_it(tmp_path: Path) -> None:
@@ -147,7 +147,7 @@ def test_systemd_is_fed_up_to_the_deadline_and_the_unit_knows_nothing_of_it(tmp_
     )
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(tmp_path / "notify"))
-        manager.settimeout(10)
+        manager.settimeout(PATIENCE_SECONDS)
         environment = {**os.environ, "NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": "10000000"}
         with start(file, sys.executable, "-I", "-c", code, env=environment) as process:
             assert process.stdout is not None

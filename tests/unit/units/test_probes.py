@@ -19,7 +19,7 @@ async def never_logged(_: str) -> bool:
     return False
 
 
-async def probe(url: str, timeout_seconds: float = 2.0, **fields: object) -> ProbeResult:
+async def probe(url: str, timeout_seconds: float = PATIENCE_SECONDS, **fields: object) -> ProbeResult:
     spec = HttpProbe.model_validate({"url": url, **fields})
     return await run_probe(spec, timeout_seconds=timeout_seconds, has_logged=never_logged)
 
@@ -128,8 +128,11 @@ async def test_bad_addresses_are_reasons(url: str) -> None:
 async def test_tcp() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        assert await run_probe(TcpProbe(port=port), timeout_seconds=1, has_logged=never_logged) == OK
-    result = await run_probe(TcpProbe(port=port), timeout_seconds=1, has_logged=never_logged)
+        assert (
+            await run_probe(TcpProbe(port=port), timeout_seconds=PATIENCE_SECONDS, has_logged=never_logged)
+            == OK
+        )
+    result = await run_probe(TcpProbe(port=port), timeout_seconds=PATIENCE_SECONDS, has_logged=never_logged)
     assert f"127.0.0.1:{port}" in result.reason
 
 
@@ -156,10 +159,12 @@ async def test_a_log_that_cannot_be_asked_is_a_reason() -> None:
 
 async def test_all_probes_must_hold_and_the_first_failure_is_told(serve: Serve) -> None:
     good, bad = HttpProbe(url=await serve(HEALTHY)), HttpProbe(url=await serve(b"HTTP/1.1 500 X\r\n\r\n"))
-    assert (await run_probes([good, good], timeout_seconds=1, has_logged=never_logged)).ok
-    result = await run_probes([good, bad, LogProbe(contains="x")], timeout_seconds=1, has_logged=never_logged)
+    assert (await run_probes([good, good], timeout_seconds=PATIENCE_SECONDS, has_logged=never_logged)).ok
+    result = await run_probes(
+        [good, bad, LogProbe(contains="x")], timeout_seconds=PATIENCE_SECONDS, has_logged=never_logged
+    )
     assert "500" in result.reason
 
 
 async def test_no_probes_is_a_success() -> None:
-    assert await run_probes([], timeout_seconds=1, has_logged=never_logged) == OK
+    assert await run_probes([], timeout_seconds=PATIENCE_SECONDS, has_logged=never_logged) == OK

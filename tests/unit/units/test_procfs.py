@@ -11,6 +11,7 @@ import pytest
 
 from kvtierd.units import procfs
 from kvtierd.units.procfs import Stat
+from tests.support.waiting import PATIENCE_SECONDS
 
 
 def stat(pid: int, ppid: int = 1, session: int = 0, ticks: int = 100, state: str = "S") -> Stat:
@@ -84,7 +85,7 @@ def test_signals_reach_only_the_process_that_was_meant() -> None:
         assert not procfs.send_signal(found._replace(start_ticks=found.start_ticks + 1), signal.SIGKILL)
         assert child.poll() is None
         assert procfs.send_signal(found, signal.SIGTERM)
-        assert child.wait(10) == -signal.SIGTERM
+        assert child.wait(PATIENCE_SECONDS) == -signal.SIGTERM
         assert not procfs.send_signal(found, signal.SIGTERM)
     finally:
         child.kill()
@@ -99,4 +100,4 @@ def test_signals_work_without_pidfd(monkeypatch, lacking) -> None:
     found = procfs.read_stat(child.pid)
     assert found is not None
     assert procfs.send_signal(found, signal.SIGTERM)
-    assert child.wait(10) == -signal.SIGTERM
+    assert child.wait(PATIENCE_SECONDS) == -signal.SIGTERM

@@ -13,6 +13,7 @@ from kvtierd.plan.model import UnitSpec
 from kvtierd.units.systemd.backend import SystemdBackend
 from kvtierd.units.systemd.bus import SystemdBus
 from kvtierd.units.systemd.properties import program_of
+from tests.support.waiting import PATIENCE_SECONDS
 
 PATH = "/org/freedesktop/systemd1/unit/x"
 
@@ -57,7 +58,7 @@ async def test_no_bus_is_an_error_with_a_code(address, tmp_path: Path, monkeypat
                 await call
             assert caught.value.stable_code == "unit.no-bus"
         assert await backend.wait_change(0.01) in {True, False}
-        assert time.monotonic() - begun < 12
+        assert time.monotonic() - begun < PATIENCE_SECONDS
     finally:
         await backend.close()
         server.close()

@@ -8,6 +8,7 @@ import pytest
 from kvtierd.errors import UnitError
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.systemd.record import UnitRecords
+from tests.support.waiting import PATIENCE_SECONDS
 
 ENDED = UnitProcess("u", "run1", 7, 1.0, "digest", ProcessExit(3, None, 2.0, False), "a note")
 
@@ -54,7 +55,7 @@ async def test_one_at_a_time(tmp_path: Path) -> None:
         assert caught.value.stable_code == "unit.busy"
         async with other.exclusive("another", 0.1):
             pass
-    async with asyncio.timeout(1), other.exclusive("u", 1.0):
+    async with asyncio.timeout(PATIENCE_SECONDS), other.exclusive("u", 1.0):
         pass
 
 
