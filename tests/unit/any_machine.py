@@ -52,6 +52,7 @@ def fix_inventory(patch):
     """An inventory of this machine has ``MEMORY``, and only the listeners of the test's own processes."""
     patch.setattr(inventory, "read_memory", _fixed_memory)
     patch.setattr(inventory, "read_ports", _own_ports)
+    patch.setattr("kvtierd.node.assembly.room_outside_shm_bytes", lambda *_: None)
 
 
 def lengthen_deadlines(patch):
