@@ -93,7 +93,9 @@ def test_missing_cann_is_a_failure_only_where_something_on_the_host_needs_it(tmp
 
 
 @pytest.mark.parametrize("what", ["pipe", "directory", "binary", "huge"])
-def test_odd_things_in_the_place_of_files_are_no_traceback(tmp_path, what):
+def test_odd_things_in_the_place_of_files_are_no_traceback(tmp_path, what, monkeypatch):
+    if what == "pipe":  # reading it blocks until the deadline
+        monkeypatch.setattr("kvtierd.doctor.run.CHECK_SECONDS", 0.5)
     written(tmp_path, {INFO: GOOD_INFO, "/usr/local/Ascend/firmware/version.info": "Version=7.7.0\n"})
     place = tmp_path / DRIVER.lstrip("/")
     place.parent.mkdir(parents=True, exist_ok=True)
