@@ -93,7 +93,7 @@ def _worker(kind: str) -> None:
 class _Bench:
     def __init__(self, folder: Path, stack: contextlib.ExitStack) -> None:
         from kvtierd.emulator.build import ensure_driver
-        from kvtierd.emulator.launch import cleanup
+        from kvtierd.emulator.memory import cleanup
 
         self.folder, self.stack = folder, stack
         self.authority = trustme.CA()

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from kvtierd.emulator.launch import cleanup
+from kvtierd.emulator.memory import cleanup
 from kvtierd.errors import DaemonUnreachableError
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.workload.demo import DemoNode, free_ports

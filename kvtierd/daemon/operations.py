@@ -6,7 +6,7 @@ import asyncio
 import time
 
 from kvtierd.base.tasks import wait_until
-from kvtierd.emulator.launch import cleanup as cleanup_emulation
+from kvtierd.emulator.memory import cleanup as cleanup_emulation
 from kvtierd.engines.drain import Drained, drain
 from kvtierd.engines.scraper import EngineScraper
 from kvtierd.engines.whole import WholeEngines

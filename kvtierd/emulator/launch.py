@@ -26,10 +26,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from kvtierd.emulator import REDIRECT_LIBRARY
-from kvtierd.emulator.memory import MEMORY_OF as MEMORY_OF  # noqa: PLC0414
-from kvtierd.emulator.memory import SHM, make_memory, make_shared_directory, short_link_for
-from kvtierd.emulator.memory import cleanup as cleanup  # noqa: PLC0414
-from kvtierd.emulator.memory import shm_dir_for as shm_dir_for  # noqa: PLC0414
+from kvtierd.emulator.memory import SHM, make_memory, make_shared_directory, shm_dir_for, short_link_for
 from kvtierd.errors import EmulatorError, KvtierError, UsageError
 
 EXIT_CANNOT_ENTER = 77

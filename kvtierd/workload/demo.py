@@ -23,7 +23,7 @@ from kvtierd.base.events import NO_PLAN_EVENT
 from kvtierd.base.wording import state_sentence
 from kvtierd.control.client import CALL_SECONDS, ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.emulator.launch import MEMORY_OF, cleanup
+from kvtierd.emulator.memory import MEMORY_OF, cleanup
 from kvtierd.errors import KvtierError
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.shim.backend import ShimBackend

@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvtierd.emulator.launch import cleanup, shm_dir_for
+from kvtierd.emulator.memory import cleanup, shm_dir_for
 
 EXAMPLE = Path(__file__).parents[2] / "examples/laptop-cluster"
 DIRECTORY = Path("/tmp/kvtierd-laptop")

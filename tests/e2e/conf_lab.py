@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from kvtierd.emulator.build import EmulatedDriver
-from kvtierd.emulator.launch import cleanup
+from kvtierd.emulator.memory import cleanup
 from kvtierd.mmc_conf.files import check_content
 from kvtierd.mmc_conf.problems import ConfProblem, PathInfo
 from tests.e2e.conf_cases import FINE, HARM, MISREAD, REFUSED, Case, text

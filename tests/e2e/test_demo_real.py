@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.emulator.launch import shm_dir_for
+from kvtierd.emulator.memory import shm_dir_for
 from tests.support.pool_files import no_pool_files_left
 from tests.support.waiting import wait_until
 

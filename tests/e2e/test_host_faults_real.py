@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvtierd.emulator.launch import shm_dir_for
+from kvtierd.emulator.memory import shm_dir_for
 from kvtierd.errors import KvtierError
 from kvtierd.workload.demo import DemoNode
 from tests.support.demo_node import quiet, told, units, was_started_with

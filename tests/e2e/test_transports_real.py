@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from kvtierd.emulator import DEVICE_MEMORY_START
-from kvtierd.emulator.launch import shm_dir_for
+from kvtierd.emulator.memory import shm_dir_for
 from kvtierd.memcache.rest import MetaClient
 from tests.support import netns_lab
 from tests.support.real_tier import RawClient, RealTier

@@ -14,7 +14,7 @@ from typing import Any
 
 import psutil
 
-from kvtierd.emulator.launch import shm_dir_for
+from kvtierd.emulator.memory import shm_dir_for
 from kvtierd.errors import KvtierError
 from kvtierd.policy.journal import FILE_NAME
 from tests.endurance.week import SPARED

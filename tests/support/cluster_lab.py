@@ -22,7 +22,7 @@ from typing import Any, Protocol
 from kvtierd.cluster.certificates.authority import make_authority, write_pair
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.emulator.build import ensure_driver
-from kvtierd.emulator.launch import MEMORY_OF, cleanup
+from kvtierd.emulator.memory import MEMORY_OF, cleanup
 from kvtierd.errors import KvtierError
 from kvtierd.node.assembly import cache_directory
 from kvtierd.plan.units import LEASE_FILE

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from kvtierd.emulator.launch import shm_dir_for
+from kvtierd.emulator.memory import shm_dir_for
 from kvtierd.workload.demo import DemoNode
 from tests.support.real_tier import RealTier
 

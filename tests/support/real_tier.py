@@ -35,7 +35,7 @@ from typing import Any, TypeVar
 
 import kvtierd.memcache
 from kvtierd.emulator.build import EmulatedDriver
-from kvtierd.emulator.launch import cleanup
+from kvtierd.emulator.memory import cleanup
 from kvtierd.errors import MemcacheError
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.hardware import series_env
