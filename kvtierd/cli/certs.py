@@ -46,10 +46,14 @@ def init(
     (made,) = certs.describe(directory / certs.CA_CERTIFICATE)
     key = directory / certs.CA_KEY
     if as_json:
-        print_json({
-            "certificate": made.file, "key": str(key), "not_after": made.not_after,
-            "fingerprint_sha256": made.fingerprint_sha256,
-        })  # fmt: skip
+        print_json(
+            {
+                "certificate": made.file,
+                "key": str(key),
+                "not_after": made.not_after,
+                "fingerprint_sha256": made.fingerprint_sha256,
+            }
+        )
         return
     print_text(
         f"{made.file}   goes to every node as /etc/kvtierd/tls/ca.pem; valid until {made.not_after[:10]}"
@@ -185,10 +189,15 @@ def bundle(
         path = (out or ca) / f"{node}.bundle"
         one.write(path)
         until = f"{made.certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}"
-        written.append({
-            "node": node, "file": str(path), "not_after": until, "has_settings": bool(one.settings),
-            "left_out": left_out,
-        })  # fmt: skip
+        written.append(
+            {
+                "node": node,
+                "file": str(path),
+                "not_after": until,
+                "has_settings": bool(one.settings),
+                "left_out": left_out,
+            }
+        )
         if not as_json:
             without = "" if one.settings else "; without the settings, whose [node] is another one"
             print_text(
@@ -262,10 +271,12 @@ def show(
         problems = identity.check_identity(loaded)
     shown = [entry for file in files for entry in certs.describe(file)]
     if as_json:
-        print_json({
-            "certificates": [dataclasses.asdict(entry) for entry in shown],
-            "problems": [dataclasses.asdict(problem) for problem in problems],
-        })  # fmt: skip
+        print_json(
+            {
+                "certificates": [dataclasses.asdict(entry) for entry in shown],
+                "problems": [dataclasses.asdict(problem) for problem in problems],
+            }
+        )
     else:
         lines = [line for entry in shown for line in ("", *_lines(entry))]
         for problem in problems:
@@ -341,11 +352,18 @@ def _issue(
             certs.write_pair(certificate_file, made.certificate_pem, key_file, made.key_pem)
             shortened = made.shortened
         description = certs.describe(certificate_file)[0]
-        entries.append({
-            "node": node, "certificate": str(certificate_file), "key": str(key_file),
-            "dns_names": list(description.dns_names), "ip_addresses": list(description.ip_addresses),
-            "not_after": description.not_after, "shortened": shortened, "written": node not in kept,
-        })  # fmt: skip
+        entries.append(
+            {
+                "node": node,
+                "certificate": str(certificate_file),
+                "key": str(key_file),
+                "dns_names": list(description.dns_names),
+                "ip_addresses": list(description.ip_addresses),
+                "not_after": description.not_after,
+                "shortened": shortened,
+                "written": node not in kept,
+            }
+        )
     return entries
 
 

@@ -137,9 +137,17 @@ def _show(reply: pb.PeersReply, as_json: bool) -> None:
     console = Console()
     print_text(_headline(reply))
     table = FittedTable(
-        "NODE", "ADDRESS", "ROLE", "EPOCH", "LAST CONTACT", "CLOCK", "KVTIERD", "MEMCACHE", "SETTINGS",
+        "NODE",
+        "ADDRESS",
+        "ROLE",
+        "EPOCH",
+        "LAST CONTACT",
+        "CLOCK",
+        "KVTIERD",
+        "MEMCACHE",
+        "SETTINGS",
         movable=("SETTINGS", "MEMCACHE", "KVTIERD", "ADDRESS"),
-    )  # fmt: skip
+    )
     for peer in reply.peers:
         table.add_row(*_row(peer))
     if reply.peers:
@@ -173,10 +181,12 @@ def _headline(reply: pb.PeersReply) -> str:
 def _row(peer: pb.Peer) -> tuple[str, ...]:
     here = " *" if peer.this_node else ""
     contact = (
-        "here" if peer.this_node
-        else f"{format_duration(peer.last_contact_seconds)} ago" if peer.HasField("last_contact_seconds")
+        "here"
+        if peer.this_node
+        else f"{format_duration(peer.last_contact_seconds)} ago"
+        if peer.HasField("last_contact_seconds")
         else "never"
-    )  # fmt: skip
+    )
     clock = f"{peer.clock_offset_seconds:+.2f}s" if peer.HasField("clock_offset_seconds") else "-"
     known: Any = (peer.version or "-", peer.memcache_version or "-", peer.settings_digest[:8] or "-")
     return (

@@ -72,10 +72,16 @@ def join(
         for verb in ("enable", "restart"):
             _systemctl(verb)
     if as_json:
-        print_json({
-            "cluster": bundle.cluster, "node": bundle.node, "settings": str(target), "saved": saved,
-            "trusted_by": trusted_by, "started": started,
-        })  # fmt: skip
+        print_json(
+            {
+                "cluster": bundle.cluster,
+                "node": bundle.node,
+                "settings": str(target),
+                "saved": saved,
+                "trusted_by": trusted_by,
+                "started": started,
+            }
+        )
         return
     if started:
         next_step = "kvtierd is started; kvtierctl peers shows the cluster"

@@ -224,9 +224,17 @@ def _gateway_line(gateway: pb.Gateway, node: str) -> str:
 
 def _workers(workers: Sequence[pb.GatewayWorker]) -> FittedTable:
     table = FittedTable(
-        "WORKER", "NODE", "STATE", "MODEL", "ROLE", "URL", "REQUESTS", "WHY", right=("REQUESTS",),
+        "WORKER",
+        "NODE",
+        "STATE",
+        "MODEL",
+        "ROLE",
+        "URL",
+        "REQUESTS",
+        "WHY",
+        right=("REQUESTS",),
         movable=("WHY", "URL", "MODEL"),
-    )  # fmt: skip
+    )
     for worker in workers:
         table.add_row(
             worker.unit,
@@ -243,9 +251,16 @@ def _workers(workers: Sequence[pb.GatewayWorker]) -> FittedTable:
 
 def _clients(reply: pb.StatusReply) -> FittedTable:
     table = FittedTable(
-        "CLIENT", "PID", "LOOKUPS", "HITS", "LOADS", "WRITES", "CONNECTED",
-        right=("PID", "LOOKUPS", "HITS", "LOADS", "WRITES"), movable=("PID",),
-    )  # fmt: skip
+        "CLIENT",
+        "PID",
+        "LOOKUPS",
+        "HITS",
+        "LOADS",
+        "WRITES",
+        "CONNECTED",
+        right=("PID", "LOOKUPS", "HITS", "LOADS", "WRITES"),
+        movable=("PID",),
+    )
     for client in reply.clients:
         table.add_row(
             client.process or "?",

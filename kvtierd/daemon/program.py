@@ -45,9 +45,10 @@ def argument_parser() -> argparse.ArgumentParser:
         help=f"settings file; default {DEFAULT_SETTINGS}",
     )
     parser.add_argument(
-        "--witness", action="store_true",
+        "--witness",
+        action="store_true",
         help="refuse to start unless [cluster] peers names this machine as a witness, which only votes for a master",
-    )  # fmt: skip
+    )
     parser.add_argument("--version", action="version", version=f"kvtierd {__version__}")
     return parser
 

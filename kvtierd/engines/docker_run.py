@@ -198,9 +198,12 @@ class _Run:
     def _spawn(self, *arguments: str, output: int | None = None) -> subprocess.Popen[bytes]:
         # A session of its own: our signals must not reach docker's client, which would pass them on and stop waiting.
         return subprocess.Popen(
-            [self._docker.program, *arguments], stdin=subprocess.DEVNULL, stdout=output, stderr=output,
+            [self._docker.program, *arguments],
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
             start_new_session=True,
-        )  # fmt: skip
+        )
 
 
 def _exit_status(state: ContainerState) -> int:

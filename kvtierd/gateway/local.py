@@ -179,9 +179,14 @@ class LocalGateway:
         """Writes the gateway's list of workers. This also repairs a file that somebody else has changed or removed."""
         settings = self._node.settings.gateway or GatewaySettings()
         choose = functools.partial(
-            worker_list, reports, self.name, plan.model, engine_hosts(self._node.settings),
-            models=plan.models if settings.model is None else None, mixed_weights=settings.mixed_weights,
-        )  # fmt: skip
+            worker_list,
+            reports,
+            self.name,
+            plan.model,
+            engine_hosts(self._node.settings),
+            models=plan.models if settings.model is None else None,
+            mixed_weights=settings.mixed_weights,
+        )
         workers, self._excluded = choose(disaggregated=plan.disaggregated)
         view = self._node.view(plan.unit or "")
         known = self._known_names(plan)

@@ -68,9 +68,15 @@ class ContainerState(NamedTuple):
 
 def _run_here(argv: Sequence[str], seconds: float) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=seconds,
-        check=False, start_new_session=True,
-    )  # fmt: skip
+        argv,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        errors="replace",
+        timeout=seconds,
+        check=False,
+        start_new_session=True,
+    )
 
 
 class DockerClient:

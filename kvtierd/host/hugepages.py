@@ -156,9 +156,13 @@ class Hugepages:
         if entry is None:
             first_others = max(0, counts.committed - (own_use or 0))
             entry = LedgerEntry(
-                page_size_bytes=size, node=node, before_pages=counts.persistent, asked_pages=pages, raised_pages=0,
+                page_size_bytes=size,
+                node=node,
+                before_pages=counts.persistent,
+                asked_pages=pages,
+                raised_pages=0,
                 others_pages=first_others,
-            )  # fmt: skip
+            )
         entry = settle(entry, counts.persistent)
         others = _others(entry, counts, own_use)
         # A smaller plan: the difference to the last plan goes back, as far as it is ours and not in use. What cannot

@@ -52,18 +52,31 @@ def plan_addresses(
     configured |= {meta.port, meta.config_store_port, *_link_ports(meta, pool), *engine_ports}
     ports.claim(meta.port, owner, "MetaService for engines", address=bind, setting="[meta] port")
     ports.claim(
-        meta.config_store_port, owner, "config store for engines", address=bind,
+        meta.config_store_port,
+        owner,
+        "config store for engines",
+        address=bind,
         setting="[meta] config_store_port",
-    )  # fmt: skip
+    )
     server_port, server_store_port = meta.port, meta.config_store_port
     metrics_port = meta.metrics_port or DEFAULT_METRICS_PORT
     if relay:
-        server_port = _backend(ports, meta.backend_port, meta.port, "MetaService behind the endpoint",
-                               "[meta] backend_port", configured)  # fmt: skip
+        server_port = _backend(
+            ports,
+            meta.backend_port,
+            meta.port,
+            "MetaService behind the endpoint",
+            "[meta] backend_port",
+            configured,
+        )
         server_store_port = _backend(
-            ports, meta.backend_config_store_port, meta.config_store_port, "config store behind the endpoint",
-            "[meta] backend_config_store_port", configured,
-        )  # fmt: skip
+            ports,
+            meta.backend_config_store_port,
+            meta.config_store_port,
+            "config store behind the endpoint",
+            "[meta] backend_config_store_port",
+            configured,
+        )
     if meta.metrics_port:
         ports.claim(metrics_port, META_ID, "MetaService HTTP", setting="[meta] metrics_port")
     else:

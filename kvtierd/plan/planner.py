@@ -94,9 +94,17 @@ def make_plan(
         gateways: gateway drivers by name.
     """
     context = functools.partial(
-        NodeContext, settings, inventory, drivers, toolchain, node, owned_pids, owned_pages, adjustments,
+        NodeContext,
+        settings,
+        inventory,
+        drivers,
+        toolchain,
+        node,
+        owned_pids,
+        owned_pages,
+        adjustments,
         gateways=gateways or {},
-    )  # fmt: skip
+    )
     # A driver reports its engine's MemCache ranks only with the launch, and the launch depends on the pool. So the
     # first pass estimates them, and a second follows if the estimate was wrong.
     estimate = {e.name: _default_ranks(e) for e in settings.engine}
@@ -104,9 +112,12 @@ def make_plan(
     if ranks != estimate:
         plan, _ = _plan(context(master), ranks)
     pool = fit_to_running(
-        plan.pool, running, ceilings or (running.ceilings if running else None), resize=resize,
+        plan.pool,
+        running,
+        ceilings or (running.ceilings if running else None),
+        resize=resize,
         alone=settings.cluster.mode == "standalone",
-    )  # fmt: skip
+    )
     # A size that does not fit the host is refused at reload, not only at apply.
     new_size_refused = plan.refusals and running is not None and pool.budget_bytes != running.budget_bytes
     if settings.has_pool and pool != plan.pool and not new_size_refused:
@@ -246,9 +257,14 @@ def _hugepages(node: NodeContext, pool: PoolPlan, ssd: SsdPlan | None) -> Hugepa
     pages = plan_hugepages(node.settings.pool, node.series, pool, node.inventory, node.remarks)
     ssd_bytes = ssd.memory_bytes if ssd else 0
     check_memory(
-        node.settings.pool, pool, pages, node.inventory, node.remarks, owned_pages=node.owned_pages,
+        node.settings.pool,
+        pool,
+        pages,
+        node.inventory,
+        node.remarks,
+        owned_pages=node.owned_pages,
         ssd_bytes=ssd_bytes,
-    )  # fmt: skip
+    )
     if not pages.pages and not node.owned_pids:  # what runs is part of the memory in use
         check_available_memory(node.settings.pool, pool, node.inventory, node.remarks, ssd_bytes=ssd_bytes)
     return pages
@@ -270,8 +286,17 @@ def _memcache_conf(
         engine_ports=_engine_ports(node) | _gateway_ports(node),
     )
     return MemcacheConf(
-        settings, address, pool, node.conf_dir, node.name, node.client_target, tls, node.version, adjustments, ssd
-    )  # fmt: skip
+        settings,
+        address,
+        pool,
+        node.conf_dir,
+        node.name,
+        node.client_target,
+        tls,
+        node.version,
+        adjustments,
+        ssd,
+    )
 
 
 def _engine_ports(node: NodeContext) -> set[int]:
@@ -299,21 +324,30 @@ def _memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: boo
     address, pool, tls = memcache.address, memcache.pool, memcache.tls
     units: list[UnitSpec] = []
     launcher = memcache_launcher(
-        node.settings.meta, node.inventory, node.toolchain, series=node.series, protocol=pool.protocol,
-        install=node.install, python=node.python, start=node.start_of(node.settings.meta),
+        node.settings.meta,
+        node.inventory,
+        node.toolchain,
+        series=node.series,
+        protocol=pool.protocol,
+        install=node.install,
+        python=node.python,
+        start=node.start_of(node.settings.meta),
         homes=homes_directory(node.settings.paths.state),
         directories=(node.conf_dir, f"{node.settings.paths.logs}/memcache"),
-    )  # fmt: skip
+    )
     if node.settings.meta.endpoint == "relay":
         units.append(endpoint_unit(node.toolchain, address, f"{node.conf_dir}/endpoint.json"))
     elected = node.settings.cluster.mode in {"lease", "etcd"}
     units.append(
         meta_unit(
-            node.toolchain, address, launcher=launcher, conf_path=f"{node.conf_dir}/mmc-meta.conf",
+            node.toolchain,
+            address,
+            launcher=launcher,
+            conf_path=f"{node.conf_dir}/mmc-meta.conf",
             guard_file=f"{node.settings.paths.runtime}/{LEASE_FILE}" if elected else None,
             tls=tls.http if tls is not None else None,
         )
-    )  # fmt: skip
+    )
     if pool.placement == "standalone":
         if launcher.container is not None and launcher.start.install is None and not node.emulated:
             node.remarks.note(
@@ -323,13 +357,22 @@ def _memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: boo
             )
         units += [
             pool_unit(
-                node.toolchain, die, launcher=launcher, conf_path=f"{node.conf_dir}/{file}", name=name,
-                emulated=node.emulated, hugepages=hugepages, after=_client_dependencies(node), tls=tls is not None,
-                ssd=memcache.ssd, ssd_failures=memcache.adjustments.ssd_failures,
-                dram_bytes=dram_bytes, ready_within_seconds=node.settings.pool.ready_within,
+                node.toolchain,
+                die,
+                launcher=launcher,
+                conf_path=f"{node.conf_dir}/{file}",
+                name=name,
+                emulated=node.emulated,
+                hugepages=hugepages,
+                after=_client_dependencies(node),
+                tls=tls is not None,
+                ssd=memcache.ssd,
+                ssd_failures=memcache.adjustments.ssd_failures,
+                dram_bytes=dram_bytes,
+                ready_within_seconds=node.settings.pool.ready_within,
             )
             for name, die, dram_bytes, file in pool_holders(pool, memcache.adjustments, memcache.ssd)
-        ]  # fmt: skip
+        ]
     return units
 
 

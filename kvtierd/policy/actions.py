@@ -147,6 +147,12 @@ class NodeActions:
             raise ClusterError(f"{node} is no other node of this cluster", code="cluster.no-such-node")
         epoch = membership.leadership.epoch
         return await network.change_holders(
-            node, epoch, f"{epoch}-{self._nonce}-{token}", reason, RESIZE_SECONDS if resize_unit else REMOTE_SECONDS,
-            add_bytes=add_bytes, remove_unit=remove_unit, resize_unit=resize_unit,
-        )  # fmt: skip
+            node,
+            epoch,
+            f"{epoch}-{self._nonce}-{token}",
+            reason,
+            RESIZE_SECONDS if resize_unit else REMOTE_SECONDS,
+            add_bytes=add_bytes,
+            remove_unit=remove_unit,
+            resize_unit=resize_unit,
+        )

@@ -93,9 +93,10 @@ class PolicyController:
         self._restore()
         for entry in self.journal.interrupted:
             node.events.add(
-                "warning", "policy.half-done",
+                "warning",
+                "policy.half-done",
                 f"kvtierd ended while trying to {entry.what}: {entry.step or 'its progress is unknown'}",
-            )  # fmt: skip
+            )
 
     @property
     def acting(self) -> bool:
@@ -264,8 +265,9 @@ class PolicyController:
         if not node.membership.knows_as_master(change.sender, change.epoch):
             raise ActionError(
                 f"{self._actions.node} does not know {change.sender} as the master (epoch {change.epoch})",
-                hint="try again in a moment", code="act.not-master",
-            )  # fmt: skip
+                hint="try again in a moment",
+                code="act.not-master",
+            )
         if node.paused is not None:
             raise ActionError(f"{self._actions.node} is paused by an operator", code="act.paused")
         if node.settings.policy.dry_run:

@@ -180,9 +180,14 @@ class Decider:
     @staticmethod
     def _explanation(finding: Finding, verdict: str, next_seconds: float | None = None) -> Explanation:
         return Explanation(
-            finding.rule, finding.key or finding.target, finding.state, finding.text, verdict, next_seconds,
+            finding.rule,
+            finding.key or finding.target,
+            finding.state,
+            finding.text,
+            verdict,
+            next_seconds,
             finding.proposal,
-        )  # fmt: skip
+        )
 
     def _fire(self, finding: Finding, proposal: Proposal, now: float) -> Proposal:
         dry = self.policy.dry_run and not proposal.is_advice

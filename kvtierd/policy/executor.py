@@ -293,9 +293,12 @@ class Executor:
             return (await self._holders.resize_engine(action.unit, dram_bytes, proposal.reason))[1]
         with _remote_errors(action.node):
             _, memory_bytes = await self._actions.change_remote_holder(
-                action.node, f"resize-{proposal.id}-{dram_bytes}", proposal.reason, add_bytes=dram_bytes,
+                action.node,
+                f"resize-{proposal.id}-{dram_bytes}",
+                proposal.reason,
+                add_bytes=dram_bytes,
                 resize_unit=action.unit,
-            )  # fmt: skip
+            )
         return memory_bytes
 
     # -- purging

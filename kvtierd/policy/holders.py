@@ -58,8 +58,9 @@ class PoolSizer:
                 if memory_bytes is None:
                     raise ActionError(
                         "the plan of this node has no room for one more pool holder",
-                        hint="kvtierctl plan says why", code="act.no-room",
-                    )  # fmt: skip
+                        hint="kvtierctl plan says why",
+                        code="act.no-room",
+                    )
                 if shortage := self._actions.shortage():
                     raise ActionError(f"not enough hugepages: {shortage}", code="act.hugepages")
                 await self._until_ready(unit)
@@ -131,8 +132,9 @@ class PoolSizer:
                 if memory_bytes is None or memory_bytes == before_bytes:
                     raise ActionError(
                         f"the plan does not give {unit} {format_size(dram_bytes)}",
-                        hint="check [pool] dram_max", code="act.no-room",
-                    )  # fmt: skip
+                        hint="check [pool] dram_max",
+                        code="act.no-room",
+                    )
                 if memory_bytes > (before_bytes or 0) and (shortage := actions.shortage()):
                     raise ActionError(f"not enough hugepages: {shortage}", code="act.hugepages")
                 await self._restart_engine(unit, reason)

@@ -318,10 +318,15 @@ def _unknown_environment(environment: Mapping[str, str]) -> list[SettingsProblem
         if section not in _SECTIONS:
             problems.append(
                 SettingsProblem(
-                    "environment", None, name, "unknown-key", f"no settings section is named {section!r}",
-                    _nearest(section, _SECTIONS) or "the form is KVTIERD_<SECTION>__<KEY>, e.g. KVTIERD_POOL__DRAM",
+                    "environment",
+                    None,
+                    name,
+                    "unknown-key",
+                    f"no settings section is named {section!r}",
+                    _nearest(section, _SECTIONS)
+                    or "the form is KVTIERD_<SECTION>__<KEY>, e.g. KVTIERD_POOL__DRAM",
                 )
-            )  # fmt: skip
+            )
     return problems
 
 

@@ -140,10 +140,29 @@ def hostile_bodies() -> Iterator[tuple[str, bytes]]:
     yield "HTML", _HTML.encode()
     yield "an error", b'{"error": {"message": "model not found", "code": 404}}'
     for text in (
-        "null", "true", "7", '"text"', "[]", "[1]", "{}", '{"choices": null}', '{"choices": []}', '{"choices": {}}',
-        '{"choices": [null]}', '{"choices": [{}]}', '{"choices": [{"text": null}]}', '{"choices": [{"text": 5}]}',
-        '{"text": null}', '{"text": ["a"]}', '{"usage": 5}', '{"usage": null}', '{"usage": []}', '{"meta_info": 5}',
-        '{"meta_info": {"prompt_tokens": "x"}}', '{"usage": {"prompt_tokens": "x"}}',
-        '{"usage": {"prompt_tokens": 1.5}}', '{"usage": {"prompt_tokens_details": 5}}',
-    ):  # fmt: skip
+        "null",
+        "true",
+        "7",
+        '"text"',
+        "[]",
+        "[1]",
+        "{}",
+        '{"choices": null}',
+        '{"choices": []}',
+        '{"choices": {}}',
+        '{"choices": [null]}',
+        '{"choices": [{}]}',
+        '{"choices": [{"text": null}]}',
+        '{"choices": [{"text": 5}]}',
+        '{"text": null}',
+        '{"text": ["a"]}',
+        '{"usage": 5}',
+        '{"usage": null}',
+        '{"usage": []}',
+        '{"meta_info": 5}',
+        '{"meta_info": {"prompt_tokens": "x"}}',
+        '{"usage": {"prompt_tokens": "x"}}',
+        '{"usage": {"prompt_tokens": 1.5}}',
+        '{"usage": {"prompt_tokens_details": 5}}',
+    ):
         yield text, text.encode()

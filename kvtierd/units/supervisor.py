@@ -399,9 +399,13 @@ class Supervisor:
             self._set_restart_error(managed, spec, None)
             self._emit(spec.id, LifecycleEvent("ready", f"restarted in place: {reason}", "info"))
             status = dataclasses.replace(
-                managed.status, state=UnitState.READY, reason="", stale=False, since=self._clock(),
+                managed.status,
+                state=UnitState.READY,
+                reason="",
+                stale=False,
+                since=self._clock(),
                 restarts=managed.status.restarts + 1,
-            )  # fmt: skip
+            )
             managed.set_status(status, self._wall_clock())
         finally:
             self._wake.set()
@@ -648,9 +652,15 @@ class Supervisor:
         if managed.status.state is not UnitState.READY or self._problems.get(managed.spec.id):
             return self._build_view(managed)
         inputs = (
-            managed.spec, managed.status, managed.process, managed.since_unix_seconds, managed.last_lines,
-            managed.automatic_requests, managed.in_place_restarts, managed.restart_requested,
-        )  # fmt: skip
+            managed.spec,
+            managed.status,
+            managed.process,
+            managed.since_unix_seconds,
+            managed.last_lines,
+            managed.automatic_requests,
+            managed.in_place_restarts,
+            managed.restart_requested,
+        )
         cached = managed.cached_view
         view = cached[1] if cached is not None and cached[0] == inputs else self._build_view(managed)
         managed.cached_view = inputs, view

@@ -143,9 +143,12 @@ class DemoNode:
             # A new session keeps Ctrl-C from reaching the daemon.
             self._daemon = subprocess.Popen(
                 [sys.executable, "-P", "-m", "kvtierd.daemon", "--settings", str(self.settings)],
-                stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT, start_new_session=True,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
                 env={k: v for k, v in os.environ.items() if not k.startswith("KVTIERD_")},
-            )  # fmt: skip
+            )
 
     def stop_daemon(self, number: signal.Signals = signal.SIGTERM) -> int:
         """Stops the daemon but not its units. Returns the exit status, negative for a signal."""

@@ -147,9 +147,20 @@ def run(
     from kvtierd.workload.load.start import RunRequest, read_api_key, run_load
 
     load = _load(
-        model, concurrency, max_tokens, rate, arrival, burst_size, speed, seed, api, stop_at_eos, warm_up,
-        timeout, deadline,
-    )  # fmt: skip
+        model,
+        concurrency,
+        max_tokens,
+        rate,
+        arrival,
+        burst_size,
+        speed,
+        seed,
+        api,
+        stop_at_eos,
+        warm_up,
+        timeout,
+        deadline,
+    )
     shown = progress(quiet=as_json)
     source = context.get_parameter_source("trace_block")
     request = RunRequest(
@@ -185,10 +196,20 @@ def _exit(result: dict[str, Any], max_error_share: float) -> None:
 
 
 def _load(
-    model: str, concurrency: int | None, max_tokens: int | None, rate: float | None, arrival: str | None,
-    burst_size: int, speed: float, seed: int, api: str, stop_at_eos: bool, warm_up: int | None,
-    timeout: float, deadline: float | None,
-) -> LoadSettings:  # fmt: skip
+    model: str,
+    concurrency: int | None,
+    max_tokens: int | None,
+    rate: float | None,
+    arrival: str | None,
+    burst_size: int,
+    speed: float,
+    seed: int,
+    api: str,
+    stop_at_eos: bool,
+    warm_up: int | None,
+    timeout: float,
+    deadline: float | None,
+) -> LoadSettings:
     from kvtierd.workload.load.runner import Arrival, LoadSettings
 
     chosen = arrival or ("poisson" if rate is not None else "closed")
@@ -233,9 +254,13 @@ def _fields(text: str) -> dict[str, Any]:
 
 
 def _target(
-    url: str | None, engine: str | None, metrics_url: str | None, kind: str | None,
-    settings: Path | None, socket: Path | None,
-) -> LoadTarget:  # fmt: skip
+    url: str | None,
+    engine: str | None,
+    metrics_url: str | None,
+    kind: str | None,
+    settings: Path | None,
+    socket: Path | None,
+) -> LoadTarget:
     from kvtierd.workload.load.target import address_target, engine_target
 
     if (url is None) == (engine is None):

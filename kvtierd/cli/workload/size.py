@@ -47,7 +47,9 @@ def size(
     ] = None,
     engine: Annotated[
         str | None,
-        typer.Option("--engine", metavar="NAME", help="Prefix or pid of one engine in the log.", rich_help_panel=_FROM),
+        typer.Option(
+            "--engine", metavar="NAME", help="Prefix or pid of one engine in the log.", rich_help_panel=_FROM
+        ),
     ] = None,
     config: Annotated[
         Path | None,
@@ -55,24 +57,41 @@ def size(
     ] = None,
     metrics: Annotated[
         str | None,
-        typer.Option("--metrics", metavar="URL", help="A running engine, or a scrape of it.", rich_help_panel=_FROM),
+        typer.Option(
+            "--metrics", metavar="URL", help="A running engine, or a scrape of it.", rich_help_panel=_FROM
+        ),
     ] = None,
     bytes_per_token: Annotated[
-        float | None, typer.Option("--bytes-per-token", min=0.001, help="The value, if known.", rich_help_panel=_FROM)
+        float | None,
+        typer.Option("--bytes-per-token", min=0.001, help="The value, if known.", rich_help_panel=_FROM),
     ] = None,
     gb_per_1k: Annotated[
         float | None,
-        typer.Option("--gb-per-1k", min=1e-9, help="GB for 1,000 tokens (10^9 bytes).", rich_help_panel=_FROM),
+        typer.Option(
+            "--gb-per-1k", min=1e-9, help="GB for 1,000 tokens (10^9 bytes).", rich_help_panel=_FROM
+        ),
     ] = None,
     cards: Annotated[
         int | None,
-        typer.Option("--cards", min=1, max=4096,
-                     help="Cards of one engine; default: tp x pp, or the log's.", rich_help_panel=_HOW),
+        typer.Option(
+            "--cards",
+            min=1,
+            max=4096,
+            help="Cards of one engine; default: tp x pp, or the log's.",
+            rich_help_panel=_HOW,
+        ),
     ] = None,
-    tp: Annotated[int, typer.Option("--tp", min=1, max=1024, help="Tensor parallel.", rich_help_panel=_HOW)] = 1,
-    pp: Annotated[int, typer.Option("--pp", min=1, max=1024, help="Pipeline parallel.", rich_help_panel=_HOW)] = 1,
+    tp: Annotated[
+        int, typer.Option("--tp", min=1, max=1024, help="Tensor parallel.", rich_help_panel=_HOW)
+    ] = 1,
+    pp: Annotated[
+        int, typer.Option("--pp", min=1, max=1024, help="Pipeline parallel.", rich_help_panel=_HOW)
+    ] = 1,
     dp: Annotated[
-        int, typer.Option("--dp", min=1, max=1024, help="Data parallel: engines on this host.", rich_help_panel=_HOW)
+        int,
+        typer.Option(
+            "--dp", min=1, max=1024, help="Data parallel: engines on this host.", rich_help_panel=_HOW
+        ),
     ] = 1,
     dtype: Annotated[
         str | None,
@@ -80,64 +99,99 @@ def size(
     ] = None,
     block_size: Annotated[
         int | None,
-        typer.Option("--block-size", min=1, max=65536,
-                     help="Tokens per block; default: the log's, or 128.", rich_help_panel=_HOW),
+        typer.Option(
+            "--block-size",
+            min=1,
+            max=65536,
+            help="Tokens per block; default: the log's, or 128.",
+            rich_help_panel=_HOW,
+        ),
     ] = None,
     requests: Annotated[
-        int | None, typer.Option("--requests", help="Requests to keep, nothing shared.", rich_help_panel=_DEMAND)
+        int | None,
+        typer.Option("--requests", help="Requests to keep, nothing shared.", rich_help_panel=_DEMAND),
     ] = None,
     input_tokens: Annotated[
-        int | None, typer.Option("--input-tokens", "--input", help="Tokens of a prompt.", rich_help_panel=_DEMAND)
+        int | None,
+        typer.Option("--input-tokens", "--input", help="Tokens of a prompt.", rich_help_panel=_DEMAND),
     ] = None,
     output_tokens: Annotated[
-        int | None, typer.Option("--output-tokens", "--output", help="Tokens of an answer.", rich_help_panel=_DEMAND)
+        int | None,
+        typer.Option("--output-tokens", "--output", help="Tokens of an answer.", rich_help_panel=_DEMAND),
     ] = None,
     trace: Annotated[
         Path | None,
-        typer.Option("--trace", metavar="FILE", help="Dataset, trace, or log of requests.", rich_help_panel=_TRACE),
+        typer.Option(
+            "--trace", metavar="FILE", help="Dataset, trace, or log of requests.", rich_help_panel=_TRACE
+        ),
     ] = None,
     form: Annotated[
         Form | None, typer.Option("--form", help="Trace format; default: detected.", rich_help_panel=_TRACE)
     ] = None,
     tokenizer: Annotated[
         Path | None,
-        typer.Option("--tokenizer", metavar="PATH", help="Tokenizer; default: count bytes.", rich_help_panel=_TRACE),
+        typer.Option(
+            "--tokenizer", metavar="PATH", help="Tokenizer; default: count bytes.", rich_help_panel=_TRACE
+        ),
     ] = None,
     concurrent: Annotated[
-        int, typer.Option("--concurrency", "--concurrent", min=1, max=100_000,
-                          help="Conversations at a time.", rich_help_panel=_TRACE)
+        int,
+        typer.Option(
+            "--concurrency",
+            "--concurrent",
+            min=1,
+            max=100_000,
+            help="Conversations at a time.",
+            rich_help_panel=_TRACE,
+        ),
     ] = 1,
     sample: Annotated[
         float | None,
-        typer.Option("--sample", min=1e-6, max=1.0, help="Share of blocks to sample.", rich_help_panel=_TRACE),
+        typer.Option(
+            "--sample", min=1e-6, max=1.0, help="Share of blocks to sample.", rich_help_panel=_TRACE
+        ),
     ] = None,
     share: Annotated[
         float,
-        typer.Option("--share", min=0.01, max=1.0, help="Target share of all possible hits.", rich_help_panel=_TRACE),
+        typer.Option(
+            "--share", min=0.01, max=1.0, help="Target share of all possible hits.", rich_help_panel=_TRACE
+        ),
     ] = 0.9,
     plot: Annotated[
-        Path | None, typer.Option("--plot", metavar="FILE", help="The curve as .png or .svg.", rich_help_panel=_TRACE)
+        Path | None,
+        typer.Option("--plot", metavar="FILE", help="The curve as .png or .svg.", rich_help_panel=_TRACE),
     ] = None,
     dram: Annotated[
         str | None,
-        typer.Option("--dram", metavar="SIZE", help="A host's DRAM: size an SSD below it.", rich_help_panel=_TRACE),
+        typer.Option(
+            "--dram", metavar="SIZE", help="A host's DRAM: size an SSD below it.", rich_help_panel=_TRACE
+        ),
     ] = None,
     ssd: Annotated[
         str | None,
-        typer.Option("--ssd", metavar="SIZE", help="A host's SSD, if already chosen.", rich_help_panel=_TRACE),
+        typer.Option(
+            "--ssd", metavar="SIZE", help="A host's SSD, if already chosen.", rich_help_panel=_TRACE
+        ),
     ] = None,
-    series: Annotated[Series, typer.Option("--series", help="Hardware series.", rich_help_panel=_POOL)] = Series.I800_A2,
+    series: Annotated[
+        Series, typer.Option("--series", help="Hardware series.", rich_help_panel=_POOL)
+    ] = Series.I800_A2,
     nodes: Annotated[
-        int, typer.Option("--nodes", min=1, max=1024, help="Identical hosts sharing the pool.", rich_help_panel=_POOL)
+        int,
+        typer.Option(
+            "--nodes", min=1, max=1024, help="Identical hosts sharing the pool.", rich_help_panel=_POOL
+        ),
     ] = 1,
     evict_high: Annotated[
-        int | None, typer.Option("--evict-high", help="Eviction starts at this %; default 90.", rich_help_panel=_POOL)
+        int | None,
+        typer.Option("--evict-high", help="Eviction starts at this %; default 90.", rich_help_panel=_POOL),
     ] = None,
     evict_low: Annotated[
-        int | None, typer.Option("--evict-low", help="Eviction stops at this %; default 10 less.", rich_help_panel=_POOL)
+        int | None,
+        typer.Option("--evict-low", help="Eviction stops at this %; default 10 less.", rich_help_panel=_POOL),
     ] = None,
     as_json: JsonOption = False,
-) -> None:  # fmt: skip
+) -> None:
     """Estimate the KV cache memory per token and the required pool size.
 
     Bytes per token from a log, a config.json, a running engine, or several of them (disagreements are shown). Then the pool
@@ -168,14 +222,30 @@ def size(
         raise UsageError("--bytes-per-token and --gb-per-1k say the same", hint="give one of them")
     request = SizeRequest(
         bytes_per_token=bytes_per_token if gb_per_1k is None else gb_per_1k * GB / 1000,
-        log=log, engine=engine, metrics=metrics, config=config,
-        cards=cards or (tp * pp if tp * pp > 1 else None), spread=Parallelism(tp, pp, dp),
-        dtype=dtype, block_tokens=block_size,
-        requests=requests, input_tokens=input_tokens or 0, output_tokens=output_tokens or 0,
-        trace=trace, form=form.value if form else None, tokenizer=tokenizer, concurrent=concurrent,
-        sample_rate=sample, share=share, plot=plot, ssd=setup,
-        series=series.value, nodes=nodes, evict_high=evict_high, evict_low=evict_low,
-    )  # fmt: skip
+        log=log,
+        engine=engine,
+        metrics=metrics,
+        config=config,
+        cards=cards or (tp * pp if tp * pp > 1 else None),
+        spread=Parallelism(tp, pp, dp),
+        dtype=dtype,
+        block_tokens=block_size,
+        requests=requests,
+        input_tokens=input_tokens or 0,
+        output_tokens=output_tokens or 0,
+        trace=trace,
+        form=form.value if form else None,
+        tokenizer=tokenizer,
+        concurrent=concurrent,
+        sample_rate=sample,
+        share=share,
+        plot=plot,
+        ssd=setup,
+        series=series.value,
+        nodes=nodes,
+        evict_high=evict_high,
+        evict_low=evict_low,
+    )
     result = estimate(request)
     if as_json:
         print_json(result.as_dict())

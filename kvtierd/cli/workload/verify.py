@@ -110,9 +110,14 @@ def verify(
         )
     options = ProofOptions(
         seed=random.SystemRandom().randrange(2**32) if seed is None else seed,
-        length=length, max_tokens=max_tokens, model=model, deadline_seconds=deadline, settle_seconds=settle,
-        yes=yes, restart=restart,
-    )  # fmt: skip
+        length=length,
+        max_tokens=max_tokens,
+        model=model,
+        deadline_seconds=deadline,
+        settle_seconds=settle,
+        yes=yes,
+        restart=restart,
+    )
     if handover:
         _verify_handover(options, api_key_file, settings, socket, as_json=as_json)
         return

@@ -285,20 +285,28 @@ def _now() -> datetime.datetime:
 def _check_days(days: int) -> None:
     if not 1 <= days <= MAX_DAYS:
         raise ClusterError(
-            f"a certificate cannot be valid for {days} days", hint=f"choose 1 to {MAX_DAYS}", code="certs.days"
-        )  # fmt: skip
+            f"a certificate cannot be valid for {days} days",
+            hint=f"choose 1 to {MAX_DAYS}",
+            code="certs.days",
+        )
 
 
 def _name(common_name: str) -> x509.Name:
-    return x509.Name([
-        x509.NameAttribute(NameOID.ORGANIZATION_NAME, _ORGANIZATION),
-        x509.NameAttribute(NameOID.COMMON_NAME, common_name),
-    ])  # fmt: skip
+    return x509.Name(
+        [
+            x509.NameAttribute(NameOID.ORGANIZATION_NAME, _ORGANIZATION),
+            x509.NameAttribute(NameOID.COMMON_NAME, common_name),
+        ]
+    )
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: rsa.RSAPrivateKey, begins: datetime.datetime, ends: datetime.datetime
-) -> x509.CertificateBuilder:  # fmt: skip
+    subject: x509.Name,
+    issuer: x509.Name,
+    key: rsa.RSAPrivateKey,
+    begins: datetime.datetime,
+    ends: datetime.datetime,
+) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
         .subject_name(subject)

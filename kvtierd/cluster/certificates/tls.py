@@ -128,9 +128,7 @@ class PeerTls:
             raise _not_listed(claimed)
         if self.cluster.insecure:
             if not claimed:
-                raise ClusterError(
-                    "the caller does not say who it is", code="cluster.no-certificate"
-                )  # fmt: skip
+                raise ClusterError("the caller does not say who it is", code="cluster.no-certificate")
             return claimed
         names = _texts(auth_context.get("peer_dns", ()))
         # A resumed session does not verify the certificate again.

@@ -183,9 +183,7 @@ class EtcdClient:
     async def _ask(self, method: Callable[[grpc.aio.Channel], Any], request: Any) -> Any:
         endpoint = self.endpoint
         try:
-            answer = await method(self._open())(
-                request, timeout=self._attempt_seconds, metadata=_METADATA
-            )  # fmt: skip
+            answer = await method(self._open())(request, timeout=self._attempt_seconds, metadata=_METADATA)
         except _ERRORS as error:
             raise await self._failed(endpoint, error) from None
         await self._answered(endpoint, answer.header.cluster_id)

@@ -83,9 +83,7 @@ class Keys:
 
     def watch(self) -> pb.WatchRequest:
         """Asks to be told of changes."""
-        return pb.WatchRequest(
-            create_request=pb.WatchCreateRequest(key=self.first, range_end=self.end)
-        )  # fmt: skip
+        return pb.WatchRequest(create_request=pb.WatchCreateRequest(key=self.first, range_end=self.end))
 
     def snapshot(self, header: pb.ResponseHeader, found: pb.RangeResponse) -> KeyState:
         """What an answer to ``read`` says.

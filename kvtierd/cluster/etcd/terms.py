@@ -106,9 +106,7 @@ class Terms:
             last: As the snapshot has it.
             serve_after_seconds: ``None`` when it is not known: the process before this one may have been still waiting.
         """
-        wait_seconds = (
-            self._config.kill_wait_seconds if last == HELD else self._config.blind_wait_seconds
-        )  # fmt: skip
+        wait_seconds = self._config.kill_wait_seconds if last == HELD else self._config.blind_wait_seconds
         term = Term(
             holder=holder,
             raft_term=0,
@@ -199,7 +197,5 @@ class Terms:
             return False
         term.holder = dataclasses.replace(term.holder, mod_revision=answer.header.revision, lease=lease.ID)
         term.raft_term = answer.header.raft_term
-        term.until_seconds = max(
-            term.until_seconds, sent + self._config.term_seconds(lease.TTL)
-        )  # fmt: skip
+        term.until_seconds = max(term.until_seconds, sent + self._config.term_seconds(lease.TTL))
         return True

@@ -21,9 +21,13 @@ def events_to_wire(events: Sequence[Event], last: int, after_id: int) -> pb.Peer
     free_bytes = _MAX_PAYLOAD_BYTES
     for event in reversed([e for e in events if e.id > after_id][-limit:]):
         wire = pb.PeerEvent(
-            id=event.id, at_unix_seconds=event.at_unix_seconds, severity=event.severity, kind=event.kind,
-            unit=event.unit, message=one_line(event.message),
-        )  # fmt: skip
+            id=event.id,
+            at_unix_seconds=event.at_unix_seconds,
+            severity=event.severity,
+            kind=event.kind,
+            unit=event.unit,
+            message=one_line(event.message),
+        )
         free_bytes -= wire.ByteSize() + 8
         if free_bytes < 0:
             break
@@ -41,10 +45,14 @@ def events_from_wire(reply: pb.PeerEventsReply) -> list[Event]:
             raise malformed(f"a severity {wire.severity[:40]!r}")
         found.append(
             Event(
-                wire.id, seconds("at", wire.at_unix_seconds), severity, text("kind", wire.kind),
-                text("unit", wire.unit), text("message", wire.message),
+                wire.id,
+                seconds("at", wire.at_unix_seconds),
+                severity,
+                text("kind", wire.kind),
+                text("unit", wire.unit),
+                text("message", wire.message),
             )
-        )  # fmt: skip
+        )
     return found
 
 

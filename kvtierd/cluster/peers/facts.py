@@ -151,9 +151,14 @@ def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) 
         ("max_rank_bytes", mine.max_rank_bytes, theirs.max_rank_bytes, "ranks do not find each other"),
         ("protocol", mine.protocol, theirs.protocol, "ranks do not find each other"),
         ("memcache_version", mine.memcache_version, theirs.memcache_version, "not known to work together"),
-        ("settings_digest", mine.settings_digest, theirs.settings_digest, "the settings files are not the same"),
+        (
+            "settings_digest",
+            mine.settings_digest,
+            theirs.settings_digest,
+            "the settings files are not the same",
+        ),
         ("version", in_version and mine.version, theirs.version, "fine during an upgrade, not for long"),
-    ):  # fmt: skip
+    ):
         if name in CEILINGS and not (_holds_ceilings(mine) and _holds_ceilings(theirs)):
             continue
         if mine_is and theirs_is and mine_is != theirs_is:

@@ -379,9 +379,11 @@ def _refused(
 ) -> ClusterError:
     """The error in a peer's reply."""
     return ClusterError(
-        text("problem", reply.problem), why=text("why", reply.why), hint=text("hint", reply.hint),
+        text("problem", reply.problem),
+        why=text("why", reply.why),
+        hint=text("hint", reply.hint),
         code=text("code", reply.code or "cluster.refused"),
-    )  # fmt: skip
+    )
 
 
 def _offer(wire: pb.View) -> Offer:

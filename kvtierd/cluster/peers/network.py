@@ -83,9 +83,14 @@ class PeerNetwork:
         )
         self.hint = ""
         self.heartbeat = Heartbeat(
-            settings.name, self.links, self.leader_cache, self.facts,
-            round_seconds=round_seconds(len(settings.peers)) if heartbeat_seconds is None else heartbeat_seconds,
-        )  # fmt: skip
+            settings.name,
+            self.links,
+            self.leader_cache,
+            self.facts,
+            round_seconds=round_seconds(len(settings.peers))
+            if heartbeat_seconds is None
+            else heartbeat_seconds,
+        )
         self._make_server = functools.partial(
             PeerServer,
             settings.name,

@@ -274,7 +274,10 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         ranks=[pb.OwnRank(rank=r.rank, unit=r.unit) for r in facts.ranks[:MAX_RANKS]],
         engines=[
             pb.EngineIdentity(
-                unit=e.unit, group=e.group, hash_seed=e.hash_seed, model=e.model[:MAX_TEXT_CHARS],
+                unit=e.unit,
+                group=e.group,
+                hash_seed=e.hash_seed,
+                model=e.model[:MAX_TEXT_CHARS],
                 block_tokens=e.block_tokens,
             )
             for e in facts.engines[:MAX_ENGINES]
@@ -287,7 +290,7 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         max_rank_bytes=facts.max_rank_bytes,
         members_run=facts.members_run,
         meta_runs=facts.meta_runs,
-    )  # fmt: skip
+    )
 
 
 def _memory_to_wire(memory: HostMemory) -> pb.HostMemory:
@@ -380,9 +383,16 @@ def _memory_from_wire(wire: pb.HostMemory) -> HostMemory:
 
 def _share_from_wire(wire: pb.EngineShare) -> EngineShare:
     return EngineShare(
-        text("unit", wire.unit), max(1, wire.ranks), wire.dram_bytes, wire.min_bytes, wire.max_bytes, wire.ceiling_bytes,
-        max(1, wire.step_bytes), text("group", wire.group), wire.serving,
-    )  # fmt: skip
+        text("unit", wire.unit),
+        max(1, wire.ranks),
+        wire.dram_bytes,
+        wire.min_bytes,
+        wire.max_bytes,
+        wire.ceiling_bytes,
+        max(1, wire.step_bytes),
+        text("group", wire.group),
+        wire.serving,
+    )
 
 
 def checked_summary(wire: pb.NodeSummary) -> pb.NodeSummary:

@@ -154,9 +154,10 @@ class ClusterVerbs:
             )
         if membership.coordinator.mode == "lease" and not peers[to].voter:
             raise ClusterError(
-                f"{to} is no voter, so it cannot become the master", code="cluster.not-fit",
+                f"{to} is no voter, so it cannot become the master",
+                code="cluster.not-fit",
                 hint="the voters are: " + ", ".join(membership.network.settings.voters),
-            )  # fmt: skip
+            )
         if to not in await membership.network.send_heartbeats([to]):
             raise ClusterError(
                 f"{to} does not answer: {membership.network.contact(to).problem}", code="cluster.unreachable"

@@ -101,9 +101,13 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | Non
     )
     for peer in peers.peers:
         node = reply.nodes.add(
-            name=peer.name, role=peer.role, voter=peer.voter, witness=peer.witness, this_node=peer.this_node,
+            name=peer.name,
+            role=peer.role,
+            voter=peer.voter,
+            witness=peer.witness,
+            this_node=peer.this_node,
             version=peer.version,
-        )  # fmt: skip
+        )
         if (summary := summaries.get(peer.name)) is not None:
             node.MergeFrom(pb.ClusterNode(**{name: getattr(summary, name) for name in _FIGURES}))
             node.state = "problems" if summary.problems else "ok"

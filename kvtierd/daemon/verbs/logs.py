@@ -57,6 +57,11 @@ class LogVerbs:
 
 def event_message(event: Event, node: str = "") -> pb.Event:
     return pb.Event(
-        id=event.id, at=event.at_unix_seconds, severity=event.severity, kind=event.kind, unit=event.unit,
-        message=event.message, node=node,
-    )  # fmt: skip
+        id=event.id,
+        at=event.at_unix_seconds,
+        severity=event.severity,
+        kind=event.kind,
+        unit=event.unit,
+        message=event.message,
+        node=node,
+    )

@@ -99,9 +99,10 @@ class PolicyVerbs:
         controller = self._attached()
         if controller.acting:
             raise ActionError(
-                "an action is being carried out", hint="kvtierctl why shows it; try again when it has ended",
+                "an action is being carried out",
+                hint="kvtierctl why shows it; try again when it has ended",
                 code="act.busy",
-            )  # fmt: skip
+            )
         undone = await controller.undo_all()
         reply = await self.show()
         reply.undone.extend(undone)
@@ -122,11 +123,13 @@ class PolicyVerbs:
         if (last := decider.last) is not None:
             reply.last_decision.CopyFrom(
                 pb.Decision(
-                    rule=last.proposal.rule, what=last.proposal.action.text, why=last.proposal.reason,
+                    rule=last.proposal.rule,
+                    what=last.proposal.action.text,
+                    why=last.proposal.reason,
                     age_seconds=max(0.0, now - last.at_seconds),
                     outcome=f"{last.outcome}{f': {last.text}' if last.text else ''}",
                 )
-            )  # fmt: skip
+            )
         if (coming := decider.next_possible()) is not None and coming.proposal is not None:
             reply.next_decision.CopyFrom(
                 pb.Decision(
@@ -185,6 +188,17 @@ def _entry(entry: JournaledAction) -> pb.ActionEntry:
         ended=entry.ended_unix_seconds,
         **{
             k: str(getattr(entry, k))
-            for k in ("rule", "target", "what", "why", "precondition", "state", "outcome", "undo", "node", "step")
+            for k in (
+                "rule",
+                "target",
+                "what",
+                "why",
+                "precondition",
+                "state",
+                "outcome",
+                "undo",
+                "node",
+                "step",
+            )
         },
-    )  # fmt: skip
+    )

@@ -207,10 +207,14 @@ class NodeVerbs:
     def plugins(self) -> pb.PluginsReply:
         plugins = [
             pb.Plugin(
-                name=p.name, distribution=p.distribution, version=p.version, drivers=p.drivers, problem=p.problem
+                name=p.name,
+                distribution=p.distribution,
+                version=p.version,
+                drivers=p.drivers,
+                problem=p.problem,
             )
             for p in self._node.plugins.plugins
-        ]  # fmt: skip
+        ]
         return pb.PluginsReply(plugins=plugins)
 
     @verb("Version")

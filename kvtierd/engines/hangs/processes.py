@@ -97,9 +97,16 @@ class EngineProcesses:
             # --nonblocking only reads memory: it does not attach, so it works on a stopped process and stops none.
             done = subprocess.run(
                 [program, "dump", "--nonblocking", "--pid", str(pid)],
-                stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", env={}, cwd="/",
-                timeout=min(left_seconds, PY_SPY_SECONDS), check=False, **(account.process if account else {}),
-            )  # fmt: skip
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                text=True,
+                errors="replace",
+                env={},
+                cwd="/",
+                timeout=min(left_seconds, PY_SPY_SECONDS),
+                check=False,
+                **(account.process if account else {}),
+            )
         except (OSError, KvtierError, subprocess.TimeoutExpired) as error:
             return f"no Python stacks: {error}"
         if done.returncode:

@@ -67,9 +67,14 @@ def engine_unregistered(
                     "it lost its registration: kvtierctl restart brings it back",
                 )
             yield _finding(
-                rule, engine, action, text, {"registered": "no"},
-                expected="it finds and stores blocks in L3 again", verified_by="its links at the endpoint",
-            )  # fmt: skip
+                rule,
+                engine,
+                action,
+                text,
+                {"registered": "no"},
+                expected="it finds and stores blocks in L3 again",
+                verified_by="its links at the endpoint",
+            )
 
 
 def _pool_problem(snapshot: Snapshot) -> str:
@@ -153,12 +158,18 @@ def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
             )
         else:
             yield _finding(
-                rule, engine,
-                _remedy(engine, policy.failed_loads, "its KV loads fail: detach L3 (kvtierctl l3) or restart it"),
-                text, numbers, severity="error", urgent=True,
+                rule,
+                engine,
+                _remedy(
+                    engine, policy.failed_loads, "its KV loads fail: detach L3 (kvtierctl l3) or restart it"
+                ),
+                text,
+                numbers,
+                severity="error",
+                urgent=True,
                 expected="no more failed loads; without L3 it computes what it would have loaded",
                 verified_by="its count of failed loads stands still",
-            )  # fmt: skip
+            )
 
 
 def failed_loads_everywhere(
@@ -182,10 +193,23 @@ def failed_loads_everywhere(
             # Loads from a MetaService that does not answer fail as well, and what it holds is not at fault.
             yield Finding(rule, POOL, "unknown", f"{text}; but {pool}")
             return
-        yield Finding(rule, POOL, "holds", text, Proposal(
-            rule, POOL, Purge(), text, severity="error", urgent=True, numbers={"engines": seen},
-            expected="loads succeed again, from an empty pool", verified_by="no failed loads in the next window",
-        ))  # fmt: skip
+        yield Finding(
+            rule,
+            POOL,
+            "holds",
+            text,
+            Proposal(
+                rule,
+                POOL,
+                Purge(),
+                text,
+                severity="error",
+                urgent=True,
+                numbers={"engines": seen},
+                expected="loads succeed again, from an empty pool",
+                verified_by="no failed loads in the next window",
+            ),
+        )
     else:
         advice = Advise(
             "all engines' KV loads fail: the pool's contents are suspect; kvtierctl purge empties it"
@@ -224,9 +248,15 @@ def l3_attach(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory
             yield Finding(rule, engine.unit, "between", text)
         else:
             yield _finding(
-                rule, engine, AttachL3(engine.unit), text, {"detached_times": detached.times}, severity="info",
-                expected="it finds blocks in L3 again", verified_by="lookups in L3, and no failed loads",
-            )  # fmt: skip
+                rule,
+                engine,
+                AttachL3(engine.unit),
+                text,
+                {"detached_times": detached.times},
+                severity="info",
+                expected="it finds blocks in L3 again",
+                verified_by="lookups in L3, and no failed loads",
+            )
 
 
 def _finding(
@@ -243,7 +273,15 @@ def _finding(
     verified_by: str = "",
 ) -> Finding:
     proposal = Proposal(
-        rule, engine.unit, action, text, severity=severity, group=unit_group(engine), urgent=urgent,
-        numbers=numbers, expected=expected, verified_by=verified_by,
-    )  # fmt: skip
+        rule,
+        engine.unit,
+        action,
+        text,
+        severity=severity,
+        group=unit_group(engine),
+        urgent=urgent,
+        numbers=numbers,
+        expected=expected,
+        verified_by=verified_by,
+    )
     return Finding(rule, engine.unit, "holds", text, proposal, key=key)

@@ -23,8 +23,14 @@ def engine_hung(snapshot: Snapshot, _policy: PolicySettings, _history: ActionHis
         else:
             text = f"{engine.unit} is hung: {engine.hung}"
             proposal = Proposal(
-                rule, engine.unit, RestartUnit(engine.unit, drained=False, rolling=True), f"{engine.unit} is hung",
-                severity="error", group=unit_group(engine), urgent=True,
-                expected="it serves requests again", verified_by="its new run generates a token",
-            )  # fmt: skip
+                rule,
+                engine.unit,
+                RestartUnit(engine.unit, drained=False, rolling=True),
+                f"{engine.unit} is hung",
+                severity="error",
+                group=unit_group(engine),
+                urgent=True,
+                expected="it serves requests again",
+                verified_by="its new run generates a token",
+            )
             yield Finding(rule, engine.unit, "holds", text, proposal)

@@ -53,10 +53,21 @@ def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
             continue
         cause = zero_hits_cause(engine, snapshot, policy)
         text = f"{text}, though its own tiers hit {repeats:.0%}"
-        yield Finding(rule, engine.unit, "holds", text, Proposal(
-            rule, engine.unit, Advise(f"{engine.unit} never hits in L3: {cause}"), text, group=unit_group(engine),
-            numbers={"query_tokens": int(asked), "repeat_hit_rate": repeats}, expected="hits in L3 within minutes",
-        ))  # fmt: skip
+        yield Finding(
+            rule,
+            engine.unit,
+            "holds",
+            text,
+            Proposal(
+                rule,
+                engine.unit,
+                Advise(f"{engine.unit} never hits in L3: {cause}"),
+                text,
+                group=unit_group(engine),
+                numbers={"query_tokens": int(asked), "repeat_hit_rate": repeats},
+                expected="hits in L3 within minutes",
+            ),
+        )
 
 
 def _repeats(engine: EngineSnapshot) -> float | None:
@@ -163,7 +174,22 @@ def l2_costs(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
                 f"L2 of {engine.unit} costs more than it gives: leave out l2 and give its"
                 f" {format_size(engine.l2_capacity_bytes)} to [pool] dram"
             )
-            yield Finding(rule, engine.unit, "holds", text, Proposal(
-                rule, engine.unit, advice, text, severity="info", group=unit_group(engine),
-                numbers={"l2_hit_rate": rate, "l2_tokens_per_gib": l2_per_gib, "pool_tokens_per_gib": pool_per_gib},
-            ))  # fmt: skip
+            yield Finding(
+                rule,
+                engine.unit,
+                "holds",
+                text,
+                Proposal(
+                    rule,
+                    engine.unit,
+                    advice,
+                    text,
+                    severity="info",
+                    group=unit_group(engine),
+                    numbers={
+                        "l2_hit_rate": rate,
+                        "l2_tokens_per_gib": l2_per_gib,
+                        "pool_tokens_per_gib": pool_per_gib,
+                    },
+                ),
+            )

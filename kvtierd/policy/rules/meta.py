@@ -39,11 +39,23 @@ def meta_hung(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
         if hung < policy.meta_hung:
             yield Finding(rule, POOL, "between", text)
             return
-        yield Finding(rule, POOL, "holds", text, Proposal(
-            rule, POOL, RestartUnit(META_ID), text, severity="error", urgent=True, numbers={"hung_seconds": hung},
-            expected="clients come back within seconds; the pool may be purged first",
-            verified_by="it answers, its instance is another one, and the segments are back",
-        ))  # fmt: skip
+        yield Finding(
+            rule,
+            POOL,
+            "holds",
+            text,
+            Proposal(
+                rule,
+                POOL,
+                RestartUnit(META_ID),
+                text,
+                severity="error",
+                urgent=True,
+                numbers={"hung_seconds": hung},
+                expected="clients come back within seconds; the pool may be purged first",
+                verified_by="it answers, its instance is another one, and the segments are back",
+            ),
+        )
 
 
 def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
@@ -76,9 +88,20 @@ def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: ActionHi
         return
     if not capacity:
         advice = Advise("the pool has no memory: no pool holder has joined; see kvtierctl status for why")
-        yield Finding(rule, POOL, "holds", text, Proposal(
-            rule, POOL, advice, f"{text}; no segment is there", severity="error", numbers=numbers,
-        ))  # fmt: skip
+        yield Finding(
+            rule,
+            POOL,
+            "holds",
+            text,
+            Proposal(
+                rule,
+                POOL,
+                advice,
+                f"{text}; no segment is there",
+                severity="error",
+                numbers=numbers,
+            ),
+        )
         return
     use = share(pool.used_bytes, pool.capacity_bytes)
     low = pool.evict_low_percent or DEFAULT_LOW_PERCENT
@@ -91,8 +114,19 @@ def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: ActionHi
             rule, POOL, "clear", f"{text}: for lack of room, which the rules thresholds and pool-small handle"
         )
         return
-    yield Finding(rule, POOL, "holds", text, Proposal(
-        rule, POOL, RestartUnit(META_ID), f"{text}: there is room, so the MetaService is at fault", severity="error",
-        numbers={**numbers, "use": use}, expected="allocations succeed again",
-        verified_by="failed allocations in the next window",
-    ))  # fmt: skip
+    yield Finding(
+        rule,
+        POOL,
+        "holds",
+        text,
+        Proposal(
+            rule,
+            POOL,
+            RestartUnit(META_ID),
+            f"{text}: there is room, so the MetaService is at fault",
+            severity="error",
+            numbers={**numbers, "use": use},
+            expected="allocations succeed again",
+            verified_by="failed allocations in the next window",
+        ),
+    )

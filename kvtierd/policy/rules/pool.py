@@ -81,9 +81,13 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
         yield Finding(rule, POOL, "between", f"{text}, but nothing is evicted now")
     elif history.trial is not None:
         yield Finding(
-            rule, POOL, "holds", text, waiting="the effect of the last growth is still being measured",
+            rule,
+            POOL,
+            "holds",
+            text,
+            waiting="the effect of the last growth is still being measured",
             until_seconds=history.trial.at_seconds + history.trial.wait_seconds,
-        )  # fmt: skip
+        )
     else:
         numbers: Numbers = {
             "turnovers_per_hour": turnovers,
@@ -127,10 +131,13 @@ def _grow_engines(
     if growth.gain < policy.grow_gain:
         del numbers["hit_rate"]  # no trial: a step towards a cliff gains nothing by itself
     return _finding(
-        "pool-small", _why_not_grow(snapshot, history) or growth.action, text, numbers=numbers,
+        "pool-small",
+        _why_not_grow(snapshot, history) or growth.action,
+        text,
+        numbers=numbers,
         expected="a higher hit rate, fewer turnovers",
         verified_by="the engine's new memory is in the pool; the hit rate is compared once it has filled",
-    )  # fmt: skip
+    )
 
 
 def _add_holder(
@@ -161,9 +168,13 @@ def _add_holder(
         else:
             return Finding("pool-small", POOL, "unknown", f"{text}; but {place}")
     return _finding(
-        "pool-small", action, text, numbers=numbers, expected="a higher hit rate, fewer turnovers",
+        "pool-small",
+        action,
+        text,
+        numbers=numbers,
+        expected="a higher hit rate, fewer turnovers",
         verified_by="capacity grows by the holder's size; the hit rate is compared after the window has passed",
-    )  # fmt: skip
+    )
 
 
 def _why_not_grown(hosts: Iterable[HostSnapshot], step_bytes: int, obstacle: str) -> str:
@@ -209,9 +220,14 @@ def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
         yield Finding(rule, POOL, "holds", f"{text}; but without {victim.unit} it would be too full")
         return
     yield _finding(
-        rule, victim.removal, text, numbers=numbers, severity="info", expected="memory of the host is free again",
+        rule,
+        victim.removal,
+        text,
+        numbers=numbers,
+        severity="info",
+        expected="memory of the host is free again",
         verified_by="capacity falls by the holder's size, the host's available memory rises",
-    )  # fmt: skip
+    )
 
 
 def host_short(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
@@ -236,11 +252,16 @@ def host_short(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
             yield Finding(rule, POOL, "between", text, key=host.node)
         else:
             yield _finding(
-                rule, _relieve(host, pool, snapshot, policy, history), text, key=host.node, severity="error", urgent=True,
+                rule,
+                _relieve(host, pool, snapshot, policy, history),
+                text,
+                key=host.node,
+                severity="error",
+                urgent=True,
                 numbers={"available_bytes": int(available), "headroom_bytes": host.headroom_bytes},
                 expected="the host has its reserve again",
                 verified_by="the pool's memory there is smaller and the host's available memory rises",
-            )  # fmt: skip
+            )
 
 
 def _relieve(
@@ -295,9 +316,13 @@ def idle_memory(snapshot: Snapshot, policy: PolicySettings, _history: ActionHist
             yield Finding(rule, POOL, "between", text, key=host.node)
         else:
             yield _finding(
-                rule, Advise(f"[pool] dram of {host.node} can be larger by up to {format_size(int(room))}"), text,
-                key=host.node, severity="info", numbers={"room_bytes": int(room), "turnovers_per_hour": turnovers},
-            )  # fmt: skip
+                rule,
+                Advise(f"[pool] dram of {host.node} can be larger by up to {format_size(int(room))}"),
+                text,
+                key=host.node,
+                severity="info",
+                numbers={"room_bytes": int(room), "turnovers_per_hour": turnovers},
+            )
 
 
 def _finding(
@@ -315,7 +340,15 @@ def _finding(
     # An engine takes long to start, and must not hold up other actions on the pool, such as a MetaService's restart.
     target = f"{action.unit} on {action.node}" if isinstance(action, ResizeEngine) else POOL
     proposal = Proposal(
-        rule, target, action, text, severity=severity, urgent=urgent, numbers=numbers,
-        expected=expected, verified_by=verified_by, direction=direction_of(action),
-    )  # fmt: skip
+        rule,
+        target,
+        action,
+        text,
+        severity=severity,
+        urgent=urgent,
+        numbers=numbers,
+        expected=expected,
+        verified_by=verified_by,
+        direction=direction_of(action),
+    )
     return Finding(rule, POOL, "holds", text, proposal, key=key)

@@ -85,9 +85,13 @@ def _lower(
     else:
         action = SetThresholds(wanted, max(1, wanted - (high - low)))
     return _finding(
-        action, "lower", text, high, {"failed_share": failing, "use": use, "need_percent": need, "high_percent": high},
+        action,
+        "lower",
+        text,
+        high,
+        {"failed_share": failing, "use": use, "need_percent": need, "high_percent": high},
         expected="allocations fail no more; some percent of the pool stay free for it",
-    )  # fmt: skip
+    )
 
 
 def _raise(
@@ -126,9 +130,14 @@ def _raise(
     if turnovers < RAISE_TURNOVERS:
         return Finding(RULE, POOL, "between", text, key="raise")
     return _finding(
-        SetThresholds(wanted, wanted - min(high - low, wanted - 1)), "raise", text, high,
-        {"turnovers_per_hour": turnovers, "need_percent": need}, expected="more of the pool is used", severity="info",
-    )  # fmt: skip
+        SetThresholds(wanted, wanted - min(high - low, wanted - 1)),
+        "raise",
+        text,
+        high,
+        {"turnovers_per_hour": turnovers, "need_percent": need},
+        expected="more of the pool is used",
+        severity="info",
+    )
 
 
 def _finding(
@@ -142,8 +151,14 @@ def _finding(
     severity: Severity = "warning",
 ) -> Finding:
     proposal = Proposal(
-        RULE, POOL, action, text, severity=severity, numbers=numbers, expected=expected,
+        RULE,
+        POOL,
+        action,
+        text,
+        severity=severity,
+        numbers=numbers,
+        expected=expected,
         verified_by="the MetaService evicts at the new threshold; failed allocations in the next window",
         direction=direction_of(action, high_now_percent=high),
-    )  # fmt: skip
+    )
     return Finding(RULE, POOL, "holds", text, proposal, key=key)

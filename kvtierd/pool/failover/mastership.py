@@ -137,8 +137,9 @@ class Mastership:
         if self._membership.is_master or not self._membership.knows_as_master(sender, epoch):
             raise ClusterError(
                 f"{self._membership.name} does not know {sender} as the master (epoch {epoch})",
-                hint="try again in a moment", code="cluster.not-master",
-            )  # fmt: skip
+                hint="try again in a moment",
+                code="cluster.not-master",
+            )
         if unfit := self._why_unfit():
             raise ClusterError(
                 f"{self._membership.name} cannot be the master: {unfit}", code="cluster.not-fit"

@@ -335,9 +335,14 @@ class SystemdBackend:
                 await self._watch.unload(unit_id)
             try:
                 (job,) = await self._watch.bus.manager(
-                    "StartTransientUnit", "ssa(sv)a(sa(sv))", service, "fail", [list(p) for p in properties], [],
+                    "StartTransientUnit",
+                    "ssa(sv)a(sa(sv))",
+                    service,
+                    "fail",
+                    [list(p) for p in properties],
+                    [],
                     once=True,
-                )  # fmt: skip
+                )
             except LostCallError:
                 pass
             except SystemdRefusedError as error:

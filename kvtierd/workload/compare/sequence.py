@@ -80,9 +80,10 @@ def compare(
     taken = [m.name for m in modes for p in PASSES if (_directory(comparison, m, p) / RESULT).exists()]
     if taken:
         raise WorkloadError(
-            f"{comparison.request.output} already holds a comparison", hint="name another directory",
+            f"{comparison.request.output} already holds a comparison",
+            hint="name another directory",
             code="load.output-taken",
-        )  # fmt: skip
+        )
     done = ComparisonResult()
     changed = False  # the engine runs, or is about to, with other settings than the operator's
     try:

@@ -76,12 +76,16 @@ def read_values(
             error.message,
             why=error.why,
             hint=error.hint,
-            code="dataset.encoding" if error.kind == "encoding"
-            else "dataset.lfs-pointer" if error.kind == "lfs-pointer"
-            else "dataset.damaged" if error.kind == "damaged"
-            else "workload.missing-package" if error.kind == "missing-package"
+            code="dataset.encoding"
+            if error.kind == "encoding"
+            else "dataset.lfs-pointer"
+            if error.kind == "lfs-pointer"
+            else "dataset.damaged"
+            if error.kind == "damaged"
+            else "workload.missing-package"
+            if error.kind == "missing-package"
             else "dataset.unreadable",
-        ) from None  # fmt: skip
+        ) from None
 
 
 def _chunks(path: Path, progress: Progress | None) -> Iterator[_Chunk]:

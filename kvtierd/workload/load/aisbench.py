@@ -169,16 +169,34 @@ def write_config(
     for path, text in contents.items():
         write_atomic(path, text.encode("utf-8", errors="replace"))
     command = [
-        "ais_bench", "--config-dir", str(output), "--models", MODEL, "--datasets", DATASET, "--mode", "perf",
-        "--num-warmups", "0", "--work-dir", str(output / "results"),
-    ]  # fmt: skip
+        "ais_bench",
+        "--config-dir",
+        str(output),
+        "--models",
+        MODEL,
+        "--datasets",
+        DATASET,
+        "--mode",
+        "perf",
+        "--num-warmups",
+        "0",
+        "--work-dir",
+        str(output / "results"),
+    ]
     return AisBench(sorted(contents), command, notes)
 
 
 def _model(
-    origin: Origin, model: str, tokenizer: Path, concurrency: int, max_tokens: int, rate: float, api: Api,
-    *, ignore_eos: bool,
-) -> str:  # fmt: skip
+    origin: Origin,
+    model: str,
+    tokenizer: Path,
+    concurrency: int,
+    max_tokens: int,
+    rate: float,
+    api: Api,
+    *,
+    ignore_eos: bool,
+) -> str:
     return _MODEL_FILE.format(
         type="VLLMCustomAPIChat" if api == "chat" else "VLLMCustomAPI",
         tokenizer=str(tokenizer.absolute()),

@@ -60,22 +60,37 @@ def plot(rates: HitRates, path: Path, *, title: str, ssd: SsdCurve | None = None
         axes.plot(
             [point.pool_bytes / factor for point in ssd.curve[1:]],
             [100 * point.hit_rate for point in ssd.curve[1:]],
-            ".-", color="#b86e00", linewidth=2, label=f"{format_size(ssd.dram_bytes)} of DRAM a host + SSD",
-        )  # fmt: skip
+            ".-",
+            color="#b86e00",
+            linewidth=2,
+            label=f"{format_size(ssd.dram_bytes)} of DRAM a host + SSD",
+        )
     if rates.error:
         band = 100 * rates.error
         axes.fill_between(
-            sizes, [max(0, s - band) for s in shares], [min(100, s + band) for s in shares], color="#1f5fa8",
-            alpha=0.15, linewidth=0, label=f"95 %: within {band:.1f} points (sampled)",
-        )  # fmt: skip
+            sizes,
+            [max(0, s - band) for s in shares],
+            [min(100, s + band) for s in shares],
+            color="#1f5fa8",
+            alpha=0.15,
+            linewidth=0,
+            label=f"95 %: within {band:.1f} points (sampled)",
+        )
     axes.axhline(
-        100 * rates.max_hit_rate, color="#777777", linewidth=1, linestyle="--",
+        100 * rates.max_hit_rate,
+        color="#777777",
+        linewidth=1,
+        linestyle="--",
         label=f"endless pool: {rates.max_hit_rate:.1%}",
-    )  # fmt: skip
+    )
     axes.plot(
-        [knee_at], [knee_share], "o", color="#c0392b", markersize=7,
+        [knee_at],
+        [knee_share],
+        "o",
+        color="#c0392b",
+        markersize=7,
         label=f"knee, {KNEE_SHARE:.0%} of that: {knee_share:.1f} % at {knee_at:,.4g} {unit}",
-    )  # fmt: skip
+    )
     axes.axvline(knee_at, color="#c0392b", linewidth=0.8, linestyle=":")
     if knee_at < _LOGARITHMIC_BELOW * sizes[-1]:
         axes.set_xscale("log")

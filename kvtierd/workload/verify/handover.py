@@ -53,8 +53,9 @@ async def prove_handover(
     if not decoders:
         raise WorkloadError(
             f"the gateway routes to no decode engine{f' of {options.model}' if options.model else ''}",
-            hint="kvtierctl status lists its workers", code="verify.no-decode",
-        )  # fmt: skip
+            hint="kvtierctl status lists its workers",
+            code="verify.no-decode",
+        )
     model = decoders[0].model
     decoders = [worker for worker in decoders if worker.model == model]
     # With a bootstrap room, a decode engine never computes a prompt: it fails without the hand-over.

@@ -116,10 +116,21 @@ def foreign(
     base = url.rstrip("/").removesuffix("/v1")
     driver = _driver(kind, plugins)
     context = EngineContext(
-        name="url", node="", series="", model="", host=parts.hostname, port=port, python="", env=dict(env),
-        local_conf_path="", meta_service_url="", config_store_url="", pool_placement="", work_dir="/",
+        name="url",
+        node="",
+        series="",
+        model="",
+        host=parts.hostname,
+        port=port,
+        python="",
+        env=dict(env),
+        local_conf_path="",
+        meta_service_url="",
+        config_store_url="",
+        pool_placement="",
+        work_dir="/",
         inventory=Inventory(hostname="", memory_total_bytes=0, memory_available_bytes=0),
-    )  # fmt: skip
+    )
     flush, reason = None, ""
     for tiers in (frozenset({"L1", "L2"}), frozenset({"L1"})):
         try:

@@ -127,8 +127,11 @@ class Transfers:
             if failed:
                 _log.warning(
                     "kvtierd: %d of %d blocks of request %s could not be loaded (%s); they are computed instead",
-                    len(failed), len(job.blocks), job.request_id, why,
-                )  # fmt: skip
+                    len(failed),
+                    len(job.blocks),
+                    job.request_id,
+                    why,
+                )
             else:
                 _log.debug("kvtierd: loaded %d blocks in %.1f ms", good, 1e3 * (self._clock() - started))
             self._finished.put(FinishedLoad(job.request_id, failed))

@@ -212,8 +212,10 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         self._transfers.start()
         _log.info(
             "kvtierd: blocks of %d tokens are %d bytes, lanes take %d bytes",
-            self._block_tokens, memory.block_bytes, memory.span.size_bytes,
-        )  # fmt: skip
+            self._block_tokens,
+            memory.block_bytes,
+            memory.span.size_bytes,
+        )
         self._tier.join((memory.span,))
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
