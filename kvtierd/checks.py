@@ -145,10 +145,12 @@ class CheckContext:
         self.settings_file = settings_file
         self.settings_problems = settings_problems
         self.confs = confs
-        self.engine_argv, self.engine_faults = engine_argv, engine_faults
+        self.engine_argv = engine_argv
+        self.engine_faults = engine_faults
         self.daemon = daemon
         self.now_unix = now_unix
-        self._take_inventory, self._make_plan = inventory, plan
+        self._take_inventory = inventory
+        self._make_plan = plan
         self._cache: dict[object, asyncio.Future[Any]] = {}
         self._blocking_calls = DeadlineCalls()
 

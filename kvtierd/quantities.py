@@ -64,7 +64,9 @@ def parse_duration(value: object) -> float:
     """
     if not isinstance(value, str):
         raise ValueError(f'expected a duration with its unit such as "6s" or "250ms", got {value!r}')
-    total, position, text = 0.0, 0, value.strip()
+    total = 0.0
+    position = 0
+    text = value.strip()
     while position < len(text):
         match = _DURATION.match(text, position)
         if not match:
@@ -120,7 +122,8 @@ def parse_cpu_list(text: str) -> tuple[int, ...]:
         match = _CPU_RANGE.fullmatch(part.strip())
         if match is None:
             raise ValueError(f'{text!r} is not a list of CPUs; write for example "0-23,96-119"')
-        first, last = int(match[1]), int(match[2] or match[1])
+        first = int(match[1])
+        last = int(match[2] or match[1])
         if last < first or last > _LAST_CPU:
             raise ValueError(f"{part.strip()!r} is not a range of CPUs")
         found.update(range(first, last + 1))

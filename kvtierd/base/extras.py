@@ -42,7 +42,8 @@ def install_hint(*extras: str, plugin: str = "") -> str:
     url = origin.get("url", "")
     parts = urlsplit(url)
     path = Path(unquote(parts.path))
-    chosen, subdirectory = f"[{','.join(extras)}]", f"plugins/kvtierd-{plugin}"
+    chosen = f"[{','.join(extras)}]"
+    subdirectory = f"plugins/kvtierd-{plugin}"
     # A query may hold a token, and a wheel holds no plugins.
     gone = not url or (parts.scheme == "file" and not path.exists())
     if gone or parts.query or (plugin and path.suffix == ".whl"):

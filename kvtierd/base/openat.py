@@ -100,7 +100,8 @@ def _walk(path: str, visited: list[os.stat_result], *, follow: bool = True, make
     """Resolves a path to an ``O_PATH`` descriptor and appends the ``stat`` of each component to ``visited``."""
     with contextlib.suppress(OSError):
         os.stat(path)  # triggers automounts
-    procfs, links = os.stat("/proc").st_dev, 0
+    procfs = os.stat("/proc").st_dev
+    links = 0
     link_owners: set[int] = set()  # users whose links were followed
     pending = path.split("/")[::-1]
     with contextlib.ExitStack() as opened:
@@ -137,7 +138,8 @@ def _walk(path: str, visited: list[os.stat_result], *, follow: bool = True, make
                 if target.startswith("/"):
                     here, status = enter("/", _PATH, None)
                 continue
-            here, status = found, kind
+            here = found
+            status = kind
         visited.append(status)
         if other_owners := link_owners - {status.st_uid}:
             why = f"a link of user {min(other_owners)} leads to what is somebody else's"

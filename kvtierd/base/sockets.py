@@ -17,8 +17,11 @@ from typing import NamedTuple
 
 ALL_PORTS = range(65536)
 TIMEOUT_SECONDS = 2.0
-_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST = 4, 20, 0x301
-_NLMSG_ERROR, _NLMSG_DONE = 2, 3
+_NETLINK_SOCK_DIAG = 4
+_SOCK_DIAG_BY_FAMILY = 20
+_DUMP_REQUEST = 0x301
+_NLMSG_ERROR = 2
+_NLMSG_DONE = 3
 _TCP_LISTEN = 10
 _HEADER = struct.Struct("=IHH8x")  # nlmsghdr: length, type, flags
 _REQUEST = struct.Struct("=BB2xI48x")  # inet_diag_req_v2: family, protocol, states
@@ -100,7 +103,8 @@ def _dump(request: bytes) -> Iterator[bytes]:
         data = b""
         while data := data or kernel.recv(65536):
             length, kind, _ = _HEADER.unpack_from(data)
-            message, data = data[_HEADER.size : length], data[(length + 3) & ~3 :]
+            message = data[_HEADER.size : length]
+            data = data[(length + 3) & ~3 :]
             if kind in {_NLMSG_ERROR, _NLMSG_DONE}:
                 if code := -struct.unpack_from("=i", message)[0]:
                     raise OSError(code, os.strerror(code))

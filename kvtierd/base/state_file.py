@@ -157,7 +157,8 @@ class StateFile:
         ``default`` is given when there is no file, and also for one that cannot be used unless there is ``if_damaged``.
         """
         try:
-            found, problem = self.read(parse), ""
+            found = self.read(parse)
+            problem = ""
         except StateError as error:
             found, problem = if_damaged, f"{error.message} ({error.why}): {self.kind.when_lost}"
         if problem and problem != self.problem:

@@ -65,7 +65,10 @@ class TextFileError(KvtierError):
     ) -> None:
         place = path if line is None else f"{path}:{line}"
         super().__init__(f"{place} {problem}", why=why, hint=hint, code=f"file.{kind}")
-        self.path, self.kind, self.problem, self.line = path, kind, problem, line
+        self.path = path
+        self.kind = kind
+        self.problem = problem
+        self.line = line
 
 
 BadLine = Callable[[TextFileError], None]
@@ -86,7 +89,8 @@ def errors_as(
 
 def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES) -> str:
     """The whole text, with CRLF as LF. Zero bytes are an error here: a part of the document may be lost."""
-    source, data = _Source(path), bytearray()
+    source = _Source(path)
+    data = bytearray()
     for block in source.blocks():
         data += block
         if len(data) > max_bytes:
@@ -139,9 +143,12 @@ def parse_json(text: str, path: Path) -> Any:
         found = error.doc[error.pos : error.pos + 1]
         why = f"{error.msg.removesuffix(' at')} at column {error.colno}"
         if not text.strip():
-            line, why, hint = None, "it is empty", "check the command that wrote it"
+            line = None
+            why = "it is empty"
+            hint = "check the command that wrote it"
         elif not found:
-            why, hint = "it ends inside the document", "it was cut off: copy or write it again"
+            why = "it ends inside the document"
+            hint = "it was cut off: copy or write it again"
         elif error.msg == "Extra data":
             hint = "keep one document in the file and remove what follows it"
         elif not found.isascii():
@@ -149,11 +156,9 @@ def parse_json(text: str, path: Path) -> Any:
         else:
             hint = "JSON has double quotes, true, false and null, no comments and no comma before ] or }"
     except (ValueError, RecursionError):
-        line, why, hint = (
-            None,
-            "it is nested too deeply or a number is too long",
-            "check that it is the right file",
-        )
+        line = None
+        why = "it is nested too deeply or a number is too long"
+        hint = "check that it is the right file"
     raise TextFileError(path, "not-json", "is not valid JSON", line=line, why=why, hint=hint)
 
 
@@ -193,7 +198,8 @@ def read_chunks(
         split_long_lines: Delivers a line longer than a chunk in pieces of whole characters, whatever its length:
             for a JSON array on one line.
     """
-    source, number = _Source(path, progress), 1
+    source = _Source(path, progress)
+    number = 1
     for piece in _cut_at_line_ends(source.blocks(), None if split_long_lines else max_line_bytes):
         if piece is None:
             problem = f"is a line longer than {max_line_bytes:,} bytes"
@@ -211,7 +217,8 @@ def read_chunks(
 
 def _count_lines(chunk: bytes) -> int:
     """``find`` is several times as fast as ``count`` on long lines, as datasets have them."""
-    at, tries = 0, len(chunk) // 4096
+    at = 0
+    tries = len(chunk) // 4096
     for found in range(tries):
         if not (at := chunk.find(b"\n", at) + 1):
             return found
@@ -273,7 +280,8 @@ def _cut_at_line_ends(blocks: Iterator[bytes], max_line_bytes: int | None) -> It
     """Regroups blocks into whole lines, with ``None`` in place of the content of a line that is too long."""
     # No slice is longer than the limit, so only a line that spans slices can exceed it.
     step = min(max_line_bytes or CHUNK_BYTES, CHUNK_BYTES)
-    pending, skipping = bytearray(), False
+    pending = bytearray()
+    skipping = False
     for raw in (whole[at : at + step] for whole in blocks for at in range(0, len(whole), step)):
         block = raw.translate(None, b"\0") if b"\0" in raw else raw
         if pending.endswith(b"\r"):  # perhaps half of a CRLF
@@ -311,7 +319,8 @@ class _Source:
     """The decompressed bytes of one file, and the advice for converting it."""
 
     def __init__(self, path: Path, progress: Progress | None = None) -> None:
-        self._path, self._progress = path, progress
+        self._path = path
+        self._progress = progress
         self._compression = ""
         self.has_utf8 = False
 
@@ -320,7 +329,8 @@ class _Source:
         head = next(blocks, b"")
         if head.startswith((b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18")):  # the last: pzstd
             self._compression = "gzip" if head.startswith(b"\x1f") else "zstd"
-            blocks, head = self._decompress(itertools.chain([head], blocks)), b""
+            blocks = self._decompress(itertools.chain([head], blocks))
+            head = b""
             while len(head) < _HEAD_BYTES and (more := next(blocks, b"")):
                 head += more
         self.check_is_text(head[:_HEAD_BYTES])
@@ -341,7 +351,8 @@ class _Source:
         return TextFileError(self._path, "encoding", "is not UTF-8 text", line=line, why=why, hint=hint)
 
     def _iconv(self, options: str) -> str:
-        path, command = self._path, f"iconv {options} -t UTF-8"
+        path = self._path
+        command = f"iconv {options} -t UTF-8"
         if not path.is_file() or path.parent in (Path("/dev"), Path("/dev/fd")):
             return f"... | {command} | ..."
         name = shlex.quote(str(path))
@@ -353,7 +364,8 @@ class _Source:
         return f"{command} > {shlex.quote(str(path.with_suffix(f'.utf8{path.suffix}')))}"
 
     def _stored_blocks(self) -> Iterator[bytes]:
-        path, position = self._path, 0
+        path = self._path
+        position = 0
         try:
             with path.open("rb") as stream:
                 while block := stream.read(CHUNK_BYTES):
@@ -362,7 +374,8 @@ class _Source:
                     if self._progress is not None:
                         self._progress(position)
         except OSError as error:
-            kind, hint = "unreadable", "check the path and its permissions"
+            kind = "unreadable"
+            hint = "check the path and its permissions"
             if isinstance(error, FileNotFoundError):
                 kind = "missing"
                 hint = "check the path" if path.parent.is_dir() else f"there is no directory {path.parent}"

@@ -159,7 +159,8 @@ def bundle(
     from kvtierd.cluster.certificates.bundle import NodeBundle
     from kvtierd.cluster.certificates.identity import own_name
 
-    file, loaded = settings_path(settings)[0], load(settings)
+    file = settings_path(settings)[0]
+    loaded = load(settings)
     addresses = {peer.name: peer.address for peer in loaded.cluster.peers}
     if not addresses or loaded.cluster.insecure:
         raise UsageError(
@@ -230,7 +231,8 @@ def install(
     from kvtierd.cluster.certificates import authority as certs
     from kvtierd.cluster.certificates.bundle import NodeBundle
 
-    new, loaded = NodeBundle.read(file), load(settings)
+    new = NodeBundle.read(file)
+    loaded = load(settings)
     trusted_by = new.check(loaded, ask_peers=not force)
     new.install_certificates(loaded.cluster.tls)
     until = certs.describe(Path(loaded.cluster.tls.cert))[0].not_after

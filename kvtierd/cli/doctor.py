@@ -152,7 +152,8 @@ def _show(examined: tuple[CheckResult, ...], *, everything: bool, hints: bool) -
     for one in examined:
         if one.severity == "ok" and not everything:
             continue
-        word, title = f"{_WORDS[one.severity]:<5}", f"  {one.check.title}"
+        word = f"{_WORDS[one.severity]:<5}"
+        title = f"  {one.check.title}"
         dim = "dim" if one.severity == "ok" else ""
         console.print(styled((word, _STYLES[one.severity]), (one.check.id, "bold"), (title, dim)))
         console.print(Padding(one.outcome.found, (0, 0, 0, 5), expand=False))

@@ -104,7 +104,8 @@ def _running(starts_engine: StartsEngine) -> tuple[list[FoundEngine], dict[str, 
     from kvtierd.settings.model import PathsSettings
     from kvtierd.units.owned import owned_pids
 
-    view, ours = HostView(), owned_pids(Path(PathsSettings().runtime))
+    view = HostView()
+    ours = owned_pids(Path(PathsSettings().runtime))
     processes = read_processes(view)
     found, client = running_engines(processes, starts_engine, view, ours)
     if not found:

@@ -46,7 +46,8 @@ def join(
 
     JSON: cluster, node, settings, saved, trusted_by (the peers that answered), started.
     """
-    bundle, target = NodeBundle.read(file), settings_path(settings)[0].absolute()
+    bundle = NodeBundle.read(file)
+    target = settings_path(settings)[0].absolute()
     if bundle.settings is None:
         raise ClusterError(
             f"{file} has certificates only",
@@ -127,11 +128,13 @@ def _refuse_to_replace(target: Path, bundle: NodeBundle, wanted: Settings) -> No
 
 def _replace(path: Path, content: bytes, *, private: bool) -> str:
     """Writes the file, with mode 0600 if ``private``. Returns where its former content is kept, or ""."""
-    mode, kept = 0o644, ""
+    mode = 0o644
+    kept = ""
     if path.is_file():
         if path.read_bytes() == content:
             return ""
-        mode, kept = path.stat().st_mode & 0o777, f"{path}{SAVED_SUFFIX}"
+        mode = path.stat().st_mode & 0o777
+        kept = f"{path}{SAVED_SUFFIX}"
         write_atomic(kept, path.read_bytes(), mode=mode)
     write_atomic(path, content, mode=0o600 if private else mode)
     return kept

@@ -59,7 +59,8 @@ def plan(
     """
     from kvtierd.plugins import load_plugins
 
-    loaded, plugins = load(settings), load_plugins()
+    loaded = load(settings)
+    plugins = load_plugins()
     made = _make(loaded, plugins, inventory, node).shown()
     waits = _engine_waits(made, loaded, plugins)
     if as_json:
@@ -91,7 +92,8 @@ def _daemon_ports(made: NodePlan, loaded: Settings) -> list[PortUse]:
     from kvtierd.plan.model import PortUse
     from kvtierd.plan.units import ENDPOINT_ID
 
-    uses, cluster = [], loaded.cluster
+    uses = []
+    cluster = loaded.cluster
     if loaded.observe.exporter != "off":
         host, _, port = loaded.observe.exporter.rpartition(":")
         uses.append(PortUse(port=int(port), address=host, unit="kvtierd", purpose="metrics and status page"))

@@ -116,7 +116,8 @@ def show(
     """
     with connect(settings, socket) as client:
         reply = client.policy()
-    policy, adjusted = json.loads(reply.policy_json), json.loads(reply.adjustments_json)
+    policy = json.loads(reply.policy_json)
+    adjusted = json.loads(reply.adjustments_json)
     if as_json:
         print_json({"policy": policy, "adjustments": adjusted, "problems": list(reply.problems)})
         return

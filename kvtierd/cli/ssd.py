@@ -27,7 +27,8 @@ def list_disks(settings: SettingsOption = None, as_json: JsonOption = False) -> 
     from kvtierd.plan.disks import refusal
     from kvtierd.plan.inventory import Disk
 
-    loaded, view = load(settings), HostView()
+    loaded = load(settings)
+    view = HostView()
     state = loaded.paths.state
     disks = [asyncio.run(inspect_disk(view, name, state)) for name in loaded.pool.ssd]
     for identity, entry in DiskLedger(state, warn).read().items():
@@ -35,9 +36,11 @@ def list_disks(settings: SettingsOption = None, as_json: JsonOption = False) -> 
             found = [asyncio.run(inspect_disk(view, path, state)) for path in paths_of(view, identity)]
             gone = Disk(name=identity, identity=identity, ours=True, problem=f"prepared as {entry['name']}")
             disks += [disk for disk in found if disk.path] or [gone]
-    rows, lines = [], []
+    rows = []
+    lines = []
     for disk in disks:
-        refused, configured = refusal(disk), disk.name in loaded.pool.ssd
+        refused = refusal(disk)
+        configured = disk.name in loaded.pool.ssd
         fields = disk.model_dump(mode="json", exclude={"problem", "needs_root"})
         rows.append({**fields, "configured": configured, "refusal": refused and refused.as_dict()})
         facts = (
@@ -75,7 +78,8 @@ def prepare(
     from kvtierd.host.view import HostView
     from kvtierd.pool.ssd import ownership as disk_ownership
 
-    loaded, view = load(settings), HostView()
+    loaded = load(settings)
+    view = HostView()
     disk = asyncio.run(
         disk_ownership.prepare(view, device, loaded.paths.state, confirmed=yes, identity=identity)
     )

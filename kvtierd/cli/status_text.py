@@ -185,7 +185,8 @@ def _units(reply: pb.StatusReply, summed_up: Collection[str]) -> FittedTable:
         plain = unit.state == "ready" and not _why(unit) and all(p.state == "ready" for p in unit.other_parts)
         rows.setdefault(unit.kind if plain and unit.kind in summed_up else unit.id, []).append(unit)
     for units in rows.values():
-        unit, alone = units[0], len(units) == 1
+        unit = units[0]
+        alone = len(units) == 1
         since = max((each.since for each in units if each.HasField("since")), default=None)
         table.add_row(
             unit.id if alone else counted(len(units), _KIND_NOUNS[unit.kind]),
@@ -208,7 +209,8 @@ def _why(unit: pb.Unit) -> str:
 def _gateway_line(gateway: pb.Gateway, node: str) -> str:
     """A node without a gateway lists only its own workers, but may have been told the counts of all."""
     counts = [(count.model, count.role, count.routed, count.engines) for count in gateway.counts]
-    routed, engines = Counter[str](), Counter[str]()
+    routed = Counter[str]()
+    engines = Counter[str]()
     for model, role, some, every in counts or [
         (w.model, w.role, w.state == "in", 1) for w in gateway.workers
     ]:

@@ -48,7 +48,8 @@ def accept(
     JSON: node, voters, former (empty if this node had nothing to accept).
     """
     loaded = load(settings)
-    node, cluster = own_name(loaded), loaded.cluster
+    node = own_name(loaded)
+    cluster = loaded.cluster
     former: tuple[str, ...] = ()
     with _all_stopped(loaded, node) as directory:
         if has_voted := (directory / VOTER_FILE).exists():
@@ -85,7 +86,8 @@ def recover(
     JSON: node, voters, epoch, silent_seconds.
     """
     loaded = load(settings)
-    node, cluster = own_name(loaded), loaded.cluster
+    node = own_name(loaded)
+    cluster = loaded.cluster
     with _all_stopped(loaded, node) as directory:
         store = _store(loaded, node, directory)
         known = max(store.granted_epoch(), SeenEpochStore(directory / SEEN_FILE, cluster.name).load())

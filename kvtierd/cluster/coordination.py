@@ -156,10 +156,12 @@ def make_coordination(
     held = held_lease(Path(settings.paths.runtime)) if meta_runs else None
     coordinator: Coordinator
     if cluster.mode == "etcd":
-        highest, master = seen.load(), seen.master
+        highest = seen.load()
+        master = seen.master
         named = MasterStore(directory / "master.json", cluster.name).load()
         if named is not None and named.epoch > highest:  # the mode was static before
-            highest, master = named.epoch, named.master
+            highest = named.epoch
+            master = named.master
         coordinator = etcd_coordinator(
             settings,
             node,

@@ -53,7 +53,8 @@ class Membership:
     """
 
     def __init__(self, settings: Callable[[], ClusterSettings], planned_name: Callable[[], str]) -> None:
-        self._settings, self._planned_name = settings, planned_name
+        self._settings = settings
+        self._planned_name = planned_name
         self._coordination = cluster_of_one(settings)
         self._joined_with = settings()
         self._max_peers = 0
@@ -67,7 +68,8 @@ class Membership:
 
     async def follow_peers(self) -> str:
         """Takes on a changed list of peers, if nothing that needs a restart has changed. Returns what changed, or ""."""
-        old, new = self._joined_with, self._settings()
+        old = self._joined_with
+        new = self._settings()
         if not self.clustered or new == old or self._why_restart():
             return ""
         self._joined_with = self._coordination.security.cluster = new
@@ -77,7 +79,8 @@ class Membership:
 
     def _why_restart(self) -> str:
         """Says what has changed in ``[cluster]`` that a running daemon cannot follow, or returns ""."""
-        old, new = self._joined_with, self._settings()
+        old = self._joined_with
+        new = self._settings()
         if keys := [key for key, value in new if key != "peers" and value != getattr(old, key)]:
             return ", ".join(keys)
         own = [[peer for peer in each.peers if peer.name == self.name] for each in (old, new)]
@@ -89,7 +92,8 @@ class Membership:
 
     @property
     def _voters_changed(self) -> bool:
-        old, new = self._joined_with, self._settings()
+        old = self._joined_with
+        new = self._settings()
         return old.mode == new.mode == "lease" and set(old.voters) != set(new.voters)
 
     def start(self, wake: Callable[[], None], events: EventLog) -> None:
@@ -136,7 +140,8 @@ class Membership:
     @property
     def master(self) -> str:
         """The master's name, as far as this node knows."""
-        leadership, view = self.leadership, self.view
+        leadership = self.leadership
+        view = self.view
         if leadership.role == "master":
             return self.name
         return view.master if view is not None and view.epoch >= leadership.epoch else leadership.master
@@ -156,7 +161,8 @@ class Membership:
 
     def send_heartbeats(self) -> bool:
         """Exchanges facts with all peers in the background, unless that has just been done. Returns whether it does."""
-        now, names = time.monotonic(), list(self.network.links)
+        now = time.monotonic()
+        names = list(self.network.links)
         if now < self._next_heartbeat_seconds or not self._heartbeats.start(
             self.network.send_heartbeats, names
         ):
@@ -193,7 +199,9 @@ class Membership:
         """Role, master and epoch, for the status."""
         if not self.clustered:
             return ClusterState()
-        leadership, view, own = self.leadership, self.view, self._coordination.security.own
+        leadership = self.leadership
+        view = self.view
+        own = self._coordination.security.own
         return ClusterState(
             role=leadership.role,
             epoch=max(leadership.epoch, view.epoch if view is not None else 0),

@@ -83,10 +83,12 @@ class _Reader:
 
     def __init__(self, variables: Mapping[str, str]) -> None:
         self.assumed: list[Unknown] = []
-        self._variables, self._nodes = variables, 0
+        self._variables = variables
+        self._nodes = 0
 
     def service(self, node: Any) -> Command:
-        entries, words = _entries(node), ["docker", "run"]
+        entries = _entries(node)
+        words = ["docker", "run"]
         for key, value in entries.items():
             if key in _OPTIONS or key in _SAME:
                 option = _OPTIONS.get(key, key.replace("_", "-"))
@@ -148,7 +150,8 @@ class _Reader:
         return _VARIABLE.sub(lambda found: self._variable(found, node.start_mark.line + 1), text)
 
     def _variable(self, found: re.Match[str], line: int) -> str:
-        name, how = found[1] or found[2], found[3] or ""
+        name = found[1] or found[2]
+        how = found[3] or ""
         if name is None:
             return "$"
         if self._variables.get(name) and not how.endswith("+"):

@@ -144,7 +144,8 @@ def read_line(argv: Sequence[str], who: str, source: str, env: Mapping[str, str]
     """The engine in a command line, ``None`` when there is none. Whatever stands in front (env, docker run) is skipped."""
     words = list(argv)
     for index, word in enumerate(words):
-        program, following = word.rsplit("/", 1)[-1], words[index + 1 : index + 2]
+        program = word.rsplit("/", 1)[-1]
+        following = words[index + 1 : index + 2]
         if program in {"vllm", "sglang"} and following == ["serve"]:
             directory, slash, _ = word.rpartition("/")
             python = f"{directory}/python3" if slash else None

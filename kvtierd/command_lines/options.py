@@ -38,7 +38,8 @@ class Options(NamedTuple):
 def split_options(words: Sequence[str], profile: EngineProfile) -> Options:
     """Reads the words after the program. An option that the profile lacks takes all values that follow it."""
     known = {name: option for option in profile.options for name in option.names}
-    options, wanted = Options({}, [], []), 0
+    options = Options({}, [], [])
+    wanted = 0
     values: list[str] = []
     for word in words:
         found = re.fullmatch(r"(-O)=?(\d)|(--?[A-Za-z][\w-]*)(\.[^=\s]*)?(?:=(.*))?", word, re.DOTALL)
@@ -47,7 +48,8 @@ def split_options(words: Sequence[str], profile: EngineProfile) -> Options:
             wanted -= bool(wanted)
             continue
         name, option = _long_name(found[1] or found[3], known)
-        name, value = name + (found[4] or ""), found[2] or found[5]
+        name = name + (found[4] or "")
+        value = found[2] or found[5]
         if name in options.values:
             options.repeated.append(name)
         values = options.values[name] = [] if value is None else [value]

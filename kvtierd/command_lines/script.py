@@ -96,7 +96,9 @@ class _Reader:
     def __init__(self, variables: dict[str, str]) -> None:
         self.commands: list[Command] = []
         self.assumed: list[Unknown] = []
-        self._variables, self._exported, self._directory = variables, set(variables), ""
+        self._variables = variables
+        self._exported = set(variables)
+        self._directory = ""
         self._blocks: list[_Block] = []
         self._functions: dict[str, tuple[str, int]] = {}
         self._defined = ""  # the function whose body comes next
@@ -104,7 +106,8 @@ class _Reader:
         self._piped = False
 
     def run(self, text: str, first_line: int) -> None:
-        source, uncertain = WordReader(text, first_line, self._variables), False
+        source = WordReader(text, first_line, self._variables)
+        uncertain = False
         while source.at < len(text):
             before = len(self.commands)
             if uncertain:
@@ -128,7 +131,9 @@ class _Reader:
         """Reads and takes one command. Returns what ends it, and its words."""
         words: list[str] = []
         assigned: dict[str, str] = {}
-        documents, separator, line = [], "", source.line
+        documents = []
+        separator = ""
+        line = source.line
         while source.at < len(source.text):
             if source.take(_BLANK):
                 continue
@@ -150,7 +155,8 @@ class _Reader:
                     self._keyword(words[0], source)
                     words = words if words[0] in {"for", "case"} else []
                 elif words[:1] == ["function"] and len(words) == 2:
-                    self._defined, words = words[1], []
+                    self._defined = words[1]
+                    words = []
         if separator.startswith("(") and separator.endswith(")"):
             self._defined = self._defined or "".join(words[-1:])
         else:
@@ -169,7 +175,8 @@ class _Reader:
             value = source.word(split=False).replace(QUOTED, "").replace(BREAK, " ")
             source.variables = self._variables
             return before + value
-        items, line = [before], source.line
+        items = [before]
+        line = source.line
         while not source.take(_ARRAY_END):
             at = source.at
             items.append("" if source.take(_BLANK) or source.take(_LINE_END) else source.word())

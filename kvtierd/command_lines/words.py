@@ -75,9 +75,12 @@ class WordReader:
     """
 
     def __init__(self, text: str, first_line: int, variables: dict[str, str]) -> None:
-        self.text, self.at, self.variables = text, 0, variables
+        self.text = text
+        self.at = 0
+        self.variables = variables
         self.assumed: list[Unknown] = []
-        self._line, self._counted = first_line, 0
+        self._line = first_line
+        self._counted = 0
 
     @property
     def line(self) -> int:
@@ -127,11 +130,9 @@ class WordReader:
         return value
 
     def _quoted(self) -> str:
-        line, value, only_array = (
-            self.line,
-            "",
-            re.match(r'"\$(@|\{\w+\[@\]\})"', self.text[self.at : self.at + 99]),
-        )
+        line = self.line
+        value = ""
+        only_array = re.match(r'"\$(@|\{\w+\[@\]\})"', self.text[self.at : self.at + 99])
         self.at += 1
         while not self.text.startswith('"', self.at):
             if self.at >= len(self.text):
@@ -179,7 +180,9 @@ class WordReader:
         return "$"
 
     def _variable(self, line: int, found: re.Match[str]) -> str:
-        name, how, other = (found[1] or found[2]).replace("*", "@"), found[4] or "", found[5] or ""
+        name = (found[1] or found[2]).replace("*", "@")
+        how = found[4] or ""
+        other = found[5] or ""
         value = self.variables.get(name)
         if value is None and not re.fullmatch(r"[A-Za-z_]\w*", name) and "@" not in self.variables:
             return Unknown(line, found[0], "is an argument of the script").mark()
@@ -218,14 +221,17 @@ class WordReader:
         return Unknown(self.line, text, why).mark()
 
     def _up_to(self, closing: str) -> str:
-        start, end = self.at, self.text.find(closing, self.at + 1)
+        start = self.at
+        end = self.text.find(closing, self.at + 1)
         if end < 0:
             raise ValueError(f"the {closing} of line {self.line} is not closed")
         self.at = end + 1
         return self.text[start : self.at]
 
     def _bracketed(self) -> str:
-        start, line, opening = self.at, self.line, self.text[self.at + 1]
+        start = self.at
+        line = self.line
+        opening = self.text[self.at + 1]
         self.at += 1
         if opening == "'":
             return "$" + self._up_to("'")

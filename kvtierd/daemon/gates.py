@@ -47,7 +47,10 @@ class Gates:
         fit: PoolFit,
     ) -> None:
         self._fit = fit
-        self._node, self._pool, self._mastership, self._gateway = node, pool, mastership, gateway
+        self._node = node
+        self._pool = pool
+        self._mastership = mastership
+        self._gateway = gateway
         self.start_checks = start_checks
         self.cards = Cards(node)
         self.pool_memory = PoolMemory(node, pool.recovery)

@@ -444,7 +444,8 @@ class NodeDaemon:
             report_workers=self._gateway.local.accept_from_peer,
             report_accesses=self._curve.accept,
         )
-        name, meta = node.name or own_name(node.settings), node.view(META_ID)
+        name = node.name or own_name(node.settings)
+        meta = node.view(META_ID)
         meta_runs = meta is not None and meta.pid is not None
         node.membership.join(
             make_coordination(

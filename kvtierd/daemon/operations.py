@@ -33,7 +33,10 @@ class UnitOperations:
         scraper: EngineScraper,
         whole: WholeEngines,
     ) -> None:
-        self._node, self._pool, self._gateway, self._scraper = node, pool, gateway, scraper
+        self._node = node
+        self._pool = pool
+        self._gateway = gateway
+        self._scraper = scraper
         self._whole = whole
 
     def start(self, unit_id: str) -> None:
@@ -76,7 +79,8 @@ class UnitOperations:
 
     async def stop_all(self, wait_seconds: float, *, persist: bool = True) -> None:
         """Stops every unit: engines first, the endpoint last, each kind within the time that is left."""
-        node, deadline = self._node, time.monotonic() + wait_seconds
+        node = self._node
+        deadline = time.monotonic() + wait_seconds
         for kind in STOP_ORDER:
             await self._stop_together(
                 [v.id for v in node.supervisor.views() if v.kind == kind], deadline, persist

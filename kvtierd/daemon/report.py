@@ -76,7 +76,9 @@ def part_messages(others: Mapping[str, PartRun | None]) -> list[pb.OtherPart]:
 
 def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: float) -> list[pb.Tier]:
     """The tiers over all engines; unknown fields stay unset. Metrics older than ``fresh_seconds`` degrade L1 and L2."""
-    now, engines, pool = snapshot.now_seconds, snapshot.engines, snapshot.pool
+    now = snapshot.now_seconds
+    engines = snapshot.engines
+    pool = snapshot.pool
     age = max((now - e.at_seconds for e in engines if e.at_seconds is not None), default=None)
     state, reason = _engine_state(age, fresh_seconds)
     capacity_tokens = {
@@ -106,7 +108,8 @@ def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: flo
         return list(tiers.values())
     ssd = pb.Tier(**tier_report(snapshot))
     if pool_view.state == "down":
-        ssd.state, ssd.reason = "down", "the pool is down"
+        ssd.state = "down"
+        ssd.reason = "the pool is down"
     return [*tiers.values(), ssd]
 
 

@@ -27,7 +27,10 @@ class Restarter:
     def __init__(
         self, node: Node, pool: PoolLink, gateway: GatewayMembership, operations: UnitOperations
     ) -> None:
-        self._node, self._pool, self._gateway, self._operations = node, pool, gateway, operations
+        self._node = node
+        self._pool = pool
+        self._gateway = gateway
+        self._operations = operations
         self._tasks = Background()
         # The endpoint must not stop while the MetaService is quiesced through it.
         self._in_order = asyncio.Lock()
@@ -59,7 +62,8 @@ class Restarter:
             await self._drain_and_restart(restart)
 
     async def _drain_and_restart(self, restart: Restart) -> None:
-        node, unit = self._node, restart.unit
+        node = self._node
+        unit = restart.unit
         try:
             view = node.view(unit)
             started = view is not None and view.started

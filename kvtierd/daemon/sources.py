@@ -43,7 +43,10 @@ class NodeSources:
         self, node: Node, pool: PoolLink, engines: EngineMonitor, curve: CurveFeed, gateway: LocalGateway
     ) -> None:
         self._local_gateway = gateway
-        self._node, self._link, self._monitor, self._curve = node, pool, engines, curve
+        self._node = node
+        self._link = pool
+        self._monitor = engines
+        self._curve = curve
         self._gateway_scraper = GatewayScraper()
         self._disk_watch = DiskWatch(HostView())
 
@@ -129,7 +132,8 @@ class NodeSources:
         return samples
 
     def _pool(self) -> PoolSample | None:
-        node, plan = self._node, self._node.plan
+        node = self._node
+        plan = self._node.plan
         _, is_master = self._cluster()
         if plan is None or plan.meta is None or self._link.keeper is None or not is_master:
             return None
@@ -164,7 +168,8 @@ class NodeSources:
     def _gateway_snapshot(self) -> GatewaySnapshot | None:
         if (target := self._gateway()) is None:
             return None
-        seen, local = self._gateway_scraper.snapshot(target), self._local_gateway
+        seen = self._gateway_scraper.snapshot(target)
+        local = self._local_gateway
         healthy = seen.healthy_workers and max(0, seen.healthy_workers - local.placeholders.routed)
         return dataclasses.replace(seen, healthy_workers=healthy, models=local.by_model())
 
@@ -196,7 +201,8 @@ class NodeSources:
         return tuple(u.id for u in plan.units if u.id.startswith(prefix)) if plan is not None else ()
 
     def _shares(self) -> tuple[EngineShare, ...]:
-        node, plan = self._node, self._node.plan
+        node = self._node
+        plan = self._node.plan
         if plan is None:
             return ()
         return tuple(
@@ -222,7 +228,8 @@ class NodeSources:
         return str(directory) if directory.is_dir() else SHM  # stop --all removes it
 
     def _room_bytes(self, host: HostSnapshot) -> int | None:
-        plan, pool = self._node.plan, self._node.settings.pool
+        plan = self._node.plan
+        pool = self._node.settings.pool
         if plan is None or host.available_bytes is None:
             return None
         limits = [host.available_bytes - 2 * pool.host_free]  # or the rule host-short would take it back

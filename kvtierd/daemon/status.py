@@ -49,8 +49,11 @@ class NodeStatus:
 
     def read(self) -> NodeState:
         """Everything the status is made of, at this moment."""
-        node, endpoint, tier = self.node, self.pool.status, self.pool.tier
-        views, observed = node.supervisor.views(), self.observer.current()
+        node = self.node
+        endpoint = self.pool.status
+        tier = self.pool.tier
+        views = node.supervisor.views()
+        observed = self.observer.current()
         tiers = tier_messages(observed, tier, fresh_seconds=3 * node.settings.observe.interval + 2)
         if not node.settings.has_pool:  # an engine may still have an L3 of its own
             tiers = [each for each in tiers if each.name != "L3" or each.query_tokens]
@@ -78,7 +81,8 @@ class NodeStatus:
 
     def _problems(self, views: Sequence[UnitView]) -> list[str]:
         """All problems of the node, worst first."""
-        node, plan = self.node, self.node.plan
+        node = self.node
+        plan = self.node.plan
         found = [node.plan_problem]
         if plan is None and not node.plan_problem and not node.witness:
             found.append("no plan is in force yet: the first one is being made")

@@ -30,7 +30,8 @@ class StorageWatch:
 
     def problems(self) -> list[str]:
         """What was wrong at the last check."""
-        paths, unwritten = self._node.settings.paths, self._node.events.unwritten
+        paths = self._node.settings.paths
+        unwritten = self._node.events.unwritten
         found = [
             f"the {name} directory {getattr(paths, name)} is full, so {_CONSEQUENCES[name]}; free some space there"
             for name in self._full

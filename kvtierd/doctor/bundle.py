@@ -109,7 +109,9 @@ class _Collector:
     def __init__(
         self, context: CheckContext, checks: tuple[Check, ...], client: ControlClient, max_bytes: int
     ) -> None:
-        self._context, self._checks, self._client = context, checks, client
+        self._context = context
+        self._checks = checks
+        self._client = client
         self._free_bytes = max_bytes
         self._files: list[tuple[str, bytes]] = []
         self._redact = Redactor(_known_secrets(context))
@@ -182,7 +184,9 @@ class _Collector:
             now = int(time.time())
             for name, data in [("MANIFEST.txt", listing.encode()), *self._files]:
                 entry = tarfile.TarInfo(f"{output.name.removesuffix('.tar.gz')}/{name}")
-                entry.size, entry.mtime, entry.mode = len(data), now, 0o600
+                entry.size = len(data)
+                entry.mtime = now
+                entry.mode = 0o600
                 archive.addfile(entry, io.BytesIO(data))
         return output.stat().st_size
 

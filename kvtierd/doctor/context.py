@@ -75,7 +75,8 @@ def build_context(
 
     async def plan(found: Inventory) -> NodePlan:
         assert settings is not None
-        pids, pages = frozenset[int](), 0
+        pids = frozenset[int]()
+        pages = 0
         if here:
             with contextlib.suppress(
                 KvtierError

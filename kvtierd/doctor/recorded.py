@@ -40,7 +40,8 @@ class DirectoryRunner:
         user: str | None = None,
     ) -> CommandResult:
         """Returns the recorded result of this command."""
-        words, file = tuple(argv), self._directory / recording_name(argv)
+        words = tuple(argv)
+        file = self._directory / recording_name(argv)
         if not file.exists() and "@" in (named := file.name.split(" ")):
             file = self._directory / " ".join(named[: named.index("@") + 1])
         about: dict[str, object] = {}

@@ -79,7 +79,9 @@ async def examine(
 
 
 def _redacted(outcome: Outcome) -> Outcome:
-    found, fix, units = redact(outcome.found), redact(outcome.fix), units_at_fault(outcome)
+    found = redact(outcome.found)
+    fix = redact(outcome.fix)
+    units = units_at_fault(outcome)
     return fail(found, fix, units=units) if units else Outcome(outcome.severity, found, fix)
 
 

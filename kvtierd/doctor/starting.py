@@ -43,7 +43,9 @@ class StartChecks:
     ) -> None:
         self._checks = tuple(check for check in checks if check.blocks)
         self._kinds = frozenset(kind for check in self._checks for kind in check.blocks)
-        self._make_context, self._emit, self._now = make_context, emit, now
+        self._make_context = make_context
+        self._emit = emit
+        self._now = now
         self._failed: tuple[CheckResult, ...] = ()
         self._ended_at: float | None = None
         self._began_at: float | None = None

@@ -69,7 +69,8 @@ def read_unit(view: HostView, name: str, drop_in_directories: Iterable[str] = ()
 
 def parse(file: str, text: str) -> list[Assignment]:
     """Parses the assignments of one file and skips other lines. A trailing backslash continues a line."""
-    section, found = "", []
+    section = ""
+    found = []
     for line in map(str.strip, re.sub(r"\\\n\s*", " ", text).splitlines()):
         if line.startswith(("#", ";")):
             continue

@@ -38,7 +38,8 @@ class AccessLog:
         self._ring.seek(_WRITTEN.size)
 
     def append(self, parts: list[bytes]) -> None:
-        ring, written_bytes = self._ring, self.written_bytes
+        ring = self._ring
+        written_bytes = self.written_bytes
         for part in parts:
             try:
                 written_bytes += ring.write(part)
@@ -81,7 +82,9 @@ class AccessLogReader:
 
         Those of different clients may be out of order.
         """
-        count, start, data = self.unread_bytes, self._read_bytes % RING_BYTES, b""
+        count = self.unread_bytes
+        start = self._read_bytes % RING_BYTES
+        data = b""
         if 0 < count <= MAX_UNREAD_BYTES:
             data = os.pread(self._descriptor, count, _WRITTEN.size + start)
             data += os.pread(self._descriptor, count - len(data), _WRITTEN.size)

@@ -51,6 +51,7 @@ def summarize(links: Sequence[Link], now: float) -> ActivitySummary:
 
 def is_drained(summaries: Sequence[ActivitySummary]) -> bool:
     """Whether no layer-wise save or load is open, and no load will follow an earlier lookup."""
-    hit_at, read_at = max(s.hit_at for s in summaries), max(s.read_at for s in summaries)
+    hit_at = max(s.hit_at for s in summaries)
+    read_at = max(s.read_at for s in summaries)
     loaded_at = hit_at + (LOAD_SECONDS if read_at > hit_at else LATE_LOAD_SECONDS)
     return all(not s.in_flight and s.taken_at >= max(loaded_at, s.copying_until) for s in summaries)

@@ -195,7 +195,8 @@ class AdmissionControl:
         rank = store_messages.HELLO.unpack_from(connection.early)[1]
         unknown = ClientProcess(dataclasses.replace(client.identity, start_ticks=secrets.randbits(63)))
         process = client.by_rank.get(rank, unknown)
-        process.joined, process.fenced = client.joined and rank != store_messages.UNSPECIFIED, client.fenced
+        process.joined = client.joined and rank != store_messages.UNSPECIFIED
+        process.fenced = client.fenced
         client.note_rank(rank, process)
         return process
 

@@ -87,7 +87,8 @@ class SequenceTracker:
 
     def resume(self, unanswered: int) -> None:
         """Continues after a killed endpoint, which may have lost the requests from this number on; 0 is unknown."""
-        self._highest, self._ahead = max(0, unanswered - 1), RESUME_AHEAD
+        self._highest = max(0, unanswered - 1)
+        self._ahead = RESUME_AHEAD
 
     def note(self, number: int, now: float) -> None:
         """A request with this number arrived."""
@@ -235,7 +236,8 @@ class ClientProcess:
 
     def attach(self, link: object, deliver: Callable[[bytes], None]) -> None:
         """``link`` is the newest one that can take answers."""
-        self._deliverer, self.deliver = link, deliver
+        self._deliverer = link
+        self.deliver = deliver
 
     def detach(self, link: object) -> None:
         """``link`` can take no more; without effect if a newer one took its place."""
@@ -327,7 +329,8 @@ class ClientTable:
         if client is None:
             self._evict()
             client = ClientProcess(identity, name=name, connected_unix_seconds=unix_seconds)
-            client.log_accesses, client.record_unanswered = self.log_accesses, self.record_unanswered
+            client.log_accesses = self.log_accesses
+            client.record_unanswered = self.record_unanswered
             self._clients[identity] = client
         return client
 

@@ -190,7 +190,8 @@ class Commands:
         settled_seconds = _seconds(arguments, "settled_seconds", SETTLED_SECONDS, 60.0)
         if self._quiescing:
             raise EndpointError("another quiesce is under way", code="endpoint.busy")
-        service, state = self._service, self._service.state
+        service = self._service
+        state = self._service.state
         started = time.monotonic()
         self._quiescing = True
         try:

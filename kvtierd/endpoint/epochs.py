@@ -85,7 +85,8 @@ class Epochs:
         fresh = cls(cluster)
         if not isinstance(saved, dict) or saved.get("cluster") != cluster:
             return fresh
-        assigned, seen = saved.get("told"), saved.get("seen")
+        assigned = saved.get("told")
+        seen = saved.get("seen")
         if not (isinstance(assigned, int) and isinstance(seen, int) and 0 <= assigned <= seen <= MAX_EPOCH):
             return fresh
         try:

@@ -27,7 +27,8 @@ class CallHold:
     """The steps, in their order. A step that cannot be taken raises ``EndpointError`` (``endpoint.not-held``)."""
 
     def __init__(self, service: EndpointService) -> None:
-        self._service, self._state = service, service.state
+        self._service = service
+        self._state = service.state
 
     async def start_relays(self) -> None:
         """Starts a master's relay processes on the successor, so that held calls do not wait for them."""

@@ -239,7 +239,8 @@ class PeerListener:
             with contextlib.suppress(EndpointError):
                 self._certificates.server()  # for the status: relay processes read the files themselves
         tune(accepted, self.config.hop_seconds)
-        number, relay = next(self._numbers), self.relays.choose()
+        number = next(self._numbers)
+        relay = self.relays.choose()
         self._arrivals[number] = _Arrival(number, host, relay)
         self._unknown[number] = host
         relay.connections.add(number)
@@ -323,7 +324,8 @@ class PeerListener:
 
     async def _connect(self, arrival: _Arrival, hello: Hello) -> None:
         """Connects to the MetaService and admits the link."""
-        state, route = self._state, self._check_admission(hello)
+        state = self._state
+        route = self._check_admission(hello)
         address = route.meta if hello.port is Port.META else route.config_store
         with contextlib.ExitStack() as undo:
             try:
@@ -356,7 +358,8 @@ class PeerListener:
         self, backend: socket.socket, undo: contextlib.ExitStack
     ) -> tuple[InboundStore, socket.socket]:
         """Relays between the config store and a new socket, which is for a relay process."""
-        loop, store = asyncio.get_running_loop(), InboundStore(self)
+        loop = asyncio.get_running_loop()
+        store = InboundStore(self)
         server = ServerConnection(store)
         ours, theirs = (undo.enter_context(end) for end in socket.socketpair())
         await loop.connect_accepted_socket(lambda: store, socket.socket(fileno=ours.detach()))

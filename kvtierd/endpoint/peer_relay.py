@@ -196,7 +196,8 @@ class PeerRelay:
         requests = self._ended_requests
         peer_bytes: dict[str, list[int]] = {}
         for connection in self._links.values():
-            counters, sums = connection.counters, peer_bytes.setdefault(connection.peer, [0, 0])
+            counters = connection.counters
+            sums = peer_bytes.setdefault(connection.peer, [0, 0])
             requests += counters.requests
             sums[0] += counters.bytes_from_client
             sums[1] += counters.bytes_to_client
@@ -282,7 +283,8 @@ class PeerRelay:
         if pending.lost or server.transport.is_closing():
             server.abort()
             raise LinkRefusal("hung-up")
-        connection.inbound, connection.peer = inbound, hello.node
+        connection.inbound = inbound
+        connection.peer = hello.node
         self._links[inbound] = connection
         inbound.connection_made(pending.transport)
         pending.transport.set_protocol(inbound)

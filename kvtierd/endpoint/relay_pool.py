@@ -92,7 +92,8 @@ class RelayProcess(RelayHandle):
     def kill(self, failure: str = "") -> None:
         if self.ended:
             return
-        self.ended, self.failure = True, failure
+        self.ended = True
+        self.failure = failure
         self.process.kill()
         self._channel.close()
         self._on_end(self)
@@ -174,7 +175,8 @@ class RelayPool:
 
     async def _supervise(self) -> None:
         """Keeps one process running: replaces it at once, but ever more slowly if it keeps failing."""
-        task, delay_seconds = asyncio.current_task(), 0.0
+        task = asyncio.current_task()
+        delay_seconds = 0.0
         while True:
             started = time.monotonic()
             try:

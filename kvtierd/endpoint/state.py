@@ -137,7 +137,8 @@ class EndpointState:
         if backend.since is not None and self._is_another(process, instance_id):
             self.backend_gone("another MetaService answers")
         if isinstance(self.target, PeerTarget):
-            backend.instance_id, backend.connection_generation = instance_id, connection_generation
+            backend.instance_id = instance_id
+            backend.connection_generation = connection_generation
         else:
             if not backend.instance_id or (
                 backend.since is None and (process is None or process != backend.process)
@@ -150,7 +151,9 @@ class EndpointState:
             return False
         if backend.since is None:
             self.revision += 1
-        backend.reachable, backend.since, backend.last_error = True, unix_seconds, ""
+        backend.reachable = True
+        backend.since = unix_seconds
+        backend.last_error = ""
         return True
 
     def _is_another(self, process: Identity | None, instance_id: int) -> bool:
@@ -160,12 +163,16 @@ class EndpointState:
 
     def backend_silent(self, why: str) -> None:
         """Records a timeout. The MetaService may be alive, so there is no purge and admission stays open."""
-        self.backend.reachable, self.backend.gone, self.backend.last_error = False, False, why
+        self.backend.reachable = False
+        self.backend.gone = False
+        self.backend.last_error = why
 
     def backend_gone(self, why: str) -> None:
         """Nobody listens at the target. The first time after it was there counts as its death."""
         was_there = self.backend.since is not None
-        self.backend.reachable, self.backend.gone, self.backend.last_error = False, True, why
+        self.backend.reachable = False
+        self.backend.gone = True
+        self.backend.last_error = why
         if not was_there:
             return
         self.backend.since = self.backend.process = None
@@ -258,7 +265,8 @@ class EndpointState:
         return True
 
     def _set_mode(self, mode: Mode, reason: str) -> None:
-        self.mode, self.mode_reason = mode, reason
+        self.mode = mode
+        self.mode_reason = reason
         self.quiesced = False
         self._quiesce_ends_at = None
         self.revision += 1
@@ -276,7 +284,8 @@ class EndpointState:
     def joined(self, client: ClientProcess) -> None:
         """Records the client's completed handshake."""
         if not client.survivor:
-            client.joined, client.left = True, False
+            client.joined = True
+            client.left = False
             self.revision += 1
 
     def fence(self, client: ClientProcess) -> bool:
@@ -346,7 +355,8 @@ class EndpointState:
         The restart broke every connection, so only survivors are admitted, if there are any. A MetaService that is
         missing now counts as having died.
         """
-        mode, admission = Mode(saved["mode"]), Admission(saved["admission"])
+        mode = Mode(saved["mode"])
+        admission = Admission(saved["admission"])
         saved_target = parse_target(saved["target"])
         follows = parse_target(saved["configured_target"]) == self.configured_target
         survivors = [_Survivor.parse(value) for value in saved["survivors"][:MAX_SAVED_SURVIVORS]]
@@ -361,7 +371,8 @@ class EndpointState:
         if follows:
             self.target = saved_target
             self.suspended = bool(saved.get("suspended")) and saved_target is not None
-            self.backend.instance_id, self.backend.process = instance_id, process
+            self.backend.instance_id = instance_id
+            self.backend.process = process
         for survivor in survivors:
             survivor.put_into(self.clients, now, unix_seconds)
         if survivors:
@@ -391,7 +402,8 @@ class _Survivor:
 
     @classmethod
     def parse(cls, value: dict[str, Any]) -> _Survivor:
-        has_rank, rank = value["has_rank"], value.get("rank")
+        has_rank = value["has_rank"]
+        rank = value.get("rank")
         return cls(
             Identity(int(value["pid"]), int(value["start_ticks"]), str(value["address"])),
             str(value["name"])[:64],
@@ -417,15 +429,18 @@ class _Survivor:
         if self.carried:
             client.carried.append(self.carried)
             client.carried_since = now
-        client.joined, client.has_rank, client.rank = True, self.has_rank, self.rank
-        client.traffic.layerwise, client.traffic.queries = self.layerwise, self.queries
-        client.left, client.joins, client.by_rank = self.left, self.joins, self.by_rank
+        client.joined = True
+        client.has_rank = self.has_rank
+        client.rank = self.rank
+        client.traffic.layerwise = self.layerwise
+        client.traffic.queries = self.queries
+        client.left = self.left
+        client.joins = self.joins
+        client.by_rank = self.by_rank
         client.rank_owners, client.ranks_stale = dict(self.rank_owners), bool(self.rank_owners)
-        client.provider, client.fenced, client.connection_generations = (
-            self.provider,
-            self.fenced,
-            dict(self.connection_generations),
-        )
+        client.provider = self.provider
+        client.fenced = self.fenced
+        client.connection_generations = dict(self.connection_generations)
 
 
 def _saved_processes(client: ClientProcess) -> list[Any]:

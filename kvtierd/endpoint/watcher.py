@@ -94,7 +94,9 @@ class BackendWatcher:
                 self._checks = tasks.create_task(self._until_answered())
 
     async def _until_answered(self) -> None:
-        target, tries, silent = self._state.target, 0, False
+        target = self._state.target
+        tries = 0
+        silent = False
         if (
             self._state.held_until is not None
             and self._state.backend.reachable
@@ -185,7 +187,8 @@ class BackendWatcher:
                 probe.transport.close()
 
     async def _process_behind(self, transport: asyncio.Transport) -> Identity | None:
-        remote, local = transport.get_extra_info("peername")[:2], transport.get_extra_info("sockname")[:2]
+        remote = transport.get_extra_info("peername")[:2]
+        local = transport.get_extra_info("sockname")[:2]
         known = self._state.backend.process
         pid = known.pid if known else self._state.likely_meta_pid
         identity, _ = await asyncio.to_thread(find_client, remote, local, [pid] if pid else [])

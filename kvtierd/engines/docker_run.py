@@ -111,7 +111,8 @@ class _Run:
         words = _without_missing(words, self._options.if_present)
         if self._options.owner is None:
             return words
-        options, (image, *command) = words[: words.index("--")], words[words.index("--") + 1 :]
+        options = words[: words.index("--")]
+        (image, *command) = words[words.index("--") + 1 :]
         _, image_env = self._docker.image(image)
         options = [_joined(word, image_env) for word in _strict_mounts(options)]
         if self._options.preload_of:
@@ -156,7 +157,8 @@ class _Run:
             with contextlib.suppress(HostError):
                 self._inspect()
         while True:
-            code, detached_at = client.wait(), time.time()
+            code = client.wait()
+            detached_at = time.time()
             state = self._inspect_patiently()
             if state is None:
                 return code if code >= 0 else 128 - code

@@ -64,12 +64,14 @@ async def drain(
         sample = await observe()
         now = clock()
         if sample is None or (sample.running is None and sample.waiting is None):
-            left, quiet_since = None, None
+            left = None
+            quiet_since = None
         else:
             left = max((sample.running or 0) + (sample.waiting or 0), sample.unfinished or 0)
             if quiet_since is None or sample.progress != progress:
                 quiet_since = now
-            quiet_since, progress = None if left else quiet_since, sample.progress
+            quiet_since = None if left else quiet_since
+            progress = sample.progress
         if quiet_since is not None and now - quiet_since >= QUIET_SECONDS:
             return Drained(now - started, 0)
         if now - started >= deadline_seconds or ended():

@@ -38,7 +38,9 @@ class KeyKeeper:
         self.own: tuple[EngineKeys, ...] = ()
         self.notes: list[str] = []
         self._identities = identities
-        self._node, self._here, self._check_at = node, "", 0.0
+        self._node = node
+        self._here = ""
+        self._check_at = 0.0
         self._on_disk: dict[str, str] = {}  # unit -> the id of its weights when they were last read
         self._loading: dict[str, float] = {}  # unit that is not ready yet -> when it is read again
         self._restarted: dict[str, str | None] = {}  # unit -> the last instance that was asked to restart
@@ -54,7 +56,9 @@ class KeyKeeper:
         return self._identities.fill(spec, spec.kv_keys, own, self._shared(spec))
 
     def round(self, plan: NodePlan) -> None:
-        node, engines, self._here = self._node, [u for u in plan.units if u.kind == "engine"], plan.node
+        node = self._node
+        engines = [u for u in plan.units if u.kind == "engine"]
+        self._here = plan.node
         before, self.own = self.own, tuple(map(self._own, engines))
         self._loading = {u: at for u, at in self._loading.items() if (v := node.view(u)) and not v.serving}
         if before == self.own and time.monotonic() < self._check_at:
@@ -65,14 +69,16 @@ class KeyKeeper:
             # An engine with old keys is read once, to tell later whether its weights have been replaced.
             watched = keys.running == OLD_KEYS and spec.id not in self._checks
             if self._loading.get(spec.id, math.inf) <= time.monotonic():
-                watched, self._loading[spec.id] = True, time.monotonic() + LOADING_SECONDS
+                watched = True
+                self._loading[spec.id] = time.monotonic() + LOADING_SECONDS
             if spec.kv_keys and keys.running and (watched or self._disagrees(spec)):
                 self._checks.setdefault(spec.id, Job(f"keys of {spec.id}")).start(
                     self._check, spec, spec.kv_keys
                 )
 
     async def _check(self, spec: UnitSpec, keys: KeyPlan) -> None:
-        node, instance = self._node, self._node.supervisor.instance(spec.id)
+        node = self._node
+        instance = self._node.supervisor.instance(spec.id)
         own = await self._identities.read(keys, spec.user)
         if instance != node.supervisor.instance(spec.id) or not own.weights:
             return
@@ -80,10 +86,12 @@ class KeyKeeper:
         self._on_disk[spec.id] = own.weights
         if node.membership.clustered:  # a heartbeat informs both sides
             await node.membership.network.send_heartbeats({name for name, _ in self._partner_units(spec)})
-        running, torn = self._own(spec).running, changed and spec.id in self._loading
+        running = self._own(spec).running
+        torn = changed and spec.id in self._loading
         due = torn or (self._disagrees(spec) and running != self._shared(spec))
         if due and running and instance == node.supervisor.instance(spec.id) != self._restarted.get(spec.id):
-            self._restarted[spec.id], why = instance, TORN if torn else PARTNER
+            self._restarted[spec.id] = instance
+            why = TORN if torn else PARTNER
             if running == OLD_KEYS and not changed and not self._hosts(spec):  # no KV is wrong meanwhile
                 node.queue_restart(Restart(spec.id, "recovery", why, cause="keys"))
             else:
@@ -103,7 +111,8 @@ class KeyKeeper:
         return short_hash(ids) if own and len(ids) > 1 else own
 
     def _own(self, planned: UnitSpec) -> EngineKeys:
-        view, spec = self._node.view(planned.id), self._node.supervisor.running_spec(planned)
+        view = self._node.view(planned.id)
+        spec = self._node.supervisor.running_spec(planned)
         if planned.kv_keys is None or view is None or view.state in {UnitState.STOPPED, UnitState.FAILED}:
             return EngineKeys(spec.id)
         start = self._identities.started(spec)
@@ -132,7 +141,8 @@ class KeyKeeper:
 
     def _partner_units(self, spec: UnitSpec) -> set[tuple[str, str]]:
         """The node and unit of each partner."""
-        found, settings = {(name, spec.id) for name in self._hosts(spec)}, self._node.settings
+        found = {(name, spec.id) for name in self._hosts(spec)}
+        settings = self._node.settings
         everywhere = [peer.name for peer in settings.cluster.nodes] or [self._here]
         models = {e.name: (e.plugin, e.model) for e in settings.engine if e.role != "both"}
         for engine in settings.engine:

@@ -23,7 +23,10 @@ class L3Control:
     """Detaching and attaching, one at a time for each engine."""
 
     def __init__(self, node: Node, pool: PoolLink, scraper: EngineScraper, identities: Identities) -> None:
-        self._node, self._pool, self._scraper, self._identities = node, pool, scraper, identities
+        self._node = node
+        self._pool = pool
+        self._scraper = scraper
+        self._identities = identities
         self._locks: dict[str, asyncio.Lock] = {}
 
     async def switch(
@@ -54,7 +57,8 @@ class L3Control:
     async def _switch(
         self, spec: UnitSpec, calls: tuple[HttpCall, ...], *, on: bool, wait_seconds: float, by: str
     ) -> pb.SwitchL3Reply:
-        node, result = self._node, "attached" if on else "detached"
+        node = self._node
+        result = "attached" if on else "detached"
         instance = self._instance(spec.id)
 
         async def send(call: HttpCall) -> bytes:

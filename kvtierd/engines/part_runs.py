@@ -46,14 +46,17 @@ class Pairing:
         """
         if not own.running or own.instance != self.instance:
             self.instance = own.instance if own.running else ""
-            self.partners, self.options, self.broken = {}, own.options, ""
+            self.partners = {}
+            self.options = own.options
+            self.broken = ""
         for name, other in others.items():
             if other is None or not own.running:
                 continue
             partner = self.partners.get(name)
             if partner is None:
                 if _is_up(other) and other.partners.get(here, own.instance) == own.instance:
-                    self.partners[name], self.paired_at_seconds = other.instance, now_seconds
+                    self.partners[name] = other.instance
+                    self.paired_at_seconds = now_seconds
             elif partner == other.instance:
                 if not other.running or (not _is_up(other) and name != head and other.order != "stop"):
                     self.broken = self.broken or f"its part on {name} has ended{_because(other)}"

@@ -89,13 +89,17 @@ class PoolWait:
     def __init__(
         self, node: Node, pool: PoolLink, why_no_pool: Gate, now: Callable[[], float] = time.monotonic
     ) -> None:
-        self._node, self._pool, self._why_no_pool, self._now = node, pool, why_no_pool, now
+        self._node = node
+        self._pool = pool
+        self._why_no_pool = why_no_pool
+        self._now = now
         self._waits: collections.defaultdict[str, _Wait] = collections.defaultdict(_Wait)
         self.parts = EngineParts(node)
 
     def why_not_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         """Returns why the engine must still wait for the pool before it starts."""
-        why, plan = self._why_no_pool(spec, views) or self._why_not_elsewhere(spec), self._node.plan
+        why = self._why_no_pool(spec, views) or self._why_not_elsewhere(spec)
+        plan = self._node.plan
         if why is None or spec.awaits_pool:
             return None
         if plan is None:
@@ -130,7 +134,9 @@ class PoolWait:
 
     def _engine(self, spec: UnitSpec, plan: NodePlan) -> UnitSpec:
         """The specification with which the engine should run now."""
-        node, use, others = self._node, self._use(spec), self._others(spec)
+        node = self._node
+        use = self._use(spec)
+        others = self._others(spec)
         l3_off = use is PoolUse.L3_OFF
         view = node.view(spec.id) if others or use is not PoolUse.USUAL else None
         if view is None:
@@ -186,7 +192,8 @@ class PoolWait:
         return EnginePart(spec.id, state, self._why_no_pool(spec, node.units()) is None)
 
     def _why_not_elsewhere(self, spec: UnitSpec) -> str | None:
-        others, head = self._others(spec), self._head(spec)
+        others = self._others(spec)
+        head = self._head(spec)
         if missing := [name for name, part in others.items() if part and not part.pool_ready]:
             return f"waits for the pool on {', '.join(missing)}"
         part = others.get(head)
@@ -201,7 +208,8 @@ class PoolWait:
 
         Only engines that join late can be in this state.
         """
-        node, wait = self._node, self._waits[spec.id]
+        node = self._node
+        wait = self._waits[spec.id]
         client = self._pool.recovery.clients.get(spec.id)
         if (
             client is None

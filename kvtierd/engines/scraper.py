@@ -48,7 +48,9 @@ class EngineScraper:
         adjust: Callable[[str, EngineObservation], EngineObservation] = lambda _unit_id, seen: seen,
         on_sample: Callable[[str, TimedObservation], None] = lambda _unit_id, _sample: None,
     ) -> None:
-        self._fetch, self._adjust, self._on_sample = fetch, adjust, on_sample
+        self._fetch = fetch
+        self._adjust = adjust
+        self._on_sample = on_sample
         self.samples: dict[str, TimedObservation] = {}
         self.problems: dict[str, str] = {}
         self._targets: dict[str, ScrapeTarget] = {}

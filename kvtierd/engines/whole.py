@@ -103,7 +103,8 @@ class WholeEngines:
 
     def why_not_restart(self, restart: Restart) -> str:
         """Returns why the restart queue must hold this request back for the other parts, else ""."""
-        unit, for_settings = restart.unit, restart.requester == "settings"
+        unit = restart.unit
+        for_settings = restart.requester == "settings"
         own = next((run for run in self.own if run.unit == unit), None)
         if own is None:
             return ""
@@ -120,7 +121,9 @@ class WholeEngines:
         return next((name for name in self._nodes.get(unit, ())[:1] if name != self._node.name), "")
 
     def _follow(self, spec: UnitSpec) -> PartRun:
-        node, pairing, others = self._node, self._pairings[spec.id], self.others(spec.id)
+        node = self._node
+        pairing = self._pairings[spec.id]
+        others = self.others(spec.id)
         order = pairing.take_order(others)
         if order == "stop":
             node.restarts.drop(spec.id, "it was stopped")
@@ -163,7 +166,8 @@ class WholeEngines:
 
     def _restart_if_asked(self, view: UnitView, others: Others) -> None:
         """Queues the head's restart while a follower asks for one, under the usual constraints."""
-        partners, asked = self._pairings[view.id].partners, self._restarts.get(view.id)
+        partners = self._pairings[view.id].partners
+        asked = self._restarts.get(view.id)
         asking = {n: o.asks for n, o in others.items() if o and o.asks and partners.get(n) == o.instance}
         if asked and asked.pending and _is_about(asked, view):
             if not asking and asked.state == "waiting":

@@ -169,7 +169,8 @@ class LocalGateway:
                     await asyncio.to_thread(
                         self._file.write, {"nodes": _stored().dump_python(reports, mode="json")}
                     )
-                    self._saved, self.save_problem = reports, ""
+                    self._saved = reports
+                    self.save_problem = ""
                 except StateError as error:
                     self.save_problem = (
                         f"{error.message}: a restarted kvtierd will not know the gateway's workers"
@@ -192,7 +193,8 @@ class LocalGateway:
         known = self._known_names(plan)
         if not workers and view is not None and view.stale:
             # The roles may have changed, and nothing was restarted yet.
-            (workers, self._excluded), known = choose(disaggregated=not plan.disaggregated), set()
+            (workers, self._excluded) = choose(disaggregated=not plan.disaggregated)
+            known = set()
         workers = [
             *workers,
             *await self.placeholders.beside(workers, known, disaggregated=plan.disaggregated),

@@ -67,7 +67,8 @@ class GatewayMembership:
     ) -> None:
         self._node = node
         self.local = LocalGateway(node)
-        self._unfit, self._suspect = unfit, suspect
+        self._unfit = unfit
+        self._suspect = suspect
         self._entries: dict[str, EngineEntry] = {}
         self._changed_seconds: dict[str, float] = {}  # by unit: when it last went in or out
         self._claim: RestartClaim = ""
@@ -86,10 +87,12 @@ class GatewayMembership:
 
     def round(self) -> None:
         """Updates this node's report; a change is sent at once, in the background."""
-        plan, now = self._plan, time.monotonic()
+        plan = self._plan
+        now = time.monotonic()
         if self._closed or (plan is None and not self._recipients):
             return
-        before, claim = self._entries, self._claim
+        before = self._entries
+        claim = self._claim
         self._entries = self._next_entries(plan) if plan is not None else {}
         self._claim = self._next_claim()
         for unit, entry in self._entries.items():
@@ -131,7 +134,8 @@ class GatewayMembership:
 
     def _planned_worker(self, plan: GatewayPlan, view: UnitView) -> Worker | str:
         node = self._node
-        template, spec = plan.workers.get(view.id), node.plan.unit(view.id) if node.plan else None
+        template = plan.workers.get(view.id)
+        spec = node.plan.unit(view.id) if node.plan else None
         if template is None or spec is None:
             return plan.excluded.get(view.id, "it is not in the settings")
         if node.supervisor.running_spec(spec).ports != spec.ports:
@@ -152,7 +156,8 @@ class GatewayMembership:
             answer = await self._send(name, WorkerReport(tuple(self._entries.values()), self._claim))
             if (answer.turn, answer.routed.keys()) != (recipient.answer.turn, recipient.answer.routed.keys()):
                 self._node.supervisor.wake()
-            recipient.answer, recipient.asked_seconds = answer, asked_seconds
+            recipient.answer = answer
+            recipient.asked_seconds = asked_seconds
             if not answer.problem:
                 recipient.answered_seconds = time.monotonic()
             with contextlib.suppress(TimeoutError):
@@ -260,7 +265,8 @@ class GatewayMembership:
         if not self.is_listed(unit):
             yield
             return
-        key, withdrawn = self._entries[unit].key, self._withdrawn
+        key = self._entries[unit].key
+        withdrawn = self._withdrawn
         withdrawn.append(key)
         try:
             self.round()
@@ -272,7 +278,8 @@ class GatewayMembership:
 
     async def drain(self, unit: str, deadline_seconds: float) -> Drained:
         """Waits until the gateways have dropped an engine that is out of the list, then for its requests."""
-        node, entry = self._node, self._entries.get(unit)
+        node = self._node
+        entry = self._entries.get(unit)
         while (missing := self._unconfirmed(unit)) and self._is_recent(unit):  # noqa: ASYNC110 - also a deadline
             await asyncio.sleep(POLL_SECONDS / 4)
         if missing:
@@ -284,7 +291,8 @@ class GatewayMembership:
                 unit=unit,
             )
         # Not the engine monitor's scraper, which follows only the ready engines of the plan.
-        scraper, spec = EngineScraper(fetch_text), node.supervisor.running_spec(placeholder_spec(unit))
+        scraper = EngineScraper(fetch_text)
+        spec = node.supervisor.running_spec(placeholder_spec(unit))
         if spec.metrics_url and (driver := node.plugins.drivers.get(spec.plugin or "")):
             await scraper.scrape({unit: ScrapeTarget(unit, spec.metrics_url, driver)})
 
@@ -322,7 +330,8 @@ class GatewayMembership:
 
     def status(self) -> pb.Gateway | None:
         """This node's engines as all gateways see them, and those of other nodes as the gateway here does."""
-        plan, local = self._plan, self.local
+        plan = self._plan
+        local = self.local
         if plan is None:
             return None
         answers = {name: gateway.answer for name, gateway in self._gateways().items()}

@@ -39,7 +39,8 @@ MAX_OLD_SERVERS = 4  # that do so
 MAX_MESSAGE_BYTES = 65536
 LOOPBACK = "127.0.0.1"
 OK = "ok"
-_EPOLL_CTL_ADD, _EPOLL_CTL_DEL = 1, 2
+_EPOLL_CTL_ADD = 1
+_EPOLL_CTL_DEL = 2
 
 
 class StartError(Exception):
@@ -310,7 +311,8 @@ def _serve(config_path: str, channel: socket.socket, fds: list[int]) -> None:
     except ImportError as error:
         raise StartError(f"SMG is not installed ({error}); to install it: {_install_hint()}") from None
     config = _read_config(config_path)
-    options, admin_key = config["options"], _read_key(config["admin_key_file"])
+    options = config["options"]
+    admin_key = _read_key(config["admin_key_file"])
     options["control_plane_api_keys"] = [("kvtierd", "kvtierd", admin_key, "admin")]
     options["api_key"] = _api_key(config)
     # Bound but not listening: that reserves the ports, and SMG can still bind them.
@@ -342,7 +344,8 @@ def main() -> None:
 
     A child also gets the descriptors of its channel and of the listening sockets as arguments.
     """
-    config_path, fds = sys.argv[1], [int(word) for word in sys.argv[2:]]
+    config_path = sys.argv[1]
+    fds = [int(word) for word in sys.argv[2:]]
     channel = socket.socket(fileno=fds[0]) if fds else None
     try:
         if channel is not None:

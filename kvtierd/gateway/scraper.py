@@ -37,7 +37,8 @@ class GatewayScraper:
             self._problem = ": ".join(filter(None, (error.message, error.why)))
         else:
             self._counters.take(clock(), target.instance, {name: getattr(seen, name) for name in COUNTERS})
-            self._latest, self._problem = seen, ""
+            self._latest = seen
+            self._problem = ""
         self._instance = target.instance
 
     def snapshot(self, target: GatewayTarget) -> GatewaySnapshot:

@@ -34,9 +34,13 @@ def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
             role=entry.role,
         )
         if (worker := entry.worker) is not None:
-            wire.id, wire.url, wire.model, wire.role = worker.id, worker.url, worker.model, worker.role
+            wire.id = worker.id
+            wire.url = worker.url
+            wire.model = worker.model
+            wire.role = worker.role
             wire.bootstrap_port = worker.bootstrap_port or 0
-            wire.local_only, wire.handover = worker.local_only, worker.handover
+            wire.local_only = worker.local_only
+            wire.handover = worker.handover
     return request
 
 
@@ -81,7 +85,8 @@ def confirmation_from_wire(reply: pb.ReportWorkersReply) -> Confirmation:
         EngineCount(text("model", count.model), text("role", count.role), count.routed, count.engines)
         for count in bounded("counts", reply.counts, MAX_COUNTS)
     )
-    problem, turn = text("problem", reply.problem), text("turn", reply.turn)
+    problem = text("problem", reply.problem)
+    turn = text("turn", reply.turn)
     return Confirmation(dict(reply.routed), excluded, reply.running, problem, turn, counts)
 
 

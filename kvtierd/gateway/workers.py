@@ -194,7 +194,8 @@ def worker_list(
         mixed_weights: A name may stand for several models.
         peer_hosts: For each other node that may run engines, the addresses that its workers may have.
     """
-    offered, excluded = [], {}
+    offered = []
+    excluded = {}
     for node, entry in ((node, entry) for node, report in reports.items() for entry in report.engines):
         if (worker := entry.worker) is None or entry.listing == "out":
             continue

@@ -35,7 +35,8 @@ def _owners(view: HostView) -> dict[int, NpuOwner]:
     """By physical id. An entry can outlast its container, but then the next one takes its dies over."""
     owners: dict[int, NpuOwner] = {}
     for number, pid, rest, rows in _NAMESPACE.findall(view.text("/proc/uda/namespace_node") or ""):
-        name, is_caller = view.text(f"/proc/{pid}/comm"), "(#)" in rest
+        name = view.text(f"/proc/{pid}/comm")
+        is_caller = "(#)" in rest
         if int(number) >= _FIRST_PRIVILEGED_NAMESPACE or (name is None and not is_caller):
             continue
         container = re.search(r"\b([0-9a-f]{12})[0-9a-f]{52}\b", view.text(f"/proc/{pid}/cgroup") or "")

@@ -75,7 +75,8 @@ def container_pid(name: str, docker: str = "docker") -> int | None:
 
 def _first_process_with_home(name: str) -> int:
     """Without docker: the process 1 of a container of root that has this unit's home mounted; 0 if there is none."""
-    view, home = HostView(), f"{homes_directory('')}/{name}"
+    view = HostView()
+    home = f"{homes_directory('')}/{name}"
     for pid in filter(str.isdigit, view.names("/proc")):
         status = view.text(f"/proc/{pid}/status") or ""
         if re.search(r"^NSpid:\s+\d+\s.*\b1$", status, re.MULTILINE) and "\nUid:\t0\t" in status:

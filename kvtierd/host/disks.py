@@ -55,7 +55,8 @@ def describe(view: HostView, name: str) -> Disk:
         path, sysfs = _locate(view, name)
     except OSError as error:
         return Disk(name=name, problem=error.strerror or str(error))
-    identity, whole = _identity(view, sysfs), _whole(view, sysfs)
+    identity = _identity(view, sysfs)
+    whole = _whole(view, sysfs)
     rotational = view.integer(f"{whole}/queue/rotational")
     return Disk(
         name=name,

@@ -56,7 +56,8 @@ def parse_conf(text: str) -> dict[int, CardAddress]:
 
 def parse_address(text: str, device: int) -> CardAddress | None:
     """``hccn_tool -i N -ip -g``: ``ipaddr:29.17.1.2`` and ``netmask:255.255.0.0``."""
-    address, netmask = _value(text, "ipaddr"), _value(text, "netmask")
+    address = _value(text, "ipaddr")
+    netmask = _value(text, "netmask")
     if address is None or not is_ip_address(address):
         return None
     return CardAddress(device=device, address=address, netmask=netmask or "")

@@ -165,7 +165,8 @@ def parse_set_env(text: str) -> dict[str, str]:
         match = re.fullmatch(r"\s*(?:export\s+)?([A-Za-z_]\w*)=(.*?)\s*", line)
         if not match:
             continue
-        name, raw = match[1], match[2].strip("\"'")
+        name = match[1]
+        raw = match[2].strip("\"'")
         if "$(" in raw or "`" in raw:
             continue
         parts = (_expand(part, values) for part in raw.split(":"))

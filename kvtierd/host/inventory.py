@@ -198,7 +198,8 @@ def _device_numbers(view: HostView) -> list[int]:
 
 def _from_device_files(view: HostView) -> tuple[Npu, ...]:
     """The dies in /dev. They are named after the PCI bus only if all are there, since the series depends on their number."""
-    numbers, on_bus = _device_numbers(view), list(accelerators(view).values())
+    numbers = _device_numbers(view)
+    on_bus = list(accelerators(view).values())
     name = _CHIPS.get(on_bus[0], "") if on_bus and len(on_bus) == len(numbers) else ""
     dies = 2 if chip_family(name) == "A3" else 1
     return tuple(

@@ -84,7 +84,8 @@ def read_pools(view: HostView) -> tuple[HugepagePool, ...]:
     pools = []
     for size_bytes, name in _sizes(view, HUGEPAGES):
         here = f"{HUGEPAGES}/{name}"
-        total, free = view.integer(f"{here}/nr_hugepages"), view.integer(f"{here}/free_hugepages")
+        total = view.integer(f"{here}/nr_hugepages")
+        free = view.integer(f"{here}/free_hugepages")
         if total is None or free is None:
             continue
         limit_bytes, limit_file = min(_hugetlb_limits(view, size_bytes), default=(None, None))
@@ -129,7 +130,8 @@ def read_nodes(view: HostView) -> tuple[NumaNode, ...]:
             total = view.integer(f"{here}/hugepages/{name}/nr_hugepages")
             free = view.integer(f"{here}/hugepages/{name}/free_hugepages")
             if total is not None and free is not None:
-                totals[size_bytes], frees[size_bytes] = total, free
+                totals[size_bytes] = total
+                frees[size_bytes] = free
         nodes.append(
             NumaNode(
                 node=number,

@@ -79,9 +79,15 @@ def parse_info(text: str) -> NpuReport:
         names = [_header_names(cell) for cell in cells]
         known = {name for cell in names for name in cell if name in _HEADER_WORDS}
         if known >= {"npu", "health"} or known >= {"npuid", "health"}:
-            table, headers, in_header, position = "npu", [names], True, 0
+            table = "npu"
+            headers = [names]
+            in_header = True
+            position = 0
         elif "processid" in known:
-            table, headers, in_header, position = "process", [names], True, 0
+            table = "process"
+            headers = [names]
+            in_header = True
+            position = 0
         elif in_header:
             headers.append(names)
         elif table == "npu":

@@ -111,7 +111,8 @@ class SystemRunner:
     ) -> CommandResult:
         """See ``CommandRunner.run``. Takes at most ``timeout_seconds`` plus one second for the kill."""
         started = time.monotonic()
-        words, who = tuple(argv), ""
+        words = tuple(argv)
+        who = ""
         try:
             account = await asyncio.to_thread(runs_as, words[0], user)
             if account is not None:

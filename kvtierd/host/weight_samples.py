@@ -38,9 +38,11 @@ def fingerprint(file: int, size_bytes: int) -> str:
     header = os.pread(file, data_at, 0) if data_at <= min(size_bytes, MAX_HEADER_BYTES) else b""
     try:
         offsets = [t["data_offsets"] for name, t in json.loads(header[8:]).items() if name != "__metadata__"]
-        spans, samples = sorted((data_at + begin, end - begin) for begin, end in offsets), 3
+        spans = sorted((data_at + begin, end - begin) for begin, end in offsets)
+        samples = 3
     except (ValueError, LookupError, TypeError, AttributeError):
-        spans, samples = [(0, size_bytes)], 1024
+        spans = [(0, size_bytes)]
+        samples = 1024
     digest = hashlib.sha256(b"%d " % size_bytes + header)
     for begin, length in spans:
         last = max(0, length - SAMPLE_BYTES)

@@ -44,7 +44,8 @@ def differences(
 ) -> Iterator[Difference]:
     """What differs in the planned ``options`` and ``env``."""
     reasons = engine.imported.reasons
-    old, new = _flat(engine.imported.options), _flat(options)
+    old = _flat(engine.imported.options)
+    new = _flat(options)
     for name in (name for name in old | new if old.get(name) != new.get(name)):
         reason = (
             _reason(name, reasons) or "the installed version of the engine needs it so; see the plan's notes"

@@ -80,7 +80,8 @@ def engine_table(
         devices = _devices(found, imported.workers)
     except ValueError as error:
         raise unknown_error([f"{found.where}: {error}"]) from None
-    python, args = str(own.pop("python", "")), own.pop("args", {})
+    python = str(own.pop("python", ""))
+    args = own.pop("args", {})
     python = python if python.startswith("/") else found.python
     env = {k: v for k, v in found.env.items() if k not in OWN_VARIABLES and k not in imported.moved_variables}
     parts = {"args": args, "env": env}

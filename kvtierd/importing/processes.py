@@ -53,11 +53,13 @@ def running_engines(
         for p in processes.values()
         if p.argv and not programs.fullmatch(p.program) and starts_engine(p.argv)
     ]
-    engines, client = [], CLIENTS[0]
+    engines = []
+    client = CLIENTS[0]
     for process in servers:
         if process.pid in ours or any(parent in servers for parent in ancestors(process, processes)):
             continue
-        container, image_env = None, dict[str, str]()
+        container = None
+        image_env = dict[str, str]()
         if (name := container_id(view, process.pid)) and name != container_id(view, psutil.Process().pid):
             client, inspected, image_env = _inspect(name, process.shown)
             if OWNER_LABEL in (inspected["Config"].get("Labels") or {}):
@@ -103,7 +105,8 @@ def _inspect(name: str, who: str) -> tuple[str, dict[str, Any], dict[str, str]]:
 
 def _options(inspected: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """The options of ``docker run`` that would make this container."""
-    host, config = inspected["HostConfig"], inspected["Config"]
+    host = inspected["HostConfig"]
+    config = inspected["Config"]
     yield "name", inspected["Name"].lstrip("/")
     for field, option in _OPTIONS.items():
         value = host.get(field) or []

@@ -66,12 +66,15 @@ class _Search:
         self.engines: list[FoundEngine] = []
         self.idle: list[tuple[str, DockerLine, dict[str, str]]] = []  # containers in which no engine starts
         self.faults: list[str] = []
-        self._starts_engine, self._file, self._text = starts_engine, Path(), ""
+        self._starts_engine = starts_engine
+        self._file = Path()
+        self._text = ""
         self._conditional: list[str] = []
 
     def read_file(self, file: Path) -> None:
         text = read_text(file, max_bytes=MAX_FILE_BYTES)
-        self._file, self._text = file, text
+        self._file = file
+        self._text = text
         if found := re.search(r"[\0-\4]", text):
             raise unknown_error([f"{file}:{text.count(chr(10), 0, found.start()) + 1}: this is not text"])
         try:
@@ -165,7 +168,8 @@ class _Search:
         return dataclasses.replace(container, options=(*options, *container.options))
 
     def _take(self, found: FoundEngine, command: Command, depth: int) -> None:
-        words, before = found.argv, len(self.engines)
+        words = found.argv
+        before = len(self.engines)
         if (at := shell_script(words)) is not None:
             self._read(read_script(words[at], command.line, found.env).commands, found, depth + 1)
         elif words and words[0] in _ELSEWHERE and self._starts_engine(tuple(" ".join(words).split())):

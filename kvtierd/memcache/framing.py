@@ -84,7 +84,8 @@ class Opcode(enum.IntEnum):
 # Plain numbers: an enum member costs a slow comparison for every frame that is looked up.
 _IS_EXIST, _BATCH_IS_EXIST, _QUERY = map(int, (Opcode.IS_EXIST, Opcode.BATCH_IS_EXIST, Opcode.QUERY))
 _GET, _ALLOC, _LEASE = map(int, (Opcode.GET, Opcode.ALLOC, Opcode.BATCH_UPDATE_LEASE))
-_BATCH_ALLOC, _BATCH_UPDATE = int(Opcode.BATCH_ALLOC), int(Opcode.BATCH_UPDATE)
+_BATCH_ALLOC = int(Opcode.BATCH_ALLOC)
+_BATCH_UPDATE = int(Opcode.BATCH_UPDATE)
 LOOKUP_OPCODES = frozenset(
     map(int, (Opcode.IS_EXIST, Opcode.BATCH_IS_EXIST, Opcode.QUERY, Opcode.BATCH_QUERY))
 )
@@ -164,7 +165,8 @@ class FrameDecoder:
             data = bytes(self._buffer)
             self._buffer.clear()
         frames: list[Frame] = []
-        start, end = 0, len(data)
+        start = 0
+        end = len(data)
         self._needed_bytes = HEADER_BYTES
         while end - start >= HEADER_BYTES:
             kind, opcode, body_bytes, sequence, _crc = HEADER.unpack_from(data, start)

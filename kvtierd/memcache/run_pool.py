@@ -46,7 +46,8 @@ class Call(threading.Thread):
 
     def __init__(self, function: Callable[..., int], *arguments: int) -> None:
         super().__init__(daemon=True)
-        self._function, self._arguments = function, arguments
+        self._function = function
+        self._arguments = arguments
         self.result: int | None = None
 
     def run(self) -> None:

@@ -10,10 +10,18 @@ from kvtierd.memcache.framing import HEADER, HEADER_BYTES
 
 HELLO = struct.Struct("<4xB3xII")  # whether it reconnects, rank, world size
 UNSPECIFIED = 0xFFFF_FFFF
-SET, GET_PREFIX, CONTROL = 0, 2, 13
+SET = 0
+GET_PREFIX = 2
+CONTROL = 13
 # The operation of a control message is its first key.
-ADD, REMOVE, JOIN, LEAVE, REPORT, CONNECT_ACK = b"0", b"1", b"3", b"4", b"6", b"9"
-LINK_WANTED, LINK_CONNECTED = 1, 4
+ADD = b"0"
+REMOVE = b"1"
+JOIN = b"3"
+LEAVE = b"4"
+REPORT = b"6"
+CONNECT_ACK = b"9"
+LINK_WANTED = 1
+LINK_CONNECTED = 4
 PROVIDER_ROLE = b"\0"  # the last byte of a rank's description in JOIN and REPORT
 
 _START = struct.Struct("<Qq8sh")  # size, rank, request id, kind
@@ -66,7 +74,9 @@ def added_ranks(message: StoreMessage) -> set[int]:
     """The ranks that an ADD introduces, except those that have not described themselves yet."""
     if message.operation != ADD:
         return set()
-    value, offset, ranks = message.values[0], _COUNT.size, set()
+    value = message.values[0]
+    offset = _COUNT.size
+    ranks = set()
     try:
         for _ in range(_COUNT.unpack_from(value)[0]):
             rank, description_bytes = _RANK.unpack_from(value, offset)
@@ -96,7 +106,8 @@ def empty_provider(rank: int) -> bytes:
 
 
 def _read_list(data: bytes, offset: int) -> tuple[tuple[bytes, ...], int]:
-    items, (count,) = [], _COUNT.unpack_from(data, offset)
+    items = []
+    (count,) = _COUNT.unpack_from(data, offset)
     offset += _COUNT.size
     for _ in range(count):
         start = offset + _COUNT.size

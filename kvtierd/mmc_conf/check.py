@@ -204,11 +204,14 @@ def _span(spec: KeySpec) -> str:
 def _wrong_file(entry: ConfEntry, kind: FileKind) -> ConfProblem:
     other = KIND_NAMES[OTHER_KIND[kind]]
     if entry.key == META_STORE_URL:
-        effect, hint = "it is dropped here", f"write {LOCAL_STORE_URL}"
+        effect = "it is dropped here"
+        hint = f"write {LOCAL_STORE_URL}"
     elif entry.key.startswith("ubsio."):
-        effect, hint = "it does nothing here", f"move the line to {other}"
+        effect = "it does nothing here"
+        hint = f"move the line to {other}"
     else:
-        effect, hint = "MemCache refuses the file", f"move the line to {other}"
+        effect = "MemCache refuses the file"
+        hint = f"move the line to {other}"
     return ConfProblem(
         entry.line,
         entry.shown,

@@ -34,7 +34,8 @@ _JSON_PAIR = re.compile(rf'"([^"\\\n]*)"([ \t]*:[ \t]*)({_STRING}|[\w.+-]+)')
 
 def correct_conf(data: bytes, check: Check, kind: FileKind, version: MmcVersion) -> tuple[ConfProblem, ...]:
     """The problems of a conf file, with corrected lines where the intent is clear."""
-    problems, old = check(data), _lines(data)
+    problems = check(data)
+    old = _lines(data)
     wrong = {line for line, _ in _errors(problems)}
     new = [_conf_line(line, kind, version) if n in wrong else line for n, line in enumerate(old, 1)]
     return _attach(problems, old, new, check)
@@ -44,7 +45,8 @@ def correct_json(
     data: bytes, check: Check, kind: FileKind, version: MmcVersion, attributes: Mapping[str, Attribute]
 ) -> tuple[ConfProblem, ...]:
     """The problems of SGLang's JSON, with corrected lines where the intent is clear."""
-    problems, old = check(data), _lines(data)
+    problems = check(data)
+    old = _lines(data)
     if not old or not _errors(problems):
         return problems
     text = _JSON_TOKEN.sub(_json_token, "\n".join(old))
@@ -55,7 +57,8 @@ def correct_json(
         name = nearest(match[1], attributes, _TYPO_SIMILARITY) if match[1] in wrong else None
         if name is None:
             return match[0]
-        attribute, value = attributes[name], json.loads(match[3])
+        attribute = attributes[name]
+        value = json.loads(match[3])
         if not isinstance(value, str | int | float):
             return match[0]
         value = _value(attribute.spec, str(value), kind, version) if attribute.spec else str(value)

@@ -61,9 +61,11 @@ def detect_kind(data: bytes, name: str) -> str | None:
     text = unicodedata.normalize("NFKC", data.replace(b"\0", b"").decode("utf-8-sig", "ignore")).lower()
     lines = (" ".join(line.split()) for line in text.splitlines())
     text = "\n".join(line for line in lines if not line.startswith(("#", "//", ";")))
-    conf_keys, keys = set(_CONF_KEY.findall(text)), set(_LINE_KEY.findall(text))
+    conf_keys = set(_CONF_KEY.findall(text))
+    keys = set(_LINE_KEY.findall(text))
     # Settings may hold MemCache's keys as extras, and a conf file may have a stray [meta].
-    tables, is_toml = len(_TABLE.findall(text)), name.lower().endswith(".toml")
+    tables = len(_TABLE.findall(text))
+    is_toml = name.lower().endswith(".toml")
     if tables and (is_toml or tables + len(keys - conf_keys) > len(conf_keys)):
         return "settings"
     if conf_keys:

@@ -35,7 +35,10 @@ class Member:
 class _JsonError(Exception):
     def __init__(self, position: int, code: str, message: str, hint: str) -> None:
         super().__init__(message)
-        self.position, self.code, self.message, self.hint = position, code, message, hint
+        self.position = position
+        self.code = code
+        self.message = message
+        self.hint = hint
 
 
 def read_object(data: bytes) -> tuple[tuple[Member, ...], tuple[ConfProblem, ...]]:

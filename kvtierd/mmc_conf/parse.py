@@ -147,7 +147,8 @@ def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> ConfEnt
     if not equals:
         problems.append(_no_equals(number, text))
         return None
-    key, value = left.strip(" \t\r"), right.strip(" \t\r")
+    key = left.strip(" \t\r")
+    value = right.strip(" \t\r")
     if not key:
         problems.append(
             ConfProblem(

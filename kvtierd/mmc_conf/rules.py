@@ -85,7 +85,8 @@ class ConfView:
 
     def url(self, name: str) -> MmcUrl | None:
         """The value as an address, None when it is none. A bare metrics_url counts, as MemCache takes it."""
-        text, spec = self.text(name), find_key(self.kind, name)
+        text = self.text(name)
+        spec = find_key(self.kind, name)
         if text is None or spec is None:
             return None
         try:
@@ -133,7 +134,8 @@ def check_local_rules(view: ConfView, *, a3: bool) -> None:
     _check_required(view)
     _check_memory(view, a3=a3)
     _check_tls(view)
-    store, meta = view.url(LOCAL_STORE_URL), view.url(META_URL)
+    store = view.url(LOCAL_STORE_URL)
+    meta = view.url(META_URL)
     if store and meta and store.port == meta.port:
         _report_same_port(view, META_URL, LOCAL_STORE_URL, meta.port)
     if (
@@ -165,7 +167,8 @@ def _check_required(view: ConfView) -> None:
 
 
 def _check_thresholds(view: ConfView) -> None:
-    high, low = view.number(HIGH), view.number(LOW)
+    high = view.number(HIGH)
+    low = view.number(LOW)
     if high is None or low is None or low < high or not (1 <= high <= 99 and 1 <= low <= 98):
         return
     default = next((name for name in (HIGH, LOW) if name not in view.entries), None)
@@ -303,7 +306,8 @@ def _check_meta_details(view: ConfView) -> None:
             "set ock.mmc.kv_events.endpoint, or turn them off",
             "warning",
         )
-    watermark, high = view.number("ock.mmc.rewarm.dram_watermark"), view.number(HIGH)
+    watermark = view.number("ock.mmc.rewarm.dram_watermark")
+    high = view.number(HIGH)
     if watermark is not None and high is not None and 5 <= watermark <= high:
         view.report(
             "ock.mmc.rewarm.dram_watermark",
@@ -323,13 +327,15 @@ def _check_meta_details(view: ConfView) -> None:
 
 def _check_memory(view: ConfView, *, a3: bool) -> None:
     protocol = (view.text(PROTOCOL) or "").lower()
-    dram, hbm = view.size(DRAM), view.size(HBM)
+    dram = view.size(DRAM)
+    hbm = view.size(HBM)
     step_bytes = alignment_bytes(protocol, a3=a3)
     if protocol:
         for name in (DRAM, HBM, *MAX_OF.values()):
             _check_alignment(view, name, protocol, step_bytes, a3=a3)
     for name, limit_name in MAX_OF.items():
-        size, limit = view.size(name), view.size(limit_name)
+        size = view.size(name)
+        limit = view.size(limit_name)
         if size is None or limit is None:
             continue
         if align_up(size, step_bytes) > align_up(limit, step_bytes):
@@ -349,7 +355,8 @@ def _check_memory(view: ConfView, *, a3: bool) -> None:
 
 
 def _check_alignment(view: ConfView, name: str, protocol: str, step_bytes: int, *, a3: bool) -> None:
-    size, entry = view.size(name), view.entries.get(name)
+    size = view.size(name)
+    entry = view.entries.get(name)
     if not size or entry is None or size % step_bytes == 0:
         return
     rounded = format_mmc_size(align_up(size, step_bytes))

@@ -156,7 +156,8 @@ def _unknown(
 
 
 def _wrong_type(member: Member, attribute: Attribute) -> ConfProblem:
-    found, wanted = json_type_of(member.value), " or ".join(attribute.types)
+    found = json_type_of(member.value)
+    wanted = " or ".join(attribute.types)
     text = printable(str(member.value), 60)
     match attribute.types[0]:
         case "string" if found in {"integer", "number", "boolean"}:

@@ -73,7 +73,8 @@ def parse_url(text: str, schemes: tuple[str, ...], *, min_port: int = MIN_PORT) 
     example = _example(schemes)
     scheme, separator, rest = text.partition("://")
     if not separator:
-        scheme, rest = "", text
+        scheme = ""
+        rest = text
     if scheme not in schemes:
         said = f"has the scheme {scheme!r}" if scheme else "has no scheme"
         raise UrlError("url-scheme", f"{text!r} {said}; expected {example}", f"write {example}")

@@ -190,7 +190,8 @@ class _ValueCheck:
             )
 
     def _check_int(self) -> None:
-        low, high = self.spec.low, self.spec.high
+        low = self.spec.low
+        high = self.spec.high
         if not _INT.fullmatch(self.value):
             self.report(
                 "bad-int",

@@ -106,7 +106,8 @@ def _derived_layers(model: TextModel, count: int) -> list[Layer]:
     if model.name == "ministral":
         return ["window"] * count
     if model.name == "jamba":
-        period, offset = model.required("attn_layer_period"), model.optional("attn_layer_offset", minimum=0)
+        period = model.required("attn_layer_period")
+        offset = model.optional("attn_layer_offset", minimum=0)
         return ["full" if index % period == offset else "state" for index in range(count)]
     other: Layer = "state" if model.kind.state else "window"
     field = "full_attention_interval" if model.kind.state else "sliding_window_pattern"
@@ -166,7 +167,8 @@ def indexer_dim(model: TextModel) -> int:
 
 def head_shape(model: TextModel, index: int, layer: Layer) -> tuple[int, int, int]:
     """Key-value heads, elements of a key and elements of a value in one layer."""
-    heads, dim = _kv_heads(model), _head_dim(model)
+    heads = _kv_heads(model)
+    dim = _head_dim(model)
     if model.name in MIMO_V2:
         if layer == "full":
             return heads, dim, model.required("v_head_dim")
@@ -199,7 +201,8 @@ def _kv_heads(model: TextModel) -> int:
 def _head_dim(model: TextModel) -> int:
     if dim := model.optional("head_dim", "attention_head_dim"):
         return dim
-    hidden, heads = model.required("hidden_size", "n_embed"), model.required("num_attention_heads")
+    hidden = model.required("hidden_size", "n_embed")
+    heads = model.required("num_attention_heads")
     if hidden % heads:
         raise model.error(f"there is no head_dim, and {hidden} does not divide by {heads} heads")
     return hidden // heads
@@ -218,25 +221,32 @@ def state_bytes(model: TextModel, tensor_parallel: int) -> int:
             key_dim = field("linear_key_head_dim")
             values = field("linear_num_value_heads") * field("linear_value_head_dim")
             channels = 2 * field("linear_num_key_heads") * key_dim + values
-            kernel, matrix = field("linear_conv_kernel_dim"), values * key_dim
+            kernel = field("linear_conv_kernel_dim")
+            matrix = values * key_dim
         case "kda":
             dim = field("linear_attn_config.head_dim", "linear_head_dim")
             values = field("linear_attn_config.num_heads", "linear_num_heads") * dim
             kernel = field("linear_attn_config.short_conv_kernel_size", "linear_conv_kernel_dim")
-            channels, matrix = 3 * values, values * dim
+            channels = 3 * values
+            matrix = values * dim
         case "mamba" | "mamba2":
             if model.name == "nemotron_h":
                 channels = field("mamba_num_heads") * field("mamba_head_dim")
             else:
                 channels = model.optional("mamba_d_ssm") or field("mamba_expand") * field("hidden_size")
             size = field("mamba_d_state", "ssm_state_size")
-            kernel, matrix = field("mamba_d_conv", "conv_kernel"), channels * size
+            kernel = field("mamba_d_conv", "conv_kernel")
+            matrix = channels * size
             if model.kind.state == "mamba2":
                 channels += 2 * max(field("mamba_n_groups", "n_groups"), tensor_parallel) * size
         case "lightning":
-            channels, kernel, matrix = 0, 1, field("num_attention_heads") * _head_dim(model) ** 2
+            channels = 0
+            kernel = 1
+            matrix = field("num_attention_heads") * _head_dim(model) ** 2
         case "conv":
-            channels, kernel, matrix = field("conv_dim", "hidden_size"), field("conv_L_cache"), 0
+            channels = field("conv_dim", "hidden_size")
+            kernel = field("conv_L_cache")
+            matrix = 0
         case None:
             raise model.error("there are recurrent layers, which this family does not have")
     fp32 = model.kind.state == "kda" or model.get("mamba_ssm_dtype", "mamba_ssm_cache_dtype") == "float32"

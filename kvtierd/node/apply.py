@@ -88,7 +88,8 @@ class SettingsApplier:
         workers_in: Callable[[], Sequence[pb.GatewayWorker]] = tuple,
     ) -> None:
         self.node = node
-        self._on_plan, self._workers_in = on_plan, workers_in
+        self._on_plan = on_plan
+        self._workers_in = workers_in
         self._reload_lock = asyncio.Lock()
         self._adjustments = adjustments_file(
             node.state, lambda text: node.events.add("error", "policy.adjustments", text)
@@ -118,7 +119,8 @@ class SettingsApplier:
             KvtierError: as ``reload`` does.
         """
         async with self._reload_lock:
-            node, dies = self.node, self.seen_dies or 0
+            node = self.node
+            dies = self.seen_dies or 0
             settings = node.settings if self.accepted else self._requested
             with contextlib.nullcontext() if self.accepted else self._shown_in_status():
                 new = await self._new_plan(settings, node.plugins, None, restart_changed=restart_changed)
@@ -241,7 +243,8 @@ class SettingsApplier:
 
     async def _refuse_growth_without_pages(self, plan: NodePlan) -> None:
         """A member that left a running pool for a larger size would not come back."""
-        node, running = self.node, self._running_pool()
+        node = self.node
+        running = self._running_pool()
         if node.plan is None or running is None or plan.pool.capacity_bytes <= running.capacity_bytes:
             return
         if shortage := node.hugepages.problem:
@@ -361,10 +364,12 @@ class SettingsApplier:
 
     def _accept_earlier_forms(self, plan: NodePlan, settings: Settings, adjusted: Adjustments) -> NodePlan:
         """Marks the running units that differ from ``plan`` only by an upgrade, so that they keep running."""
-        node, before = self.node, self.node.plan
+        node = self.node
+        before = self.node.plan
         if before is None:
             return plan
-        planned, actual = self._running_digests(before), node.supervisor.running_digests()
+        planned = self._running_digests(before)
+        actual = node.supervisor.running_digests()
         up_to_date = {u.id: actual[u.id] for u in before.units if planned.get(u.id) == u.digest}
         # An earlier daemon did not store its settings, so only the files' times tell whether they are the same.
         same = settings == node.settings and (
@@ -443,7 +448,9 @@ class SettingsApplier:
         self._reported = set(found)
 
     async def _apply_plan(self, new: _Candidate, *, restart_changed: bool) -> pb.ReloadReply:
-        node, settings, plan = self.node, new.settings, new.plan
+        node = self.node
+        settings = new.settings
+        plan = new.plan
         if plan.emulated:
             await asyncio.to_thread(prepare_emulation, settings)
         await self._reserve(settings, plan)
@@ -459,7 +466,9 @@ class SettingsApplier:
         reply = self._describe(settings, plan, written)  # before the loop acts on the new plan
         node.joined = node.pool_members()
         self._handle_ssd_changes(new)
-        node.settings, node.plan, node.adjusted = settings, plan, new.adjusted
+        node.settings = settings
+        node.plan = plan
+        node.adjusted = new.adjusted
         self._gaps = new.gaps
         if self.accepted:
             node.plan_state = PlanState.INCOMPLETE if new.gaps else PlanState.COMPLETE
@@ -490,7 +499,8 @@ class SettingsApplier:
                 node.events.add("info", "ssd.on", f"the SSD {disk.name} is used again", unit=disk.unit)
             elif disk.off and not was_off:
                 node.events.add("error", "ssd.off", f"the pool runs without the SSD {disk.name}: {disk.off}")
-                found, owner = new.inventory.disk(disk.name), owners.get(disk.name, "")
+                found = new.inventory.disk(disk.name)
+                owner = owners.get(disk.name, "")
                 if (found.holds or found.used_by) and owner in node.supervisor.running_digests():
                     node.queue_restart(Restart(owner, "settings", disk.off, force=True))
 

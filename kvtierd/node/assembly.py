@@ -73,7 +73,8 @@ def make_toolchain(settings: Settings) -> Toolchain:
     scripts = resources.files("kvtierd.memcache")
     emulation = None
     if settings.node.series == "emulated":
-        root, driver = emulation_root(settings), locate_driver(cache_directory())
+        root = emulation_root(settings)
+        driver = locate_driver(cache_directory())
         emulation = Emulation(
             root=str(root),
             prefix=(sys.executable, "-P", "-m", "kvtierd.emulator.launch", "--root", str(root), "--"),
@@ -135,7 +136,8 @@ def prepare_emulation(settings: Settings) -> None:
     Raises:
         EmulatorError: no compiler, or it failed; or the emulation's directory cannot be used.
     """
-    root, cluster = emulation_root(settings), settings.cluster
+    root = emulation_root(settings)
+    cluster = settings.cluster
     if any(peer.address.startswith("127.") for peer in cluster.peers):  # its nodes are all on this machine
         share_memory(root, f"{cluster.name}-{cluster.port}")
     prepare(root, ensure_driver(cache_directory()).home)
@@ -236,7 +238,8 @@ def installed_engines(
         install = start.install if start.image else found.install_in(engine.python or default_python)
         if driver is None or install is None or driver.package not in install.packages:
             continue
-        python, version = install.python or start.python, install.packages[driver.package]
+        python = install.python or start.python
+        version = install.packages[driver.package]
         # Of the operator's variables only the search paths: the others may be secrets, or ask for a card.
         paths = {name: value for name, value in engine.env.items() if name in SEARCH_PATHS}
         env, _ = expand_references(with_npu_env({}, ascend_env(start, found), python), paths, start)

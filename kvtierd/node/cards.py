@@ -58,7 +58,9 @@ class Cards:
     def __init__(
         self, node: Node, view: HostView | None = None, now: Callable[[], float] = time.time
     ) -> None:
-        self._node, self._view, self._now = node, view or HostView(), now
+        self._node = node
+        self._view = view or HostView()
+        self._now = now
         self._reading: _Reading | None = None
         self._job = Job("cards before starts")
         self._asked_at: dict[str, tuple[str | None, float]] = {}  # unit -> its last run, and when
@@ -74,7 +76,8 @@ class Cards:
 
         ``due`` means that nothing else holds it back, so the cards must be read afresh.
         """
-        settings, plan = self._node.settings, self._node.plan
+        settings = self._node.settings
+        plan = self._node.plan
         self._waiting.pop(spec.id, None)
         if (
             plan is None
@@ -85,7 +88,8 @@ class Cards:
             return None
         if view.state is UnitState.FAILED or (view.next_try_in_seconds or 0.0) > AHEAD_SECONDS:
             return _READING  # counts only if an operator starts it in this very pass
-        now, reading = self._now(), self._reading
+        now = self._now()
+        reading = self._reading
         ended_at = view.last_exit.at_unix_seconds if view.last_exit else 0.0
         if view.state not in {
             UnitState.PLANNED,
@@ -142,7 +146,8 @@ class Cards:
         return 0 <= now - self._asked_at[view.id][1] < limit_seconds
 
     def _faults(self, spec: UnitSpec, reading: _Reading, *, freeing: bool) -> list[str]:
-        npus, own = reading.npus, reading.unit_pids.get(spec.id, frozenset())
+        npus = reading.npus
+        own = reading.unit_pids.get(spec.id, frozenset())
         ours = reading.owned_pids | own
         if freeing:
             npus = tuple(npu.model_copy(update={"hbm_used_bytes": None}) for npu in npus)

@@ -46,7 +46,8 @@ def sync_files(files: tuple[FileSpec, ...], *, dry_run: bool = False) -> list[st
     """
     changed = []
     for spec in files:
-        mode, account = int(spec.mode, 8), file_owner(spec.user)
+        mode = int(spec.mode, 8)
+        account = file_owner(spec.user)
         owner = account.owner if account else None
         content = spec.content
         if spec.secret:

@@ -30,7 +30,8 @@ def container_sections(settings: Settings) -> dict[str, MetaSettings | EngineSet
 
 async def container_problems(settings: Settings, view: HostView) -> dict[str, HostError]:
     """The first problem of each unit that has one. It takes as long as one question to a hung docker."""
-    sections, program = container_sections(settings), settings.node.container_client
+    sections = container_sections(settings)
+    program = settings.node.container_client
     checks = (asyncio.to_thread(_problem, section, program, view) for section in sections.values())
     found = await asyncio.gather(*checks)
     return {unit: problem for unit, problem in zip(sections, found, strict=True) if problem is not None}

@@ -8,7 +8,8 @@ from pathlib import Path
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import L3_DETACHED
 
-OPERATOR, POLICY = "an operator", "the policy"
+OPERATOR = "an operator"
+POLICY = "the policy"
 
 
 class DetachedEngines:

@@ -17,7 +17,8 @@ def page_refusals(plan: NodePlan) -> list[Refusal]:
 
 async def fitting_last_plan(settings: Settings, inventory: Inventory) -> NodePlan | None:
     """The last plan, if cards of it are missing, the settings ask for the same pages, and the host can spare them."""
-    last, pool = last_plan(settings, lambda _: None), settings.pool
+    last = last_plan(settings, lambda _: None)
+    pool = settings.pool
     if (
         last is None
         or len(inventory.npus) >= last.dies

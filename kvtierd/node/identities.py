@@ -72,7 +72,9 @@ class Identities:
         return found
 
     async def _sample(self, files: dict[str, dict[str, str]], user: str | None) -> None:
-        account, known, pipe = file_owner(user), self._stored.files, asyncio.subprocess.PIPE
+        account = file_owner(user)
+        known = self._stored.files
+        pipe = asyncio.subprocess.PIPE
         ids = [*account.owner, *account.process["extra_groups"]] if account else []
         command = (sys.executable, "-I", "-S", weight_samples.__file__)
         child = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=pipe)
@@ -112,7 +114,8 @@ class Identities:
 
         Raises ``UnitError`` if that identity is needed and lost.
         """
-        body, identity = json.dumps(call.body), self.started(spec).in_keys
+        body = json.dumps(call.body)
+        identity = self.started(spec).in_keys
         if IDENTITY_MARK in body and not identity:
             hint = f"kvtierctl restart {spec.id} starts it with its L3"
             raise UnitError(f"the keys of {spec.id} are not known", hint=hint, code="engine.keys-unknown")

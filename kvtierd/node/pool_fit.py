@@ -31,7 +31,8 @@ class PoolFit:
     """
 
     def __init__(self, node: Node, applier: SettingsApplier) -> None:
-        self._node, self._applier = node, applier
+        self._node = node
+        self._applier = applier
         self.job = Job("fit the plan to the pool")
         self._announced = (False, False)
         self._pages_to_release = False
@@ -45,7 +46,8 @@ class PoolFit:
 
     def round(self) -> None:
         """Tells the peers when this node's part of the pool starts or stops, and plans again if that is due."""
-        node, plan = self._node, self._node.plan
+        node = self._node
+        plan = self._node.plan
         if plan is None or plan.meta is None:
             return
         own = local_pool(node)
@@ -61,7 +63,8 @@ class PoolFit:
 
     def why_wait(self, spec: UnitSpec, view: UnitView | None) -> str | None:
         """Why the MetaService or a member of the pool may not start with the plan in force."""
-        node, plan = self._node, self._node.plan
+        node = self._node
+        plan = self._node.plan
         if plan is None or not (spec.kind in {"meta", "pool"} or spec.uses_pool):
             return None
         ceilings = running_ceilings(node)
@@ -81,7 +84,8 @@ class PoolFit:
     def why_unknown(self) -> str | None:
         """Why a member may not join the master's MetaService yet: no node has told with which ceilings it runs."""
         node = self._node
-        own, peers = local_pool(node), node.membership.peer_facts(math.inf).values()
+        own = local_pool(node)
+        peers = node.membership.peer_facts(math.inf).values()
         if not node.membership.clustered or own.members_run or own.meta_runs:
             return None
         if any(f.members_run or f.meta_runs for f in peers) or has_older_peers(node):
@@ -99,7 +103,8 @@ class PoolFit:
                 )
             self._error, self._retry_at = f" ({error.message})", time.monotonic() + RETRY_SECONDS
             return
-        self._error, self._pages_to_release = "", False
+        self._error = ""
+        self._pages_to_release = False
         if plan.pool.ceilings != before:
             node.events.add(
                 "info", "pool.ceilings", f"the pool takes {describe_ceilings(plan.pool.ceilings)}"

@@ -49,8 +49,11 @@ class Replanner:
         devices: Callable[[], frozenset[str]] = card_devices,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._node, self._applier, self._on_plan = node, applier, on_plan
-        self._list_devices, self._now = devices, now
+        self._node = node
+        self._applier = applier
+        self._on_plan = on_plan
+        self._list_devices = devices
+        self._now = now
         self._devices = devices()
         self._delay_seconds = FIRST_RETRY_SECONDS
         self._due_at = 0.0
@@ -83,7 +86,8 @@ class Replanner:
 
     def stop_waiting(self) -> None:
         """Stops waiting for more cards, because an operator's reload has succeeded with those that are there."""
-        self._expected_dies, self._wait_until = 1, 0.0
+        self._expected_dies = 1
+        self._wait_until = 0.0
 
     def why_wait(self) -> str | None:
         """Why pool holders and engines do not start yet: without cards they would use up their restarts."""

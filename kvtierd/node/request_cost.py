@@ -29,7 +29,8 @@ def failing_requests(
     """
     if before is None:
         return []
-    restarted, removed = {*changes.stale_units, *together}, set(changes.removed_units)
+    restarted = {*changes.stale_units, *together}
+    removed = set(changes.removed_units)
     engines = [unit.id for unit in before.units if unit.kind == "engine" and unit.id in restarted | removed]
     workers = before.gateway.workers if before.gateway else {}
     found = _gateway_outage(before, after, restarted)

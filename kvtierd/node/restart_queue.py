@@ -54,7 +54,8 @@ class Restart:
         return self.state in {"waiting", "running"}
 
     def end(self, state: Literal["done", "failed", "dropped"], detail: str) -> None:
-        self.state, self.detail = state, detail
+        self.state = state
+        self.detail = detail
 
     def describe(self) -> str:
         """Describes the request in one line: who asked, why, for what kind of restart, and how far it has come."""
@@ -159,7 +160,8 @@ class RestartQueue:
 
     def held_up(self) -> list[Restart]:
         """The requests that wait for more than their turn, which comes by itself after another restart or start."""
-        units, routing = self._units(), self._routing
+        units = self._units()
+        routing = self._routing
         if any(r.state == "running" for r in self.requests) or any(
             u.state is UnitState.STARTING or (routing is not None and routing.is_joining(u.id))
             for u in units.values()
@@ -189,7 +191,8 @@ class RestartQueue:
                 restart.detail = self._routing.why_not_our_turn()
             if restart.detail:
                 continue
-            restart.state, restart.began_seconds = "running", now_seconds
+            restart.state = "running"
+            restart.began_seconds = now_seconds
             restart.drain |= self._is_listed(unit.id)
             if restart.cause:
                 self._unproven.append(restart)
@@ -198,7 +201,8 @@ class RestartQueue:
 
     def why_wait(self, restart: Restart) -> str:
         """Returns why the restart may not begin now, or "" if it may."""
-        units, constraints = self._units(), self._constraints()
+        units = self._units()
+        constraints = self._constraints()
         unit = units.get(restart.unit)
         if unit is None or restart.force:
             return ""
@@ -228,7 +232,9 @@ class RestartQueue:
             why = _last_of_group(restart, units) or self._gateway_needs(unit.id, units)
         for other in self.requests:
             if why and other.unit == restart.unit and other.state == "running":
-                other.state, other.detail, other.budgeted = "waiting", why, False
+                other.state = "waiting"
+                other.detail = why
+                other.budgeted = False
         self._unproven = [r for r in self._unproven if r.state != "waiting"]
         return not why
 

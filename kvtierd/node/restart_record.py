@@ -30,7 +30,8 @@ class RestartRecord:
     """
 
     def __init__(self, node: Node, restart_changed: Callable[[NodePlan], None]) -> None:
-        self._node, self._restart_changed = node, restart_changed
+        self._node = node
+        self._restart_changed = restart_changed
         self._file = StateFile(node.runtime / RESTARTS.name, RESTARTS, node.events.damaged)
         self._saved = self._file.load(_parse, _Record({}, []))
         self._earlier_counts = self._saved.automatic
@@ -55,7 +56,8 @@ class RestartRecord:
 
     def _resume(self, plan: NodePlan) -> None:
         """Waits for the units that have the new settings, since those may be what keeps one from starting."""
-        node, changed = self._node, self._interrupted != _digests(plan)
+        node = self._node
+        changed = self._interrupted != _digests(plan)
         views = [view for view in node.supervisor.views() if view.state is not UnitState.STOPPED]
         if not changed and not all(view.started or view.state is UnitState.PLANNED for view in views):
             return

@@ -41,7 +41,8 @@ class SettingsWatch:
             await asyncio.wait_for(self._job.wait(), READ_SECONDS)
 
     async def _read(self) -> None:
-        node, before = self._node, self._written
+        node = self._node
+        before = self._written
         try:
             fingerprint = await asyncio.to_thread(fingerprint_of, node.settings_file)
             if fingerprint != self._fingerprint:

@@ -59,10 +59,12 @@ class _RunningTotal:
             if self.before is not None and raw >= self.before[0]:
                 # It never was a restart: the one value in between was wrong.
                 self.total = self.before[1] + (raw - self.before[0])
-                self.raw, self.before = raw, None
+                self.raw = raw
+                self.before = None
                 return "came back after a fall: the value in between was not counted"
             self.total += raw - self.raw
-            self.raw, self.before = raw, None
+            self.raw = raw
+            self.before = None
             return ""
         if raw > self.raw / 2:
             # A sum read while its parts changed. Counting resumes above the previous maximum.
@@ -166,7 +168,8 @@ class Counters:
         if restarted:  # counters that the new instance has not reported yet start from zero
             for name, counter in self._counters.items():
                 if name not in seen:
-                    counter.raw, counter.before = 0.0, None
+                    counter.raw = 0.0
+                    counter.before = None
         if seen != self._totals:  # the points of an idle source share one mapping
             self._totals = seen
         self._valid_values = dict(values) if self.flagged == flagged else None

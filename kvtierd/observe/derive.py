@@ -160,7 +160,8 @@ class _EngineHistory:
 
     def take(self, sample: EngineSample) -> int | None:
         """Records a new observation. Returns the tokens hit since the previous one, if known."""
-        observation, at_seconds = sample.observation, sample.engine.at_seconds
+        observation = sample.observation
+        at_seconds = sample.engine.at_seconds
         if observation is None or at_seconds is None or at_seconds == self._counters.at_seconds:
             return None
         values: dict[str, object] = {
@@ -172,7 +173,8 @@ class _EngineHistory:
             for bound, count in sorted((buckets or {}).items())[-MAX_BUCKETS:]:
                 values[_bucket_name(kind, bound)] = count
         increase = self._counters.take(at_seconds, sample.engine.instance, values, lazy={_FAILED_LOADS})
-        self._scraped_instance, self._newest = sample.engine.instance, observation
+        self._scraped_instance = sample.engine.instance
+        self._newest = observation
         hits = {tier: increase[f"{tier}_hit"] for tier in TIERS if f"{tier}_hit" in increase}
         for tier, tokens in hits.items():
             if tokens > 0:
@@ -242,7 +244,8 @@ class _AllocationFailures:
             return counters
         logged = log.failed_allocations if log else 0
         self._failed += logged - self._logged if log and log.readable else refused - self._refused
-        self._logged, self._refused = logged, refused
+        self._logged = logged
+        self._refused = refused
         return {**counters, "failed_allocations": min(refused, self._failed), "refused_allocations": refused}
 
 
@@ -264,7 +267,9 @@ class _PoolHistory:
         if sample.instance is None:
             return None
         if sample.instance != self._instance:
-            self._instance, self._answered, self._last = sample.instance, False, None
+            self._instance = sample.instance
+            self._answered = False
+            self._last = None
             self._answered_seconds, self._ssd = now_seconds, SsdHistory()
             self._failures = _AllocationFailures(sample.log)
         metrics = sample.metrics
@@ -288,17 +293,23 @@ class _PoolHistory:
         return self._ssd.apply(pool, metrics, self._counters, now_seconds)
 
     def _build(self, sample: PoolSample, now_seconds: float) -> PoolSnapshot:
-        state, metrics, last = sample.state, sample.metrics, self._last
+        state = sample.state
+        metrics = sample.metrics
+        last = self._last
         dram = metrics.media.get("dram") if metrics is not None else None
         capacity = used = stored = mean = None
         segments: tuple[SegmentSnapshot, ...] = ()
         if state is not None:
-            capacity, used = state.capacity.dram.total_bytes, state.capacity.dram.used_bytes
+            capacity = state.capacity.dram.total_bytes
+            used = state.capacity.dram.used_bytes
             segments = tuple(_segments(state, sample.owners))
         elif last is not None:
-            capacity, used, segments = last.capacity_bytes, last.used_bytes, last.segments
+            capacity = last.capacity_bytes
+            used = last.used_bytes
+            segments = last.segments
         elif dram is not None:
-            capacity, used = dram.capacity_bytes, dram.allocated_bytes
+            capacity = dram.capacity_bytes
+            used = dram.allocated_bytes
         if metrics is not None:
             stored = metrics.stored_keys
             in_use = dram.allocated_bytes if dram is not None else None
@@ -373,7 +384,8 @@ def _tiers(change: Change, unit: str, problems: list[str]) -> dict[Tier, TierWin
     """Token counts of the tiers that have any; implausible hit counts are dropped and added to ``problems``."""
     found: dict[Tier, TierWindow] = {}
     for tier in TIERS:
-        queries, hits = change.whole(f"{tier}_query"), change.whole(f"{tier}_hit")
+        queries = change.whole(f"{tier}_query")
+        hits = change.whole(f"{tier}_hit")
         if queries is None and hits is None:
             continue
         if queries is not None and hits is not None and hits > queries:

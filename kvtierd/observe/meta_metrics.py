@@ -114,7 +114,8 @@ def read_meta_metrics(text: str) -> MetaMetrics:
         else:
             counts[name] = counts.get(name, 0.0) + value
     if f"\n{PREFIX}alloc_operations_total " in text:  # only in 1.0, where keys and evictions are always 0
-        stored_keys, counts = None, {}
+        stored_keys = None
+        counts = {}
     counters = {
         ours: sum(counts[PREFIX + theirs] for theirs in names if PREFIX + theirs in counts)
         for ours, names in _COUNTERS.items()

@@ -289,7 +289,10 @@ class _MetaScraper:
         """Discards the metrics if the instance has changed."""
         instance = pool.instance if pool is not None else None
         if instance != self._instance:
-            self._instance, self.metrics, self.at_seconds, self.problem = instance, None, None, ""
+            self._instance = instance
+            self.metrics = None
+            self.at_seconds = None
+            self.problem = ""
 
     async def poll(self, client: MetaClient, clock: Callable[[], float]) -> None:
         instance = self._instance
@@ -304,7 +307,9 @@ class _MetaScraper:
                 self.problem = ": ".join(filter(None, (error.message, error.why)))
             return
         if instance == self._instance:  # it may have restarted during the scrape
-            self.metrics, self.at_seconds, self.problem = self._parsed[1], at_seconds, ""
+            self.metrics = self._parsed[1]
+            self.at_seconds = at_seconds
+            self.problem = ""
 
 
 class _MetaLogReader:

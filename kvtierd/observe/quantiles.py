@@ -25,12 +25,14 @@ def quantile(buckets: Mapping[float, float], share: float) -> float | None:
     if not counts or counts[-1] <= 0 or bounds[0] == math.inf:
         return None
     wanted = min(1.0, max(0.0, share)) * counts[-1]
-    lower, before = 0.0, 0.0
+    lower = 0.0
+    before = 0.0
     for bound, count in zip(bounds, counts, strict=True):
         if count >= wanted and count > before:
             if bound == math.inf:
                 return lower
             start = min(lower, bound)
             return min(bound, start + (bound - start) * max(0.0, wanted - before) / (count - before))
-        lower, before = bound, count
+        lower = bound
+        before = count
     return bounds[-1] if bounds[-1] != math.inf else lower

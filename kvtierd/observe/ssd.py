@@ -32,7 +32,8 @@ class SsdHistory:
         totals = {name: count for name, count in metrics.counters.items() if 0 <= count <= MAX_COUNT}
         mean_bytes = _ratio(totals.get("flushed_bytes"), totals.get("flushed_keys"))
         capacity_bytes = max(pool.capacity_bytes or 0, metrics.ssd.capacity_bytes or 0)
-        windows, hit_rates = {}, {}
+        windows = {}
+        hit_rates = {}
         for seconds, window in pool.windows.items():
             keys = None
             if (change := counters.over(seconds, now_seconds)) is not None:
@@ -59,7 +60,8 @@ class SsdHistory:
 
 def _lost_keys_per_second(change: Change, moves: Change | None) -> float | None:
     """Keys written, less the growth of the pool."""
-    asked, failed = change.rate("allocations"), change.rate("refused_allocations")
+    asked = change.rate("allocations")
+    failed = change.rate("refused_allocations")
     if moves is None or asked is None or failed is None:
         return None
     growth = (moves.increase["up"] - moves.increase["down"]) / moves.seconds

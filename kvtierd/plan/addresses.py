@@ -58,7 +58,8 @@ def plan_addresses(
         address=bind,
         setting="[meta] config_store_port",
     )
-    server_port, server_store_port = meta.port, meta.config_store_port
+    server_port = meta.port
+    server_store_port = meta.config_store_port
     metrics_port = meta.metrics_port or DEFAULT_METRICS_PORT
     if relay:
         server_port = _backend(

@@ -147,7 +147,9 @@ def engine_shares(
     """The engines' shares of a pool that they hold. ``ranks`` is by unit; ``dram_max_bytes`` is divided by ranks."""
     if pool.placement != "engine" or not pool.dram_bytes_per_provider:
         return ()
-    step, least, ceiling = pool.alignment_bytes, pool.dram_bytes_per_provider, pool.ceilings.rank_bytes
+    step = pool.alignment_bytes
+    least = pool.dram_bytes_per_provider
+    ceiling = pool.ceilings.rank_bytes
     most = max(least, align_down(min((dram_max_bytes or 0) // pool.providers, ceiling), step))
 
     def share(unit: str, count: int) -> EngineShare:

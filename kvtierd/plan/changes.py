@@ -61,7 +61,8 @@ def compare_plans(
         blocks = "lost"
         why = f"the other nodes drop the memory of {', '.join(holding)} when this node's endpoint restarts"
     if blocks != "lost" and META_ID in stale and purge_on_unclean and not quiesced:
-        blocks, why = "lost", "the MetaService restarts with no endpoint holding requests back meanwhile"
+        blocks = "lost"
+        why = "the MetaService restarts with no endpoint holding requests back meanwhile"
     return Changes(
         new_units=[unit for unit in new if unit not in old],
         removed_units=removed,

@@ -53,7 +53,8 @@ def with_card_remarks(
     """Adds what is wrong with the cards now, and refuses containers that would collide on a die."""
     if plan.emulated:
         return plan
-    npus, units = inventory.npus, []
+    npus = inventory.npus
+    units = []
     notes = [Note(code="card.unknown", message=text) for text in inventory.npu_problems]
     for unit in plan.units:
         faults = start_faults(unit, settings, npus, inventory.npu_processes, owned_pids, owned_pids)

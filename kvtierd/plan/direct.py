@@ -114,7 +114,8 @@ def uses_alias(settings: Settings, version: str) -> bool:
 
 def check_direct(settings: Settings, version: str, remarks: Remarks) -> None:
     """Refuses settings that are unsafe or cannot work without the endpoint."""
-    cluster, meta = settings.cluster, settings.meta
+    cluster = settings.cluster
+    meta = settings.meta
     _check_tls(settings, remarks)
     if not is_direct_cluster(settings):
         return

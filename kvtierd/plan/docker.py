@@ -254,7 +254,8 @@ def container_env(env: Mapping[str, str], devices: Sequence[int]) -> dict[str, s
     The host's numbers would name other dies there, or none. The variable is left out unless it gives an order:
     vllm-ascend on a 950 takes its values for physical ids.
     """
-    result, ordered = dict(env), sorted(devices)
+    result = dict(env)
+    ordered = sorted(devices)
     inside = [ordered.index(device) for device in devices]
     if inside != list(devices) and env.get(_VISIBLE_DEVICES) == ",".join(map(str, devices)):
         del result[_VISIBLE_DEVICES]

@@ -69,7 +69,8 @@ def _first_prefill(node: NodeContext, plugin: str) -> PrefillEngine | None:
 
 def _inventory(node: NodeContext, engine: EngineSettings) -> Inventory:
     """For an engine in an image, ``install_in`` answers with what the image has."""
-    inventory, install = node.inventory, node.start_of(engine).install
+    inventory = node.inventory
+    install = node.start_of(engine).install
     return inventory.model_copy(update={"memcache": (install, *inventory.memcache)}) if install else inventory
 
 
@@ -135,7 +136,8 @@ def _nic_of_this_node(node: NodeContext) -> str | None:
 
 def _engine_env(node: NodeContext, engine: EngineSettings, protocol: str) -> dict[str, str]:
     """What MemCache needs in an engine. An image has a CANN and a wheel of its own."""
-    start, install = node.start_of(engine), node.install
+    start = node.start_of(engine)
+    install = node.install
     if start.image and node.settings.meta.runtime == "wheel" and (start.install or not node.emulated):
         install = start.install
     env = memcache_env(node.toolchain, node.series, protocol, ascend_env(start, node.inventory), install)

@@ -21,8 +21,10 @@ from kvtierd.plan.units import engine_id
 
 def in_its_environment(node: NodeContext, planned: PlannedEngine) -> PlannedEngine:
     """The engine with its whole environment and its home. What is missing or unexpected becomes a note."""
-    engine, launch = planned.settings, planned.launch
-    start, env = node.start_of(engine), launch.env
+    engine = planned.settings
+    launch = planned.launch
+    start = node.start_of(engine)
+    env = launch.env
     where = start.image or "this host"
 
     def note(code: str, text: str) -> None:

@@ -144,7 +144,8 @@ def argument_problems(
 
 def _parse_options(words: Sequence[str], known: dict[str, EngineOption]) -> Iterator[tuple[str, list[str]]]:
     """Options with their values. ``--a_b=1``, ``--a.key 1`` and an unambiguous abbreviation count as the option."""
-    name, values = "", list[str]()
+    name = ""
+    values = list[str]()
     for word in words:
         if re.match(r"--[A-Za-z]", word) or word in known:
             if name:

@@ -35,7 +35,8 @@ from kvtierd.settings import EngineSettings
 def _command(
     planned: PlannedEngine, toolchain: Toolchain, directories: tuple[str, ...], resources: Resources
 ) -> tuple[str, ...]:
-    engine, launch = planned.settings, planned.launch
+    engine = planned.settings
+    launch = planned.launch
     if engine.runner == "host":
         return launch.argv
     directories = (*directories, *filter(None, [planned.home]))
@@ -233,7 +234,8 @@ def engine_unit(
 
     ``directories`` are kvtierd's own that a container must see.
     """
-    launch, engine = planned.launch, planned.settings
+    launch = planned.launch
+    engine = planned.settings
     files: tuple[FileSpec, ...] = launch.files
     return UnitSpec(
         id=engine_id(engine.name),

@@ -155,7 +155,8 @@ def expand_references(
     env: Mapping[str, str], referring: Mapping[str, str], start: StartEnvironment
 ) -> tuple[dict[str, str], list[str]]:
     """``env`` with these search paths, expanded as a shell would. Also returns the entries that had to be left out."""
-    result, unknown = dict(env), []
+    result = dict(env)
+    unknown = []
     for name, text in referring.items():
         values = merge_env(start.env, result)
         entries = []

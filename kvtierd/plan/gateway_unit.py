@@ -159,7 +159,8 @@ def _plan_workers(
     workers = {}
     excluded = {engine_id(e.name): "it is left out of the plan" for e in node.engines}
     for planned in engines:
-        engine, unit_id = planned.settings, engine_id(planned.settings.name)
+        engine = planned.settings
+        unit_id = engine_id(planned.settings.name)
         local_only = bool(remote) and is_loopback(engine.host)
         name = served.names.get(engine.name, "")
         why = _why_no_worker(planned, settings.model, disaggregated=disaggregated)

@@ -20,7 +20,8 @@ def short_hash(*values: object) -> str:
 
 def plan_keys(engine: EngineSettings, model_link: str, launch: EngineLaunch, say: Remarks) -> KeyPlan | None:
     """``None`` for an engine whose KV no other gets, or whose keys name its weights without kvtierd."""
-    inputs, stated = launch.kv_inputs, engine.weights_id or ""
+    inputs = launch.kv_inputs
+    stated = engine.weights_id or ""
     texts = " ".join((*launch.argv, *launch.env.values()))
     risk = f"engine {engine.name}: it may get the blocks of other weights and answer wrongly, since"
     if inputs is None and launch.clients != 0:

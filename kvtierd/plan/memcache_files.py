@@ -63,7 +63,8 @@ class MemcacheConf:
     @property
     def meta(self) -> MetaConf:
         """The configuration of the MetaService, with its bind addresses."""
-        meta, pool = self.settings.meta, self.settings.pool
+        meta = self.settings.meta
+        pool = self.settings.pool
         high, low = eviction_thresholds(pool, self.ssd, self.adjustments)
         return MetaConf(
             meta_service_url=self.address.server_meta_url,

@@ -125,7 +125,8 @@ class NodeContext:
         return guess.series
 
     def _memcache_version(self) -> str:
-        meta, start = self.settings.meta, self.start_of(self.settings.meta)
+        meta = self.settings.meta
+        start = self.start_of(self.settings.meta)
         install = self.install
         if self.meta_in_container:
             install = start.install if meta.runtime == "wheel" else None

@@ -149,7 +149,11 @@ def _plan(
         files = memcache.files(node.remarks, a3=node.series == "A3")
         units = _memcache_units(node, memcache, hugepages=hugepages.pages > 0)
     else:
-        pool, hugepages, memcache, files, units = PoolPlan(), HugepagePlan(), None, [], []
+        pool = PoolPlan()
+        hugepages = HugepagePlan()
+        memcache = None
+        files = []
+        units = []
         node.remarks.note("pool.none", "the settings have no [pool]: the engines run without MemCache")
     engines, left_out = _engines(node, memcache, skipped_engines)
     files += [file for engine in engines for file in engine.launch.files]
@@ -321,7 +325,9 @@ def _client_dependencies(node: NodeContext) -> tuple[str, ...]:
 
 def _memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: bool) -> list[UnitSpec]:
     """The endpoint, the MetaService and the pool holders."""
-    address, pool, tls = memcache.address, memcache.pool, memcache.tls
+    address = memcache.address
+    pool = memcache.pool
+    tls = memcache.tls
     units: list[UnitSpec] = []
     launcher = memcache_launcher(
         node.settings.meta,
@@ -380,7 +386,8 @@ def _engines(
     node: NodeContext, memcache: MemcacheConf | None, skipped: AbstractSet[str]
 ) -> tuple[list[PlannedEngine], dict[str, str]]:
     """Calls the drivers and claims the engines' ports. Also returns the engines that are left out, with the reason."""
-    engines, left_out = [], {}
+    engines = []
+    left_out = {}
     for engine in node.engines:
         if engine.name in skipped:
             continue
@@ -399,7 +406,8 @@ def _engines(
                 f"engine {engine.name} uses the pool, but the settings have no [pool]",
                 'add [pool] with dram, or turn the engine\'s L3 off (l3 = "off" in args for the bundled drivers)',
             )
-        unit, setting = engine_id(engine.name), f"[[engine]] {engine.name}: port"
+        unit = engine_id(engine.name)
+        setting = f"[[engine]] {engine.name}: port"
         if planned.launch.serves_http:
             node.ports.claim(planned.context.port, unit, "HTTP API", address=engine.host, setting=setting)
         for purpose, port in planned.launch.extra_ports.items():

@@ -39,7 +39,8 @@ def read_samples(metrics_text: str, names: Collection[str]) -> dict[str, list[Sa
     text = f"\n{metrics_text}"
     samples: dict[str, list[Sample]] = {}
     for name in names:
-        start, at = f"\n{name}", 0
+        start = f"\n{name}"
+        at = 0
         while (at := text.find(start, at)) >= 0:
             after = at + len(start)
             if text[after : after + 1] in {"{", " ", "\t", "\n", ""}:  # else it is a longer name

@@ -18,7 +18,9 @@ from kvtierd.settings import Settings
 
 DIRECTORY: Final = "memcache-tls"  # in the runtime directory
 LIBRARIES: Final = ("libssl.so", "libcrypto.so")
-CA, CERT, KEY = "ca.pem", "node.pem", "node.key"
+CA = "ca.pem"
+CERT = "node.pem"
+KEY = "node.key"
 
 OPENSSL: Final = "openssl"  # the libraries' directory in it
 
@@ -30,7 +32,8 @@ def plan_tls(settings: Settings, version: str, node: str) -> MemcacheTls | None:
     """This node's TLS files; ``None`` without ``[meta] tls``."""
     if not settings.meta.tls or settings.meta.endpoint == "relay":
         return None  # with the endpoint it is refused
-    files, cluster = settings.cluster.tls, settings.cluster.name
+    files = settings.cluster.tls
+    cluster = settings.cluster.name
     http = HttpTls(ca=files.ca, cert=files.cert, key=files.key, server_name=f"{node}.{cluster}.kvtierd")
     return MemcacheTls(
         directory=f"{settings.paths.runtime}/{DIRECTORY}",

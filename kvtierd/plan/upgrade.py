@@ -25,7 +25,8 @@ def accept_earlier_forms(
     upgraded = plan.made_by != before.made_by
 
     def earlier_digest(unit: UnitSpec) -> str:
-        old, running = before.unit(unit.id), up_to_date.get(unit.id, unit.digest)
+        old = before.unit(unit.id)
+        running = up_to_date.get(unit.id, unit.digest)
         if old is None or running == unit.digest:
             return ""
         accepted = old.earlier_digest == running

@@ -48,7 +48,11 @@ class NodeActions:
         l3: L3Control,
         newest: Callable[[], Snapshot | None],
     ) -> None:
-        self._node, self._applier, self._pool, self._l3, self._newest = node, applier, pool, l3, newest
+        self._node = node
+        self._applier = applier
+        self._pool = pool
+        self._l3 = l3
+        self._newest = newest
         # Makes request tokens unique even if proposal numbers start again after a restart.
         self._nonce = secrets.token_hex(4)
 

@@ -191,7 +191,8 @@ class PolicyController:
             await self._save()
 
     async def _handle(self, proposal: Proposal) -> None:
-        node, unit = self._node, proposal.target if self._node.view(proposal.target) is not None else ""
+        node = self._node
+        unit = proposal.target if self._node.view(proposal.target) is not None else ""
         reason = f"{proposal.rule}: {proposal.reason}"
         if proposal.is_advice:
             node.events.add(

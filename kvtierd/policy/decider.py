@@ -144,7 +144,8 @@ class Decider:
     def _evaluate(
         self, rule: Rule, finding: Finding, snapshot: Snapshot, context: DecisionContext
     ) -> Explanation:
-        now, name = snapshot.now_seconds, finding.name
+        now = snapshot.now_seconds
+        name = finding.name
         if finding.state in {"unknown", "clear"}:
             self._since.pop(name, None)
             if finding.state == "clear" and name in self.limits.advice:
@@ -219,7 +220,8 @@ class Decider:
 
         Returns "" or why the state is unreadable; actions are then suspended for one cool-down.
         """
-        limits, last = Limits(self.policy), None
+        limits = Limits(self.policy)
+        last = None
         try:
             limits.restore(stored["limits"])
             history = ActionHistory.restore(stored)
@@ -232,7 +234,9 @@ class Decider:
         except (KeyError, TypeError, ValueError, AttributeError, StateError) as error:
             self.limits.quiet_until_seconds = now_seconds + self.policy.cooldown
             return f"what was decided before cannot be read, so nothing is done for a while: {error}"
-        self.limits, self._history, self.last = limits, history, last
+        self.limits = limits
+        self._history = history
+        self.last = last
         return ""
 
 

@@ -151,7 +151,8 @@ class Executor:
 
     async def _set_thresholds(self, wanted: SetThresholds) -> str:
         before = self._actions.adjustments()
-        high, low = wanted.high_percent, wanted.low_percent
+        high = wanted.high_percent
+        low = wanted.low_percent
         if not 0 < low < high < 100:
             raise ActionError(f"{high}/{low} are not valid thresholds", code="act.thresholds")
         seen = self._pool()
@@ -173,7 +174,8 @@ class Executor:
         if answer is not None:
             await self._roll_back(back, f"the MetaService refused the thresholds {high}/{low}")
             raise UndoneError(f"the MetaService refused the thresholds {high}/{low}")
-        was, use = _use_percent(seen), _use_percent(self._pool())
+        was = _use_percent(seen)
+        use = _use_percent(self._pool())
         if use is None or was is None:
             return f"written; that {high}/{low} are in force cannot be seen: the use of the pool is not known"
         if use > high + 1:

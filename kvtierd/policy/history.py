@@ -74,7 +74,8 @@ class ActionHistory:
         elif isinstance(action, AttachL3) and action.engine in self.detached:
             self.detached[action.engine] = Detached(now, self.detached[action.engine].times, attached=True)
         elif isinstance(action, SetThresholds) and proposal.direction == "lower":
-            self.refused_high_percent, self.refused_at_seconds = int(proposal.numbers["high_percent"]), now
+            self.refused_high_percent = int(proposal.numbers["high_percent"])
+            self.refused_at_seconds = now
         elif (
             isinstance(action, AddHolder | ResizeEngine)
             and (rate := proposal.numbers.get("hit_rate")) is not None
@@ -151,7 +152,8 @@ class ActionHistory:
         )
         if stored["refused"] is not None:
             high, at = stored["refused"]
-            history.refused_high_percent, history.refused_at_seconds = int(high), float(at)
+            history.refused_high_percent = int(high)
+            history.refused_at_seconds = float(at)
         return history
 
 

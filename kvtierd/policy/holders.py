@@ -124,7 +124,8 @@ class PoolSizer:
         """
         async with self._lock:
             actions = self._actions
-            adjusted, before_bytes = actions.adjustments().engine_bytes.get(unit), actions.planned_bytes(unit)
+            adjusted = actions.adjustments().engine_bytes.get(unit)
+            before_bytes = actions.planned_bytes(unit)
             instance = (now := actions.unit(unit)) and now.instance
             await actions.adjust(lambda a: a.with_engine_bytes(unit, dram_bytes))
             try:

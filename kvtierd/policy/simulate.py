@@ -66,7 +66,9 @@ def replay(
     decider = Decider(policy)
     decided: list[Simulated] = []
     kept_back: dict[str, dict[str, int]] = {}
-    count, first, last = 0, None, None
+    count = 0
+    first = None
+    last = None
     for snapshot in snapshots:
         count += 1
         first = snapshot.now_seconds if first is None else first

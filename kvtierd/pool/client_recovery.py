@@ -124,7 +124,8 @@ class ClientRecovery:
         holder_seconds = (
             DIRECT_HOLDER_DEADLINE_SECONDS if meta.epoch and not meta.instance else HOLDER_DEADLINE_SECONDS
         )
-        missing, overdue = {}, {}
+        missing = {}
+        overdue = {}
         for unit, client in clients.items():
             run = (unit, client.instance)
             expected = (
@@ -142,7 +143,8 @@ class ClientRecovery:
             late = not client.follows or now_seconds - missing[run] >= deadline_seconds
             if (meta.up and late) or (client.fenced and client.holder):
                 overdue[unit] = why
-        self._missing_since, self.overdue = missing, overdue
+        self._missing_since = missing
+        self.overdue = overdue
         self.awaited = frozenset(unit for unit, _ in missing if unit not in overdue)
         if meta.up and not self.awaited:
             self._already_unlinked = frozenset(

@@ -287,7 +287,8 @@ class TierKeeper:
         self._purge_ended()
 
     def _report_change(self, now_seconds: float) -> None:
-        before, now = self._view, self._machine.view
+        before = self._view
+        now = self._machine.view
         joining = (before.state, now.state, now.phase) == ("joinable", "pool_ready", "serving")
         if not joining:
             self._steady_seconds = now_seconds

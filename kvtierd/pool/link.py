@@ -47,10 +47,13 @@ class PoolLink:
 
     async def follow_plan(self) -> None:
         """Makes keeper and endpoint client for the plan in force. They are kept if the plan changes nothing for them."""
-        node, plan, settings = self._node, self._node.plan, self._node.settings
+        node = self._node
+        plan = self._node.plan
+        settings = self._node.settings
         if plan is None:
             return
-        meta, relay = plan.unit(META_ID), plan.unit(ENDPOINT_ID) is not None
+        meta = plan.unit(META_ID)
+        relay = plan.unit(ENDPOINT_ID) is not None
         expected = ExpectedPool(plan.pool.capacity_bytes, plan.pool.providers, plan.pool.alignment_bytes)
         purge = settings.pool.purge_on_unclean
         address = plan.meta and (plan.meta.server_meta_url, plan.meta.metrics_url)
@@ -160,7 +163,8 @@ class PoolLink:
         """Says why the pool is not ready, and what only an operator can do about it."""
         if not self.is_unready:
             return []
-        plan, found = self._node.plan, [self.tier.describe()]
+        plan = self._node.plan
+        found = [self.tier.describe()]
         if self.tier.state != "meta_up" or plan is None:
             return found
         found += [
@@ -195,7 +199,8 @@ def _purge_command(settings: Settings, meta: UnitSpec) -> tuple[str, ...]:
     """
     container = container_of(meta.argv)
     if container is not None:
-        tools, python = make_toolchain(settings), settings.meta.python or IMAGE_PYTHON
+        tools = make_toolchain(settings)
+        python = settings.meta.python or IMAGE_PYTHON
         inside = exec_argv(
             tools, name=container[0], variables=("MMC_LOCAL_CONFIG_PATH",), command=(python, purge_script())
         )

@@ -27,7 +27,8 @@ class PoolMemory:
     """
 
     def __init__(self, node: Node, recovery: ClientRecovery, files: HugepageFiles | None = None) -> None:
-        self._node, self._files = node, files or HugepageFiles()
+        self._node = node
+        self._files = files or HugepageFiles()
         self._recovery = recovery
         self.note = ""
         self._compaction = Job("compact memory")
@@ -61,12 +62,14 @@ class PoolMemory:
 
     def round(self, plan: NodePlan) -> None:
         """Once all providers have joined, compares the hugepages that they took with the pool's size."""
-        node, in_engines = self._node, plan.pool.placement == "engine"
+        node = self._node
+        in_engines = plan.pool.placement == "engine"
         providers = [u.id for u in plan.units if u.kind == "pool" or (in_engines and u.uses_pool)]
         instances = [view.instance if (view := node.view(unit)) and view.pid else None for unit in providers]
         if instances == self._checked:
             return
-        self.note, self._checked = "", []
+        self.note = ""
+        self._checked = []
         if not plan.hugepages.pages:
             return
         used_bytes = sum(self._files.read(size, None).committed * size for size in self._files.sizes_bytes())
@@ -77,7 +80,8 @@ class PoolMemory:
         if not {c.instance for c in clients if c.linked or c.ranks}.issuperset(instances):
             return
         self._checked = instances
-        taken_bytes, pool_bytes = used_bytes - self._others_bytes, total_bytes(plan.pool)
+        taken_bytes = used_bytes - self._others_bytes
+        pool_bytes = total_bytes(plan.pool)
         if taken_bytes < pool_bytes:
             self.note = (
                 f"the pool of {format_size(pool_bytes)} took only {format_size(taken_bytes)} of hugepages: the rest is"

@@ -23,7 +23,9 @@ class TierMonitor:
     """Drives the tier keeper on the master; on other nodes it only refreshes the endpoint's status."""
 
     def __init__(self, node: Node, pool: PoolLink, mastership: Mastership) -> None:
-        self._node, self._pool, self._mastership = node, pool, mastership
+        self._node = node
+        self._pool = pool
+        self._mastership = mastership
         self._meta_instance: str | None = None
         self._next_seconds = 0.0
         self._ranks = RankWatch(node, pool)
@@ -46,10 +48,13 @@ class TierMonitor:
         await self._sample()
 
     async def _sample(self) -> None:
-        node, link, keeper = self._node, self._pool, self._pool.keeper
+        node = self._node
+        link = self._pool
+        keeper = self._pool.keeper
         if keeper is None:
             return
-        membership, mastership = node.membership, self._mastership
+        membership = node.membership
+        mastership = self._mastership
         if membership.clustered and not membership.is_master:
             await link.refresh()
             return  # only the master manages the tier

@@ -37,7 +37,9 @@ class RankRelease:
     """
 
     def __init__(self, node: Node, pool: PoolLink, mastership: Mastership) -> None:
-        self._node, self._pool, self._mastership = node, pool, mastership
+        self._node = node
+        self._pool = pool
+        self._mastership = mastership
         self._job = Job("release ranks")
         self._released_for: object = None
         self._runs: set[tuple[str, str | None]] = set()
@@ -72,7 +74,8 @@ class RankWatch:
     """Follows the ranks on the master, for what the start condition cannot reach: foreign providers and absent clients."""
 
     def __init__(self, node: Node, pool: PoolLink) -> None:
-        self._node, self._pool = node, pool
+        self._node = node
+        self._pool = pool
         self._present: set[int] = set()
         self._unknown: set[int] = set()
         self._seen: set[int] = set()
@@ -104,7 +107,8 @@ class RankWatch:
         came_back = recovering or cluster.unconnected_links - self._unconnected_links > len(providers)
         stale = self._missed_a_provider & (came if came_back else lost)
         self._missed_a_provider -= came
-        self._present, self._unconnected_links = present, cluster.unconnected_links
+        self._present = present
+        self._unconnected_links = cluster.unconnected_links
         self._seen |= present
         self._providers |= providers
         if stale and (keeper := self._pool.keeper) is not None:
@@ -152,7 +156,8 @@ async def _try_release(plan: NodePlan, only: Collection[int] = ()) -> str:
     """Has the pool's clients unmap all unused ranks. Returns why that failed, or an empty string."""
     assert plan.meta is not None
     url = plan.meta.client_config_store_url
-    address, files = urllib.parse.urlsplit(url), plan.tls
+    address = urllib.parse.urlsplit(url)
+    files = plan.tls
     host = plan.direct.addresses[plan.direct.master] if plan.direct else address.hostname
     try:
         tls = tls_context(url, TlsFiles(files.ca, files.cert, files.key, "")) if files else None

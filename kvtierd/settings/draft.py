@@ -71,7 +71,8 @@ class Draft:
         """Applies the suggestion for this line if the file is then TOML up to and including it."""
         if self._attempts_left <= 0 or number in self.rewrites:
             return False
-        before, was_valid = self._lines[number - 1], not isinstance(self.parse(), SyntaxFault)
+        before = self._lines[number - 1]
+        was_valid = not isinstance(self.parse(), SyntaxFault)
         if not self._replace(number):
             return False
         after = self.parse()

@@ -156,7 +156,8 @@ def _check_values(
     merged = _Merged()
     for name, draft in drafts.items():
         merged.add_file(name, draft.text)
-    settings, details = None, list(_paste_marks(merged.values, ()))
+    settings = None
+    details = list(_paste_marks(merged.values, ()))
     try:
         settings = _validate(merged.values, environment)
     except ValidationError as error:
@@ -168,7 +169,8 @@ def _check_values(
 
 def _per_dotted_key(detail: ErrorDetails) -> Iterator[ErrorDetails]:
     """TOML reads unquoted ``ock.mmc.a`` and ``ock.mmc.b`` as one table ``ock``; each line needs its own hint."""
-    loc, table = detail["loc"], detail["input"]
+    loc = detail["loc"]
+    table = detail["input"]
     if isinstance(table, dict) and table and _entry_path(loc) != _key_path(loc):
         for key, value in table.items():
             yield from _per_dotted_key({**detail, "loc": (*loc, key), "input": value})
@@ -244,7 +246,8 @@ class _Merged:
         file_path: KeyPath,
     ) -> None:
         for key, value in new.items():
-            target, source = (*into_path, key), (*file_path, key)
+            target = (*into_path, key)
+            source = (*file_path, key)
             self._origin[target] = (file, line_of(lines, source))
             if isinstance(value, dict) and isinstance(into.get(key), dict):
                 self._merge(target, into[key], value, file, lines, source)
@@ -286,9 +289,11 @@ def _read(file: Path) -> tuple[Draft | None, list[SettingsProblem]]:
     except TextFileError as error:
         code, message, hint = _FILE_CODES.get(error.kind, "unreadable-file"), error.problem, error.hint
         if error.kind == "missing":
-            message, hint = "the file does not exist", "examples are in examples/ and in kvtierd.toml(5)"
+            message = "the file does not exist"
+            hint = "examples are in examples/ and in kvtierd.toml(5)"
         return None, [SettingsProblem(name, error.line, None, code, message, hint)]
-    draft, problems = Draft(text if "\n" in text else text.replace("\r", "\n")), []
+    draft = Draft(text if "\n" in text else text.replace("\r", "\n"))
+    problems = []
     for fault in draft.correct_syntax():
         hint = _rewrite_hint(draft.rewrites.get(fault.line, Rewrite(None, "")))
         hint = hint or next(advice for word, advice in _SYNTAX_HINTS.items() if word in fault.message)
@@ -367,15 +372,20 @@ def _explain(detail: ErrorDetails, merged: _Merged, environment: Mapping[str, st
     file, line = merged.origin(_entry_path(detail["loc"]))
     variable = "KVTIERD_" + "__".join(str(p) for p in path).upper()
     if variable in environment:
-        file, line = f"environment variable {variable}", None
+        file = f"environment variable {variable}"
+        line = None
     key = ".".join(str(p) for p in path) or None
     kind = detail["type"]
-    code, message, hint = "invalid-value", detail["msg"], _hint_for(field, path)
+    code = "invalid-value"
+    message = detail["msg"]
+    hint = _hint_for(field, path)
     if kind == "extra_forbidden":
-        code, message = "unknown-key", f"unknown key {path[-1]!r}"
+        code = "unknown-key"
+        message = f"unknown key {path[-1]!r}"
         hint = _unknown_hint(str(path[-1]), parent)
     elif kind == "missing":
-        code, message = "missing-key", f"the key {path[-1]!r} is missing"
+        code = "missing-key"
+        message = f"the key {path[-1]!r} is missing"
     elif kind == "value_error":
         message = detail["msg"].removeprefix("Value error, ")
     elif kind in {"literal_error", "enum"}:
@@ -384,7 +394,8 @@ def _explain(detail: ErrorDetails, merged: _Merged, environment: Mapping[str, st
         message = "must be a list of tables"
         hint = f"begin each with the line [[{key}]], and give its name with the key name below that"
     elif _entry_path(detail["loc"]) != path:
-        message, hint = f"the value of {detail['loc'][len(path)]!r} must be text", "put it in quotes"
+        message = f"the value of {detail['loc'][len(path)]!r} must be text"
+        hint = "put it in quotes"
     elif kind.endswith(("_type", "_parsing")):
         message = f"{_shown(detail)} is not right here: {_plain(detail)}"
     else:

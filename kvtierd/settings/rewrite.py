@@ -254,7 +254,8 @@ class _Parser:
     def _word(self, path: KeyPath, end: str) -> str:
         """A value without quotes."""
         match = self._need(rf"[^#,;\]}})].*?{end}", "the value is missing")
-        word, kind = match[1], type_at(path)
+        word = match[1]
+        kind = type_at(path)
         if kind is str and word.lower() in {"true", "false"} and type_at((*path[:-1], "*")) is not str:
             raise _UnclearError("this key takes text in quotes; remove the line to get the default")
         if kind is not str and (literal := self._number_or_boolean(word, kind)):

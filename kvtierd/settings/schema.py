@@ -35,7 +35,8 @@ def type_at(path: KeyPath) -> type:
 
 
 def _plain_type(annotation: Any) -> Any:
-    origin, members = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    members = get_args(annotation)
     if origin in {Union, types.UnionType}:
         return _plain_type([member for member in members if member is not types.NoneType][-1])
     if origin is Annotated:

@@ -125,7 +125,8 @@ def _health(*, ready: bool) -> dict[str, Any]:
 
 
 def _capacity(ranks: Sequence[FakeRank]) -> dict[str, Any]:
-    total, used = sum(r.total_bytes for r in ranks), sum(r.used_bytes for r in ranks)
+    total = sum(r.total_bytes for r in ranks)
+    used = sum(r.used_bytes for r in ranks)
     return {
         "cpu": _usage(total, used),
         "data_source_ready": True,
@@ -191,7 +192,8 @@ def _cluster(ranks: Sequence[FakeRank], world_size: int) -> dict[str, Any]:
 
 
 def _metrics(ranks: Sequence[FakeRank]) -> str:
-    total, used = sum(r.total_bytes for r in ranks), sum(r.used_bytes for r in ranks)
+    total = sum(r.total_bytes for r in ranks)
+    used = sum(r.used_bytes for r in ranks)
     return (
         "# TYPE memcache_total_capacity_bytes gauge\n"
         f'memcache_total_capacity_bytes{{medium="dram"}} {total}\n'

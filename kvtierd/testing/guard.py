@@ -60,7 +60,8 @@ def watched() -> Iterator[list[str]]:
     with contextlib.ExitStack() as stack:
         for name in _STATS:
             stack.enter_context(mock.patch.object(os, name, _recording(name, getattr(os, name))))
-        _watched_thread, _seen = threading.get_ident(), seen
+        _watched_thread = threading.get_ident()
+        _seen = seen
         try:
             yield seen
         finally:
@@ -124,7 +125,8 @@ def _with_alarm(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
             raise _TimeIsUp
 
     handler = signal.signal(signal.SIGALRM, on_alarm)
-    started, started_cpu = time.monotonic(), time.thread_time()
+    started = time.monotonic()
+    started_cpu = time.thread_time()
     # The alarm repeats, since a bare "except" could swallow one.
     remaining_seconds, interval_seconds = signal.setitimer(signal.ITIMER_REAL, wall_seconds, _REPEAT_SECONDS)
     try:

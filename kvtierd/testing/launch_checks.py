@@ -136,7 +136,8 @@ def repeatable(subject: Subject) -> None:
 
 
 def _difference(one: EngineLaunch, other: EngineLaunch) -> str:
-    left, right = one.model_dump(), other.model_dump()
+    left = one.model_dump()
+    right = other.model_dump()
     return "; ".join(f"{key}: {left[key]!r} and {right[key]!r}" for key in left if left[key] != right[key])
 
 
@@ -259,7 +260,8 @@ def readiness(subject: Subject) -> None:
 def ending(subject: Subject) -> None:
     """Stopping has a timeout, restarts have a limit, and no fatal pattern matches every line."""
     for situation, _, launch in launches(subject):
-        stop, restart = launch.stop, launch.restart
+        stop = launch.stop
+        restart = launch.restart
         expect(stop.signal in signal.Signals.__members__, f"stop.signal with {situation} is {stop.signal!r}")
         _positive(f"stop.timeout_seconds with {situation}", stop.timeout_seconds)
         for label in ("first_seconds", "longest_seconds", "reset_after_seconds"):
@@ -336,7 +338,8 @@ def profile(subject: Subject) -> None:
 def keys(subject: Subject) -> None:
     """A launch that declares weights has IDENTITY_MARK in argv or env, and its options are those of no host or path."""
     for situation, context, launch in launches(subject):
-        inputs, marked = launch.kv_inputs, IDENTITY_MARK in " ".join((*launch.argv, *launch.env.values()))
+        inputs = launch.kv_inputs
+        marked = IDENTITY_MARK in " ".join((*launch.argv, *launch.env.values()))
         expect(all(IDENTITY_MARK not in f.content for f in launch.files), "a file cannot have IDENTITY_MARK")
         if inputs is None or not inputs.weights:
             expect(not marked, f"with {situation}: IDENTITY_MARK needs the weights in kv_inputs")

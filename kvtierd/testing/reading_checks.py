@@ -269,7 +269,8 @@ def tokens(subject: Subject) -> None:
 
 def flush(subject: Subject) -> None:
     """For any tiers: the calls that empty them, or ValueError that says why not. No call for a tier it lacks."""
-    driver, context = subject.driver, accepted(subject)
+    driver = subject.driver
+    context = accepted(subject)
     for size in range(len(_TIERS) + 1):
         for chosen in itertools.combinations(_TIERS, size):
             what = f"flush() of {', '.join(chosen) or 'no tier'}"

@@ -41,7 +41,8 @@ class ContainerWatch:
         self.instance = instance
         self.task: asyncio.Task[None] | None = None
         self.problem: str | None = None
-        self._spec, self._on_change = spec, on_change
+        self._spec = spec
+        self._on_change = on_change
         self._options = wrapper_options(spec.argv)
         self._container = container_of(spec.argv) or ("", "")
         self._note = ""

@@ -96,7 +96,8 @@ class FirstError:
             self._chained.discard(process)
             is_new = process not in self._errors and len(self._errors) < MAX_PROCESSES
             if not REFERS_BACK.search(text) and (is_new or (replaces and process in self._errors)):
-                self._errors[process], self._ordinary_lines = shortened(text), 0
+                self._errors[process] = shortened(text)
+                self._ordinary_lines = 0
                 self._details = (process, 2 if re.search(r"validation errors? for \w+$", text) else 0)
         elif self._details[1] and self._details[0] == process:  # pydantic's field and message
             self._details = (process, self._details[1] - 1)

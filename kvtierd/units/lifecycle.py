@@ -141,7 +141,9 @@ class _Pass:
             self.update(stale=stale)
 
     def starting(self) -> Transition:
-        readiness, probe, now = self.run_spec.readiness, self.sample.probe, self.sample.now
+        readiness = self.run_spec.readiness
+        probe = self.sample.probe
+        now = self.sample.now
         if (conflict := self.sample.port_conflict) is not None:
             if not self.status.adopted:
                 return self.begin_stop(Cause.FAILURE, conflict)
@@ -173,7 +175,8 @@ class _Pass:
 
     def timeout_reason(self) -> str:
         """Describes which of the two start deadlines has expired."""
-        readiness, took = self.run_spec.readiness, self.sample.now - self.status.run_since
+        readiness = self.run_spec.readiness
+        took = self.sample.now - self.status.run_since
         if took >= readiness.longest_seconds:
             return (
                 f"not ready within {format_duration(readiness.longest_seconds)}, the longest that a start may take"
@@ -191,7 +194,9 @@ class _Pass:
         return self.ready()
 
     def ready(self) -> Transition:
-        readiness, probe, now = self.run_spec.readiness, self.sample.probe, self.sample.now
+        readiness = self.run_spec.readiness
+        probe = self.sample.probe
+        now = self.sample.now
         failing = probe is not None and not probe.ok
         if failing != (self.status.failing_since is not None):
             self.update(failing_since=now if failing else None)
@@ -231,7 +236,8 @@ class _Pass:
         return self.stopping()
 
     def stopping(self) -> Transition:
-        now, status = self.sample.now, self.status
+        now = self.sample.now
+        status = self.status
         if self.sample.desired == "stop" and status.cause is not Cause.WANTED:
             self.update(cause=Cause.WANTED)
         if self.sample.failure is not None:
@@ -325,7 +331,8 @@ class _Pass:
 
     def fail(self, reason: str, *, fatal: bool = False, hint: str = "") -> None:
         """Counts a failure and decides between another try and giving up."""
-        policy, now = self.spec.restart, self.sample.now
+        policy = self.spec.restart
+        now = self.sample.now
         failures = self.status.failures + 1
         self.update(failures=failures, after_failure=True, next_try_at=None, cause=None, saw_fatal_sign=False)
         if self.sample.desired == "stop":

@@ -84,7 +84,8 @@ class Managed:
     @property
     def run_spec(self) -> UnitSpec:
         """What the current or last process was started with; the plan's specification when that is not known."""
-        started, process = self.started_spec, self.process
+        started = self.started_spec
+        process = self.process
         if started is None or started is self.spec or process is None:
             return self.spec
         return started if started.digest == process.spec_digest != self.spec.digest else self.spec
@@ -130,7 +131,8 @@ class Managed:
     def reset_port_conflict(self) -> None:
         """Forces a new port check before a requested start."""
         if self.port_conflict is not None and not self.running:
-            self.port_conflict, self.sampled = None, False
+            self.port_conflict = None
+            self.sampled = False
 
     def collect(self) -> None:
         """Drops finished tasks, which have stored their results in this object."""

@@ -110,7 +110,8 @@ class Prober:
             return
         changed = managed.probe is None or managed.probe.ok != result.ok
         starting = managed.status.state in {UnitState.PLANNED, UnitState.STARTING}
-        managed.probe, managed.port_conflict = result, conflict
+        managed.probe = result
+        managed.port_conflict = conflict
         managed.next_probe_at = self._next_time(readiness.interval_seconds, starting=starting)
         if changed or starting:
             self._wake()

@@ -62,7 +62,8 @@ def boot_id() -> str:
 
 def parse_stat(text: bytes) -> Stat:
     """Reads the content of ``/proc/PID/stat``. The command may itself hold spaces and parentheses."""
-    opening, closing = text.index(b"("), text.rindex(b")")
+    opening = text.index(b"(")
+    closing = text.rindex(b")")
     fields = text[closing + 2 :].split()
     return Stat(
         int(text[:opening]),

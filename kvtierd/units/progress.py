@@ -56,17 +56,22 @@ class Progress:
     def read(self, instance: str, lines: Sequence[str], now: float) -> None:
         """Records progress if the output has a new informative line."""
         if instance != self._instance:
-            self._instance, self.line, self._usage, self._usage_at = instance, "", None, now
+            self._instance = instance
+            self.line = ""
+            self._usage = None
+            self._usage_at = now
         line = informative_line(lines)
         if line and line != self.line:
-            self.line, self.at = line, now
+            self.line = line
+            self.at = now
 
     async def sample(self, process: UnitProcess, now: float) -> None:
         """Samples CPU and memory usage at intervals, and records progress if either has grown."""
         since = now - self._usage_at
         if since < USAGE_SECONDS:
             return
-        before, self._usage_at = self._usage, now
+        before = self._usage
+        self._usage_at = now
         self._usage = await asyncio.to_thread(procfs.usage, process.pid)
         if before is not None and has_worked(before, self._usage, since):
             self.at = now

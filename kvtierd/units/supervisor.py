@@ -158,7 +158,8 @@ class Supervisor:
         """Like ``step``, but mostly just starts the due probes while all units are healthy and nothing has happened."""
         for managed in self._units.values():
             managed.collect()
-        units, now = self._units.values(), self._clock()
+        units = self._units.values()
+        now = self._clock()
         idle = all(m.status.state is UnitState.READY and not m.busy for m in units)
         quiet = now - self._event_at >= QUIET_PASS_SECONDS and all(m.settled for m in units)
         due = now >= next_tick(self._pass_at, QUIET_PASS_SECONDS if quiet else IDLE_PASS_SECONDS)
@@ -242,7 +243,8 @@ class Supervisor:
         """
         managed = self._get(unit_id)
         self._intents.discard(unit_id)
-        managed.restart_requested, managed.stopped_for_now = reason, False
+        managed.restart_requested = reason
+        managed.stopped_for_now = False
         managed.automatic_requests += automatic
         managed.reset_port_conflict()
         self._wake.set()
@@ -250,7 +252,8 @@ class Supervisor:
     def request_stop(self, unit_id: str, *, persist: bool = True) -> None:
         """Keeps the unit stopped until ``request_start``; with ``persist`` also across restarts of the daemon."""
         managed = self._get(unit_id)
-        managed.start_requested, managed.restart_requested = False, None
+        managed.start_requested = False
+        managed.restart_requested = None
         if persist:
             self._intents.add(unit_id)
         else:
@@ -261,7 +264,8 @@ class Supervisor:
         """Cancels a stop, ends a backoff, or retries a failed unit."""
         managed = self._get(unit_id)
         self._intents.discard(unit_id)
-        managed.start_requested, managed.stopped_for_now = True, False
+        managed.start_requested = True
+        managed.stopped_for_now = False
         managed.reset_port_conflict()
         self._wake.set()
 
@@ -344,7 +348,8 @@ class Supervisor:
         old, self._units = self._units, {}
         for spec in desired:
             managed = old.pop(spec.id, None) or Managed(spec, planned=True)
-            managed.spec, managed.planned = spec, True
+            managed.spec = spec
+            managed.planned = True
             self._units[spec.id] = managed
         for unit_id, managed in old.items():
             managed.planned = False
@@ -352,13 +357,16 @@ class Supervisor:
 
     def _follow_plan(self, managed: Managed) -> None:
         """Applies changes that need no restart, such as timeouts, to a running unit."""
-        spec, process = managed.spec, managed.process
+        spec = managed.spec
+        process = managed.process
         changed = spec is not managed.started_spec and managed.action is None
         if changed and process is not None and process.spec_digest == spec.digest:
             self._set_started_spec(managed, spec)
 
     def _begin_restart_in_place(self, managed: Managed) -> None:
-        spec, process, reason = managed.spec, managed.process, managed.restart_requested
+        spec = managed.spec
+        process = managed.process
+        reason = managed.restart_requested
         if managed.failed_restart_digest and (
             not managed.running or managed.failed_restart_digest != spec.digest
         ):
@@ -373,7 +381,8 @@ class Supervisor:
             and self._wanted(managed)
             and can_restart_in_place(managed.run_spec, spec)
         ):
-            managed.sampled, managed.restart_requested = False, None
+            managed.sampled = False
+            managed.restart_requested = None
             managed.action = asyncio.create_task(
                 self._restart_in_place(managed, spec, process, reason), name=f"restart {spec.id}"
             )
@@ -392,7 +401,8 @@ class Supervisor:
             )
         else:
             if not replaced:
-                managed.restart_requested, managed.in_place_declined = reason, True
+                managed.restart_requested = reason
+                managed.in_place_declined = True
                 return
             self._set_started_spec(managed, spec)
             managed.set_process(process)
@@ -486,7 +496,8 @@ class Supervisor:
         due = unready and self._clock() >= next_tick(managed.lines_at, LINES_AGE_UNREADY_SECONDS)
         if run != managed.lines_of or (process.running and due):
             lines = await self._backend.tail(managed.spec.id, LINES_SHOWN if process.running else START_LINES)
-            managed.output, managed.crash = await _redacted(managed, lines), ""
+            managed.output = await _redacted(managed, lines)
+            managed.crash = ""
             if (
                 self._explain_crash
                 and process.exit
@@ -503,7 +514,9 @@ class Supervisor:
             await managed.progress.sample(process, self._clock())
 
     def _decide(self, managed: Managed) -> None:
-        spec, process, now = managed.spec, managed.process, self._clock()
+        spec = managed.spec
+        process = managed.process
+        now = self._clock()
         busy = managed.busy
         desired_run = self._wanted(managed)
         sample = UnitSample(
@@ -543,7 +556,8 @@ class Supervisor:
         step = advance(spec, managed.status, sample)
         managed.set_status(step.status, self._wall_clock())
         if not busy:
-            managed.failure, managed.restart_requested = None, None
+            managed.failure = None
+            managed.restart_requested = None
             managed.start_requested = False
         for event in step.events:
             told = [self._problems.get(spec.id, {}).get(source) for source in self._sources_with_event]
@@ -564,7 +578,8 @@ class Supervisor:
                         spec = await self._prepare(spec)
                     async with self._start_slots:
                         managed.process = await self._backend.start(spec)
-                    managed.in_place_restarts, managed.in_place_declined = 0, False
+                    managed.in_place_restarts = 0
+                    managed.in_place_declined = False
                 case StopProcess():
                     stop = managed.run_spec.stop
                     ended = await self._backend.stop(
@@ -667,7 +682,8 @@ class Supervisor:
         return view
 
     def _build_view(self, managed: Managed) -> UnitView:
-        status, process = managed.status, managed.process
+        status = managed.status
+        process = managed.process
         next_try = status.next_try_at if status.state is UnitState.BACKOFF else None
         return UnitView(
             id=managed.spec.id,

@@ -37,7 +37,8 @@ def compare_briefly(node: DemoNode, say: Say) -> Report:
     small = node.settings.parent / DROP_IN_DIRECTORY / "50-small-l1.toml"
     small.parent.mkdir(exist_ok=True)
     small.write_text(f'[[engine]]\nname = "{ENGINE}"\n[engine.args]\nl1 = "{L1}"\n', encoding="utf-8")
-    raw, dataset = node.directory / "sample.jsonl", node.directory / "qa.jsonl"
+    raw = node.directory / "sample.jsonl"
+    dataset = node.directory / "qa.jsonl"
     write_sample(raw, records=DOCUMENTS, shortest=WORDS, longest=WORDS, seed=1)
     convert(
         ConvertOptions(

@@ -103,8 +103,10 @@ class DemoNode:
         # Short, since a unix socket's path must be; private, since it holds the control socket.
         self.directory = Path(tempfile.mkdtemp(prefix="kvtierd-demo-"))
         self.settings = self.directory / "kvtierd.toml"
-        self.port, self.store_port = ports[0], ports[1]
-        self.metrics_port, self.engine_port = ports[4], ports[5]
+        self.port = ports[0]
+        self.store_port = ports[1]
+        self.metrics_port = ports[4]
+        self.engine_port = ports[5]
         settings = _settings(self.directory, ports, pool, protocol, backend)
         settings += f'[[engine]]\nname = "{engine_name}"\n{engine}port = {self.engine_port}\n{extra}'
         self.settings.write_text(settings, encoding="utf-8")

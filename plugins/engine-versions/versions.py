@@ -235,7 +235,8 @@ def main() -> None:
     python, *wanted = sys.argv[1:]
     missing: list[str] = []
     for package in PACKAGES if wanted in ([], ["missing"]) else ():
-        known, there = recorded(package), in_index(package)
+        known = recorded(package)
+        there = in_index(package)
         newer = [version for version in there if known and version > max(known)]
         missing += [f"{package}=={version}" for version in newer]
         print(f"{package}: {', '.join(map(str, there[-12:]))}")

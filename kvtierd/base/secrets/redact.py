@@ -70,7 +70,8 @@ def _replaced(value: Any, name: str, secret: Callable[[str], str], text: Callabl
             key: _replaced(inner, name or _if_secret(str(key)), secret, text) for key, inner in value.items()
         }
     if isinstance(value, list | tuple):
-        option, items = "", []
+        option = ""
+        items = []
         for item in value:  # of a command line or an environment, perhaps
             word, equals, rest = item.partition("=") if isinstance(item, str) else ("", "", "")
             begins = _OPTION.match(word) is not None

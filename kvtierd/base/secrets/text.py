@@ -52,7 +52,9 @@ _BLANKS: Final = re.compile(rf"(?:[ \t,;]|\\\r?\n)++(?=\S)(?!{OPTION}|(?:&&|\|\|
 
 def mask_named_values(text: str) -> str:
     """``text`` with ``***`` in the place of each value after the name of a secret."""
-    parts, done, at = [], 0, 0
+    parts = []
+    done = 0
+    at = 0
     while named := _NAMED.search(text, at):
         at = named.end()
         if means_secret((named["dash"] or "") + named["name"]):
@@ -64,7 +66,9 @@ def mask_named_values(text: str) -> str:
 
 def _values(text: str, named: re.Match[str]) -> tuple[int, str]:
     """Where the last value after this name ends, and what is shown in their place."""
-    at, name, first = named.end(), named["name"], named["first"]
+    at = named.end()
+    name = named["name"]
+    first = named["first"]
     if first is not None:
         block = re.compile(_BLOCK % (len(first), len(first))).match(text, at)
         if block:

@@ -31,7 +31,8 @@ def check_units(
     ``now`` may still show the old plan, or none. ``planned`` are the ids of the new one: ``change`` does not name those
     that the daemon's own first plan, or another reload, added just before.
     """
-    changed, earlier = changed_units(change), {u.id: u for u in before.units}
+    changed = changed_units(change)
+    earlier = {u.id: u for u in before.units}
     waiting = [f"{name} has not started" for name in sorted({*changed, *planned} - {u.id for u in now.units})]
     units = watched_units(before, change, now)
     for unit in units:

@@ -189,7 +189,8 @@ def _check_ttft(
 
 
 def _check_hit_rate(before: WindowTraffic, after: WindowTraffic, limits: Thresholds) -> RolloutCheck:
-    old, new = before.hit_rate, after.hit_rate
+    old = before.hit_rate
+    new = after.hit_rate
     if old is None or new is None:
         return RolloutCheck("hit_rate", "unknown", "not in the metrics")
     limit = max(0.0, old - limits.max_hit_rate_drop)

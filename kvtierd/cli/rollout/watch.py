@@ -54,7 +54,9 @@ class RolloutWatch:
     """One change of one node: call ``apply``, then ``wait``. ``say`` receives progress messages."""
 
     def __init__(self, client: ControlClient, limits: Thresholds, say: Callable[[str], None]) -> None:
-        self._client, self._limits, self._say = client, limits, say
+        self._client = client
+        self._limits = limits
+        self._say = say
         self._plugins = load_plugins()
         self._scraper = EngineScraper(lambda url: fetch_text(url, timeout_seconds=SCRAPE_SECONDS))
         self._before = client.status()
@@ -118,7 +120,8 @@ class RolloutWatch:
 
     def _compare(self, plan: NodePlan, ready: list[pb.Unit]) -> list[RolloutCheck]:
         """Measures windows until the checks are final, or a unit has ended."""
-        limits, changed = self._limits, changed_units(self._change)
+        limits = self._limits
+        changed = changed_units(self._change)
         headless = {u.id for u in plan.units if u.talk and u.talk.base_url is None}
         engines = {u.id for u in ready if u.kind == "engine"} - headless
         engines = engines & changed or engines  # unchanged engines would hide a slow one
@@ -135,7 +138,8 @@ class RolloutWatch:
             if ended := self._watch_window(ready):
                 return [ended]
             first, last = last, self._scrape(plan)
-            checks, final = [], True
+            checks = []
+            final = True
             if engines:
                 windows.append(
                     sum_traffic([t for u, t in self._traffic(first, last).items() if u in engines])
@@ -179,7 +183,8 @@ class RolloutWatch:
         return self._client.status()
 
     def _scrape(self, plan: NodePlan) -> _Scrape:
-        scraper, plugins = self._scraper, self._plugins
+        scraper = self._scraper
+        plugins = self._plugins
         targets = {
             unit.id: ScrapeTarget(unit.id, unit.metrics_url, plugins.drivers[unit.plugin])
             for unit in plan.units

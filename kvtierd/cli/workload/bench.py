@@ -190,7 +190,8 @@ def _exit(result: dict[str, Any], max_error_share: float) -> None:
     summary = result["summary"]
     if result["ended"] == "interrupted":
         raise typer.Exit(130)
-    failed, requests = summary["failed"], summary["requests"]
+    failed = summary["failed"]
+    requests = summary["requests"]
     if not summary["succeeded"] or failed > max_error_share * requests or result["ended"] == "gave-up":
         raise typer.Exit(1)
 

@@ -37,7 +37,11 @@ class Form(enum.StrEnum):
 
 
 _MAX_HOST_BYTES = 4096 * TIB
-_FROM, _HOW, _DEMAND, _TRACE, _POOL = "Bytes per token", "The engine", "Demand", "Demand by a trace", "Pool"
+_FROM = "Bytes per token"
+_HOW = "The engine"
+_DEMAND = "Demand"
+_TRACE = "Demand by a trace"
+_POOL = "Pool"
 
 
 def size(

@@ -19,7 +19,8 @@ _SHOWN_SHARES = (0.25, 0.5, 0.75, 0.9, 0.95, 1.0)
 
 def show(result: Estimate) -> None:
     """Prints sources, disagreements, curve, pool and settings."""
-    console, traced = Console(), result.traced
+    console = Console()
+    traced = result.traced
     if result.figures:
         console.print(_sources(result.figures))
     for line in result.conditions:
@@ -76,7 +77,8 @@ def _sources(asked: list[TokenFigure]) -> Table:
 
 
 def _trace_line(traced: TraceResult) -> str:
-    rates, facts = traced.rates, traced.facts
+    rates = traced.rates
+    facts = traced.facts
     return (
         f"{rates.requests:,} requests ({facts.form}), {rates.prompt_tokens:,} {facts.unit}, {rates.blocks:,} blocks of"
         f" {facts.block_tokens}, {rates.distinct_blocks:,} different"
@@ -90,7 +92,8 @@ def _curve(traced: TraceResult, per_token: float | None) -> Table:
     table.add_column("OF AN ENDLESS POOL'S HITS")
     for share in _SHOWN_SHARES:
         blocks = size_for(traced.curve, share)
-        rate, tokens = min(1.0, traced.hit_rate(blocks)), blocks * traced.facts.block_tokens
+        rate = min(1.0, traced.hit_rate(blocks))
+        tokens = blocks * traced.facts.block_tokens
         mark = "  <- knee" if share == KNEE_SHARE else ""
         table.add_row(
             f"{tokens * per_token / GB:,.3f} GB" if per_token else f"{tokens:,} tokens",

@@ -192,7 +192,8 @@ def _wait_for_start(name: str, settings: Path | None, socket: Path | None, secon
     """Returns when the engine serves, has ended or will not start, or when the time is over."""
     from kvtierd.workload.verify.subject import find_engine
 
-    deadline, said = time.monotonic() + seconds, ""
+    deadline = time.monotonic() + seconds
+    said = ""
     with connect(settings, socket) as client:
         while time.monotonic() < deadline:
             status = client.status()

@@ -58,7 +58,8 @@ class Authority:
         Raises:
             ClusterError: ``certs.no-authority``, ``certs.unreadable``, ``certs.key-mismatch``, ``certs.expired``.
         """
-        certificate_file, key_file = directory / CA_CERTIFICATE, directory / CA_KEY
+        certificate_file = directory / CA_CERTIFICATE
+        key_file = directory / CA_KEY
         if not certificate_file.exists() and not key_file.exists():
             raise ClusterError(
                 f"there is no certificate authority in {directory}",
@@ -238,7 +239,8 @@ def describe(file: Path, *, now: datetime.datetime | None = None) -> list[Descri
 
 def _describe(file: Path, certificate: x509.Certificate, now: datetime.datetime) -> Description:
     names = _alternative_names(certificate)
-    begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    begins = certificate.not_valid_before_utc
+    ends = certificate.not_valid_after_utc
     public_key = certificate.public_key()
     kind = type(public_key).__name__.removeprefix("_").removesuffix("PublicKey")
     return Description(

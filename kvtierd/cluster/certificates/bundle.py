@@ -71,7 +71,8 @@ class NodeBundle(BaseModel):
         """
         sources = {"": file} | {each.name: each for each in drop_ins(file)}
         texts = {name: each.read_text(encoding="utf-8-sig") for name, each in sources.items()}
-        left_out, node = [], dict[str, str]()
+        left_out = []
+        node = dict[str, str]()
         for name, text in texts.items():
             tables = tomllib.loads(text)
             if (
@@ -100,7 +101,8 @@ class NodeBundle(BaseModel):
         Raises:
             ClusterError: ``bundle.other-cluster``, ``bundle.other-node``, ``bundle.invalid``, ``bundle.not-trusted``.
         """
-        cluster, node = settings.cluster, own_name(settings)
+        cluster = settings.cluster
+        node = own_name(settings)
         self.check_cluster(settings)
         if node != self.node:
             raise ClusterError(

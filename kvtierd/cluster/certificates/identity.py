@@ -224,7 +224,8 @@ def _no_pair(tls: TlsSettings, error: Exception) -> ClusterError:
 
 def _handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[str, Any]:
     """The certificate as a client sees it. Raises ``ssl.SSLError`` when either side refuses it."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     asks = client.wrap_bio(to_client, to_server, server_side=False)
     answers = server.wrap_bio(to_server, to_client, server_side=True)
     unfinished = [asks, answers]

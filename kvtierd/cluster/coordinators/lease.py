@@ -113,7 +113,8 @@ class LeaseCoordinator:
         self._held = held
         self._now = now
         self._random_source = random_source or iter(random.SystemRandom().random, -1.0)
-        self._eligible, self._why_ineligible = not witness, "a witness only votes" if witness else ""
+        self._eligible = not witness
+        self._why_ineligible = "a witness only votes" if witness else ""
         self._elector: Elector | None = None
         self._problem = "this voter has not started yet"
         self._failed = False
@@ -137,7 +138,8 @@ class LeaseCoordinator:
     @property
     def leadership(self) -> LeadershipState:
         """The current state. An expired lease counts as lost even before the elector notices."""
-        term, problem = self._term, self._problem
+        term = self._term
+        problem = self._problem
         if term is not None and self._now() < term.until_seconds:
             if self._elector is None:
                 return LeadershipState("unknown", term.epoch, "", problem, term.until_seconds)
@@ -181,7 +183,8 @@ class LeaseCoordinator:
         """Sets whether this node may become the master (a witness never may). A held lease is kept."""
         if self._witness:
             return
-        self._eligible, self._why_ineligible = eligible, why
+        self._eligible = eligible
+        self._why_ineligible = why
         if self._elector is not None:
             self._elector.set_eligible(eligible, why)
 
@@ -273,7 +276,9 @@ class LeaseCoordinator:
             self._config, state, booted_at_seconds=now, random_source=self._random_source, held=held
         )
         elector.set_eligible(self._eligible, self._why_ineligible)
-        self._elector, self._failed, self._problem = elector, False, ""
+        self._elector = elector
+        self._failed = False
+        self._problem = ""
         if held is not None and elector.view(now).role == "master":
             # The MetaService is already running, unless this process is still waiting out the kill margin.
             serve_after = self._term.serve_after_seconds if self._term is not None else 0.0
@@ -429,7 +434,8 @@ class LeaseCoordinator:
 
     def _publish(self, why: str) -> None:
         """Announces epoch and master at once; the daemon publishes the full view when it serves."""
-        term, network = self._term, self._network
+        term = self._term
+        network = self._network
         assert term is not None
         view = ClusterView(term.epoch, self._config.node, since_unix_seconds=time.time(), why=why)
         current = network.leader_cache.newest

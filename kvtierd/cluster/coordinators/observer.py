@@ -28,7 +28,8 @@ class ObserverCoordinator:
     @property
     def leadership(self) -> LeadershipState:
         """Follows the newest view, regardless of its age."""
-        view, problem = self._following.view, self._following.problem
+        view = self._following.view
+        problem = self._following.problem
         if problem:
             return LeadershipState("unknown", why=problem)
         if view is None:

@@ -25,7 +25,8 @@ ASK_SECONDS = 3.0
 RETRY_SECONDS = 5.0
 HAND_OVER_SECONDS = 3.0
 REPLACED_STOPS_SECONDS = 2.0  # a replaced master that was reached has killed its MetaService by then
-MIN_ANNOUNCE_SECONDS, MAX_ANNOUNCE_SECONDS = 1.0, 10.0
+MIN_ANNOUNCE_SECONDS = 1.0
+MAX_ANNOUNCE_SECONDS = 10.0
 
 _log = structlog.get_logger(__name__)
 
@@ -56,7 +57,8 @@ class StaticCoordinator:
         self._store = store
         self._ask_seconds = ask_seconds
         self._now = now
-        self._eligible, self._why_ineligible = True, ""
+        self._eligible = True
+        self._why_ineligible = ""
         self._record: MasterRecord | None = None
         self._unsaved = False
         self._serving = False
@@ -120,7 +122,8 @@ class StaticCoordinator:
 
     def set_eligible(self, eligible: bool, why: str = "") -> None:
         """Whether this node may become the master; one that is the master stays it."""
-        self._eligible, self._why_ineligible = eligible, why
+        self._eligible = eligible
+        self._why_ineligible = why
         self._wake.set()
 
     def peers(self) -> tuple[PeerContact, ...]:
@@ -285,7 +288,10 @@ class StaticCoordinator:
         """Persists the new epoch, then serves and announces it."""
         record = MasterRecord(epoch, self._node, self._named)
         await write_in_thread(self._store.save, record)
-        self._record, self._unsaved, self._problem, self._why = record, False, "", why
+        self._record = record
+        self._unsaved = False
+        self._problem = ""
+        self._why = why
         self._serve(wait_seconds)
         if not self._network.leader_cache.mine:
             raise ClusterError(
@@ -338,14 +344,16 @@ class StaticCoordinator:
 
     async def _note(self, record: MasterRecord) -> None:
         """Applies the record before persisting it: a replaced master must step down even if the write fails."""
-        self._record, self._unsaved = record, True
+        self._record = record
+        self._unsaved = True
         self._notify()
         try:
             await write_in_thread(self._store.save, record)
         except KvtierError as error:
             self._problem = error.one_line()
         else:
-            self._unsaved, self._problem = False, ""
+            self._unsaved = False
+            self._problem = ""
 
     def _check_may_serve(self) -> None:
         if self._record is None:

@@ -195,7 +195,8 @@ class Candidate:
 
     def campaign(self, now_seconds: float, effects: list[Effect]) -> None:
         """Starts a pre-vote, so that a candidate that cannot win does not raise the epoch."""
-        config, state = self.config, self.voter.state
+        config = self.config
+        state = self.voter.state
         assert state is not None
         free_at_seconds = self.voter.free_at_seconds()
         if now_seconds < free_at_seconds:
@@ -235,7 +236,8 @@ class Candidate:
 
     def _ask_for_lease(self, now_seconds: float, effects: list[Effect]) -> None:
         """Requests a new term or a renewal. The node's own vote comes first and is persisted like any other."""
-        config, state = self.config, self.voter.state
+        config = self.config
+        state = self.voter.state
         assert state is not None
         request = LeaseRequest(
             config.cluster,
@@ -253,7 +255,8 @@ class Candidate:
         self._send_all(request, effects)
 
     def _lease_to_request_seconds(self) -> float:
-        config, state = self.config, self.voter.state
+        config = self.config
+        state = self.voter.state
         assert state is not None
         if self._extending:
             return MAX_LEASE_SECONDS
@@ -323,7 +326,9 @@ class Candidate:
 
     def _give_up(self, now_seconds: float, effects: list[Effect]) -> None:
         """Ends a failed campaign: releases the votes and backs off until a majority is possible."""
-        config, epoch, role = self.config, self.epoch, self.role
+        config = self.config
+        epoch = self.epoch
+        role = self.role
         (asked,) = self._rounds.values()
         self.become_follower()
         if role == "requesting":
@@ -359,7 +364,8 @@ class Candidate:
 
     def resign(self, successor: str, now_seconds: float, effects: list[Effect]) -> None:
         """Releases the lease, and delays this node's next campaign so that the others go first."""
-        epoch, asking_epoch = self.epoch, self._asking_epoch
+        epoch = self.epoch
+        asking_epoch = self._asking_epoch
         self.become_follower()
         effects.append(LeaseLost(epoch, f"handed over to {successor}" if successor else "given up"))
         for released in sorted({epoch, asking_epoch}):  # a voter may already have the later one
@@ -390,7 +396,8 @@ class Candidate:
         effects += sends
 
     def _release_to(self, voters: tuple[str, ...], epoch: int, successor: str) -> list[Send]:
-        config, state = self.config, self.voter.state
+        config = self.config
+        state = self.voter.state
         if state is None:
             return []
         release = Release(

@@ -164,18 +164,22 @@ class Elector:
 
     def set_eligible(self, eligible: bool, why: str = "") -> None:
         """An ineligible node (a witness, a paused cluster) votes but never campaigns. A held lease is kept."""
-        self._eligible, self._why_ineligible = eligible, why
+        self._eligible = eligible
+        self._why_ineligible = why
 
     def view(self, now_seconds: float) -> ElectorView:
-        candidate, state = self.candidate, self.voter.state
+        candidate = self.candidate
+        state = self.voter.state
         if candidate.role == "master" and now_seconds < candidate.until_seconds:
-            epoch, master = candidate.epoch, self.config.node
+            epoch = candidate.epoch
+            master = self.config.node
             remaining_seconds = candidate.until_seconds - now_seconds
         else:
             epoch = state.epoch if state is not None else 0
             master, remaining_seconds = self.voter.master(now_seconds)
             if master == self.config.node:  # its own vote does not make it the master
-                master, remaining_seconds = "", 0.0
+                master = ""
+                remaining_seconds = 0.0
         words = {voter: describe_refusal(refusal) for voter, refusal in candidate.refusals.items()}
         return ElectorView(
             candidate.role, epoch, master, remaining_seconds, self._why_not(now_seconds), words

@@ -235,7 +235,8 @@ class SeenEpochStore:
             return False
         if epoch > self.epoch:
             self._file.write({"kind": "seen", "cluster": self._cluster, "epoch": epoch, "master": master})
-            self.epoch, self.master = epoch, master
+            self.epoch = epoch
+            self.master = master
         return True
 
 

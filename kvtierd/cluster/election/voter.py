@@ -54,7 +54,8 @@ class Voter:
 
     def refusal(self, message: Probe | LeaseRequest, now_seconds: float) -> LeaseRefusal | None:
         """Why this cannot be granted, or ``None`` when it can. The caller has compared cluster and digest."""
-        state, sender = self.state, message.sender
+        state = self.state
+        sender = message.sender
         if state is None:
             return self._refuse(
                 message, "no-memory", remaining=max(0.0, self.promise_until_seconds - now_seconds)
@@ -85,7 +86,8 @@ class Voter:
         A promise to itself does not block that, unless it predates the restart: its lease may still be in use, and
         releasing a failed campaign must not end the promise that protects it.
         """
-        state, node = self.state, self.config.node
+        state = self.state
+        node = self.config.node
         own = state is not None and (state.granted_to, state.granted_incarnation) == (node, state.incarnation)
         free = 0.0 if own and not self._assumed else self.promise_until_seconds
         return free if self.reserved_for == node else max(free, self.reserved_until_seconds)
@@ -101,7 +103,8 @@ class Voter:
 
     def grant(self, request: LeaseRequest, now_seconds: float) -> tuple[Grant, EpochState | None]:
         """Grants a request that ``refusal`` passed. A returned state must be persisted before the reply is sent."""
-        state, config = self.state, self.config
+        state = self.state
+        config = self.config
         assert state is not None
         # The master counts its lease from before this moment, and its clock may be slow while this one is fast.
         promise_seconds = request.lease_seconds * config.stretch
@@ -142,8 +145,10 @@ class Voter:
 
     def answer_epoch_query(self, query: EpochQuery) -> EpochAnswer:
         """Replies to an epoch query, also during the start-up wait."""
-        config, state = self.config, self.state
-        remembers, known = state is not None, state or EpochState()
+        config = self.config
+        state = self.state
+        remembers = state is not None
+        known = state or EpochState()
         return EpochAnswer(
             config.cluster,
             config.digest,

@@ -192,7 +192,8 @@ class EtcdClient:
     async def _answered(self, endpoint: str, cluster_id: int) -> None:
         """Raises ``_ClusterIdError`` if the answer must not be used."""
         contact = self.contacts[endpoint]
-        contact.at_seconds, contact.cluster_id = self._clock(), cluster_id
+        contact.at_seconds = self._clock()
+        contact.cluster_id = cluster_id
         if cluster_id != self._cluster_id and self._has_majority(cluster_id):
             unused = {
                 n: c for n, c in self.contacts.items() if c.problem and c.problem == self._id_problem(c)

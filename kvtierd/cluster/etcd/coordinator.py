@@ -99,7 +99,8 @@ class EtcdCoordinator:
         self._highest_epoch = highest_epoch
         self._highest_master = highest_master
         self._held_epoch = held_epoch
-        self._fence, self._on_leadership = fence, on_leadership
+        self._fence = fence
+        self._on_leadership = on_leadership
         self._leadership = LeadershipState("unknown", highest_epoch, why="etcd has not answered yet")
         self._term: Term | None = None
         self._eligible = True
@@ -141,7 +142,8 @@ class EtcdCoordinator:
     def set_eligible(self, eligible: bool, why: str = "") -> None:
         """See ``Coordinator``. A master that is no longer eligible stays the master."""
         if (eligible, why) != (self._eligible, self._why_ineligible):
-            self._eligible, self._why_ineligible = eligible, why
+            self._eligible = eligible
+            self._why_ineligible = why
             self._wake.set()
 
     def peers(self) -> tuple[PeerContact, ...]:
@@ -206,7 +208,8 @@ class EtcdCoordinator:
                 return self._failed(str(error))
             except ClusterError as error:
                 return self._failed(error.message)
-            self._failures, self._problem = 0, ""
+            self._failures = 0
+            self._problem = ""
             self._out_of_touch = False
             return 0.0 if again else max(0.0, sent + self.config.renew_seconds - self._clock())
 
@@ -228,7 +231,8 @@ class EtcdCoordinator:
                 await self._terms.depose(holder)
             return self._eligible
         if holder.node != self.config.node:
-            self._highest_epoch, self._highest_master = holder.epoch, holder.node
+            self._highest_epoch = holder.epoch
+            self._highest_master = holder.node
             self._follow(holder.node, f"{holder.node} holds the lease in etcd")
             return False
         if not self._terms.is_own(holder):
@@ -349,7 +353,8 @@ class EtcdCoordinator:
         epoch, master = self._fence()
         if epoch <= self._highest_epoch:
             return
-        self._highest_epoch, self._highest_master = epoch, master
+        self._highest_epoch = epoch
+        self._highest_master = master
         if self._term is not None:
             self._lose(f"{master} was followed in epoch {epoch} already")
 
@@ -370,7 +375,8 @@ class EtcdCoordinator:
         out_of_touch = now - self._in_touch_seconds >= self.config.lease_seconds
         if self._term is None and out_of_touch and not self._out_of_touch:
             # What was known last stays: engines go on with that master's MetaService.
-            known, self._out_of_touch = self._leadership, True
+            known = self._leadership
+            self._out_of_touch = True
             self._publish(LeadershipState("unknown", known.epoch, known.master, why))
         self._failures += 1
         rounds = self._failures // len(self.config.endpoints)

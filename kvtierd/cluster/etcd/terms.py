@@ -74,12 +74,16 @@ class Terms:
         went_back = seen.base + seen.revision < highest_epoch
         base = highest_epoch if went_back else seen.base
         if went_back or seen.last in {"", UNSURE}:
-            last, wait_seconds = UNSURE, config.blind_wait_seconds
+            last = UNSURE
+            wait_seconds = config.blind_wait_seconds
             why = "nobody had the lease in etcd; there may have been a master that it knows nothing of"
         elif seen.last == RELEASED:
-            last, wait_seconds, why = HELD, 0.0, "the last master has handed over"
+            last = HELD
+            wait_seconds = 0.0
+            why = "the last master has handed over"
         else:
-            last, wait_seconds = HELD, config.kill_wait_seconds
+            last = HELD
+            wait_seconds = config.kill_wait_seconds
             why = "the lease of the last master has ended"
         sent = self._clock()
         lease = await self._client.grant(config.ttl_seconds)

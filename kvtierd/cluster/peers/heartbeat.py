@@ -112,7 +112,8 @@ class Heartbeat:
             return list(self._links)
         if len(self._turn) < OTHERS_PER_ROUND:
             self._turn = random.sample(list(self._links), len(self._links))
-        chosen, self._turn = self._turn[:OTHERS_PER_ROUND], self._turn[OTHERS_PER_ROUND:]
+        chosen = self._turn[:OTHERS_PER_ROUND]
+        self._turn = self._turn[OTHERS_PER_ROUND:]
         newest = self._leader_cache.newest
         if newest is not None and newest.master in self._links and newest.master not in chosen:
             chosen.append(newest.master)

@@ -133,7 +133,8 @@ class PeerLink:
 
     async def hello(self, request: pb.HelloRequest, timeout_seconds: float) -> HeartbeatReply:
         """Tells the peer about this node and learns about it, its clock included."""
-        asked, started = self._wall(), time.monotonic()
+        asked = self._wall()
+        started = time.monotonic()
         reply = await self._call("Hello", request, pb.HelloReply, timeout_seconds)
         elapsed = time.monotonic() - started
         heartbeat = self._read(_heartbeat_reply, reply)
@@ -217,7 +218,8 @@ class PeerLink:
 
         A kvtierd that lacks the call runs no gateway.
         """
-        request.cluster, request.sender = self._cluster, self._node
+        request.cluster = self._cluster
+        request.sender = self._node
         no_gateway = pb.ReportWorkersReply(running=False)
         reply = await self._call(
             "ReportWorkers", request, pb.ReportWorkersReply, timeout_seconds, if_unimplemented=no_gateway
@@ -226,7 +228,8 @@ class PeerLink:
 
     async def report_accesses(self, request: pb.ReportAccessesRequest, timeout_seconds: float) -> int:
         """Delivers a sample to the master; the level for the next. A kvtierd that lacks the call wants no keys."""
-        request.cluster, request.sender = self._cluster, self._node
+        request.cluster = self._cluster
+        request.sender = self._node
         no_keys = pb.ReportAccessesReply(level=64)
         reply = await self._call(
             "ReportAccesses", request, pb.ReportAccessesReply, timeout_seconds, if_unimplemented=no_keys
@@ -339,7 +342,8 @@ _REFUSED = {
 
 def explain(error: grpc.aio.AioRpcError, timeout_seconds: float) -> tuple[str, str, str]:
     """Classifies a failed call as (error code, short cause, explanation)."""
-    status, details = error.code(), (error.details() or "").strip()
+    status = error.code()
+    details = (error.details() or "").strip()
     if status == grpc.StatusCode.DEADLINE_EXCEEDED:
         return "cluster.unreachable", "timeout", f"no answer within {timeout_seconds:g} s"
     if status in _REFUSED:

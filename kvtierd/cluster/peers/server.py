@@ -105,7 +105,8 @@ class _TokenBucket:
     """Limits one peer's call rate."""
 
     def __init__(self, now: float) -> None:
-        self._left, self._at = BURST_CALLS, now
+        self._left = BURST_CALLS
+        self._at = now
 
     def take(self, now: float) -> bool:
         self._left = min(BURST_CALLS, self._left + (now - self._at) * CALLS_PER_SECOND)

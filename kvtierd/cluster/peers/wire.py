@@ -122,16 +122,20 @@ def election_to_wire(message: AnyMessage) -> pb.ElectionMessage:
         number=message.number,
     )
     if isinstance(message, Probe):
-        wire.probe.incarnation, wire.probe.lease_seconds = message.incarnation, message.lease_seconds
+        wire.probe.incarnation = message.incarnation
+        wire.probe.lease_seconds = message.lease_seconds
     elif isinstance(message, LeaseRequest):
-        wire.request.incarnation, wire.request.lease_seconds = message.incarnation, message.lease_seconds
+        wire.request.incarnation = message.incarnation
+        wire.request.lease_seconds = message.lease_seconds
     elif isinstance(message, Grant):
         wire.grant.idle_seconds = message.idle_seconds
     elif isinstance(message, LeaseRefusal):
-        wire.refusal.reason, wire.refusal.holder = message.reason, message.holder
+        wire.refusal.reason = message.reason
+        wire.refusal.holder = message.holder
         wire.refusal.remaining_seconds = message.remaining_seconds
     elif isinstance(message, Release):
-        wire.release.incarnation, wire.release.successor = message.incarnation, message.successor
+        wire.release.incarnation = message.incarnation
+        wire.release.successor = message.successor
     elif isinstance(message, EpochAnswer):
         wire.epoch_answer.remembers = message.remembers
         wire.epoch_answer.promise_seconds = message.promise_seconds

@@ -94,7 +94,8 @@ class Exporter:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.history = History()
-        self._get_state, self._surroundings = get_state, surroundings
+        self._get_state = get_state
+        self._surroundings = surroundings
         self._files = tls
         self._tls: ServerTls | None = None
         self._clock = clock

@@ -36,7 +36,8 @@ class HttpServer(web.Server):
 
     def __init__(self, pages: Mapping[str, Handler], *, local_only: bool) -> None:
         super().__init__(self._answer, access_log=None, logger=_SILENT)
-        self._pages, self._local_only = pages, local_only
+        self._pages = pages
+        self._local_only = local_only
         self._listener: asyncio.Server | None = None
         self._clients: dict[object, tuple[asyncio.Transport, asyncio.TimerHandle]] = {}  # the quietest first
 

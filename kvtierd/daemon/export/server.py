@@ -49,7 +49,10 @@ class MetricsServer:
         surroundings: Callable[[], Surroundings] = Surroundings,
     ) -> None:
         self._surroundings = surroundings
-        self._node, self._status, self._snapshot, self._actions = node, status, snapshot, actions
+        self._node = node
+        self._status = status
+        self._snapshot = snapshot
+        self._actions = actions
         self.problem = ""
         self._exporter: Exporter | None = None
         self._wanted: Any = None
@@ -67,12 +70,14 @@ class MetricsServer:
         wanted = (observe.exporter, observe.tls)
         retry_due = self._exporter is None and time.monotonic() >= self._next_try_seconds
         if (wanted != self._wanted or retry_due) and not self._changing.busy:
-            again, self._wanted = wanted == self._wanted, wanted
+            again = wanted == self._wanted
+            self._wanted = wanted
             self._next_try_seconds = time.monotonic() + RETRY_SECONDS
             self._changing.start(self._rebind, again=again)
 
     async def _rebind(self, *, again: bool) -> None:
-        node, observe = self._node, self._node.settings.observe
+        node = self._node
+        observe = self._node.settings.observe
         before, self._exporter = self._exporter, None
         if before is not None:
             await before.close()
@@ -95,7 +100,8 @@ class MetricsServer:
             if not again:
                 node.events.add("error", "exporter.failed", text)
             return
-        self._exporter, self.problem = exporter, ""
+        self._exporter = exporter
+        self.problem = ""
         scheme = "https" if files is not None else "http"
         node.events.add(
             "info", "exporter.listens", f"metrics and status page at {scheme}://{observe.exporter}/"

@@ -26,23 +26,32 @@ class ClusterVerbs:
     """The cluster's verbs over a running node."""
 
     def __init__(self, node: Node, pool: PoolLink, mastership: Mastership, steps: SwitchoverSteps) -> None:
-        self._node, self._pool, self._mastership, self._steps = node, pool, mastership, steps
+        self._node = node
+        self._pool = pool
+        self._mastership = mastership
+        self._steps = steps
 
     # -- peers
 
     @verb("Peers")
     def peers(self) -> pb.PeersReply:
         """The nodes of the cluster as this one sees them."""
-        node, cluster = self._node, self._node.settings.cluster
+        node = self._node
+        cluster = self._node.settings.cluster
         reply = pb.PeersReply(cluster=cluster.name, mode=cluster.mode, paused=self._node.paused is not None)
         if not self._node.membership.clustered:
             if cluster.mode != "standalone":
                 reply.problems.append("this node does not take part in its cluster yet")
             return reply
-        network, leadership = self._node.membership.network, self._node.membership.leadership
-        leader_cache, view = network.leader_cache, network.leader_cache.newest
+        network = self._node.membership.network
+        leadership = self._node.membership.leadership
+        leader_cache = network.leader_cache
+        view = network.leader_cache.newest
         state = node.membership.state()
-        reply.role, reply.master, reply.epoch, reply.why = state.role, state.master, state.epoch, state.why
+        reply.role = state.role
+        reply.master = state.master
+        reply.epoch = state.epoch
+        reply.why = state.why
         if view is not None and view.master == reply.master and view.since_unix_seconds:
             reply.since = view.since_unix_seconds
             reply.view_age_seconds = leader_cache.age_seconds()
@@ -61,7 +70,8 @@ class ClusterVerbs:
                 continue
             # What a node last said of itself may be older than the last election.
             if peer.name == reply.master:
-                shown.role, shown.epoch = "master", reply.epoch
+                shown.role = "master"
+                shown.epoch = reply.epoch
             elif shown.role == "master":
                 shown.role = "unknown"
             link = network.links[peer.name]
@@ -81,8 +91,11 @@ class ClusterVerbs:
         )
         facts = network.facts() if shown.this_node else network.links[name].facts
         if facts is not None:
-            shown.role, shown.epoch, shown.version = facts.role, facts.epoch, facts.version
-            shown.memcache_version, shown.settings_digest = facts.memcache_version, facts.settings_digest
+            shown.role = facts.role
+            shown.epoch = facts.epoch
+            shown.version = facts.version
+            shown.memcache_version = facts.memcache_version
+            shown.settings_digest = facts.settings_digest
             shown.uptime_seconds = facts.uptime_seconds
         if not shown.this_node:
             contact = network.contact(name)

@@ -31,7 +31,9 @@ class ClusterStatusVerbs:
     """
 
     def __init__(self, status: NodeStatus, peers: Callable[[], pb.PeersReply]) -> None:
-        self._status, self._node, self._peers = status, status.node, peers
+        self._status = status
+        self._node = status.node
+        self._peers = peers
         self.job = Job("cluster status")
         self._reply = pb.ClusterStatusReply()
         self._answered_seconds = float("-inf")
@@ -54,7 +56,8 @@ class ClusterStatusVerbs:
     async def _ask(self) -> None:
         membership = self._node.membership
         summaries = await membership.network.heartbeat.ask_summaries(ASK_SECONDS)
-        peers, own = self._peers(), self.summary()
+        peers = self._peers()
+        own = self.summary()
         if not peers.peers:
             peers.peers.add(name=membership.name, this_node=True, voter=True, version=__version__)
             own.problems.extend(peers.problems)
@@ -129,7 +132,8 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | Non
 def _add_pool(reply: pb.ClusterStatusReply, master: NodeSummary) -> None:
     for tier in master.tiers:
         if tier.name == "L3" and tier.HasField("capacity_bytes"):
-            reply.pool_capacity_bytes, reply.pool_used_bytes = tier.capacity_bytes, tier.used_bytes
+            reply.pool_capacity_bytes = tier.capacity_bytes
+            reply.pool_used_bytes = tier.used_bytes
 
 
 def _sum_tiers(summaries: Iterable[NodeSummary]) -> Iterator[pb.ClusterTier]:

@@ -45,7 +45,9 @@ class LogVerbs:
 
     @verb("Logs")
     async def logs(self, unit: str, lines: int, *, follow: bool) -> AsyncIterator[pb.LogLine]:
-        backend, unit_id, lines = self._node.backend, self._node.resolve(unit), lines or DEFAULT_LINES
+        backend = self._node.backend
+        unit_id = self._node.resolve(unit)
+        lines = lines or DEFAULT_LINES
         if not follow:
             for line in await backend.tail(unit_id, lines):
                 yield pb.LogLine(text=line)

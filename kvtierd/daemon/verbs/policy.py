@@ -45,7 +45,9 @@ class PolicyVerbs:
     def __init__(
         self, node: Node, gateway: GatewayMembership, controller: Callable[[], PolicyController | None]
     ) -> None:
-        self._node, self._gateway, self._get_controller = node, gateway, controller
+        self._node = node
+        self._gateway = gateway
+        self._get_controller = controller
 
     @property
     def _controller(self) -> PolicyController | None:
@@ -54,14 +56,16 @@ class PolicyVerbs:
     @verb("Why")
     async def why(self, unit: str, last: int) -> pb.WhyReply:
         """Rule evaluations and recent actions, for one unit or for all. Raises ``UnitError``, ``ActionError``."""
-        controller, node = self._attached(), self._node
+        controller = self._attached()
+        node = self._node
         reply = pb.WhyReply()
         if unit:
             reply.unit = unit_id = node.resolve(unit)
             view = node.view(unit_id)
             if view is None:
                 raise UnitError(f"{unit_id} is gone", code="unit.unknown")
-            reply.state, reply.reason = view.state, view.reason or ""
+            reply.state = view.state
+            reply.reason = view.reason or ""
             events = [e for e in node.events.last(0) if e.unit == unit_id][-MAX_EVENTS:]
             reply.events.extend(map(event_message, events))
         reply.restarts.extend(r.describe() for r in node.restarts.requests if reply.unit in {"", r.unit})
@@ -119,7 +123,8 @@ class PolicyVerbs:
         reply.dry_run = self._node.settings.policy.dry_run
         if self._controller is None:
             return
-        now, decider = boottime_seconds(), self._controller.decider
+        now = boottime_seconds()
+        decider = self._controller.decider
         if (last := decider.last) is not None:
             reply.last_decision.CopyFrom(
                 pb.Decision(

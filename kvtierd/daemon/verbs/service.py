@@ -67,9 +67,16 @@ class NodeVerbs:
         reload: Reload,
         preview: Callable[[], Awaitable[pb.ReloadReply]],
     ) -> None:
-        self._node, self._status, self._pool, self._gateway = node, status, pool, gateway
-        self._operations, self._l3, self._policy = operations, l3, policy
-        self._whole, self._reload, self._preview = whole, reload, preview
+        self._node = node
+        self._status = status
+        self._pool = pool
+        self._gateway = gateway
+        self._operations = operations
+        self._l3 = l3
+        self._policy = policy
+        self._whole = whole
+        self._reload = reload
+        self._preview = preview
 
     @verb("Status")
     async def status(self) -> pb.StatusReply:

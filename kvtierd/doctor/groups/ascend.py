@@ -34,7 +34,8 @@ INSTALL_CANN: Final = (
 
 def no_npus(context: CheckContext) -> str:
     """The reason why the Ascend checks do not apply to this host; empty when they do."""
-    settings, view = context.settings, context.view
+    settings = context.settings
+    view = context.view
     if settings is not None and settings.node.series == "emulated":
         return "the series is emulated"
     marks = (INSTALL_INFO, f"{DEFAULT_HOME}/driver", "/dev/davinci_manager", "/dev/davinci0")
@@ -54,7 +55,8 @@ def no_npus(context: CheckContext) -> str:
 )
 def driver(context: CheckContext) -> Outcome:
     """The driver is where MemCache looks for it."""
-    view, found = context.view, find_ascend(context.view)
+    view = context.view
+    found = find_ascend(context.view)
     about = [p for p in found.problems if "CANN" not in p]
     if about:
         mounts = "mount /etc/ascend_install.info into the container (docker run -v /etc/ascend_install.info:/etc/ascend_install.info:ro)"
@@ -76,7 +78,8 @@ def driver(context: CheckContext) -> Outcome:
 def install(context: CheckContext) -> Outcome:
     """/etc/ascend_install.info records a complete installation at an existing path."""
     values = _install_info(context)
-    home, mode = values.get("Driver_Install_Path_Param", ""), values.get("Driver_Install_Mode", "")
+    home = values.get("Driver_Install_Path_Param", "")
+    mode = values.get("Driver_Install_Mode", "")
     found = []
     status = values.get("Driver_Install_Status")
     if status not in {None, "complete"}:
@@ -142,7 +145,8 @@ def cann(context: CheckContext) -> Outcome:
     """CANN for this architecture is installed, unless all units run in containers."""
     found = find_ascend(context.view)
     about = [p for p in found.problems if "CANN" in p]
-    home, version = found.install.cann_home, found.install.cann_version
+    home = found.install.cann_home
+    version = found.install.cann_version
     if home is not None:
         return note("; ".join(about)) if about else ok(f"{version} in {home}")
     settings = context.settings
@@ -192,7 +196,8 @@ async def home_path(context: CheckContext) -> Outcome:
     if plan is None:
         return absent("no valid settings")
     installed = (await context.inventory()).ascend.cann_home
-    found, homes = [], set()
+    found = []
+    homes = set()
     for unit in plan.units:
         if unit.kind not in {"pool", "engine"} or container_of(unit.argv):
             continue
@@ -257,7 +262,8 @@ async def protocol(context: CheckContext) -> Outcome:
     real = found or (settings.node.series if settings.node.series != "auto" else None)
     if real is None:
         raise CannotTellError("the hardware series is not known")
-    facts, wanted = series_defaults(real), settings.pool.protocol
+    facts = series_defaults(real)
+    wanted = settings.pool.protocol
     if wanted in {"auto", facts.protocol}:
         return ok(f"{facts.protocol} on {real}")
     if wanted not in facts.protocols:

@@ -43,7 +43,8 @@ __all__ = ["GROUP"]
 async def npu_smi(context: CheckContext) -> Outcome:
     """npu-smi answers in time and lists at least one die."""
     inventory = await context.inventory()
-    problems, fault = inventory.npu_problems, inventory.npu_smi_fault
+    problems = inventory.npu_problems
+    fault = inventory.npu_smi_fault
     text = "; ".join(problems) or "npu-smi lists no NPU"
     if fault == "card-owned":
         owners = sorted(
@@ -99,7 +100,8 @@ async def hbm(context: CheckContext) -> Outcome:
     inventory = await _with_npus(context)
     planned = {device for unit in await _engines(context) for device in unit.devices}
     in_container = container_mark(context.view) is not None
-    found, busy = [], 0
+    found = []
+    busy = 0
     for npu in inventory.npus:
         held = [p for p in inventory.npu_processes if (p.card, p.chip) == (npu.card, npu.chip)]
         gone = [p for p in held if has_ended(context.view, p.pid)]

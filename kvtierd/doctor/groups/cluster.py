@@ -51,7 +51,8 @@ def addresses(context: CheckContext) -> Outcome:
     cluster = _cluster(context)
     if cluster is None:
         return absent("one host: there is no cluster")
-    found, seen = [], dict[str, str]()
+    found = []
+    seen = dict[str, str]()
     emulated = context.settings is not None and context.settings.node.series == "emulated"
     on_one_machine = emulated and all(_reach(peer.address) == "loopback" for peer in cluster.peers)
     for peer in cluster.peers:
@@ -162,7 +163,8 @@ def insecure(context: CheckContext) -> Outcome:
 )
 async def certificate(context: CheckContext) -> Outcome:
     """The certificate is valid for this node and passes a TLS handshake."""
-    settings, cluster = context.settings, _cluster(context)
+    settings = context.settings
+    cluster = _cluster(context)
     if settings is None or cluster is None or cluster.insecure:
         return absent("no certificates are used")
     name = await _own_name(context)

@@ -46,12 +46,14 @@ MEMCACHE_LOGS: Final = ("/var/log/memcache_hybrid", "/var/log/memfabric_hybrid")
 )
 async def space(context: CheckContext) -> Outcome:
     """State, log and runtime directories and /tmp have 2 GiB and 3% free."""
-    found, passed = [], []
+    found = []
+    passed = []
     for usage in await _disk_usages(context, "-kP"):
         if isinstance(usage, Outcome):
             found.append(usage)
             continue
-        total, free = usage.total * KIB, usage.free * KIB
+        total = usage.total * KIB
+        free = usage.free * KIB
         detail = (
             f"{format_size(free)} of {format_size(total)} free on {usage.mount} ({', '.join(usage.uses)})"
         )
@@ -72,7 +74,8 @@ async def space(context: CheckContext) -> Outcome:
 )
 async def inodes(context: CheckContext) -> Outcome:
     """State, log and runtime directories and /tmp have 3% of their inodes free."""
-    found, passed = [], []
+    found = []
+    passed = []
     for usage in await _disk_usages(context, "-iP"):
         if isinstance(usage, Outcome):
             found.append(usage)
@@ -158,7 +161,8 @@ async def logs(context: CheckContext) -> Outcome:
     directories = [d for d in dict.fromkeys((own, *MEMCACHE_LOGS)) if present(view, d)]
     if not directories:
         return absent("there are no logs yet")
-    found, total = [], 0
+    found = []
+    total = 0
     for directory in directories:
         result = await context.run("du", "-ak", "--threshold=1M", directory)
         if not result.ok:
@@ -239,7 +243,8 @@ async def _ssd_health(context: CheckContext, name: str) -> Outcome:
     if health.problem:
         advice = "install smartmontools 7 or newer and run this as root; virtual disks report no wear"
         return note(f"the wear of {name} is not known: {health.problem}", advice)
-    used, wrong = health.wear_used_percent, complaints(health)
+    used = health.wear_used_percent
+    wrong = complaints(health)
     if health.passed is False:
         return fail(f"{name} fails its SMART check: {wrong or 'it gives no reason'}")
     wear = "does not report its wear" if used is None else f"has used {used}% of its endurance"

@@ -109,8 +109,10 @@ async def certificate(context: CheckContext) -> Outcome:
     gateway = await _local_gateway(context)
     if gateway is None or gateway.tls_cert_file is None or gateway.tls_key_file is None:
         return absent("no gateway with HTTPS runs on this node")
-    cert_file, key_file = gateway.tls_cert_file, gateway.tls_key_file
-    cert, key = local_path(context.view, cert_file), local_path(context.view, key_file)
+    cert_file = gateway.tls_cert_file
+    key_file = gateway.tls_key_file
+    cert = local_path(context.view, cert_file)
+    key = local_path(context.view, key_file)
     try:
         times = await context.look("gateway.certificate", lambda: _server_validity(cert, key))
     except ssl.SSLError:
@@ -126,12 +128,14 @@ async def certificate(context: CheckContext) -> Outcome:
 
 def _server_validity(cert: Path, key: Path) -> tuple[float, float]:
     """The validity period, from an in-memory handshake with a client that trusts the certificate itself."""
-    server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     server.load_cert_chain(cert, key, password=lambda: b"")
     client.load_verify_locations(cert)
     client.check_hostname = False
     client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | X509_V_FLAG_NO_CHECK_TIME
-    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    up = ssl.MemoryBIO()
+    down = ssl.MemoryBIO()
     sides = client.wrap_bio(down, up), server.wrap_bio(up, down, server_side=True)
     for side in sides * 3:
         with contextlib.suppress(ssl.SSLWantReadError):

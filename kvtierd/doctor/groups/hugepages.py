@@ -43,7 +43,8 @@ async def enough(context: CheckContext) -> Outcome:
     if plan is None or not plan.hugepages.pages:
         return absent("no valid settings" if plan is None else "the plan needs none")
     inventory = await context.inventory()
-    size, wanted = plan.hugepages.page_size_bytes, plan.hugepages.pages
+    size = plan.hugepages.page_size_bytes
+    wanted = plan.hugepages.pages
     pool = _pool(inventory, size)
     if pool is None:
         return fail(f"the kernel has no hugepages of {format_size(size)}")

@@ -24,7 +24,8 @@ async def issues(context: CheckContext) -> Outcome:
     if not versions:
         return absent("no version of MemCache, an engine, driver or CANN is known")
     holds = evaluate_conditions(context.settings)
-    found, handled = [], 0
+    found = []
+    handled = 0
     for issue in known_issues():
         version = next((v for v in versions.get(issue.component, ()) if issue.concerns(v)), None)
         if version is None or any(holds.get(word) is False for word in issue.when):

@@ -47,7 +47,8 @@ from kvtierd.settings.cluster import TlsSettings
 
 GROUP = Group("memcache")
 LOCK = "/tmp/mmc_meta_service.lock"
-OWN_LOG, FABRIC_LOG = "/var/log/memcache_hybrid", "/var/log/memfabric_hybrid"
+OWN_LOG = "/var/log/memcache_hybrid"
+FABRIC_LOG = "/var/log/memfabric_hybrid"
 TLS = "ock.mmc.tls"
 MIN_KEY_BITS = 3072
 _REQUIRES = "import sys, importlib.metadata as m; print(*m.requires(sys.argv[1]) or (), sep='\\n')"
@@ -174,7 +175,8 @@ async def per_rank(context: CheckContext) -> Outcome:
         return absent("no hand-written mmc-local.conf is given")
     inventory = await context.inventory()
     read = await context.look("memcache.per-rank", lambda: {conf: values(conf) for conf in files})
-    found, sizes = [], {}
+    found = []
+    sizes = {}
     for conf, entries in read.items():
         try:
             if text := entries.get(DRAM):
@@ -194,12 +196,14 @@ async def per_rank(context: CheckContext) -> Outcome:
         standalone = 0 in same_pool or "standalone" in conf.path.name
         if size and standalone and engine_conf not in {conf.place, str(conf.path)}:
             engine_bytes = min(same_pool, default=0)
-            total, detail = size + engine_bytes * ranks, f"{format_size(size)} once (standalone pool process)"
+            total = size + engine_bytes * ranks
+            detail = f"{format_size(size)} once (standalone pool process)"
             if engine_bytes:
                 detail += f" + {format_size(engine_bytes)} x {counted(ranks, 'rank')} = {format_size(total)}"
             fix = "lower dram.size; beside a standalone pool process, engines have dram.size = 0GB"
         else:
-            total, fix = size * ranks, ""
+            total = size * ranks
+            fix = ""
             detail = f"{format_size(size)} x {counted(ranks, 'rank')} = {format_size(total)}"
         found.append(_fits_memory(f"{conf.place}: {detail}", total, inventory)._replace(fix=fix))
     return worst(found, "; ".join(o.found for o in found) or "no size is set")
@@ -395,7 +399,8 @@ async def _tls_problems(
     context: CheckContext, where: str, ca: str, cert: str, key: str, *, copied: bool
 ) -> list[Outcome]:
     """``copied``: kvtierd makes copies with the modes that MemCache wants, so those of the originals do not matter."""
-    view, found = context.view, []
+    view = context.view
+    found = []
     missing = [path or "(not set)" for path in (ca, cert, key) if not path or not present(view, path)]
     if missing:
         return [fail(f"{where}: {', '.join(missing)} is missing")]
@@ -442,7 +447,8 @@ async def exposed(context: CheckContext) -> Outcome:
         return list(dict.fromkeys((*named_confs(context), *named)))
 
     files = [c for c in await context.look("memcache.exposed", look) if c.kind in {"meta", "sglang-meta"}]
-    found, passed = [], []
+    found = []
+    passed = []
     for conf in files:
         read = await context.look(str(conf.path), lambda conf=conf: values(conf).get(METRICS_URL))  # type: ignore[misc]
         url = _url(read)

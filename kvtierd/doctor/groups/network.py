@@ -70,11 +70,13 @@ async def ephemeral(context: CheckContext) -> Outcome:
     limits = re.findall(r"\d+", context.view.text(RANGE) or "")
     if len(limits) != 2:
         return unknown(f"{RANGE} cannot be read")
-    plan, settings = await context.plan(), context.settings
+    plan = await context.plan()
+    settings = context.settings
     wanted = set(USUAL) - {16666} if plan is None else {use.port for use in plan.ports}
     if settings is not None and settings.cluster.mode != "standalone":
         wanted |= {settings.cluster.port, settings.cluster.endpoint_port}
-    low, high = int(limits[0]), int(limits[1])
+    low = int(limits[0])
+    high = int(limits[1])
     kept = _port_list(context.view.text(RESERVED) or "")
     inside = sorted(port for port in wanted if low <= port <= high and port not in kept)
     detail = f"the ephemeral range is {low} to {high}"

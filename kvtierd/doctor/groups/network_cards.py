@@ -176,9 +176,11 @@ async def hccn_device(context: CheckContext) -> Outcome:
         return absent(reason)
     cards = await _conf_or_none(context)
     answers = await _ask(context, "-ip", "-g")
-    found, alike = [], 0
+    found = []
+    alike = 0
     for device, answer in answers.items():
-        real, written = hccn.parse_address(answer.stdout, device), cards.get(device)
+        real = hccn.parse_address(answer.stdout, device)
+        written = cards.get(device)
         if real is None:
             found.append(
                 unknown(f"device {device}: {answer.describe() or 'hccn_tool names no address'}")
@@ -227,7 +229,8 @@ async def hccn_link(context: CheckContext) -> Outcome:
 
 async def _ports_of_950(context: CheckContext) -> Outcome:
     answers = await _ask(context, "-g", "-dev_info")
-    found, up = [], 0
+    found = []
+    up = 0
     for device, answer in answers.items():
         ports = hccn.parse_ports(answer.stdout)
         up += sum(port.link == "UP" for port in ports)
@@ -273,7 +276,8 @@ async def hccn_health(context: CheckContext) -> Outcome:
 )
 async def hccn_tls(context: CheckContext) -> Outcome:
     """TLS is on for all cards of an A2 or A3 host, or off for all."""
-    unused, npus = await roce_unused(context), (await context.inventory()).npus
+    unused = await roce_unused(context)
+    npus = (await context.inventory()).npus
     if unused and not (npus and detect_series(npus).series in {"300I-A2", "800I-A2", "A3"}):
         return absent(unused)
     answers = await _ask(context, "-tls", "-g")

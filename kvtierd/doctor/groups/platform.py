@@ -49,7 +49,8 @@ def machine(context: CheckContext) -> Outcome:
 async def page_size(context: CheckContext) -> Outcome:
     """The kernel uses 4 KiB pages."""
     inventory = await context.inventory()
-    page, huge = inventory.kernel_page_size_bytes, inventory.default_hugepage_size_bytes
+    page = inventory.kernel_page_size_bytes
+    huge = inventory.default_hugepage_size_bytes
     found = f"pages of {format_size(page)}, hugepages of {format_size(huge) if huge else 'unknown size'} by default"
     return ok(found) if page == 4096 else warn(found)
 
@@ -80,7 +81,8 @@ def cgroup(context: CheckContext) -> Outcome:
 def memory(context: CheckContext) -> Outcome:
     """``MemAvailable``, which excludes hugepages, is at least 5% of ``MemTotal``."""
     values = parse_meminfo(context.read("/proc/meminfo"))
-    total, free = values.get("MemTotal"), values.get("MemAvailable")
+    total = values.get("MemTotal")
+    free = values.get("MemAvailable")
     if not total or free is None:
         return unknown("/proc/meminfo does not say how much memory is available")
     found = f"{format_size(free)} of {format_size(total)} are available"

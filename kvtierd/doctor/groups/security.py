@@ -42,7 +42,8 @@ KEY_OPTION: Final = re.compile(r"^(?:ssl[-_]keyfile|.*[-_]key[-_](?:file|path))$
 async def keys(context: CheckContext) -> Outcome:
     """Only the owner can read the keys that the settings name."""
     wanted = _key_files(context.settings) if context.settings is not None else {}
-    found, passed = [], []
+    found = []
+    passed = []
     for path, what in wanted.items():
         facts = await file_facts(context, path, follow=True)
         if facts is None:
@@ -69,7 +70,8 @@ async def keys(context: CheckContext) -> Outcome:
 
 
 def _key_files(settings: Settings) -> dict[str, str]:
-    cluster, files = settings.cluster, dict[str, str]()
+    cluster = settings.cluster
+    files = dict[str, str]()
     if settings.meta.tls or (cluster.mode != "standalone" and not cluster.insecure):
         files[cluster.tls.key] = "[cluster] tls"
     if cluster.mode == "etcd" and cluster.etcd.tls is not None:
@@ -124,7 +126,8 @@ async def directories(context: CheckContext) -> Outcome:
         if settings is not None
         else ("/var/lib/kvtierd", "/run/kvtierd", "/var/log/kvtierd")
     )
-    found, passed = [], []
+    found = []
+    passed = []
     for path in paths:
         facts = await file_facts(context, path)
         if facts is None:
@@ -159,7 +162,8 @@ async def settings_file(context: CheckContext) -> Outcome:
     )
     paths = [named, named.rpartition("/")[0] or "/", *SETTINGS_DIRECTORIES]
     paths += [f"{d}/{n}" for d in SETTINGS_DIRECTORIES[1:] for n in context.view.names(d)]
-    found, passed = [], []
+    found = []
+    passed = []
     for path in dict.fromkeys(paths):
         facts = await file_facts(context, path, follow=True)
         if facts is None:
@@ -186,8 +190,10 @@ async def settings_file(context: CheckContext) -> Outcome:
 )
 async def listeners(context: CheckContext) -> Outcome:
     """Services without authentication listen on loopback only."""
-    inventory, ports = await context.inventory(), await _ports(context)
-    found, seen = [], 0
+    inventory = await context.inventory()
+    ports = await _ports(context)
+    found = []
+    seen = 0
     for owner in inventory.ports_in_use:
         use = ports.get(owner.port)
         if use is None:

@@ -91,7 +91,8 @@ def unit_file(context: CheckContext) -> Outcome:
 )
 def sandbox(context: CheckContext) -> Outcome:
     """No sandboxing option of kvtierd's services blocks access that they need."""
-    found, looked = [], 0
+    found = []
+    looked = 0
     for name in (SERVICE, HUGEPAGES_SERVICE):
         unit = read_unit(context.view, name)
         if unit.file is not None or unit.drop_ins:
@@ -141,7 +142,8 @@ def _sandbox_problems(unit: Unit) -> list[Outcome]:
                     f"{last.file}: {parent} is read-only and {path} is not in ReadWritePaths: no hugepages (EROFS)"
                 )
             )
-    denied, allowed = unit.all("IPAddressDeny"), unit.all("IPAddressAllow")
+    denied = unit.all("IPAddressDeny")
+    allowed = unit.all("IPAddressAllow")
     if denied and not allowed and "hugepages" not in (unit.file or ""):
         found.append(warn(_describe(denied[-1], "cuts it off from engines and other nodes")))
     return found
@@ -193,7 +195,9 @@ def supervision(context: CheckContext) -> Outcome:
         return absent("kvtierd.service is not installed")
     found = []
     if own.file is not None:
-        kind, watchdog, restart = own.last("Type"), own.last("WatchdogSec"), own.last("Restart")
+        kind = own.last("Type")
+        watchdog = own.last("WatchdogSec")
+        restart = own.last("Restart")
         if kind is None or kind.value != "notify":
             found.append(
                 warn(
@@ -262,7 +266,8 @@ def engine_sandbox(context: CheckContext) -> Outcome:
 )
 def memlock(context: CheckContext) -> Outcome:
     """The limit is infinite in unit files and running engines."""
-    view, found = context.view, []
+    view = context.view
+    found = []
     own = read_unit(view, SERVICE)
     engines = read_unit(view, ENGINE_UNITS, ENGINE_DROP_INS)
     for unit in (own, engines):
@@ -271,7 +276,8 @@ def memlock(context: CheckContext) -> Outcome:
             found.append(warn(_describe(limit, "is too low for the pool")))
     if own.file is not None and own.last("LimitMEMLOCK") is None:
         found.append(note(f"{own.file} sets no LimitMEMLOCK=infinity"))
-    seen, limited = 0, dict[str, list[str]]()
+    seen = 0
+    limited = dict[str, list[str]]()
     for process in user_processes(read_processes(view)):
         if CONF_VARIABLES.keys() & (process.env or {}).keys():
             seen += 1

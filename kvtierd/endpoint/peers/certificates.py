@@ -113,8 +113,11 @@ class Certificates:
                 _log.warning("TLS between nodes: %s", problem)
             self.problem = problem
             return
-        self._signature, self._server, self._client = signature, server, client
-        self.loaded_unix_seconds, self.problem = time.time(), ""
+        self._signature = signature
+        self._server = server
+        self._client = client
+        self.loaded_unix_seconds = time.time()
+        self.problem = ""
         _log.info("certificate %s read", self._files.cert)
 
     def _make(self, protocol: int) -> ssl.SSLContext:

@@ -34,7 +34,8 @@ HELLO_BYTES = _HELLO.size
 ANSWER_BYTES = _ANSWER.size
 _HELLO_MAGIC = b"kvth"
 _ANSWER_MAGIC = b"kvta"
-_JOINED, _HEALTH_CHECK = 1, 2
+_JOINED = 1
+_HEALTH_CHECK = 2
 
 
 class Port(enum.IntEnum):

@@ -83,8 +83,10 @@ class FrameAccounting:
     def _account_batch(self) -> None:
         """The one place where frames are accounted for, in every mode and state of the link."""
         batch, self._batch, self._batch_bytes = self._batch, [], 0
-        activity, traffic = self._activity, self._client.traffic
-        in_flight, server_requests = activity.requests.in_flight, activity.server_requests
+        activity = self._activity
+        traffic = self._client.traffic
+        in_flight = activity.requests.in_flight
+        server_requests = activity.server_requests
         read_header = framing.HEADER.unpack_from
         log_accesses = self._client.log_accesses
         accesses: list[bytes] = []
@@ -111,7 +113,8 @@ class FrameAccounting:
                     traffic.numbers.note(sequence, at)
                     _count_request(traffic, opcode, frame, keys)
                     if opcode == _BATCH_QUERY:
-                        activity.queried_at, traffic.queries = at, True
+                        activity.queried_at = at
+                        traffic.queries = True
                     activity.begun_keys = max(0, activity.begun_keys - framing.finished_keys(opcode, frame))
                 if event != RECEIVED:
                     if not in_flight:
@@ -119,11 +122,13 @@ class FrameAccounting:
                     activity.forwarded_at = at
                     in_flight[key] = keys
                     if opcode in LOOKUP_OPCODES:
-                        activity.last_lookup, activity.last_lookup_at = key, at
+                        activity.last_lookup = key
+                        activity.last_lookup_at = at
                     elif opcode in READ_OPCODES and keys:
                         activity.read_at = at
                     if framing.begins_layerwise_copy(opcode, frame):
-                        activity.layerwise_at, traffic.layerwise = at, True
+                        activity.layerwise_at = at
+                        traffic.layerwise = True
                     if log_accesses is not None and opcode in _LOGGED_OPCODES:
                         accesses += ACCESS_TIME.pack(at), frame
                     elif opcode == _REGISTER and framing.ends_registration(frame):
@@ -154,7 +159,8 @@ def _count_request(traffic: ClientTraffic, opcode: int, frame: bytes, keys: int)
 
 def _count_answer(traffic: ClientTraffic, opcode: int, frame: bytes, keys: int) -> int:
     """Returns for how many keys the client has begun a copy that it will end with a further request."""
-    counters, granted = traffic.counters, 0
+    counters = traffic.counters
+    granted = 0
     if opcode == _BATCH_QUERY and keys == traffic.last_leased_keys:  # a load asks again, under its leases
         counters.lookups -= keys
         traffic.last_leased_keys = 0
@@ -172,5 +178,6 @@ def _count_answer(traffic: ClientTraffic, opcode: int, frame: bytes, keys: int) 
         asked_again = min(granted, traffic.last_found_keys)
         counters.lookups -= asked_again
         counters.lookup_hits -= asked_again
-        traffic.last_found_keys, traffic.last_leased_keys = traffic.last_found_keys - asked_again, granted
+        traffic.last_found_keys = traffic.last_found_keys - asked_again
+        traffic.last_leased_keys = granted
     return granted

@@ -31,7 +31,8 @@ class MetaConnection(ClientConnection):
 
     def start_link(self, link: Link, server: ServerConnection | None, handshake_reply: bytes) -> None:
         """The handshake is done: ``handshake_reply`` goes to the client, early bytes into the link."""
-        self.link, self.server = link, server
+        self.link = link
+        self.server = server
         link.client.attach(link, self._deliver)
         self.transport.write(handshake_reply[: framing.SERVER_HANDSHAKE_BYTES])
         self.run(link.deliver(link.client.take_carried()))
@@ -46,7 +47,8 @@ class MetaConnection(ClientConnection):
         self.update_flow_control()
 
     def data_received(self, data: bytes) -> None:
-        link, server = self.link, self.server
+        link = self.link
+        server = self.server
         if link is None:
             super().data_received(data)
             return

@@ -58,7 +58,8 @@ from kvtierd.endpoint.relay.in_flight import URGENT_OPCODES, InFlightRequests, m
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Frame, Opcode
 
-_BATCH_UPDATE, _BATCH_QUERY = int(Opcode.BATCH_UPDATE), int(Opcode.BATCH_QUERY)
+_BATCH_UPDATE = int(Opcode.BATCH_UPDATE)
+_BATCH_QUERY = int(Opcode.BATCH_QUERY)
 _RELAY, _SERVE = LinkState.RELAY, Mode.SERVE  # enum members are slow to look up
 
 
@@ -75,7 +76,8 @@ class Link:
     def __init__(
         self, client: ClientProcess, mode: Mode, now: float, times: LinkTimes, *, connected: bool = True
     ) -> None:
-        self.client, self.process = client, client.with_rank(client.rank)
+        self.client = client
+        self.process = client.with_rank(client.rank)
         self.state = LinkState.RELAY if connected else LinkState.ORPHAN
         self.plain_reason = ""
         self.silent = False  # the server has said nothing for too long
@@ -85,7 +87,8 @@ class Link:
         self._abandoned = self._flight.abandoned
         self._from_client = framing.FrameDecoder()
         self._from_server = framing.FrameDecoder()
-        self._mode, self._mode_since = mode, now
+        self._mode = mode
+        self._mode_since = now
         self._times = times
         self._server_spoke_at = now
         self._client_spoke_at = now
@@ -105,7 +108,8 @@ class Link:
     def plain(cls, client: ClientProcess, now: float, times: LinkTimes, reason: str) -> Link:
         """A connection whose handshake is not ours: bytes pass unchanged from the start."""
         link = cls(client, Mode.SERVE, now, times)
-        link.state, link.plain_reason = LinkState.PLAIN, reason
+        link.state = LinkState.PLAIN
+        link.plain_reason = reason
         return link
 
     # -- what the shell may ask ------------------------------------------------------------------
@@ -312,7 +316,8 @@ class Link:
         """The endpoint changed its mode: held requests go on or are answered."""
         if self._mode is Mode.HOLD and self.state in (LinkState.LEAVING, LinkState.HOLDING):
             return []  # the next link applies the mode
-        self._mode, self._mode_since = mode, now
+        self._mode = mode
+        self._mode_since = now
         if self.state is LinkState.PLAIN and mode in (Mode.RECOVER, Mode.HOLD):
             return self.cut(now)  # what is not understood cannot be filtered
         if mode in (Mode.QUIESCE, Mode.HOLD) or self.state is not LinkState.RELAY:

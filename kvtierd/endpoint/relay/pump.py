@@ -281,7 +281,8 @@ class StoreConnection(ClientConnection):
             self._flush()
 
     def attach(self, server: ServerConnection) -> None:
-        client, loop = self.process, asyncio.get_running_loop()
+        client = self.process
+        loop = asyncio.get_running_loop()
         if client is not None:
             name = f"{client.identity.pid}.{client.identity.start_ticks}"
             self._ranks = RankReuseGuard(name, client.rank_owners, client.joins, withheld=client.ranks_stale)

@@ -36,17 +36,22 @@ class RankReuseGuard:
     def __init__(
         self, identity: str, owners: dict[int, str], joins: int = 0, *, withheld: bool = False
     ) -> None:
-        self.to_client, self.to_server = bytearray(), bytearray()
+        self.to_client = bytearray()
+        self.to_server = bytearray()
         self.joins = joins
         self.joined_rank: int | None = None  # the one it has asked for on this connection
         self.left = False  # the client has given up its rank
         # Mapped ranks for which this store has not shown an owner.
         self.absent = {rank for rank, owner in owners.items() if owner != RELEASED}
-        self._identity, self._owners = identity, owners
-        self._from_client, self._from_server = bytearray(), bytearray()
+        self._identity = identity
+        self._owners = owners
+        self._from_client = bytearray()
+        self._from_server = bytearray()
         self._rank: int | None = None  # of the handshake
         self._accepted = self._transparent = self._verified = self._reading = self._mapping = False
-        self._first_check, self._awaits_absent, self._overdue = bool(owners), withheld, False
+        self._first_check = bool(owners)
+        self._awaits_absent = withheld
+        self._overdue = False
         self._description = b""  # from the client's report, which it sends only after a reconnect
         self._held: list[bytes] = []  # an addition and the frames behind it
         self._checked_frames = 0  # those that arrived before the owners did
@@ -84,7 +89,8 @@ class RankReuseGuard:
         while frame := self._next_frame(buffer):
             message = store.decode(frame)
             if message.operation == store.JOIN and self._rank == store.UNSPECIFIED:
-                self.joins, self.joined_rank = self.joins + 1, message.rank
+                self.joins = self.joins + 1
+                self.joined_rank = message.rank
             if message.operation in (store.JOIN, store.REPORT):
                 self._write_owner(message)
             self.to_server += frame
@@ -126,7 +132,8 @@ class RankReuseGuard:
     def _next_frame(self, buffer: bytearray) -> bytes:
         end = HEADER_BYTES + (HEADER.unpack_from(buffer)[2] if len(buffer) >= HEADER_BYTES else 0)
         if self._transparent or end > HEADER_BYTES + MAX_BODY_BYTES:
-            self._transparent, self._verified = True, False
+            self._transparent = True
+            self._verified = False
             self.to_client += b"".join(self._held) + self._from_server
             self.to_server += self._from_client
             for passed in (self._held, self._from_server, self._from_client):
@@ -139,7 +146,8 @@ class RankReuseGuard:
         how = "joined" if message.operation == store.JOIN else "reconnected"
         how = how if message.values[0].endswith(store.PROVIDER_ROLE) else "client"
         owner = f"{self._identity}.{self.joins}" if self.joins > 1 else self._identity
-        key, value = KEY_PREFIX + b"%d" % message.rank, f"{how} {owner}".encode()
+        key = KEY_PREFIX + b"%d" % message.rank
+        value = f"{how} {owner}".encode()
         self.to_server += store.StoreMessage(store.SET, (key,), (value,), sequence=WRITE_SEQUENCE).encode()
 
     def _read_owners(self) -> None:
@@ -185,7 +193,9 @@ class RankReuseGuard:
     def _finish_check(self) -> None:
         self._owners.update(self._releasing)
         self._awaits_absent &= bool(self._awaited())
-        self._releasing, self._verified, self._first_check = {}, True, False
+        self._releasing = {}
+        self._verified = True
+        self._first_check = False
         if self._missed and self._description:
             self.to_server += store.link_report(
                 self._rank or 0, self._description, self._missed, store.LINK_WANTED, WRITE_SEQUENCE

@@ -20,7 +20,8 @@ _SERVER_REQUESTS = frozenset(
 
 
 async def take_over(backend: socket.socket) -> None:
-    loop, decoder = asyncio.get_running_loop(), framing.FrameDecoder()
+    loop = asyncio.get_running_loop()
+    decoder = framing.FrameDecoder()
     with backend, contextlib.suppress(OSError, framing.FramingError):
         async with asyncio.timeout(RETIREMENT_SECONDS):
             while data := await loop.sock_recv(backend, 65536):

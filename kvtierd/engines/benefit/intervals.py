@@ -99,11 +99,13 @@ def trial_saving(with_l3: Sequence[Interval], without_l3: Sequence[Interval]) ->
     count = min(len(with_l3), len(without_l3))
     if count < MIN_HARMLESS_PAIRS:
         return None
-    on, off = total(with_l3), total(without_l3)
+    on = total(with_l3)
+    off = total(without_l3)
     if min(on.seconds, off.seconds) < MIN_TRIAL_SECONDS:
         return None
     saturated = on.saturated and off.saturated
-    mean_on, mean_off = on.mean_seconds(saturated=saturated), off.mean_seconds(saturated=saturated)
+    mean_on = on.mean_seconds(saturated=saturated)
+    mean_off = off.mean_seconds(saturated=saturated)
     variance = 0.0
     for intervals, mean in ((with_l3, mean_on), (without_l3, mean_off)):
         edges = [len(intervals) * index // TRIAL_BATCHES for index in range(TRIAL_BATCHES + 1)]

@@ -89,7 +89,8 @@ class MatchedPairs:
             return None
         seconds = baseline = scaling = variance = 0.0
         for band, requests in known.items():
-            pairs, weight = self._pairs[band], requests / sum(known.values())
+            pairs = self._pairs[band]
+            weight = requests / sum(known.values())
             size = len(pairs)
             scaled = [control.seconds * one.tokens / control.tokens for one, control in pairs]
             savings = [expected - one.seconds for expected, (one, _) in zip(scaled, pairs, strict=True)]

@@ -82,7 +82,8 @@ class BenefitTracker:
         """Records one scrape. ``lookups`` are running totals: the node's calls, and their seconds."""
         if (instance, uses_pool, detached) != self._mode:
             self._change_mode(instance, uses_pool=uses_pool, detached=detached)
-        totals, previous = _totals(seen), self._previous
+        totals = _totals(seen)
+        previous = self._previous
         self._previous = totals
         if totals is None:
             self.benefit = self.benefit or Benefit(reason="no-metrics")
@@ -90,7 +91,8 @@ class BenefitTracker:
         if previous is None or any(now < before for now, before in zip(totals, previous, strict=True)):
             self._counted = previous = totals
             self._scrapes.clear()
-            self._interval, self._lookups = Interval(at_seconds), lookups
+            self._interval = Interval(at_seconds)
+            self._lookups = lookups
         # Without a gauge for the queue: one request that waits while nothing is computed waits for its load.
         own_load = int(totals.computed == previous.computed)
         has_queue = seen.queued > 0 if seen.queued is not None else (seen.waiting or 0) > own_load
@@ -113,14 +115,16 @@ class BenefitTracker:
             for samples in self._histories:
                 samples.clear()
             self.benefit = None
-        self._mode, self._previous = (instance, uses_pool, detached), None
+        self._mode = (instance, uses_pool, detached)
+        self._previous = None
 
     def _add(self, increase: _Totals, *, has_l3: bool) -> None:
         seconds, computed, loaded, local = (total / increase.requests for total in increase[1:])
         tokens = max(1.0, computed + loaded)
         samples = self._with_l3 if has_l3 else self._without_l3
         scrapes = list(self._scrapes)
-        now, before = scrapes[-1].at_seconds, scrapes[-2].at_seconds
+        now = scrapes[-1].at_seconds
+        before = scrapes[-2].at_seconds
         # Only the load at arrival counts. Leaving out whatever overlaps later requests would hide the slow loads.
         first = sum(scrape.at_seconds <= before - seconds for scrape in scrapes) - 1
         arrival = (before + now) / 2 - seconds
@@ -146,9 +150,11 @@ class BenefitTracker:
         self, at_seconds: float, increase: _Totals, lookups: tuple[int, float] | None, *, has_l3: bool
     ) -> None:
         seconds = at_seconds - self._interval.at_seconds
-        calls, call_seconds = 0, 0.0
+        calls = 0
+        call_seconds = 0.0
         if lookups and self._lookups:
-            calls, call_seconds = lookups[0] - self._lookups[0], lookups[1] - self._lookups[1]
+            calls = lookups[0] - self._lookups[0]
+            call_seconds = lookups[1] - self._lookups[1]
         self._lookups = lookups
         step = Interval(
             at_seconds,
@@ -177,7 +183,8 @@ class BenefitTracker:
         if not self._with_l3:
             self.benefit = None
         elif self._changes > (0 if due else len(self._with_l3) // 16):
-            self._changes, self._judged_seconds = 0, now_seconds
+            self._changes = 0
+            self._judged_seconds = now_seconds
             self.benefit = judge(
                 self._singles,
                 self._with_l3,

@@ -110,7 +110,8 @@ def _less_lookups(saving: Saving, lookup_seconds: float, whole: Interval) -> Sav
 
     The result is a range, since a lookup may or may not block the engine.
     """
-    low, high = 0.0, lookup_seconds
+    low = 0.0
+    high = lookup_seconds
     if not whole.saturated:  # if it blocks, the queue multiplies it (M/M/1)
         low, high = high, high * (1 + whole.ttft_seconds / whole.seconds) ** 2
     return saving._replace(
@@ -154,7 +155,9 @@ def _loaded_share(samples: Sequence[Prefills]) -> float:
 def _break_even_tokens(by_load: MatchedPairs) -> int | None:
     """The length below which loads lose time and from which on they save it, if there is one."""
     for lower, band in reversed(list(zip(by_load.bands, by_load.bands[1:], strict=False))):
-        nearest, below, above = by_load.saving(lower, band), by_load.saving(0, band), by_load.saving(band)
+        nearest = by_load.saving(lower, band)
+        below = by_load.saving(0, band)
+        above = by_load.saving(band)
         if (
             nearest
             and nearest.seconds < 0

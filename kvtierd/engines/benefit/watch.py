@@ -17,7 +17,8 @@ class BenefitWatch:
     """A tracker for each engine, from its first request on."""
 
     def __init__(self, node: Node, pool: PoolLink) -> None:
-        self._node, self._pool = node, pool
+        self._node = node
+        self._pool = pool
         self._trackers: dict[str, BenefitTracker] = {}
 
     def of(self, unit: UnitSpec) -> Benefit | None:
@@ -30,18 +31,21 @@ class BenefitWatch:
 
     def take(self, unit_id: str, sample: TimedObservation) -> None:
         """Passes a new observation to the engine's tracker."""
-        node, seen = self._node, sample.observation
+        node = self._node
+        seen = sample.observation
         if node.plan is None or (
             unit_id not in self._trackers and (seen.l1_query_tokens or 0) <= MAX_PROBE_TOKENS
         ):
             return
-        spec, view = node.plan.unit(unit_id), node.view(unit_id)
+        spec = node.plan.unit(unit_id)
+        view = node.view(unit_id)
         if spec is None or view is None or not node.settings.has_pool:
             return
         if unit_id not in self._trackers:
             self._trackers = {unit: kept for unit, kept in self._trackers.items() if node.plan.unit(unit)}
             self._trackers[unit_id] = BenefitTracker()
-        status, lookups = self._pool.status, None
+        status = self._pool.status
+        lookups = None
         if status is not None and status.timed_lookups is not None:  # not from an endpoint of version 0.1.0
             lookups = status.timed_lookups, status.lookup_microseconds / 1e6
         self._trackers[unit_id].take(

@@ -85,7 +85,8 @@ class HangDetector:
 
         An answer counts as progress; a refusal, such as 429, comes from the API server and proves nothing.
         """
-        self._probe_waits, self._quiet_since = False, now_seconds
+        self._probe_waits = False
+        self._quiet_since = now_seconds
         if answered:
             self._reset(now_seconds)
 
@@ -109,10 +110,12 @@ class HangDetector:
         """
         counters = self._counters
         if seen is not None:
-            counters, self._paused = _counters(seen), seen.paused is not None
+            counters = _counters(seen)
+            self._paused = seen.paused is not None
         if counters != self._counters or self._paused or now_seconds - self._checked_at > MAX_GAP_SECONDS:
             self._reset(now_seconds)
-            self._counters, self._checked_at = counters, now_seconds
+            self._counters = counters
+            self._checked_at = now_seconds
             return ""
         self._checked_at = now_seconds
         if pool_away:
@@ -122,7 +125,8 @@ class HangDetector:
             self._stalled_since = None
             return ""
         if self._stalled_since is None:
-            self._stalled_since, self._verdict = now_seconds, ""
+            self._stalled_since = now_seconds
+            self._verdict = ""
             self._activity.clear()
             return ""
         self._activity.append((now_seconds, activity))
@@ -146,7 +150,9 @@ class HangDetector:
         return self._verdict
 
     def _reset(self, now_seconds: float) -> None:
-        self._quiet_since, self._stalled_since, self._probe_waits = now_seconds, None, False
+        self._quiet_since = now_seconds
+        self._stalled_since = None
+        self._probe_waits = False
 
 
 def _counters(seen: EngineObservation) -> tuple[object, ...]:

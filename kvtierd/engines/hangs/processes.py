@@ -48,10 +48,12 @@ class EngineProcesses:
         compilers, and one sleeps while another compiles what both need. It polls, so its waiting does not show.
         """
         table = procfs.process_table()
-        processes, locking = self._processes(table), _lock_holders()
+        processes = self._processes(table)
+        locking = _lock_holders()
         holders = [pid for engine in engines for pid in unit_processes(*engine, table) if pid in locking]
         awaited = [process for pid in holders for process in procfs.process_tree(pid, table)]
-        now, used = time.monotonic(), sum(p.cpu_ticks for p in processes) / os.sysconf("SC_CLK_TCK")
+        now = time.monotonic()
+        used = sum(p.cpu_ticks for p in processes) / os.sysconf("SC_CLK_TCK")
         (then, used_then), self._usage = self._usage, (now, used)
         return Activity(
             stopped=next((_name(p) for p in processes if p.state == "T"), ""),

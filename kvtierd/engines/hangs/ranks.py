@@ -32,7 +32,8 @@ class RankHangs:
     """
 
     def __init__(self, ask: Callable[[str], Awaitable[object]], now: Callable[[], float]) -> None:
-        self._ask, self._now = ask, now
+        self._ask = ask
+        self._now = now
         self._ranks: dict[str, _Rank] = {}
         self._probe_at_seconds = now()
 
@@ -40,7 +41,9 @@ class RankHangs:
         self, seen: EngineObservation, activity: Activity, limits: HangLimits, *, pool_away: bool
     ) -> str:
         """Returns why a rank counts as hung, else "". It sends at most one probe in each ``idle_probe``."""
-        now, reasons, due = self._now(), [], []
+        now = self._now()
+        reasons = []
+        due = []
         for name, progress in list((seen.rank_progress or {}).items())[:MAX_RANKS]:
             rank = self._ranks.setdefault(name, _Rank(HangDetector(now)))
             own = EngineObservation(progress=progress, paused=seen.paused)

@@ -39,7 +39,8 @@ class HangWatch:
     """Watches all engines of a node. ``pool_away`` returns whether calls into the pool may block now."""
 
     def __init__(self, node: Node, scraper: EngineScraper, pool_away: Callable[[], bool]) -> None:
-        self._node, self._scraper = node, scraper
+        self._node = node
+        self._scraper = scraper
         self._pool_away = pool_away
         self._watches: dict[tuple[str, str | None], _InstanceWatch] = {}  # by unit and instance
 
@@ -88,7 +89,8 @@ class _InstanceWatch:
     ) -> None:
         self.reason = self.suspicion = ""
         self.filter = ProbeFilter()
-        self._node, self._scraper = node, scraper
+        self._node = node
+        self._scraper = scraper
         self._spec = spec
         self._pool_away = pool_away
         self._processes = EngineProcesses(spec, pid)
@@ -118,11 +120,14 @@ class _InstanceWatch:
             except Exception:  # a bug here must neither end the watch nor restart an engine
                 if not failed:
                     log.exception("hang-watch.failed", unit=self._spec.id)
-                failed, self.suspicion = True, ""
+                failed = True
+                self.suspicion = ""
                 await self._report("")
 
     async def _check(self) -> str:
-        node, spec, detector = self._node, self._spec, self._detector
+        node = self._node
+        spec = self._spec
+        detector = self._detector
         limits = HangLimits(
             node.settings.policy.engine_hung,
             node.settings.policy.engine_hung_busy,
@@ -159,7 +164,8 @@ class _InstanceWatch:
             )
 
     async def _observation(self, *, fresh: bool) -> EngineObservation | None:
-        scraper, unit_id = self._scraper, self._spec.id
+        scraper = self._scraper
+        unit_id = self._spec.id
         sample = scraper.samples.get(unit_id)
         if sample is None or unit_id in scraper.problems:
             return None
@@ -181,7 +187,8 @@ class _InstanceWatch:
             self._probing.cancel()
 
     async def _report(self, reason: str) -> None:
-        node, unit_id = self._node, self._spec.id
+        node = self._node
+        unit_id = self._spec.id
         node.supervisor.set_problem(
             unit_id, PROBLEM_SOURCE, f"hung: {reason}" if reason else None, outage=True, has_event=True
         )

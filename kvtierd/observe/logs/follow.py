@@ -117,7 +117,8 @@ class LogFollower:
         for opened in (self._open, *self._later):
             if opened is not None:
                 os.close(opened.descriptor)
-        self._open, self._later = None, []
+        self._open = None
+        self._later = []
 
     # -- lines
 
@@ -129,12 +130,14 @@ class LogFollower:
             self._inside = False
         buffer = self._pending + data if self._pending else data
         end_at = buffer.rfind(b"\n") + 1
-        lines, self._pending = buffer[:end_at], buffer[end_at:]
+        lines = buffer[:end_at]
+        self._pending = buffer[end_at:]
         if len(lines) > MAX_LINE_BYTES:
             lines = self._truncate_long_lines(lines)
         if len(self._pending) > MAX_LINE_BYTES:
             lines += self._pending[:MAX_LINE_BYTES] + b"\n"
-            self._pending, self._inside = b"", True
+            self._pending = b""
+            self._inside = True
             self.cut_lines += 1
         return lines
 
@@ -165,7 +168,8 @@ class LogFollower:
         if size < opened.offset or (size > opened.offset and not opened.is_same()):
             self.truncations += 1
             opened.rewind()
-            self._pending, self._inside = b"", False
+            self._pending = b""
+            self._inside = False
         data = os.pread(opened.descriptor, BLOCK_BYTES, opened.offset)
         if data:
             opened.offset += len(data)
@@ -235,8 +239,10 @@ class LogFollower:
                 if size < position.offset:
                     self.truncations += 1
                 else:
-                    file.offset, self._inside = position.offset, position.inside
-                self._open, self._later = file, newer
+                    file.offset = position.offset
+                    self._inside = position.inside
+                self._open = file
+                self._later = newer
                 return
             newer.append(file)
         # The file is gone: continue with the current one.
@@ -260,7 +266,9 @@ class _OpenLog:
 
     def __init__(self, descriptor: int) -> None:
         found = os.fstat(descriptor)
-        self.descriptor, self.device, self.inode = descriptor, found.st_dev, found.st_ino
+        self.descriptor = descriptor
+        self.device = found.st_dev
+        self.inode = found.st_ino
         self.offset = 0
         self.mark = (0, 0)
         self._take_mark()
@@ -328,4 +336,5 @@ class PositionStore:
         except KvtierError as error:
             self.problem = error.message
         else:
-            self._saved, self.problem = positions, ""
+            self._saved = positions
+            self.problem = ""

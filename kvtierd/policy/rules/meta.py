@@ -66,11 +66,9 @@ def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: ActionHi
         yield Finding(rule, POOL, "unknown", watched)
         return
     pool, window = watched
-    capacity, asked, failed = (
-        known(pool.capacity_bytes),
-        known(window.allocations),
-        known(window.failed_allocations),
-    )
+    capacity = known(pool.capacity_bytes)
+    asked = known(window.allocations)
+    failed = known(window.failed_allocations)
     if capacity is None or asked is None or failed is None:
         yield Finding(rule, POOL, "unknown", "capacity or allocations are not known")
         return

@@ -79,7 +79,9 @@ def place_for_holder(
     """
     if snapshot.pool is not None and snapshot.pool.ssd is not None:
         return "an added holder would have no SSD; add disk space to [pool] ssd instead"
-    reasons, best, best_room = [], "", 0
+    reasons = []
+    best = ""
+    best_room = 0
     for host in hosts_of(snapshot, policy):
         if host.node == exclude:
             continue
@@ -93,7 +95,8 @@ def place_for_holder(
         elif min(aligned(int(room)), size_bytes) < max(min_bytes, 2 * MIB):
             reasons.append(f"{host.node} has no room for another holder")
         elif room > best_room:
-            best, best_room = host.node, int(room)
+            best = host.node
+            best_room = int(room)
     if not best:
         return "; ".join(reasons) or "no host's memory is known"
     return AddHolder(best, min(aligned(best_room), size_bytes))

@@ -51,7 +51,8 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
     hour = pool.windows.get(HOUR_SECONDS) if policy.window_seconds < HOUR_SECONDS else None
     # Eviction comes in bursts of a tenth of the pool, which distorts short windows: prefer the hour.
     turnovers = known((hour or window).turnovers_per_hour)
-    queries, rate = known(window.query_keys), hit_rate(window)
+    queries = known(window.query_keys)
+    rate = hit_rate(window)
     capacity = known(pool.capacity_bytes)
     if turnovers is None or queries is None or not capacity:
         yield Finding(rule, POOL, "unknown", "turnovers, lookups or capacity are not known")
@@ -61,7 +62,8 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
         return
     before = hit_rate(hour)
     drop = 0.0 if before is None else before - rate
-    curve, hosts = curve_of(snapshot, int(capacity)), list(hosts_of(snapshot, policy))
+    curve = curve_of(snapshot, int(capacity))
+    hosts = list(hosts_of(snapshot, policy))
     text = f"the pool turns over {turnovers:.2f} times an hour"
     if curve is not None and curve.measured_hit_rate is not None:  # in the unit of the predictions
         text += f" at a hit rate of {curve.measured_hit_rate:.0%} of the blocks"
@@ -196,7 +198,8 @@ def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
         yield Finding(rule, POOL, "unknown", watched)
         return
     pool, window = watched
-    use, turnovers = share(pool.used_bytes, pool.capacity_bytes), known(window.turnovers_per_hour)
+    use = share(pool.used_bytes, pool.capacity_bytes)
+    turnovers = known(window.turnovers_per_hour)
     if use is None or turnovers is None:
         yield Finding(rule, POOL, "unknown", "use or turnovers are not known")
         return
@@ -214,7 +217,8 @@ def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
         advice = Advise("the pool is larger than its traffic needs: [pool] dram can be smaller")
         yield _finding(rule, advice, text, numbers=numbers, severity="info")
         return
-    capacity, used = pool.capacity_bytes or 0, pool.used_bytes or 0
+    capacity = pool.capacity_bytes or 0
+    used = pool.used_bytes or 0
     after = share(used, capacity - victim.bytes)
     if after is None or after > IDLE_USE_AFTER:
         yield Finding(rule, POOL, "holds", f"{text}; but without {victim.unit} it would be too full")
@@ -296,7 +300,8 @@ def idle_memory(snapshot: Snapshot, policy: PolicySettings, _history: ActionHist
     pool, window = watched
     turnovers = known(window.turnovers_per_hour)
     for host in hosts_of(snapshot, policy):
-        room, room_share = known(host.room_bytes), share(host.room_bytes, host.total_bytes)
+        room = known(host.room_bytes)
+        room_share = share(host.room_bytes, host.total_bytes)
         if turnovers is None or room is None or room_share is None:
             yield Finding(
                 rule, POOL, "unknown", f"{host.node}: room or turnovers are not known", key=host.node

@@ -33,7 +33,8 @@ def known(value: float | None) -> float | None:
 
 def share(part: float | None, whole: float | None) -> float | None:
     """``part / whole``, capped at 1; ``None`` if either is unknown or the whole is zero."""
-    part, whole = known(part), known(whole)
+    part = known(part)
+    whole = known(whole)
     if part is None or not whole:
         return None
     return min(part / whole, 1.0)

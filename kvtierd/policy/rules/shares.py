@@ -137,7 +137,8 @@ def _host_sizes(hosts: Sequence[HostSnapshot], growth: float) -> list[tuple[Host
     """The new ``[pool] dram`` of each host that can grow, if all grow by this share as far as they have room."""
     sizes = []
     for host in (host for host in hosts if host.shares):
-        part_bytes, step_bytes = _part_bytes(host), sum(share.step_bytes for share in host.shares)
+        part_bytes = _part_bytes(host)
+        step_bytes = sum(share.step_bytes for share in host.shares)
         wanted_bytes = -align_down(-int(part_bytes * (1 + growth)), step_bytes)
         size_bytes = min(wanted_bytes, align_down(part_bytes + (host.room_bytes or 0), step_bytes))
         if size_bytes > part_bytes:

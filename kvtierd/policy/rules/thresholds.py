@@ -34,7 +34,8 @@ def thresholds(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
         yield Finding(RULE, POOL, "unknown", watched, key="lower")
         return
     pool, window = watched
-    high, low = pool.evict_high_percent, pool.evict_low_percent
+    high = pool.evict_high_percent
+    low = pool.evict_low_percent
     need = _need_percent(pool, policy)
     if high is None or low is None or need is None or not 0 < low < high < 100:
         yield Finding(
@@ -58,10 +59,8 @@ def _need_percent(pool: PoolSnapshot, policy: PolicySettings) -> float | None:
 def _lower(
     pool: PoolSnapshot, window: PoolWindow, policy: PolicySettings, high: int, low: int, need: float
 ) -> Finding:
-    asked, failing = (
-        known(window.allocations),
-        share(window.failed_allocations, window.allocations or window.failed_allocations),
-    )
+    asked = known(window.allocations)
+    failing = share(window.failed_allocations, window.allocations or window.failed_allocations)
     use = share(pool.used_bytes, pool.capacity_bytes)
     if asked is None or use is None or (failing is None and asked > 0):
         return Finding(RULE, POOL, "unknown", "allocations or use are not known", key="lower")

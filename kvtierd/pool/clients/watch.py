@@ -27,7 +27,9 @@ class ClientWatcher:
     """Keeps ``PoolLink.recovery`` up to date."""
 
     def __init__(self, node: Node, pool: PoolLink, mastership: Mastership) -> None:
-        self._node, self._pool, self._mastership = node, pool, mastership
+        self._node = node
+        self._pool = pool
+        self._mastership = mastership
         self._file = StateFile(node.state / RETURNED.name, RETURNED, node.events.damaged)
         self._saved_epoch = self._pool.recovery.settled_epoch = self._file.load(
             lambda saved: int(saved["epoch"]), 0
@@ -42,7 +44,8 @@ class ClientWatcher:
         """Starts a sample in the background if one is due."""
         if self._sampling.busy:
             return
-        recovery, now = self._pool.recovery, time.monotonic()
+        recovery = self._pool.recovery
+        now = time.monotonic()
         meta = self.meta_service_state()
         pause_seconds = SAMPLE_SECONDS if recovery.awaited else IDLE_SAMPLE_SECONDS
         if meta != recovery.meta or now - self._sampled_seconds >= pause_seconds:
@@ -51,7 +54,8 @@ class ClientWatcher:
 
     def meta_service_state(self) -> MetaServiceState:
         """The state of the master's MetaService; it counts as down while the local endpoint does not reach it."""
-        meta, status = self._mastership.meta_service(), self._pool.status
+        meta = self._mastership.meta_service()
+        status = self._pool.status
         if self._pool.endpoint is None:
             return meta
         if status is None or status.epoch != meta.epoch or not status.reachable:
@@ -62,14 +66,17 @@ class ClientWatcher:
 
     async def sample(self, plan: NodePlan, meta: MetaServiceState, now_seconds: float) -> None:
         """Takes one sample, then updates restart requests and unit problems."""
-        node, recovery = self._node, self._pool.recovery
+        node = self._node
+        recovery = self._pool.recovery
         try:
             async with asyncio.timeout(FIND_SECONDS):
-                clients, self._error = await find_clients(node, self._pool, plan, self._processes), ""
+                clients = await find_clients(node, self._pool, plan, self._processes)
+                self._error = ""
         except Exception as error:  # noqa: BLE001 - any failure only makes the clients' state unknown
             if (text := f"the pool's clients cannot be listed: {error!r}") != self._error:
                 node.events.add("warning", "cluster.clients-unseen", text)
-            recovery.clients, self._error = {}, text
+            recovery.clients = {}
+            self._error = text
             return
         generation = recovery.generation
         recovery.step(meta, clients, now_seconds)
@@ -92,7 +99,8 @@ class ClientWatcher:
                 self._saved_epoch = recovery.settled_epoch
 
     def _request_restart(self, unit: str, client: PoolClient | None, why: str | None) -> None:
-        node, asked = self._node, self._requests.get(unit)
+        node = self._node
+        asked = self._requests.get(unit)
         if client is None or why is None or not (self._pool.recovery.meta.open or client.holder):
             node.restarts.withdraw(unit, "recovery", "it is not overdue any more")
         elif asked is None or not asked.pending:

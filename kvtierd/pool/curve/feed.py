@@ -42,7 +42,8 @@ class CurveFeed:
 
     def __init__(self, node: Node, link: PoolLink) -> None:
         self.job = Job("hit-rate curve")
-        self._node, self._link = node, link
+        self._node = node
+        self._link = link
         self._curve = PoolCurve("little-traffic")
         self._started = False
         self._model: CurveModel | None = None
@@ -100,7 +101,8 @@ class CurveFeed:
         if self._model is not None and not self._node.membership.is_master:
             self._model, self._received, self._curve = None, [], PoolCurve("little-traffic")
         if status.started_unix_seconds != self._endpoint_start:
-            self._reader, self._endpoint_start = None, status.started_unix_seconds
+            self._reader = None
+            self._endpoint_start = status.started_unix_seconds
         due = pool is not None or time.monotonic() - self._taken_seconds >= FOLLOWER_SECONDS
         take = self._reader is None or self._reader.unread_bytes >= (1 if due else BUSY_BYTES)
         if take or self._prediction_is_due():
@@ -119,7 +121,8 @@ class CurveFeed:
 
     async def _take(self) -> int:
         """Samples the log and delivers the sample; returns the bytes read. The model notices what gets lost."""
-        node, self._taken_seconds = self._node, time.monotonic()
+        node = self._node
+        self._taken_seconds = time.monotonic()
         if self._link.endpoint is None:
             return 0
         try:
@@ -146,7 +149,8 @@ class CurveFeed:
         self._level = thin_out(self._received, max(self._level, level))
 
     async def _report(self, accesses: list[KeyAccess], level: int) -> None:
-        membership, asked_level = self._node.membership, self._level
+        membership = self._node.membership
+        asked_level = self._level
         if (link := membership.network.links.get(membership.master)) is None:
             return
         accesses.sort(key=lambda access: access.at_seconds)

@@ -70,7 +70,8 @@ class CurveModel:
         self.queued: list[KeyAccess] = []
         self._lookups = 0
         self._coverage: collections.deque[tuple[float, int, int]] = collections.deque()
-        self._stack, self._stack_level = LruStack(), 0
+        self._stack = LruStack()
+        self._stack_level = 0
         self._looked_up: dict[int, int] = {}  # depth in bytes by key, until its load or store
         self._aged_seconds = self._started_seconds = now_seconds
         self._clear_counts()
@@ -90,7 +91,8 @@ class CurveModel:
             return PoolCurve("little-traffic")
         self.queued.sort(key=lambda access: access.at_seconds)
         count = bisect.bisect(self.queued, now_seconds - delay_seconds, key=lambda access: access.at_seconds)
-        due, self.queued = self.queued[:count], self.queued[count:]
+        due = self.queued[:count]
+        self.queued = self.queued[count:]
         self._age(due, now_seconds)
         self._apply(due, pool)
         sparse = self.level and len(self._stack.slots) < MAX_KEYS // 16
@@ -113,7 +115,8 @@ class CurveModel:
         before = self._uses
         self._uses += sum(access.kind in {AccessKind.LOAD, AccessKind.STORE} for access in due) << self.level
         by_time = 0.5 ** ((now_seconds - self._aged_seconds) / HALF_LIFE_SECONDS)
-        weight, self._aged_seconds = min(by_time, (before / self._uses) ** 3), now_seconds
+        weight = min(by_time, (before / self._uses) ** 3)
+        self._aged_seconds = now_seconds
         self._groups = [_Tally().add(group, weight) for group in self._groups]
         self._all_loads *= weight
 
@@ -131,10 +134,12 @@ class CurveModel:
             elif kind == AccessKind.ALL_LOADS:
                 self._all_loads += amount
             elif kind == AccessKind.PURGE:
-                self._stack, self._looked_up = LruStack(), {}
+                self._stack = LruStack()
+                self._looked_up = {}
 
     def _use(self, key: int, size_bytes: int, pool: PoolSnapshot, *, loaded: bool) -> None:
-        tally, weight = self._groups[key % GROUPS], 1 << self.level
+        tally = self._groups[key % GROUPS]
+        weight = 1 << self.level
         tally.counts["loads"] += loaded * weight
         if self._stack.touch(key, size_bytes) is None:
             self._stack.push(key, size_bytes or round(pool.mean_value_bytes or 0))
@@ -180,12 +185,15 @@ class CurveModel:
         whole = _Tally()
         for group in self._groups:
             whole.add(group)
-        counts, capacity_bytes, rate = whole.counts, pool.capacity_bytes or 0, 0.5**self.level
+        counts = whole.counts
+        capacity_bytes = pool.capacity_bytes or 0
+        rate = 0.5**self.level
         max_unsure = MAX_UNSURE * counts["references"]
         if counts["sampled"] < MIN_REFERENCES or counts["unexplained"] > max_unsure:
             return None
         # Eviction keeps the pool's use between its thresholds.
-        low, high = (pool.evict_low_percent or 100) / 100, (pool.evict_high_percent or 100) / 100
+        low = (pool.evict_low_percent or 100) / 100
+        high = (pool.evict_high_percent or 100) / 100
         fills = [low + (high - low) * (step + 0.5) / _FILL_LEVELS for step in range(_FILL_LEVELS)]
         factors = [point / POINTS_PER_POOL for point in range(1, int(FACTORS[-1] * POINTS_PER_POOL) + 1)]
         sizes = {factor: [factor * capacity_bytes * fill for fill in fills] for factor in factors}

@@ -41,7 +41,10 @@ class LruStack:
     def compact(self, key_limit: int, max_bytes: float) -> None:
         """Keeps the keys below ``key_limit`` that begin within ``max_bytes`` of the top."""
         kept = [(key, self.sizes[slot]) for key, slot in self.slots.items() if key < key_limit]
-        self.slots, self.sizes, self._sums, self.total_bytes = {}, [], [], 0
+        self.slots = {}
+        self.sizes = []
+        self._sums = []
+        self.total_bytes = 0
         above_bytes = sum(size for _, size in kept)
         for key, size in kept:
             above_bytes -= size

@@ -35,7 +35,8 @@ class DirectClients:
     """
 
     def __init__(self, node: Node, recovery: ClientRecovery, *, hosts_file: Path = HOSTS_FILE) -> None:
-        self._node, self._recovery = node, recovery
+        self._node = node
+        self._recovery = recovery
         self._hosts_file = hosts_file
         self._file = StateFile(node.state / DIRECT.name, DIRECT, node.events.damaged)
         self._epoch, self._master = self._file.load(
@@ -81,7 +82,8 @@ class DirectClients:
         Raises:
             KvtierError: it failed and must be retried; completed steps are not undone.
         """
-        node, plan = self._node, self._node.plan
+        node = self._node
+        plan = self._node.plan
         if plan is None or plan.direct is None:
             return
         if master not in plan.direct.addresses:
@@ -94,7 +96,8 @@ class DirectClients:
         node.put_plan(pointed)
         await write_in_thread(save_plan, node.settings, pointed)
         self._file.write({"epoch": epoch, "master": master})
-        self._epoch, self._master = epoch, master
+        self._epoch = epoch
+        self._master = master
         by_name = f", {plan.direct.alias} resolves to it" if plan.direct.alias else ""
         node.events.add(
             "info",
@@ -114,7 +117,8 @@ class DirectClients:
                 await asyncio.to_thread(point_alias, direct.alias, address, path=file, in_place=True)
 
     def _container(self, unit_id: str) -> tuple[str, str] | None:
-        plan, view = self._node.plan, self._node.view(unit_id)
+        plan = self._node.plan
+        view = self._node.view(unit_id)
         unit = plan.unit(unit_id) if plan is not None else None
         return container_of(unit.argv) if unit is not None and view is not None and view.pid else None
 

@@ -41,7 +41,8 @@ class Handover:
 
     def permit(self, until_seconds: float) -> None:
         """Records that the master has chosen this node as its successor."""
-        self.phase, self.permit_until_seconds = Phase.PERMITTED, until_seconds
+        self.phase = Phase.PERMITTED
+        self.permit_until_seconds = until_seconds
 
     def prepared(self, instance: str | None) -> None:
         """Records that the successor's MetaService is ready."""
@@ -50,14 +51,16 @@ class Handover:
     def end_permit(self) -> None:
         """Withdraws the permit, because the successor has become the master or its MetaService did not come up."""
         if self.phase is Phase.PERMITTED:
-            self.phase, self.permit_until_seconds = Phase.NONE, 0.0
+            self.phase = Phase.NONE
+            self.permit_until_seconds = 0.0
 
     def begin(self, clean_epoch: int) -> None:
         """Records that the old master is about to kill its MetaService.
 
         ``clean_epoch`` is 0 if the pool could not be quiesced.
         """
-        self.phase, self.clean_epoch = Phase.HANDING_OVER, clean_epoch
+        self.phase = Phase.HANDING_OVER
+        self.clean_epoch = clean_epoch
 
     def meta_ended(self, instance: str | None) -> None:
         self.ended_instance = instance

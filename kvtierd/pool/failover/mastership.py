@@ -65,7 +65,9 @@ class Mastership:
     """
 
     def __init__(self, node: Node, pool: PoolLink) -> None:
-        self._node, self._pool, self._membership = node, pool, node.membership
+        self._node = node
+        self._pool = pool
+        self._membership = node.membership
         self.clients = DirectClients(node, pool.recovery)
         self.handover = Handover()
         self.remote_clients = RemoteClients(node, pool, self.clients, self.handover)
@@ -176,7 +178,8 @@ class Mastership:
         Not when the MetaService ends too: the other nodes would only wait longer. Not in mode etcd: after etcd has
         lost its keys a successor waits for the usual lease only. Call it while coordinator and network still run.
         """
-        node, coordinator = self._node, self._membership.coordinator
+        node = self._node
+        coordinator = self._membership.coordinator
         meta = node.view(META_ID)
         if (
             not isinstance(coordinator, LeaseCoordinator)
@@ -234,7 +237,9 @@ class Mastership:
     def meta_service(self) -> MetaServiceState:
         """The state of the master's MetaService: observed on the master, from its view on other nodes."""
         epoch, up, is_open = self._master_state()
-        view, keeper, target = self._membership.view, self._pool.keeper, self.clients.target
+        view = self._membership.view
+        keeper = self._pool.keeper
+        target = self.clients.target
         if not up or (target is not None and not (target.master and target.epoch == epoch)):
             return MetaServiceState(epoch)
         ranks = None
@@ -322,7 +327,8 @@ class Mastership:
         )
 
     def _report_changes(self) -> None:
-        leadership, view = self._membership.leadership, self._membership.view
+        leadership = self._membership.leadership
+        view = self._membership.view
         if view is not None and view.master != self._membership.name:
             self.handover.saw_other_master(view.epoch)
         self._membership.network.leadership = leadership  # sent with the heartbeat
@@ -435,7 +441,8 @@ class Mastership:
         leadership = self._membership.leadership
         if plan is None or plan.meta is None:
             return
-        direct, keeper = self.clients.plan is not None, self._pool.keeper
+        direct = self.clients.plan is not None
+        keeper = self._pool.keeper
         address = next((p.address for p in self._node.settings.cluster.peers if p.name == plan.node), "")
         self._membership.network.leader_cache.publish(
             ClusterView(

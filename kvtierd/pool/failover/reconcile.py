@@ -163,7 +163,8 @@ def _is_master(seen: ReconcileInput) -> bool:
 
 
 def _master_actions(seen: ReconcileInput) -> list[ReconcileAction]:
-    leadership, endpoint = seen.leadership, seen.endpoint
+    leadership = seen.leadership
+    endpoint = seen.endpoint
     found: list[ReconcileAction] = []
     if leadership.until_seconds != seen.armed_until_seconds:
         found.append(ArmGuard(leadership.until_seconds))
@@ -224,7 +225,9 @@ def _served_instance_id(seen: ReconcileInput) -> str:
 
 
 def _follower_actions(seen: ReconcileInput) -> list[ReconcileAction]:
-    leadership, view, endpoint = seen.leadership, seen.view, seen.endpoint
+    leadership = seen.leadership
+    view = seen.view
+    endpoint = seen.endpoint
     found: list[ReconcileAction] = []
     known = leadership.role != "unknown"
     if known and seen.now_seconds < seen.permit_until_seconds:
@@ -255,7 +258,8 @@ def _follower_actions(seen: ReconcileInput) -> list[ReconcileAction]:
 
 
 def _why_not_here(seen: ReconcileInput) -> str:
-    leadership, view = seen.leadership, seen.view
+    leadership = seen.leadership
+    view = seen.view
     if leadership.role == "master":
         return "its lease has ended"
     if leadership.role == "unknown":

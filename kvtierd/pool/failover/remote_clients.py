@@ -18,7 +18,10 @@ class RemoteClients:
     """Tells the master's tier keeper what it must know of the other nodes before it allows reads."""
 
     def __init__(self, node: Node, pool: PoolLink, clients: DirectClients, handover: Handover) -> None:
-        self._node, self._pool, self._clients, self._handover = node, pool, clients, handover
+        self._node = node
+        self._pool = pool
+        self._clients = clients
+        self._handover = handover
         self._membership = node.membership
 
     @property
@@ -61,7 +64,8 @@ class RemoteClients:
             instance = f"epoch {self._membership.leadership.epoch}"
         missing = 0
         for name, link in self._membership.network.links.items():
-            facts, ago = link.facts, self._membership.network.contact(name).last_contact_seconds
+            facts = link.facts
+            ago = self._membership.network.contact(name).last_contact_seconds
             if facts is None or ago is None or ago > FRESH_SECONDS or not facts.world_size:
                 continue
             missing += facts.survivors_missing if facts.endpoint_life == instance else 1

@@ -45,7 +45,11 @@ class Switchover:
     def __init__(
         self, node: Node, pool: PoolLink, mastership: Mastership, steps: SwitchoverSteps, to: str
     ) -> None:
-        self._node, self._pool, self._mastership, self._steps, self._to = node, pool, mastership, steps, to
+        self._node = node
+        self._pool = pool
+        self._mastership = mastership
+        self._steps = steps
+        self._to = to
         self._network = node.membership.network
         self._epoch = node.membership.leadership.epoch
         self._peers: list[str] = []
@@ -96,7 +100,8 @@ class Switchover:
 
         That nothing is in flight is not enough, since a pool is quiet after a crash too.
         """
-        keeper, meta = self._pool.keeper, self._node.view(META_ID)
+        keeper = self._pool.keeper
+        meta = self._node.view(META_ID)
         if meta is None or meta.pid is None or keeper is None or keeper.view.purge_due:
             return None
         with contextlib.suppress(KvtierError):
@@ -105,7 +110,8 @@ class Switchover:
         return None
 
     async def _quiesce(self) -> bool:
-        keeper, endpoint = self._pool.keeper, self._pool.endpoint
+        keeper = self._pool.keeper
+        endpoint = self._pool.endpoint
         if keeper is None:
             return False
         if endpoint is None or not self._network.facts().memcache_version.startswith(MEMCACHE_VERSION):
@@ -115,7 +121,8 @@ class Switchover:
         self._held = self._to in self._peers
         if not await self._step("check", self._everyone):
             return await keeper.quiesce()
-        plan, meta = self._node.plan, self._node.view(META_ID)
+        plan = self._node.plan
+        meta = self._node.view(META_ID)
         if plan is not None and plan.meta is not None and meta is not None and meta.pid is not None:
             self._server = await asyncio.to_thread(_server_process, meta.pid, plan.meta.server_meta_url)
         removals = await keeper.wait_for_no_removals()
@@ -129,7 +136,8 @@ class Switchover:
 
     async def _kill_meta(self) -> None:
         """Kills the MetaService, and returns as soon as it cannot serve any more."""
-        node, meta = self._node, self._node.view(META_ID)
+        node = self._node
+        meta = self._node.view(META_ID)
         if meta is None or meta.pid is None:
             return
         await self._mastership.kill_meta("switchover")  # a stop by SIGTERM would take more than 4 s
@@ -178,7 +186,9 @@ class SwitchoverSteps:
     """Every node's side, the old master's included."""
 
     def __init__(self, node: Node, pool: PoolLink, mastership: Mastership) -> None:
-        self._node, self._pool, self._mastership = node, pool, mastership
+        self._node = node
+        self._pool = pool
+        self._mastership = mastership
         self._leader = ("", 0)  # the master that began the hold, and its epoch
         self._until_seconds = 0.0
         self._ended = asyncio.Event()
@@ -234,12 +244,14 @@ class SwitchoverSteps:
         membership = self._node.membership
 
         def succeeded() -> bool:
-            leadership, view = membership.leadership, membership.view
+            leadership = membership.leadership
+            view = membership.view
             if membership.is_master:
                 return leadership.epoch > old_epoch and boottime_seconds() >= leadership.serve_after_seconds
             return view is not None and view.epoch > old_epoch and view.master != membership.network.node
 
-        cache, deadline = membership.network.leader_cache, time.monotonic() + HOLD_SECONDS
+        cache = membership.network.leader_cache
+        deadline = time.monotonic() + HOLD_SECONDS
         while not succeeded():
             if time.monotonic() >= deadline:
                 raise ClusterError("no new master is known yet", code="cluster.not-master")

@@ -45,8 +45,11 @@ class SsdMonitor:
         *,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._node, self._applier, self._now = node, applier, now
-        self._pool, self._snapshot = pool, snapshot
+        self._node = node
+        self._applier = applier
+        self._now = now
+        self._pool = pool
+        self._snapshot = snapshot
         self.job = Job("SSDs")
         self._poll_at = 0.0
         self._cluster_poll_at = now() + CLUSTER_POLL_SECONDS
@@ -74,7 +77,8 @@ class SsdMonitor:
 
     def round(self) -> None:
         """Starts the disk checks that are due, in the background."""
-        node, now = self._node, self._now()
+        node = self._node
+        now = self._now()
         disks = self._disks()
         if self._failed:  # a reload may have turned them off or removed them
             self._failed = {d.name: self._failed[d.name] for d in disks if d.name in self._failed}
@@ -99,7 +103,8 @@ class SsdMonitor:
         return self._disks(unit), view and (view.instance, view.restarts)
 
     def _count_crash(self, unit: str) -> None:
-        view, now = self._node.view(unit), self._now()
+        view = self._node.view(unit)
+        now = self._now()
         # Without a MetaService it would fail without its disks too.
         if view is None or view.state is not UnitState.BACKOFF or self._pool.tier.state == "down":
             return

@@ -66,7 +66,8 @@ def parse_health(report: dict[str, Any]) -> DiskHealth:
     """The figures of an NVMe, SATA or SAS disk. A SAS disk's count of bytes written may have been reset: it is not used."""
     nvme = report.get("nvme_smart_health_information_log", {})
     if nvme:
-        wear, written = nvme.get("percentage_used"), _scaled(nvme.get("data_units_written"), _NVME_UNIT_BYTES)
+        wear = nvme.get("percentage_used")
+        written = _scaled(nvme.get("data_units_written"), _NVME_UNIT_BYTES)
     else:
         wear, written = _ata_figures(report)
         wear = report.get("scsi_percentage_used_endurance_indicator", wear)

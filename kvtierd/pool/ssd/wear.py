@@ -53,7 +53,9 @@ class _DiskHistory:
         points = self._points
         if written is None or written < (self.written_bytes or 0):  # the device was gone
             points.clear()
-        self.written_bytes, self.bytes_per_day, self.span_seconds = written, None, 0.0
+        self.written_bytes = written
+        self.bytes_per_day = None
+        self.span_seconds = 0.0
         if written is None:
             return
         if not points or now_seconds - points[-1][0] >= SPACING_SECONDS:

@@ -29,7 +29,8 @@ class FileWatch:
         """Returns when the file may have changed; at once if it is missing or inotify's limits are reached."""
         if not self._armed:
             return
-        loop, changed = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        changed = asyncio.Event()
         loop.add_reader(self._fd, changed.set)
         try:
             with contextlib.suppress(TimeoutError):

@@ -31,7 +31,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, NoReturn
 
-RUNNING, STOPPING, KILLING, ENDED = "running", "stopping", "killing", "ended"
+RUNNING = "running"
+STOPPING = "stopping"
+KILLING = "killing"
+ENDED = "ended"
 LEFTOVER_GRACE_SECONDS = 0.3  # processes that end together with the main process are not called left behind
 MAX_STOP_SECONDS = 24 * 3600.0
 KILL_AGAIN_SECONDS = 0.05
@@ -222,7 +225,8 @@ class Keeper:
     def scan_adopted_unit(self) -> None:
         """Updates ``known``: the session of the main process, what was seen before, and all below."""
         table = procfs.process_table()
-        leader, ticks = self.record["pid"], self.record["start_ticks"]
+        leader = self.record["pid"]
+        ticks = self.record["start_ticks"]
         alive = {stat.pid: stat for stat in procfs.session_tree(leader, ticks, table)}
         for stat in self.known.values():
             current = table.get(stat.pid)
@@ -374,7 +378,8 @@ class Keeper:
         if what == "status":
             self.send(client, {"ok": True, "status": self.status()})
         elif what == "stop":
-            signum, timeout_seconds = signal.Signals(request["signal"]), float(request["timeout_seconds"])
+            signum = signal.Signals(request["signal"])
+            timeout_seconds = float(request["timeout_seconds"])
             if not 0.0 <= timeout_seconds <= MAX_STOP_SECONDS:  # also NaN, which is never over
                 raise ValueError("timeout_seconds is out of range")
             self.requested = self.requested or self.main_exit is None

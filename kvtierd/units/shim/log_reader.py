@@ -23,7 +23,8 @@ class _Opened(NamedTuple):
 
 def _open_newest_first(path: Path) -> Iterator[_Opened]:
     """Opens the current file, then the rotated ones. A rotation in between shows no file twice."""
-    index, seen = 0, set[int]()
+    index = 0
+    seen = set[int]()
     while True:
         try:
             file = (path if index == 0 else path.with_name(f"{path.name}.{index}")).open("rb")

@@ -311,7 +311,9 @@ def read_secrets(paths: list[str]) -> None:
 
 def start_main(request: dict[str, Any], fifo: int) -> subprocess.Popen[bytes]:
     """The unit's main process: leader of its own session, with exactly the given environment."""
-    argv, cwd, user = request["argv"], request["cwd"], request["user"]
+    argv = request["argv"]
+    cwd = request["cwd"]
+    user = request["user"]
     output = os.open(f"/proc/self/fd/{fifo}", os.O_RDWR | os.O_CLOEXEC)  # blocking, unlike the shim's own end
     try:
         identity = user_arguments(user)
@@ -351,7 +353,8 @@ def start_main(request: dict[str, Any], fifo: int) -> subprocess.Popen[bytes]:
 @contextlib.contextmanager
 def inherited_scheduling(cpus: list[int], nice: int) -> Iterator[None]:
     """Temporarily sets CPU affinity and priority, so that a child inherits them from its start."""
-    own_cpus, own_nice = os.sched_getaffinity(0), os.getpriority(os.PRIO_PROCESS, 0)
+    own_cpus = os.sched_getaffinity(0)
+    own_nice = os.getpriority(os.PRIO_PROCESS, 0)
     try:
         if cpus:
             os.sched_setaffinity(0, cpus)

@@ -26,7 +26,8 @@ MANAGER_PATH = "/org/freedesktop/systemd1"
 CONNECT_LIMIT_SECONDS = 3.0
 CALL_LIMIT_SECONDS = 10.0
 RETRY_SECONDS = 0.05
-FIRST_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.1, 5.0
+FIRST_BACKOFF_SECONDS = 0.1
+MAX_BACKOFF_SECONDS = 5.0
 # systemd is being executed again, or has not come back to a bus that was restarted: soon it answers.
 _TRANSIENT_ERRORS = frozenset(
     f"org.freedesktop.DBus.Error.{name}"

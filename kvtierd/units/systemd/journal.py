@@ -47,7 +47,8 @@ class JournalEntry(NamedTuple):
 
     def is_after(self, other: JournalEntry) -> bool:
         """Whether it was written later; journald numbers all entries (``i=`` in the cursor, of the series ``s=``)."""
-        mine, theirs = _place(self.cursor), _place(other.cursor)
+        mine = _place(self.cursor)
+        theirs = _place(other.cursor)
         return mine[0] != theirs[0] or mine[1] > theirs[1]
 
 
@@ -287,7 +288,9 @@ class _Lines:
         """Prepends entries read from the journal to those received since."""
         newer = list(self.entries)
         self.entries.clear()
-        self.chars, self.complete, self.cut = 0, True, len(older) >= KEPT_LINES
+        self.chars = 0
+        self.complete = True
+        self.cut = len(older) >= KEPT_LINES
         for entry in (*older, *newer):
             self.add(entry)
 

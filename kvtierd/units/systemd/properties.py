@@ -291,7 +291,8 @@ def process_of(
 
 def _memory_limit_ignored(properties: Mapping[str, Any]) -> bool:
     """systemd accepts MemoryMax even without a memory controller, but then reports no usage."""
-    limit, used = properties.get("MemoryMax", UNLIMITED), properties.get("MemoryCurrent")
+    limit = properties.get("MemoryMax", UNLIMITED)
+    used = properties.get("MemoryCurrent")
     return limit != UNLIMITED and used == UNLIMITED
 
 

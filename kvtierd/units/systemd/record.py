@@ -83,7 +83,8 @@ class UnitRecords:
         Raises:
             UnitError: ``unit.busy`` when somebody else does so all the time, ``unit.runtime-dir``.
         """
-        path, lock = self._directory / f"{unit_id}.lock", -1
+        path = self._directory / f"{unit_id}.lock"
+        lock = -1
         deadline = time.monotonic() + limit_seconds
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -105,7 +105,8 @@ def parse_trace_request(
     elif tokens is None or not (tokens or "hash_ids" in record):
         skips.add("input_length is missing or not a number of tokens", where)
     else:
-        time, delay = _time(record, unit, skips, where), _delay(record, skips, where)
+        time = _time(record, unit, skips, where)
+        delay = _delay(record, skips, where)
         return TraceRequest(
             time, tokens, _output_tokens(record, skips, where) or 0, ids, _session(record), delay
         )

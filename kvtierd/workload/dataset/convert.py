@@ -112,8 +112,11 @@ class _Output:
     """Writes questions, given as JSON strings, in conversations of ``rounds``."""
 
     def __init__(self, stream: BinaryIO, template: _Template, rounds: int) -> None:
-        self._stream, self._template, self._rounds = stream, template, rounds
-        self._offsets, self._sizes = array.array("Q"), array.array("Q")
+        self._stream = stream
+        self._template = template
+        self._rounds = rounds
+        self._offsets = array.array("Q")
+        self._sizes = array.array("Q")
         self._parts: list[bytes] = []
         self._questions = self._size_bytes = self._flushed_bytes = self._complete_bytes = 0
 
@@ -147,7 +150,8 @@ class _Output:
         after = template.after if turn + 1 == self._rounds else b""
         self._parts += (before, text, after)
         offset = self._size_bytes + len(before)
-        self._questions, self._size_bytes = self._questions + 1, offset + len(text) + len(after)
+        self._questions = self._questions + 1
+        self._size_bytes = offset + len(text) + len(after)
         if after:
             self._complete_bytes = self._size_bytes
         if self._size_bytes - self._flushed_bytes >= _WRITE_BYTES:
@@ -164,7 +168,8 @@ class _LengthRange:
     """The range of the lengths seen."""
 
     def __init__(self) -> None:
-        self.shortest, self.longest = math.inf, -math.inf
+        self.shortest = math.inf
+        self.longest = -math.inf
 
     def add(self, length: float) -> None:
         self.shortest, self.longest = min(self.shortest, length), max(self.longest, length)
@@ -187,7 +192,9 @@ def convert(
                 hint="name another --output",
                 code="dataset.would-overwrite-input",
             )
-    skips, seen, taken = Skips(), _LengthRange(), _LengthRange()
+    skips = Skips()
+    seen = _LengthRange()
+    taken = _LengthRange()
     rounds = 1 if options.output_format == "qa" else options.rounds
     with replacing(options.output) as stream:
         chosen = _Output(stream, _TEMPLATES[options.output_format], rounds)

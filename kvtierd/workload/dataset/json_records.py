@@ -79,8 +79,12 @@ class _Parser:
     """A position in streamed JSON text. Commas between values count as white space."""
 
     def __init__(self, texts: Iterator[str], start: int, path: Path, max_record_bytes: int) -> None:
-        self._texts, self._path, self._max_record_bytes = texts, path, max_record_bytes
-        self._text, self._at, self._line = "", 0, 1
+        self._texts = texts
+        self._path = path
+        self._max_record_bytes = max_record_bytes
+        self._text = ""
+        self._at = 0
+        self._line = 1
         self._decode = json.JSONDecoder().raw_decode
         while len(self._text) < start and self._read_more():
             pass
@@ -138,7 +142,8 @@ class _Parser:
 
     def _read_more(self) -> bool:
         """At least doubles the unparsed text, which keeps repeated attempts at a long value linear."""
-        parts, added = [self._text[self._at :]], 0
+        parts = [self._text[self._at :]]
+        added = 0
         for text in self._texts:
             parts.append(text)
             added += len(text)
@@ -146,5 +151,6 @@ class _Parser:
                 break
         if added:
             self._line += self._text.count("\n", 0, self._at)
-            self._text, self._at = "".join(parts), 0
+            self._text = "".join(parts)
+            self._at = 0
         return added > 0

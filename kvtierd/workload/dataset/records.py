@@ -100,7 +100,8 @@ def _chunks(path: Path, progress: Progress | None) -> Iterator[_Chunk]:
 
 def _peek(chunks: Iterator[_Chunk]) -> tuple[str, Iterator[_Chunk]]:
     """The beginning as text, and all chunks. Raises an encoding error there unless whole records can be read."""
-    first, head = [], bytearray()
+    first = []
+    head = bytearray()
     for number, chunk in itertools.islice(chunks, 1000):
         first.append((number, chunk))
         if isinstance(chunk, bytes):
@@ -136,12 +137,15 @@ def _strict(chunks: Iterator[_Chunk]) -> Iterator[tuple[int, bytes]]:
 
 def _lines(chunks: Iterator[_Chunk], name: str, skips: Skips, max_bytes: int) -> Iterator[tuple[int, bytes]]:
     """Whole lines with their endings. A line that is too long or not UTF-8 is counted and comes without any bytes."""
-    pending, dropped, number = bytearray(), 0, 0
+    pending = bytearray()
+    dropped = 0
+    number = 0
     for first, chunk in chunks:
         if isinstance(chunk, TextFileError):
             if dropped != first:
                 skips.add("not UTF-8", f"{name}:{first}", hint=chunk.hint)
-                pending, dropped = bytearray(), first
+                pending = bytearray()
+                dropped = first
                 yield first, b""
             continue
         for number, line in enumerate(io.BytesIO(chunk.replace(b"\r", b"\n")), first):
@@ -150,7 +154,8 @@ def _lines(chunks: Iterator[_Chunk], name: str, skips: Skips, max_bytes: int) ->
             ended = line.endswith(b"\n")
             if len(pending) + len(line) - ended > max_bytes:
                 skips.add(f"a line longer than {max_bytes:,} bytes", f"{name}:{number}")
-                pending, dropped = bytearray(), number
+                pending = bytearray()
+                dropped = number
                 yield number, b""
             elif not ended:
                 pending += line

@@ -49,7 +49,9 @@ class RequestReader:
         time_unit: TimeUnit | None = None,
         progress: Progress | None = None,
     ) -> None:
-        self._path, self._skips, self._unknown_fields = path, skips, ""
+        self._path = path
+        self._skips = skips
+        self._unknown_fields = ""
         records = self._known(unpacked(read_records(path, skips, progress=progress)), form)
         first = list(itertools.islice(records, 1))
         if first and (first[0][2] in _TRACE_FORMS or "timestamp" in first[0][1]):
@@ -90,12 +92,14 @@ class RequestReader:
 
     def trace_requests(self, block_tokens: int) -> Iterator[TraceRequest]:
         """The requests, each with its whole prompt. Blocks without an id get one that no other block has."""
-        request, new_ids = None, itertools.count(_GENERATED_IDS)
+        request = None
+        new_ids = itertools.count(_GENERATED_IDS)
         latest: dict[str, TraceRequest] = {}
         for where, record, _ in self._records:
             if (parsed := parse_trace_request(record, self.time_unit or "ms", self._skips, where)) is None:
                 continue
-            request, earlier = parsed, latest.get(parsed.session)
+            request = parsed
+            earlier = latest.get(parsed.session)
             if earlier and WHOLE_PROMPT not in record and _adds_to(earlier, request, block_tokens):
                 self._skips.add("a turn without its session's prefix was appended to the history", where)
                 tokens = earlier.input_tokens + earlier.output_tokens + request.input_tokens

@@ -20,7 +20,8 @@ def unpacked(records: Iterator[tuple[str, dict[str, Any]]]) -> Iterator[tuple[st
         # Block ids count within their session, unless the file says otherwise.
         offset = 0 if record.get("hash_id_scope") == "global" else number << 32
         for request in requests:
-            ids, think_seconds = request.get("hash_ids"), request.get("think_time")
+            ids = request.get("hash_ids")
+            think_seconds = request.get("think_time")
             turn = {
                 "input_length": request.get("in"),
                 "output_length": request.get("out"),

@@ -39,7 +39,9 @@ def is_log(head: str) -> bool:
 def read(lines: Iterator[tuple[int, bytes]], name: str, skips: Skips) -> Iterator[tuple[str, dict[str, Any]]]:
     """Each request that was logged with its prompt or token ids, and its location."""
     pending: dict[str, tuple[str, dict[str, Any]]] = {}
-    max_log_len, other_text, requests = -1, "", False
+    max_log_len = -1
+    other_text = ""
+    requests = False
     for number, raw in lines:
         line = _unwrapped(raw.decode()) if b"equest" in raw else ""
         if (found := _REQUEST.search(line)) is None:
@@ -48,7 +50,9 @@ def read(lines: Iterator[tuple[int, bytes]], name: str, skips: Skips) -> Iterato
             if not other_text and raw.strip():
                 other_text = f"{name}:{number}"
             continue
-        where, request_id, requests = f"{name}:{number}", found[1] or found[2], True
+        where = f"{name}:{number}"
+        request_id = found[1] or found[2]
+        requests = True
         fields = _fields(line, found)
         if prompt := fields.get("prompt_token_ids") or fields.get("prompt"):
             if len(prompt) == max_log_len:

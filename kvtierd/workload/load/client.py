@@ -300,7 +300,8 @@ class _StreamSink:
         self.complete = False
 
     def on_head(self, head: Head) -> None:
-        self._status, self._media_type = head.status, head.media_type
+        self._status = head.status
+        self._media_type = head.media_type
         # Some servers stream with another media type, so other types are left to the event parser.
         if head.status != 200 or head.media_type in {"text/html", "application/json"}:
             self._refused = bytearray()

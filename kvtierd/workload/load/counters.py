@@ -66,7 +66,8 @@ def tier_hit_rates(before: TierCounts, after: TierCounts) -> dict[str, Any]:
     hits = 0
     known = False
     for name, tier in zip(TIERS, grown, strict=True):
-        query, hit = tier["query_tokens"], tier["hit_tokens"]
+        query = tier["query_tokens"]
+        hit = tier["hit_tokens"]
         known = known or hit is not None
         hits += hit or 0
         rate = None if hit is None or not query else hit / query

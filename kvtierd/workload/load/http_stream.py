@@ -82,7 +82,9 @@ def read_origin(url: str) -> Origin:
         parts = urlsplit(url)
         host, port = parts.hostname, parts.port
     except ValueError:  # a port that is no number
-        parts, host, port = urlsplit(""), None, None
+        parts = urlsplit("")
+        host = None
+        port = None
     if parts.scheme not in {"http", "https"} or not host or not url.isascii():
         raise WorkloadError(
             f"{url!r} is not an address of a server", hint="write it as http://HOST:PORT", code="load.url"

@@ -426,7 +426,8 @@ class Run:
 
 async def _unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
     """Awaits ``work``; raises KeyboardInterrupt if ``stop`` is set first."""
-    task, stopped = asyncio.create_task(work), asyncio.create_task(stop.wait())
+    task = asyncio.create_task(work)
+    stopped = asyncio.create_task(stop.wait())
     try:
         await asyncio.wait({task, stopped}, return_when=asyncio.FIRST_COMPLETED)
         if not task.done():
@@ -440,7 +441,8 @@ async def _unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, None]) 
 
 def _other_traffic_notes(result: dict[str, Any]) -> list[str]:
     """A note if the engine counted more prompt tokens than this run sent."""
-    looked_up, sent = result["tiers"]["looked_up_tokens"], result["summary"]["prompt_tokens"]
+    looked_up = result["tiers"]["looked_up_tokens"]
+    sent = result["summary"]["prompt_tokens"]
     if looked_up is None or not sent or result["summary"]["failed"] or not result["complete"]:
         return []
     if looked_up > sent * (1 + OTHERS_SHARE):

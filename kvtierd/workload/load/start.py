@@ -88,7 +88,8 @@ def read_sessions(
     Raises:
         WorkloadError: the dataset cannot be read or is empty, or does not fit the way requests arrive.
     """
-    skips, prefix = Skips(), salt_text(salt)
+    skips = Skips()
+    prefix = salt_text(salt)
     notes: list[str] = []
     reader = RequestReader(request.dataset, skips, time_unit=request.time_unit)
     found: Iterator[Session]
@@ -208,14 +209,17 @@ def run_load(
 
 
 async def _report_progress(run: Run, say: Say, seconds: float) -> None:
-    tokens, at = 0, asyncio.get_running_loop().time()
+    tokens = 0
+    at = asyncio.get_running_loop().time()
     while True:
         await asyncio.sleep(seconds)
-        live, now = run.live, asyncio.get_running_loop().time()
+        live = run.live
+        now = asyncio.get_running_loop().time()
         if not live.running and not live.done:
             continue
         rate = (live.tokens - tokens) / (now - at)
-        tokens, at = live.tokens, now
+        tokens = live.tokens
+        at = now
         failed = f", {live.failed} requests failed" if live.failed else ""
         say(f"{live.done} of {live.total} done, {live.running} under way{failed}, {rate:.0f} tokens/s")
 

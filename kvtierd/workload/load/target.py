@@ -49,7 +49,8 @@ def engine_target(client: ControlClient, name: str) -> LoadTarget:
     base_url = (unit.get("talk") or {}).get("base_url")
     if not base_url:
         raise UnitError(f"the engine {name!r} serves no HTTP here", code="unit.no-http")
-    metrics, plugin = unit.get("metrics_url"), unit.get("plugin")
+    metrics = unit.get("metrics_url")
+    plugin = unit.get("plugin")
     counters = EngineCounters(metrics, driver_for(plugin)) if metrics and plugin else None
     return LoadTarget(base_url, counters, name)
 

@@ -56,7 +56,8 @@ class RunData(NamedTuple):
 
 def distribution_plot(runs: Sequence[RunData]) -> RenderedPlot:
     """The cumulative distribution of TTFT, one line per run."""
-    pyplot, lines = _pyplot(), []
+    pyplot = _pyplot()
+    lines = []
     with pyplot.rc_context(_STYLE):
         figure, axes = pyplot.subplots(figsize=(10, 4.2), layout="constrained")
         for number, run in enumerate(runs):

@@ -19,7 +19,8 @@ def rows_of(results: Sequence[Mapping[str, Any]]) -> list[Row]:
         if reason:
             row["no_speed_up_because"] = reason
             continue
-        was, now = base["ttft_mean_seconds"], row["ttft_mean_seconds"]
+        was = base["ttft_mean_seconds"]
+        now = row["ttft_mean_seconds"]
         row["ttft_reduction"] = 1 - now / was
         row["speed_up"] = was / now
     return rows
@@ -56,7 +57,8 @@ def _sent(run: Mapping[str, Any]) -> tuple[Any, ...]:
 
 
 def _row(result: Mapping[str, Any], number: int) -> Row:
-    summary, tiers = result["summary"], result.get("tiers") or {}
+    summary = result["summary"]
+    tiers = result.get("tiers") or {}
 
     def figure(name: str, which: str) -> float | None:
         values = summary.get(name)

@@ -148,7 +148,8 @@ def _cell(value: float, column: str) -> str:
 
 
 def _headline(result: Mapping[str, Any]) -> str:
-    summary, label = result["summary"], result.get("label")
+    summary = result["summary"]
+    label = result.get("label")
     text = f"{label}: " if label else ""
     text += f"{summary['succeeded']} of {summary['requests']} requests succeeded in {duration(summary['seconds'])}"
     if not result["complete"]:
@@ -179,7 +180,8 @@ def _tiers(tiers: Mapping[str, Any]) -> list[str]:
         if tier["query_tokens"] is not None or tier["hit_tokens"] is not None:
             counts = ("-" if tier[k] is None else f"{tier[k]:,}" for k in ("query_tokens", "hit_tokens"))
             rows.append((name.upper(), *counts, percent(tier["hit_rate"]), percent(tier["share"])))
-    found, asked = tiers["hit_tokens"], tiers["looked_up_tokens"]
+    found = tiers["hit_tokens"]
+    asked = tiers["looked_up_tokens"]
     rows.append(
         (
             "all",

@@ -45,12 +45,14 @@ def read_log_figure(
     """
     if cards is None and not os.access(path, os.R_OK):
         raise unknown_cards()
-    log, bad_lines = EngineLog(drivers), 0
+    log = EngineLog(drivers)
+    bad_lines = 0
     first: TextFileError | None = None
 
     def skip(error: TextFileError) -> None:
         nonlocal first, bad_lines
-        first, bad_lines = first or error, bad_lines + 1
+        first = first or error
+        bad_lines = bad_lines + 1
 
     with errors_as(WorkloadError, "dataset.unreadable", _LOG_CODES):
         for _, chunk in read_chunks(path, max_line_bytes=_MAX_LINE_BYTES, on_bad_line=skip):

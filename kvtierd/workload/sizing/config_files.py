@@ -45,7 +45,8 @@ def read_config_figure(
 
 def _read_object(path: Path, max_bytes: int, notes: list[str]) -> dict[str, Any]:
     """Engines take plain UTF-8 JSON only. A copy in another form is sized all the same, with a note."""
-    document, loadable = None, True
+    document = None
+    loadable = True
     with contextlib.suppress(OSError, ValueError, RecursionError):  # read_json says what is wrong
         if path.is_file() and path.stat().st_size <= max_bytes:
             loadable, content = False, path.read_bytes()

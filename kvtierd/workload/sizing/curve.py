@@ -94,7 +94,10 @@ class BlockTrace:
         while not self._fixed and self._held > self._max_references:
             self._threshold //= 2
             chunks = list(zip(self._lengths, self._countable, strict=True))
-            self._lengths, self._countable, self._held, at = [], [], 0, 0
+            self._lengths = []
+            self._countable = []
+            self._held = 0
+            at = 0
             for held_lengths, held_countable in chunks:
                 end = at + int(held_lengths.sum(dtype=self._np.int64))
                 self._keep(*self._sampled(self._hashes[at:end], held_lengths, held_countable))
@@ -120,7 +123,8 @@ class BlockTrace:
 
     def sample(self, max_references: int) -> tuple[list[tuple[list[int], int]], float]:
         """Each request's sampled blocks and how many of them could be hits; and the sampling rate."""
-        np, hashes = self._np, self._hashes[: self._held]
+        np = self._np
+        hashes = self._hashes[: self._held]
         if not self._held:
             return [], self.rate
         threshold = max(1, int(self._threshold * min(1.0, max_references / self._held)))
@@ -139,7 +143,10 @@ class BlockTrace:
         lengths = np.concatenate(self._lengths) if self._lengths else np.zeros(0, np.int32)
         countable = np.concatenate(self._countable) if self._countable else np.zeros(0, np.int32)
         hashes = self._hashes[: self._held]
-        self._hashes, self._lengths, self._countable, self._held = np.empty(0, np.uint64), [], [], 0
+        self._hashes = np.empty(0, np.uint64)
+        self._lengths = []
+        self._countable = []
+        self._held = 0
         rate = self.rate
         scatter = self._sampling_error(hashes, lengths, countable) if rate < 1 else None
         before = _last_users(np, hashes, lengths)
@@ -156,7 +163,8 @@ class BlockTrace:
 
     def _sampling_error(self, hashes: Hashes, lengths: Any, countable: Any) -> float:
         """The largest 95 % sampling error over many sizes, in blocks."""
-        np, rate = self._np, self.rate / GROUPS
+        np = self._np
+        rate = self.rate / GROUPS
         largest = max(2.0, len(hashes) / self.rate)
         sizes = np.concatenate((np.geomspace(1, largest, 200), np.linspace(1, largest, 200)))
         group_of = (hashes & np.uint64(GROUPS - 1)).astype(np.uint8)
@@ -225,7 +233,8 @@ def _only(np: Any, chosen: Any, hashes: Hashes, lengths: Any, countable: Any) ->
     counts = np.zeros(len(chosen) + 1, np.int32)
     np.cumsum(chosen, out=counts[1:])
     offsets = np.concatenate((np.zeros(1, np.int64), np.cumsum(lengths, dtype=np.int64)))
-    begin, end = counts[offsets[:-1]], counts[offsets[1:]]
+    begin = counts[offsets[:-1]]
+    end = counts[offsets[1:]]
     could_hit = counts[offsets[:-1] + countable] - begin
     return hashes[chosen], (end - begin).astype(np.int32), could_hit.astype(np.int32)
 
@@ -264,7 +273,9 @@ def _depths(
     run_lengths = np.diff(np.append(begins, len(before)))
     earlier = before[begins]
     known = earlier >= 0
-    begins, run_lengths, earlier = begins[known], run_lengths[known], earlier[known].astype(np.int64)
+    begins = begins[known]
+    run_lengths = run_lengths[known]
+    earlier = earlier[known].astype(np.int64)
     del before
     request = np.searchsorted(offsets, begins, side="right") - 1
     position = begins - offsets[request]
@@ -292,7 +303,8 @@ def _last_users(np: Any, hashes: Hashes, lengths: Any) -> Any:
         where = np.flatnonzero(part_of == part)
         some = hashes[where]
         order = np.argsort(some, kind="stable")
-        some, where = some[order], where[order]
+        some = some[order]
+        where = where[order]
         same = np.flatnonzero(some[1:] == some[:-1])
         before[where[same + 1]] = requests[where[same]]
     return before
@@ -309,7 +321,8 @@ def _sum_of_larger_before(np: Any, keys: Ints, weights: Ints) -> Ints:
     if not count:
         return sums
     place = np.arange(count, dtype=np.int64)  # where each entry of the present order was at first
-    keys, weights = keys.astype(np.int32), weights.astype(np.int64)
+    keys = keys.astype(np.int32)
+    weights = weights.astype(np.int64)
     index = np.arange(count, dtype=np.int64)
     for bit in range(int(keys.max()).bit_length() - 1, -1, -1):
         high = keys >> (bit + 1)

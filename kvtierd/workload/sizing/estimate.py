@@ -99,12 +99,10 @@ def estimate(request: SizeRequest) -> Estimate:
 
 def _figures(request: SizeRequest) -> Iterator[TokenFigure]:
     """Bytes per token according to each source. What a log says about the engine also serves the later ones."""
-    given, cards, spread, block_tokens = (
-        request.bytes_per_token,
-        request.cards,
-        request.spread,
-        request.block_tokens,
-    )
+    given = request.bytes_per_token
+    cards = request.cards
+    spread = request.spread
+    block_tokens = request.block_tokens
     if given is not None:
         yield TokenFigure("given", given, given, details="as given")
     drivers = load_plugins().drivers if request.log is not None or request.metrics is not None else {}
@@ -125,7 +123,8 @@ def _figures(request: SizeRequest) -> Iterator[TokenFigure]:
             )
             logged = dataclasses.replace(logged, conditions=conditions, notes=notes)
         yield logged
-        block_tokens, cards = block_tokens or logged.block_tokens, logged.cards or cards
+        block_tokens = block_tokens or logged.block_tokens
+        cards = logged.cards or cards
         if cards and logged.stages and spread.tensor * spread.pipeline == 1:
             spread = Parallelism(max(1, cards // logged.stages), logged.stages, spread.data)
     if request.metrics is not None:
@@ -167,7 +166,8 @@ def _block_tokens(given: int | None, result: Estimate) -> int:
 def _size_for_requests(
     request: SizeRequest, count: int, block_tokens: int, per_token: float, result: Estimate
 ) -> None:
-    prompt, answer = request.input_tokens, request.output_tokens
+    prompt = request.input_tokens
+    answer = request.output_tokens
     kv_bytes = demand_bytes(
         requests=count, input_tokens=prompt, output_tokens=answer, bytes_per_token=per_token
     )
@@ -224,7 +224,9 @@ def _pool(request: SizeRequest, kv_bytes: int, block_bytes: float, why: str, res
 def _trace(
     request: SizeRequest, path: Path, block_tokens: int, per_token: float, result: Estimate
 ) -> TraceResult:
-    skips, notes, ssd = Skips(), result.notes, None
+    skips = Skips()
+    notes = result.notes
+    ssd = None
     blocks, facts = read_trace(
         path,
         block_tokens=block_tokens,

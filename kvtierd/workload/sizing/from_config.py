@@ -90,13 +90,13 @@ def figure_of_config(
     caches += [_indexer(model, spread.tensor) for _ in indexer_layers(model, len(layers))]
     formula = " + ".join(cache.formula.format(count) for cache, count in collections.Counter(caches).items())
     notes = [note for cache in caches for note in cache.notes]
-    states_bytes, block, conditions = 0, None, []
+    states_bytes = 0
+    block = None
+    conditions = []
     if recurrent := layers.count("state") + layers.count("both"):
         layer_bytes = state_bytes(model, spread.tensor)
-        states_bytes, block = (
-            recurrent * layer_bytes,
-            _hybrid_block_tokens(layer_bytes, caches[0], block_tokens),
-        )
+        states_bytes = recurrent * layer_bytes
+        block = _hybrid_block_tokens(layer_bytes, caches[0], block_tokens)
         formula = f"hybrid, {formula} + {states_bytes:,} bytes of state / {block:,} tokens"
         conditions.append(
             f"{recurrent} of {len(layers)} layers are recurrent: their state adds {states_bytes / block:,.0f} bytes per"
@@ -133,7 +133,8 @@ def _heads(model: TextModel, shape: tuple[int, int, int], dtype: str, tensor: in
             hint="give the --tp that the engine runs with",
             code="sizing.parallel",
         )
-    copies, notes = max(1, tensor // heads), []
+    copies = max(1, tensor // heads)
+    notes = []
     if copies > 1:
         notes.append(
             f"{heads} key-value heads on {tensor} cards: each is on {copies} of them; vLLM Ascend keeps it"
@@ -149,7 +150,8 @@ def _heads(model: TextModel, shape: tuple[int, int, int], dtype: str, tensor: in
 
 def _latent(model: TextModel, dtype: str, tensor: int) -> _LayerCache:
     (rank, rope), element_bytes, notes = latent_shape(model), ELEMENT_BYTES[dtype], []
-    size_bytes, formula = (rank + rope) * element_bytes, f"({rank} + {rope}) x {dtype}"
+    size_bytes = (rank + rope) * element_bytes
+    formula = f"({rank} + {rope}) x {dtype}"
     if element_bytes < 2:
         scales = rank // 128 if model.kind.indexer else 0  # sparse attention packs them with the latent
         size_bytes = rank * element_bytes + rope * 2 + scales * 4

@@ -96,7 +96,8 @@ def _known(value: object, what: str) -> str:
 
 def _layers_without_scale(description: Mapping[str, Any]) -> frozenset[int]:
     """msModelSlim lists every tensor; a layer that it left unquantised has weights but no scale for its cache."""
-    listed, scaled = set(), set()
+    listed = set()
+    scaled = set()
     for tensor in description:
         if match := _LAYER.match(tensor):
             listed.add(int(match[1]))

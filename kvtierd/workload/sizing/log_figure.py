@@ -44,7 +44,8 @@ class StartFigure:
         self._memory: dict[LineWriter, list[int]] = {}
         self._pools: dict[LineWriter, list[tuple[int, int]]] = {}  # bytes, tokens
         for line in lines:
-            size, tokens = line.sizes.kv_memory_bytes, line.sizes.kv_pool_tokens
+            size = line.sizes.kv_memory_bytes
+            tokens = line.sizes.kv_pool_tokens
             if size is not None and tokens is not None:
                 self._pools.setdefault(line.writer, []).append((size, tokens))
             elif size is not None:
@@ -54,7 +55,8 @@ class StartFigure:
         """The figure; without bytes if the engine logs no memory."""
         card_bytes = self._card_bytes()
         capacity = self._capacity(given_block_tokens)
-        cards, on_cards = self._facts.cards, None
+        cards = self._facts.cards
+        on_cards = None
         details = f"{capacity:,} tokens" if capacity else "no memory size"
         if capacity and (card_bytes or self._pools):
             cards = self._cards(given_cards)

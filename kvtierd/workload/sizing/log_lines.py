@@ -64,7 +64,8 @@ def plain_lines(line: str) -> Iterator[str]:
         if part:
             plain = _COLOUR.sub("", part[:MAX_LINE_CHARACTERS])
             if own := _COMPOSE_OR_KUBECTL.match(plain):
-                prefix, plain = own[0], plain[own.end() :]
+                prefix = own[0]
+                plain = plain[own.end() :]
             yield prefix + _REQUEST.sub("", plain)
 
 
@@ -88,7 +89,8 @@ def _unwrapped(line: str) -> tuple[str, str]:
 
 def writer_of(line: str) -> LineWriter:
     head = line[:1024]
-    processes, rank = list(_PROCESS.finditer(head)), _SGLANG.search(head)
+    processes = list(_PROCESS.finditer(head))
+    rank = _SGLANG.search(head)
     header = rank or _LEVEL.search(head)
     begin = min((found.start() for found in (*processes, header) if found), default=None)
     pids = [int(process[2]) for process in processes]

@@ -49,10 +49,12 @@ def plot(rates: HitRates, path: Path, *, title: str, ssd: SsdCurve | None = None
     figure_class = need("matplotlib.figure", "draw plots").Figure
     factor, unit = (_TB, "TB") if rates.all_bytes >= 3 * _TB else (GB, "GB")
     if rates.all_bytes < GB / 2:
-        factor, unit = 1_000_000, "MB"
+        factor = 1_000_000
+        unit = "MB"
     sizes = [point.pool_bytes / factor for point in rates.points]
     shares = [100 * point.hit_rate for point in rates.points]
-    knee_at, knee_share = rates.knee.pool_bytes / factor, 100 * rates.knee.hit_rate
+    knee_at = rates.knee.pool_bytes / factor
+    knee_share = 100 * rates.knee.hit_rate
     figure = figure_class(figsize=(8, 4.5), dpi=120, layout="constrained")
     axes = figure.subplots()
     axes.plot(sizes, shares, color="#1f5fa8", linewidth=2, label="DRAM alone" if ssd else "hit rate")

@@ -89,7 +89,8 @@ class Estimate:
         whole = best.source in {"log", "metrics"} and best.bytes_per_token is not None
 
         def shown(figure: TokenFigure) -> dict[str, Any]:
-            per_token, gb = figure.bytes_per_token, figure.gb_per_1k_tokens
+            per_token = figure.bytes_per_token
+            gb = figure.gb_per_1k_tokens
             return {
                 "bytes_per_token": round(per_token) if whole and per_token is not None else number(per_token),
                 "gb_per_1k_tokens": None if gb is None else round(gb, 6),
@@ -106,7 +107,8 @@ class Estimate:
 
 
 def _trace_dict(traced: TraceResult, *, in_tokens: bool) -> dict[str, Any]:
-    rates, facts = traced.rates, traced.facts
+    rates = traced.rates
+    facts = traced.facts
     knee, *curve = points = [dataclasses.asdict(point) for point in (rates.knee, *rates.points)]
     for point in points if in_tokens else ():
         point["pool_tokens"], point["pool_bytes"] = point["pool_bytes"], None

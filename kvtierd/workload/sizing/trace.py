@@ -82,7 +82,8 @@ def read_trace(
     reader = RequestReader(path, skips, form=form, progress=progress)
     if reader.form is None:
         raise reader.empty_error(unknown_form=bool(skips.total) and not skips.hint)
-    trace, facts = BlockTrace(rate=rate), TraceFacts(reader.form, block_tokens, "tokens")
+    trace = BlockTrace(rate=rate)
+    facts = TraceFacts(reader.form, block_tokens, "tokens")
     if reader.is_trace:
         _add_trace(trace, facts, reader, concurrent)
     else:
@@ -101,7 +102,8 @@ def _load_tokenizer(path: Path) -> Encode:
 
 
 def _add_trace(trace: BlockTrace, facts: TraceFacts, reader: RequestReader, concurrent: int) -> None:
-    asked, found = facts.block_tokens, reader.block_tokens(facts.block_tokens)
+    asked = facts.block_tokens
+    found = reader.block_tokens(facts.block_tokens)
     if found is None:
         raise WorkloadError(
             f"the trace's blocks are not of {asked} tokens, nor of another usual size",
@@ -114,13 +116,16 @@ def _add_trace(trace: BlockTrace, facts: TraceFacts, reader: RequestReader, conc
         facts.notes.append(
             f"the trace's block ids stand for {found} tokens each, not {asked}: the curve is in blocks of {found}"
         )
-    batch, tokens, sessions = _Batch(trace, facts, _ID_BYTES), 0, False
+    batch = _Batch(trace, facts, _ID_BYTES)
+    tokens = 0
+    sessions = False
     requests = _count_backwards(reader.trace_requests(found), facts)
     if concurrent > 1:
         requests = _interleaved(map(iter, _sessions(requests)), concurrent)
     for request in requests:
         batch.add(_packed("Q", request.hash_ids), request.input_tokens)
-        tokens, sessions = tokens + request.input_tokens, sessions or bool(request.session)
+        tokens = tokens + request.input_tokens
+        sessions = sessions or bool(request.session)
     batch.flush()
     if facts.form == "lengths" and not sessions:
         raise WorkloadError(
@@ -189,7 +194,9 @@ def _prompts(conversation: Conversation, encode: Encode | None, facts: TraceFact
         facts.with_token_ids += 1
         yield _packed("I", conversation.token_ids)
         return
-    chat, history, turns = facts.form in {"sharegpt", "openai"}, b"", conversation.turns
+    chat = facts.form in {"sharegpt", "openai"}
+    history = b""
+    turns = conversation.turns
     for turn in turns if turns[-1].role == "user" else turns[:-1]:
         text = f"{turn.role}\n{turn.text}\n" if chat else turn.text
         if encode is None:  # widens each byte to four
@@ -213,7 +220,9 @@ class _Batch:
 
     def __init__(self, trace: BlockTrace, facts: TraceFacts, block_bytes: int) -> None:
         self._np: Any = need("numpy", "compute hit rates against pool sizes")
-        self._trace, self._facts, self._block_bytes = trace, facts, block_bytes
+        self._trace = trace
+        self._facts = facts
+        self._block_bytes = block_bytes
         # Multilinear hashing: each 32-bit word of a block has a fixed, random 64-bit factor.
         self._factors = self._np.frombuffer(hashlib.shake_128().digest(2 * block_bytes), "<u8")
         self._content = bytearray()
@@ -241,6 +250,10 @@ class _Batch:
             return
         np = self._np
         ids = np.frombuffer(self._content, np.uint32).reshape(-1, len(self._factors)) @ self._factors
-        lengths, countable = np.array(self._lengths, np.int64), np.array(self._countable, np.int64)
+        lengths = np.array(self._lengths, np.int64)
+        countable = np.array(self._countable, np.int64)
         self._trace.add(ids, lengths, countable, self._tokens)
-        self._content, self._lengths, self._countable, self._tokens = bytearray(), [], [], 0
+        self._content = bytearray()
+        self._lengths = []
+        self._countable = []
+        self._tokens = 0

@@ -107,7 +107,9 @@ async def prove(subject: EngineUnderTest, options: ProofOptions, say: Say) -> Pr
 
 class _Verification:
     def __init__(self, subject: EngineUnderTest, options: ProofOptions, say: Say) -> None:
-        self._subject, self._options, self._say = subject, options, say
+        self._subject = subject
+        self._options = options
+        self._say = say
         self._model = options.model
         self._written_before: int | None = None
         self.steps: list[VerifyStep] = []
@@ -232,7 +234,8 @@ class _Verification:
 
     async def _only_probed(self, sample: EngineObservation) -> bool:
         """Whether the engine has served only idle probes. Sends one probe to learn its size."""
-        talk, asked = self._subject.spec.talk, sample.l1_query_tokens
+        talk = self._subject.spec.talk
+        asked = sample.l1_query_tokens
         requests = max((sample.ttft_buckets or {}).values(), default=0)
         if talk is None or talk.generation is None or asked is None or asked > requests * MAX_PROBE_TOKENS:
             return False
@@ -297,7 +300,8 @@ class _Verification:
 
     async def _push_out(self) -> bool:
         """Fills L1 with other prompts, for an engine without a flush. ``False`` if it has an L2, or L1's size is unknown."""
-        sample, tokens = await self._scrape(), self.steps[0].tokens.prompt
+        sample = await self._scrape()
+        tokens = self.steps[0].tokens.prompt
         if sample is None or not (sample.l1_capacity_tokens and tokens) or sample.l2_capacity_tokens:
             return False
         count = math.ceil(PUSH_OUT_FACTOR * sample.l1_capacity_tokens / tokens)
@@ -330,11 +334,13 @@ class _Verification:
             return
         self._say("waiting until L3 has been written")
         deadline = time.monotonic() + self._options.deadline_seconds / 3
-        last, changed_at = self._written(sample), time.monotonic()
+        last = self._written(sample)
+        changed_at = time.monotonic()
         while time.monotonic() < deadline:
             now = self._written(await self._scrape())
             if now != last:
-                last, changed_at = now, time.monotonic()
+                last = now
+                changed_at = time.monotonic()
             if (now or 0) >= MIN_RESTORED_SHARE * wanted and time.monotonic() - changed_at >= STABLE_SECONDS:
                 return
             await asyncio.sleep(0.25)

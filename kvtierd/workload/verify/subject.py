@@ -131,7 +131,8 @@ def foreign(
         work_dir="/",
         inventory=Inventory(hostname="", memory_total_bytes=0, memory_available_bytes=0),
     )
-    flush, reason = None, ""
+    flush = None
+    reason = ""
     for tiers in (frozenset({"L1", "L2"}), frozenset({"L1"})):
         try:
             flush = tuple(driver.flush(context, tiers))  # type: ignore[arg-type]

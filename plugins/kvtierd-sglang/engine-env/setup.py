@@ -135,7 +135,8 @@ def set_up(directory: Path, vllm: Path, force: bool) -> None:
         raise SetUpError(
             f"there is no finished vLLM environment at {vllm}: run kvtierd-vllm's engine-env/setup.py first"
         ) from error
-    stamp, wanted = directory / STAMP, fingerprint(vllm_stamp)
+    stamp = directory / STAMP
+    wanted = fingerprint(vllm_stamp)
     if not force and stamp.exists() and stamp.read_text().strip() == wanted:
         renew(directory)
         print(f"kvtierd: {directory} is up to date")

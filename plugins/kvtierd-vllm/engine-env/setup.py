@@ -168,9 +168,11 @@ def set_up_source(directory: Path, base: Path, force: bool) -> None:
                 f"{directory} is not empty and not a virtual environment: give another DIRECTORY."
             )
         shutil.rmtree(directory)
-    base_python, python = str(base / "bin" / "python"), str(directory / "bin" / "python")
+    base_python = str(base / "bin" / "python")
+    python = str(directory / "bin" / "python")
     run([base_python, "-m", "venv", "--without-pip", str(directory)], CHECK_SECONDS, f"making {directory}")
-    below, packages = packages_of(base_python), packages_of(python)
+    below = packages_of(base_python)
+    packages = packages_of(python)
     (packages / "below.pth").write_text(f"{below}\n")  # searched after the environment's own packages
     pip = [base_python, "-m", "pip", "--python", python, "install", "--quiet", "--disable-pip-version-check"]
     pip += ["--no-input", "--no-cache-dir"]  # a vLLM without kernels must not be found in pip's cache later

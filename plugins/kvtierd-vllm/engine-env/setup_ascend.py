@@ -41,7 +41,8 @@ env.VLLM_CACHE_ROOT = "{DIRECTORY}/cache"  # shared, so that only the first star
 def install_packages() -> None:
     """Make the environment anew."""
     shutil.rmtree(DIRECTORY, ignore_errors=True)
-    below, python = str(BELOW / "bin" / "python"), str(DIRECTORY / "bin" / "python")
+    below = str(BELOW / "bin" / "python")
+    python = str(DIRECTORY / "bin" / "python")
     base.run(
         [below, "-m", "venv", "--without-pip", str(DIRECTORY)], base.CHECK_SECONDS, f"making {DIRECTORY}"
     )

@@ -86,7 +86,9 @@ class EngineServer:
         stats.describe_cache(block_size=self._options.block_size, blocks=core.pool.total)
         tier = self._start_tier(core, stats)
         core.start(stats, tier)
-        self._core, self._stats, self._tier = core, stats, tier
+        self._core = core
+        self._stats = stats
+        self._tier = tier
         self._reporter = asyncio.create_task(self._report(stats))
         # A restarted engine that is ready should find its warm tier at once; a missing one must not stop it.
         while tier is not None and not tier.settled and self._status == "starting":  # noqa: ASYNC110 - set by threads

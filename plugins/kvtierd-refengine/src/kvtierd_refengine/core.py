@@ -126,7 +126,8 @@ class EngineCore:
 
     def start(self, stats: EngineStats, tier: L3Tier | None) -> None:
         """Begins to compute, with L3 when a tier is given."""
-        self._stats, self._tier = stats, tier
+        self._stats = stats
+        self._tier = tier
         self._thread.start()
 
     def stop(self, timeout_seconds: float) -> bool:
@@ -140,14 +141,16 @@ class EngineCore:
     def load(self) -> Load:
         """The load now. Requests that wait for L3 count as running."""
         with self._changed:
-            running, waiting = self._count_running(), len(self._waiting)
+            running = self._count_running()
+            waiting = len(self._waiting)
         return Load(running, waiting, self.pool.owned / self.pool.total)
 
     def refusal(self, prompt_tokens: int, max_tokens: int) -> str | None:
         """Why a request of this size can never be computed, or None."""
         if not prompt_tokens:
             return "The prompt is empty."
-        total, limit = prompt_tokens + max_tokens, self.model.max_tokens
+        total = prompt_tokens + max_tokens
+        limit = self.model.max_tokens
         if total > limit:
             return (
                 f"This model's maximum context length is {limit} tokens. However, you requested {total} tokens "
@@ -275,7 +278,8 @@ class EngineCore:
         for index in range(sequence.l1_blocks, sequence.l1_blocks + loaded):
             self.pool.publish(sequence.slots[index], sequence.hashes[index])
         sequence.position = (sequence.l1_blocks + loaded) * size
-        l1_tokens, total = sequence.l1_blocks * size, len(sequence.prompt)
+        l1_tokens = sequence.l1_blocks * size
+        total = len(sequence.prompt)
         queried = total - l1_tokens if self._tier is not None and self._tier.state != "closed" else None
         self._stats.prompt_started(PromptTokens(total, l1_tokens, loaded * size, queried))
         self._running.append(sequence)
@@ -293,7 +297,8 @@ class EngineCore:
             return False
 
     def _prefill_chunk(self, sequence: _Sequence) -> bool:
-        size, start = self.model.block_size, sequence.position
+        size = self.model.block_size
+        start = sequence.position
         chunk = sequence.prompt[start : start + size]
         logits = self._forward(sequence, chunk)
         if len(chunk) == size:
@@ -358,7 +363,8 @@ class EngineCore:
         assert self._stats is not None
         if not keep_blocks:
             self.pool.release(reversed(sequence.slots))
-        sequence.slots, sequence.blocks = [], []
+        sequence.slots = []
+        sequence.blocks = []
         size = self.model.block_size
         usage = Usage(
             prompt_tokens=len(sequence.prompt),
@@ -389,7 +395,8 @@ def build(
     config_model: Model, *, l1_bytes: int, max_sequences: int, max_queue: int, prefix_cache: bool = True
 ) -> EngineCore:
     """An engine core whose L1 cache takes at most ``l1_bytes``. Raises ValueError when not one block fits."""
-    config, size = config_model.config, config_model.block_size
+    config = config_model.config
+    size = config_model.block_size
     shape = (config.layers, 2, config.kv_heads, size, config.head_size)
     block_bytes = config.kv_bytes_per_token * size
     blocks = l1_bytes // block_bytes

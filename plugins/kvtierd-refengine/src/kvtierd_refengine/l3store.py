@@ -81,11 +81,13 @@ class MemcacheStore:
         return list(self._store.batch_is_exist(list(keys)))
 
     def put(self, keys: Sequence[str], spans: Sequence[Span]) -> list[int]:
-        addresses, sizes = [s.address for s in spans], [s.size_bytes for s in spans]
+        addresses = [s.address for s in spans]
+        sizes = [s.size_bytes for s in spans]
         return list(self._store.batch_put_from(list(keys), addresses, sizes))
 
     def get(self, keys: Sequence[str], spans: Sequence[Span]) -> list[int]:
-        addresses, sizes = [s.address for s in spans], [s.size_bytes for s in spans]
+        addresses = [s.address for s in spans]
+        sizes = [s.size_bytes for s in spans]
         return list(self._store.batch_get_into(list(keys), addresses, sizes))
 
     def remove(self, keys: Sequence[str]) -> list[int]:

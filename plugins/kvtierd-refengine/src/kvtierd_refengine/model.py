@@ -104,7 +104,8 @@ class Model:
             weights *= np.float32(gain / rows**0.5)
             return weights
 
-        width, kv_width = config.width, config.kv_heads * config.head_size
+        width = config.width
+        kv_width = config.kv_heads * config.head_size
         self._embedding = random.standard_normal((VOCABULARY_SIZE, width), dtype=np.float32)
         # The gain sharpens attention, so that a wrong block changes the output.
         self._layers = [
@@ -148,13 +149,15 @@ class Model:
             blocks: The sequence's KV blocks in order, each shaped (layers, 2, kv_heads, block_size, head_size),
                 up to and including the one these tokens belong to, which is written.
         """
-        count, end = len(tokens), start + len(tokens)
+        count = len(tokens)
+        end = start + len(tokens)
         last = start // self.block_size
         if not count or end > min((last + 1) * self.block_size, self.max_tokens) or len(blocks) != last + 1:
             raise ValueError(f"tokens {start} to {end} do not fit one block of the {len(blocks)} given")
         config = self.config
         offset = start - last * self.block_size
-        cos, sin = self._cos[start:end], self._sin[start:end]
+        cos = self._cos[start:end]
+        sin = self._sin[start:end]
         kv_width = config.kv_heads * config.head_size
         x = self._embedding[np.asarray(tokens, dtype=np.intp)]
         for index, layer in enumerate(self._layers):
@@ -167,7 +170,8 @@ class Model:
             own[1, :, offset : offset + count] = values.transpose(1, 0, 2)
             x = x + self._attend(queries, index, blocks, offset) @ layer.out
             gate_up = _rms_norm(x) @ layer.gate_up
-            gate, up = gate_up[:, : config.mlp_width], gate_up[:, config.mlp_width :]
+            gate = gate_up[:, : config.mlp_width]
+            up = gate_up[:, config.mlp_width :]
             # SiLU by tanh, which cannot overflow.
             x = (
                 x
@@ -180,7 +184,8 @@ class Model:
         self, queries: FloatArray, layer: int, blocks: Sequence[FloatArray], offset: int
     ) -> FloatArray:
         """Causal attention of (count, heads, head_size) queries over the blocks; returns (count, width)."""
-        config, size = self.config, self.block_size
+        config = self.config
+        size = self.block_size
         count = queries.shape[0]
         group = config.heads // config.kv_heads
         rows = group * count
@@ -221,5 +226,6 @@ def _rms_norm(x: FloatArray) -> FloatArray:
 def _rotate(x: FloatArray, cos: FloatArray, sin: FloatArray) -> FloatArray:
     """Rotary position embedding of (count, heads, head_size), halves layout."""
     half = x.shape[-1] // 2
-    low, high = x[..., :half], x[..., half:]
+    low = x[..., :half]
+    high = x[..., half:]
     return np.concatenate((low * cos - high * sin, high * cos + low * sin), axis=-1)

@@ -72,7 +72,8 @@ class EngineStats:
         ProcessCollector(registry=self.registry)
         self._load = load
         self._lock = threading.Lock()
-        self._local, self._external = HitRate(), HitRate()
+        self._local = HitRate()
+        self._external = HitRate()
         self._prompt_tokens = self._generation_tokens = 0  # since the last log line
         self._was_active = False
         labels = {"engine": "0", "model_name": model_name}
@@ -199,11 +200,13 @@ class EngineStats:
         """vLLM's line for the time since the last call, or None after an idle interval that follows an idle one."""
         now = self._load()
         with self._lock:
-            prompt, generation = self._prompt_tokens, self._generation_tokens
+            prompt = self._prompt_tokens
+            generation = self._generation_tokens
             self._prompt_tokens = self._generation_tokens = 0
             active = bool(prompt or generation or now.running or now.waiting)
             # Like vLLM: one more line after the last activity, so that the rates are seen to fall to zero.
-            wanted, self._was_active = active or self._was_active, active
+            wanted = active or self._was_active
+            self._was_active = active
             if not wanted:
                 return None
             parts = [

@@ -30,7 +30,8 @@ def read_tensors(directory: Path) -> dict[str, FloatArray]:
 
 
 def write_tensors(directory: Path, tensors: Mapping[str, FloatArray]) -> None:
-    header, data = {}, b""
+    header = {}
+    data = b""
     for name, tensor in tensors.items():
         offsets = [len(data), len(data) + tensor.nbytes]
         header[name] = {"dtype": "F32", "shape": tensor.shape, "data_offsets": offsets}

@@ -18,7 +18,8 @@ def transfer_kv_direct(
     page_size: int,
 ) -> None:
     """Copy the tokens at ``src_indices`` of every layer to ``dst_indices``."""
-    taken, put = src_indices.cpu().long(), dst_indices.cpu().long()
+    taken = src_indices.cpu().long()
+    put = dst_indices.cpu().long()
     for source, target in zip(src_layers, dst_layers, strict=True):
         target[put] = source[taken]
 
@@ -35,7 +36,8 @@ def transfer_kv_all_layer_direct_lf_pf(
     page_size: int,
 ) -> None:
     """Copy tokens from the device to the host. ``src_ptrs`` are the keys of all layers, then their values."""
-    tokens, (pages, offsets) = src_indices.long(), _in_pages(dst_indices, page_size)
+    tokens = src_indices.long()
+    (pages, offsets) = _in_pages(dst_indices, page_size)
     layers = len(src_ptrs) // len(dst_ptrs)
     for number, source in enumerate(src_ptrs):
         part, layer = divmod(number, layers)

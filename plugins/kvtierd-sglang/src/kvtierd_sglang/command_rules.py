@@ -54,7 +54,8 @@ async def report(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[
 async def storage(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
     """The storage back end has L2 enabled and valid JSON options."""
     for line in (line for line in lines if _BACKEND in line.flags):
-        backend, text = line.flags[_BACKEND], line.flags.get(_EXTRA)
+        backend = line.flags[_BACKEND]
+        text = line.flags.get(_EXTRA)
         yield ok(f"{line.who}: {backend}")
         if _L2 not in line.flags:
             yield fail(f"{line.who}: {backend} without --{_L2}")
@@ -104,9 +105,11 @@ async def l2_size(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIt
             chosen = f"{ratio} times L1, whatever is free" if ratio else "2 times L1, or 80 % of what is free"
             yield note(f"{line.who}: no --hicache-size: L2 becomes {chosen}")
             continue
-        inventory, plan = await context.inventory(), await context.plan() if context.settings else None
+        inventory = await context.inventory()
+        plan = await context.plan() if context.settings else None
         pool_bytes = plan.pool.capacity_bytes if plan else 0
-        ranks, copies = _ranks_here(line), l2_copies(line.versions.get("sglang"), hybrid=line.hybrid)
+        ranks = _ranks_here(line)
+        copies = l2_copies(line.versions.get("sglang"), hybrid=line.hybrid)
         l2_bytes = size_gb * GB * ranks * copies
         text = f"{line.who}: {size_gb} GB x {ranks} ranks{' x 2 pools' if copies == 2 else ''} = {format_size(l2_bytes)}"
         if pool_bytes:

@@ -235,7 +235,8 @@ class SglangDriver:
         return bool(context.local_conf_path)
 
     def _ranks_here(self, context: EngineContext, options: Options, remarks: Remarks) -> int:
-        ranks, hosts = ranks_of(options), hosts_spanned(options)
+        ranks = ranks_of(options)
+        hosts = hosts_spanned(options)
         here = max(1, ranks // hosts)
         if context.devices and here < len(context.devices):
             idle = len(context.devices) - here

@@ -101,7 +101,8 @@ class Options:
 
     def translated_for(self, profile: EngineProfile) -> Options:
         """These options, with switches that this SGLang has removed translated to their replacements."""
-        flags, notes = dict(self.flags), list[Note]()
+        flags = dict(self.flags)
+        notes = list[Note]()
         for name in (_DP_ATTENTION, *_SAME_MEANING):
             if not isinstance(flags.get(name), bool) or profile.has(name) is not False:
                 continue

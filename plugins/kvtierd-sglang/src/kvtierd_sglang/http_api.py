@@ -34,7 +34,8 @@ def generated(body: bytes) -> str:
     """
     answer = _object(body)
     if "text" in answer:
-        text, count = answer["text"], _mapping(answer.get("meta_info")).get("completion_tokens")
+        text = answer["text"]
+        count = _mapping(answer.get("meta_info")).get("completion_tokens")
     else:
         choices = answer.get("choices")
         choice = _mapping(choices[0]) if isinstance(choices, list) and choices else {}
@@ -59,7 +60,8 @@ def tokens(body: bytes) -> TierTokens:
     answer = _object(body)
     if "meta_info" in answer:
         about = _mapping(answer["meta_info"])
-        prompt, cached = _count(about.get("prompt_tokens")), _count(about.get("cached_tokens"))
+        prompt = _count(about.get("prompt_tokens"))
+        cached = _count(about.get("cached_tokens"))
         details = about.get("cached_tokens_details")
     else:
         usage = _mapping(answer.get("usage"))

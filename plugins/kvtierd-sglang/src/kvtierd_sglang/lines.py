@@ -165,7 +165,8 @@ def _number(record: str, label: str, *, may_end: bool = False) -> int | None:
 
 def _usage(record: str) -> float | None:
     """``token usage`` or ``full token usage``; hybrid models have others beside it (swa, mamba)."""
-    label, at = "token usage: ", -1
+    label = "token usage: "
+    at = -1
     while (at := record.find(label, at + 1)) >= 0:
         if record.endswith((", ", ", full "), 0, at):
             number, comma, _ = record[at + len(label) :].partition(",")

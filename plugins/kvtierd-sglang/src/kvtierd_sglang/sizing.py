@@ -47,7 +47,9 @@ def ranks_of(options: Options) -> int:
 
     Data parallelism of the attention lies inside the tensor-parallel ranks; plain data parallelism multiplies them.
     """
-    tensor, pipeline, data = RANK_FLAGS[:3], RANK_FLAGS[3:6], RANK_FLAGS[6:]
+    tensor = RANK_FLAGS[:3]
+    pipeline = RANK_FLAGS[3:6]
+    data = RANK_FLAGS[6:]
     ranks = options.number(*tensor) * options.number(*pipeline)
     return ranks if options.on("enable-dp-attention") else ranks * options.number(*data)
 

@@ -72,9 +72,11 @@ def _put_the_cache_on_the_device() -> None:
 def _device_zeros(size_bytes: int, *, dtype: Any, device: Any) -> Any:
     import torch
 
-    libc, word = ctypes.CDLL(None), ctypes.c_size_t
+    libc = ctypes.CDLL(None)
+    word = ctypes.c_size_t
     libc.mmap.restype = word
-    protection, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
+    protection = mmap.PROT_READ | mmap.PROT_WRITE
+    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
     if libc.mmap(word(DEVICE_ADDRESS), word(size_bytes), protection, flags, -1, word(0)) != DEVICE_ADDRESS:
         raise MemoryError(f"cannot map {size_bytes} bytes of device memory at {DEVICE_ADDRESS:#x}")
     return torch.frombuffer((ctypes.c_char * size_bytes).from_address(DEVICE_ADDRESS), dtype=dtype)

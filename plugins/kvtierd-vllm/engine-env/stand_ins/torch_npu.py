@@ -39,4 +39,6 @@ npu = torch.npu = types.SimpleNamespace(
 )
 
 # Data types that vllm-ascend names while it is imported.
-float4_e2m1fn_x2, float8_e8m0fnu, hifloat8 = object(), object(), object()
+float4_e2m1fn_x2 = object()
+float8_e8m0fnu = object()
+hifloat8 = object()

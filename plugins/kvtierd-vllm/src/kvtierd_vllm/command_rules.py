@@ -69,7 +69,8 @@ def _graph_mode(line: EngineLine) -> str:
 async def versions(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """vLLM, vllm-ascend and the connector's option names fit each other."""
     for line in lines:
-        ascend, plain = version_of(line.versions.get("vllm-ascend")), version_of(line.versions.get("vllm"))
+        ascend = version_of(line.versions.get("vllm-ascend"))
+        plain = version_of(line.versions.get("vllm"))
         if ascend and plain and ascend[:2] != plain[:2]:
             yield fail(
                 f"{line.who}: vllm-ascend {line.versions['vllm-ascend']} with vllm {line.versions['vllm']}",
@@ -86,7 +87,8 @@ def _store_options(line: EngineLine, ascend: tuple[int, ...] | None) -> Iterator
         yield unknown(f"{line.who}: the version of vllm-ascend is not known")
         return
     shown = line.versions["vllm-ascend"]
-    old, new = "mooncake_rpc_port", "lookup_rpc_port"
+    old = "mooncake_rpc_port"
+    new = "lookup_rpc_port"
     if ascend < LOOKUP_PORT_SINCE and new in store and old not in store:
         yield warn(f"{line.who}: vllm-ascend {shown} does not know {new}", f"call it {old}")
     if ascend >= NEW_STORE_SINCE and old in store and new not in store:
@@ -108,7 +110,8 @@ async def pipeline(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterato
         if users:
             yield ok("the plan checks its own engines")
         return
-    stages, version = line.number("pipeline-parallel-size", 1), line.versions.get("vllm-ascend")
+    stages = line.number("pipeline-parallel-size", 1)
+    version = line.versions.get("vllm-ascend")
     if stages <= 1:
         yield ok(f"one stage ({line.who})")
         return

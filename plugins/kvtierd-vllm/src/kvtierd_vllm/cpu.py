@@ -70,7 +70,8 @@ class VllmCpuDriver(VllmServer):
         check_env(context, remarks)
         uses_pool = wants_l3(named, remarks, has_pool=bool(context.local_conf_path))
         transfer = _transfer(named.get(OPTIONS_KEY), remarks)
-        placement, readiness = place(context, named, remarks), self.readiness(context)
+        placement = place(context, named, remarks)
+        readiness = self.readiness(context)
         python_path, files = _connector_path(context)
         own = {
             "PYTHONPATH": python_path,

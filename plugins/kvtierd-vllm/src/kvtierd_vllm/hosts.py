@@ -50,7 +50,8 @@ class Placement:
 def count_workers(named: Mapping[str, Any], remarks: Remarks) -> int | None:
     """The worker processes on each host, which need a device each; ``None`` if the options do not tell."""
     per_rank = math.prod(count_of(named, name, remarks) for name in WORKER_OPTIONS)
-    size, hosts = count_of(named, "data-parallel-size", remarks), count_of(named, "nnodes", remarks)
+    size = count_of(named, "data-parallel-size", remarks)
+    hosts = count_of(named, "nnodes", remarks)
     in_file = "config" in named and named.keys().isdisjoint({*WORKER_OPTIONS, "data-parallel-size"})
     if in_file or "ray" in (named.get("distributed-executor-backend"), named.get("data-parallel-backend")):
         return None
@@ -65,7 +66,8 @@ def place(context: EngineContext, named: Mapping[str, Any], remarks: Remarks) ->
     An engine spans its nodes with ``nnodes``, or when ``data-parallel-size`` is more than the ranks of one node;
     otherwise each node runs one of its own.
     """
-    workers, size = count_workers(named, remarks), count_of(named, "data-parallel-size", Remarks())
+    workers = count_workers(named, remarks)
+    size = count_of(named, "data-parallel-size", Remarks())
     local = local_ranks(named, size, Remarks())
     if count_of(named, "nnodes", Remarks()) > 1:
         placement = _by_nodes(context, named, size, remarks)
@@ -110,7 +112,8 @@ def local_ranks(named: Mapping[str, Any], size: int, remarks: Remarks) -> int:
 def _by_data_parallelism(
     context: EngineContext, named: Mapping[str, Any], size: int, local: int, remarks: Remarks
 ) -> Placement:
-    nodes, per_rank = len(context.nodes) or 1, _has_one_server_per_rank(named)
+    nodes = len(context.nodes) or 1
+    per_rank = _has_one_server_per_rank(named)
     rank_option = _RANK if per_rank else _START_RANK
     # With a rank or the head's address written, the other parts may be in other settings.
     if local * nodes != size and rank_option not in named and _ADDRESS not in named:

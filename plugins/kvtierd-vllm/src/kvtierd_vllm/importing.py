@@ -75,7 +75,8 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         raise ValueError(f"--{_TRANSFER} cannot be read: {error}") from None
     if line.has_other_store:
         remarks.append("its store has another back end than MemCache; it gets MemCache")
-    workers, files = count_workers(args, Remarks()), {}
+    workers = count_workers(args, Remarks())
+    files = {}
     secrets = {
         name: [command.env[variable]] for name, variable in _SECRETS.items() if command.env.get(variable)
     }

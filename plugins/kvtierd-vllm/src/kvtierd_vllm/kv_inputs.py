@@ -58,7 +58,8 @@ def kv_inputs(context: EngineContext) -> KvInputs:
 
 def ascend_kv_inputs(context: EngineContext, transfer: TransferOptions) -> KvInputs:
     """Adds the release and how blocks are split, in a form that is equal on prefill and decode engines."""
-    inputs, named = kv_inputs(context), _flat(context.args)
+    inputs = kv_inputs(context)
+    named = _flat(context.args)
     split = {name: str(named.get(name, 1)) for name in _SPLIT}
     if context.role != "both" and transfer.prefill and transfer.decode:
         # A decode engine reads and writes blocks in the form of the prefill engines.

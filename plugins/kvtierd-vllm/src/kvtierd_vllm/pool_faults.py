@@ -38,7 +38,8 @@ def with_safe_loads(
     context: EngineContext, named: Mapping[str, Any], options: TransferOptions, remarks: Remarks
 ) -> TransferOptions:
     """Adds ``load_async`` and ``kv_load_failure_policy`` where the operator has left them open."""
-    form, wanted = form_of(context.version, Remarks()), options.kv_load_failure_policy
+    form = form_of(context.version, Remarks())
+    wanted = options.kv_load_failure_policy
     if form.old:
         if wanted is not None:
             remarks.refuse(
@@ -74,7 +75,8 @@ def note_faults(
 ) -> None:
     """Says what a fault costs this engine beyond a miss. ``options`` are those from ``with_safe_loads``."""
     who = f"vllm-ascend {context.version}" if context.version else "vllm-ascend"
-    version, hybrid = _version(context), _is_hybrid(context, options)
+    version = _version(context)
+    hybrid = _is_hybrid(context, options)
     when = "when blocks go between lookup and load (a crash in the pool, an eviction)"
     if options.use_layerwise and _LAYERWISE_RAISES <= version < _SURVIVES_MORE:
         remarks.note(
@@ -113,7 +115,8 @@ def note_faults(
 
 def own_conf(context: EngineContext, options: TransferOptions) -> FileSpec | None:
     """A layer-wise engine's copy of mmc-local.conf: its connector raises for a call that finds no connection."""
-    conf, install = context.local_conf, context.inventory.install_in(context.python)
+    conf = context.local_conf
+    install = context.inventory.install_in(context.python)
     if not options.use_layerwise or conf.meta_service_url == context.meta_conf.meta_service_url:
         return None  # without an endpoint, every call would wait while the MetaService is away
     version = (install.memcache_version if install else None) or KNOWN_VERSIONS[-1]

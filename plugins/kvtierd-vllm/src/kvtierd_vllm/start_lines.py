@@ -44,7 +44,8 @@ def read_start(text: str) -> StartFacts | None:
     found = _model(text)
     server = "non-default args: " in text or "args: Namespace(" in text
     if server or ("LLM engine " in text and "with config: " in text):
-        tensor, stages = _setting(text, "tensor_parallel_size"), _setting(text, "pipeline_parallel_size")
+        tensor = _setting(text, "tensor_parallel_size")
+        stages = _setting(text, "pipeline_parallel_size")
         context = _setting(text, "prefill_context_parallel_size") or 1
         return found.updated(
             StartFacts(
@@ -56,7 +57,9 @@ def read_start(text: str) -> StartFacts | None:
                 max_request_tokens=_setting(text, "max_model_len" if server else "max_seq_len"),
             )
         )
-    block, length, override = _BLOCK.search(text), _LENGTH.search(text), _OVERRIDE.search(text)
+    block = _BLOCK.search(text)
+    length = _LENGTH.search(text)
+    override = _OVERRIDE.search(text)
     offloaded = "logical KV budget" in text or "Sparse KV offload" in text or "+ host KV cache size" in text
     found = found.updated(
         StartFacts(

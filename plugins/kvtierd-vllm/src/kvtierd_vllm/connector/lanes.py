@@ -103,7 +103,8 @@ def cut_lanes(
     size = blocks * (block_bytes + SEALS_BYTES)
     if memory.nbytes != size * sum(counts):
         raise ValueError(f"{sum(counts)} lanes of {size} bytes do not make {memory.nbytes}")
-    groups, position = [], 0
+    groups = []
+    position = 0
     for count in counts:
         lanes = [Lane(memory, address, (position + i) * size, block_bytes, blocks) for i in range(count)]
         groups.append(Lanes(lanes))

@@ -70,7 +70,8 @@ class Transfers:
         self._copier = copier
         self._load_lanes = load_lanes
         self._save_lanes = save_lanes
-        self._rank, self._ranks = rank, ranks
+        self._rank = rank
+        self._ranks = ranks
         self._clock = clock
         self._loads: queue.SimpleQueue[tuple[LoadJob, float]] = queue.SimpleQueue()
         self._finished: queue.SimpleQueue[FinishedLoad] = queue.SimpleQueue()
@@ -116,7 +117,8 @@ class Transfers:
     def _serve_loads(self) -> None:
         while True:
             job, deadline = self._loads.get()
-            good, why = 0, ""
+            good = 0
+            why = ""
             started = self._clock()
             try:
                 good, why = self._load(job, deadline)

@@ -268,7 +268,8 @@ def _scheduled(output: Any) -> Iterator[ScheduledRequest]:
 
 
 def _identity(vllm_config: Any, kv_cache_config: Any, weights: str) -> ModelIdentity:
-    model, cache = vllm_config.model_config, vllm_config.cache_config
+    model = vllm_config.model_config
+    cache = vllm_config.cache_config
     # vLLM's kernels choose the order of numbers within a block by what the CPU can do.
     cpu = torch.cpu.get_capabilities()
     return ModelIdentity(
@@ -317,7 +318,9 @@ def _refuse_what_cannot_work(vllm_config: Any, kv_cache_config: Any) -> None:
 
 def _log_as_vllm_does() -> None:
     """Sends this package's log lines where vLLM's go, in the same form."""
-    ours, theirs = logging.getLogger("kvtierd_vllm"), logging.getLogger("vllm")
+    ours = logging.getLogger("kvtierd_vllm")
+    theirs = logging.getLogger("vllm")
     if not ours.handlers and theirs.handlers:
-        ours.handlers, ours.propagate = list(theirs.handlers), False
+        ours.handlers = list(theirs.handlers)
+        ours.propagate = False
         ours.setLevel(theirs.getEffectiveLevel())
