@@ -68,7 +68,7 @@ async def kept_connections() -> AsyncIterator[None]:
             _kept.reset(token)
 
 
-async def http_get(
+async def http_request(
     url: str,
     *,
     timeout_seconds: float | None = 2.0,
@@ -132,7 +132,7 @@ async def fetch_text(url: str, *, timeout_seconds: float = 2.0, keep: bool = Fal
     Raises:
         HttpError: No answer, or another status (``http.status``).
     """
-    answer = await http_get(url, timeout_seconds=timeout_seconds, keep=keep)
+    answer = await http_request(url, timeout_seconds=timeout_seconds, keep=keep)
     if answer.status != 200:
         raise HttpError(f"{url} answered with status {answer.status}", code="http.status")
     return answer.body.decode(errors="replace")

@@ -36,7 +36,7 @@ from kvtierd.daemon.notify import ServiceManager
 from kvtierd.daemon.operations import UnitOperations
 from kvtierd.daemon.restarts import Restarter
 from kvtierd.daemon.sources import NodeSources
-from kvtierd.daemon.status import NodeStatus
+from kvtierd.daemon.status import StatusCollector
 from kvtierd.daemon.storage import StorageWatch
 from kvtierd.daemon.verbs.cluster import ClusterVerbs
 from kvtierd.daemon.verbs.cluster_status import ClusterStatusVerbs
@@ -47,7 +47,7 @@ from kvtierd.engines.keys import KeyKeeper
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.monitor import EngineMonitor
 from kvtierd.engines.proof import GenerationProof
-from kvtierd.engines.whole import WholeEngines
+from kvtierd.engines.whole import MultiHostEngines
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.memcache import traces
@@ -126,7 +126,7 @@ class NodeDaemon:
         self._keys = KeyKeeper(node, identities)
         self._engines = engines = EngineMonitor(node, pool)
         l3 = L3Control(node, pool, engines.scraper, identities)
-        self._whole = WholeEngines(node)
+        self._whole = MultiHostEngines(node)
         self._gateway = gateway = GatewayMembership(node, self._why_unfit, engines.hangs.suspicion)
         self._gates = Gates(node, pool, mastership, gateway.local, make_start_checks(node), self._fit)
 
@@ -140,7 +140,7 @@ class NodeDaemon:
 
         self._operations = UnitOperations(node, pool, gateway, engines.scraper, self._whole)
         self._restarter = Restarter(node, pool, gateway, self._operations)
-        status = NodeStatus(
+        status = StatusCollector(
             node,
             pool,
             self._gates,
@@ -194,7 +194,9 @@ class NodeDaemon:
             witness=witness,
         )
 
-    def _make_verbs(self, status: NodeStatus, cluster: ClusterVerbs, l3: L3Control) -> tuple[object, ...]:
+    def _make_verbs(
+        self, status: StatusCollector, cluster: ClusterVerbs, l3: L3Control
+    ) -> tuple[object, ...]:
         policy = PolicyVerbs(self.node, self._gateway, lambda: self._controller)
         units = NodeVerbs(
             self.node,

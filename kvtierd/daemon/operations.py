@@ -9,7 +9,7 @@ from kvtierd.base.tasks import wait_until
 from kvtierd.emulator.memory import cleanup as cleanup_emulation
 from kvtierd.engines.drain import Drained, drain
 from kvtierd.engines.scraper import EngineScraper
-from kvtierd.engines.whole import WholeEngines
+from kvtierd.engines.whole import MultiHostEngines
 from kvtierd.errors import UnitError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.apply import STOP_ORDER
@@ -31,7 +31,7 @@ class UnitOperations:
         pool: PoolLink,
         gateway: GatewayMembership,
         scraper: EngineScraper,
-        whole: WholeEngines,
+        whole: MultiHostEngines,
     ) -> None:
         self._node = node
         self._pool = pool

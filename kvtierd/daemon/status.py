@@ -25,7 +25,7 @@ from kvtierd.units.views import UnitView
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class NodeStatus:
+class StatusCollector:
     """Asks each component for its problems and notes, whenever the status is read.
 
     Attributes:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvtierd import __version__
-from kvtierd.base.http import http_get
+from kvtierd.base.http import http_request
 from kvtierd.base.openat import strict_opener
 from kvtierd.base.readable import readable
 from kvtierd.base.secrets.files import read_secret
@@ -300,7 +300,7 @@ def _json_of(ask: Callable[[], Any]) -> Callable[[], Awaitable[dict[str, Any]]]:
 
 
 async def _scrape(url: str) -> str:
-    answer = await http_get(url, timeout_seconds=5.0)
+    answer = await http_request(url, timeout_seconds=5.0)
     return answer.body.decode("utf-8", "replace")
 
 

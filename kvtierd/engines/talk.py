@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from kvtierd.base.http import HttpError, http_get
+from kvtierd.base.http import HttpError, http_request
 from kvtierd.base.secrets.files import MASK, read_secret
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import EngineTalk, HttpCall, UnitSpec
@@ -36,7 +36,7 @@ async def ask(
         raise UnitError(f"{spec.id} serves no HTTP", code="engine.no-http")
     key = None if call.bearer_file is None else _key(spec, call.bearer_file)
     try:
-        answer = await http_get(
+        answer = await http_request(
             talk.base_url + call.path,
             timeout_seconds=timeout_seconds,
             max_body_bytes=MAX_ANSWER_BYTES,

@@ -33,7 +33,7 @@ MAX_REASON_CHARS = 300
 _STORED = ("instance", "partners", "options", "order", "order_number")
 
 
-class WholeEngines:
+class MultiHostEngines:
     """The multi-host engines that have a part on this node.
 
     Attributes:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from kvtierd.base.foreign import describe_exception
-from kvtierd.base.http import HttpError, TlsFiles, http_get
+from kvtierd.base.http import HttpError, TlsFiles, http_request
 from kvtierd.base.secrets.files import read_secret
 from kvtierd.errors import KvtierError
 from kvtierd.plan.gateway import GatewayDriver, GatewayObservation, GatewayPlan, WorkerState
@@ -67,7 +67,7 @@ async def ask(base_url: str, call: HttpCall | None, read: Callable[[bytes], T], 
             code="gateway.no-key",
         ) from None
     try:
-        answer = await http_get(
+        answer = await http_request(
             url,
             timeout_seconds=timeout_seconds,
             method=call.method,

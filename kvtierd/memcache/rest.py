@@ -1,7 +1,7 @@
 """The MetaService's HTTP interface: read-only, bounded, with a deadline on every call.
 
 Quirks of memcache_hybrid 1.3.0: errors are answered with 200 and ``success: false``, HEAD with 405, and there is no
-authentication, so that the service must listen on loopback only. See ``http_get`` for those of the transport.
+authentication, so that the service must listen on loopback only. See ``http_request`` for those of the transport.
 Older releases answer 404 for routes that they lack; what those would tell is worked out from the segments.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from http import HTTPStatus
 
-from kvtierd.base.http import HttpError, TlsFiles, http_get
+from kvtierd.base.http import HttpError, TlsFiles, http_request
 from kvtierd.errors import MemcacheError
 from kvtierd.memcache.answers import (
     Capacity,
@@ -101,7 +101,7 @@ class MetaClient:
         """The body of one GET; ``None`` if the MetaService has no such route."""
         try:
             # On a kept connection, since 1.3.0 never frees 1.1 KiB of each.
-            answer = await http_get(
+            answer = await http_request(
                 self.base_url + path, timeout_seconds=self._timeout_seconds, tls=self._tls, keep=True
             )
         except HttpError as error:

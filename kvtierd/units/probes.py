@@ -7,7 +7,7 @@ import dataclasses
 import os
 from collections.abc import Awaitable, Callable, Sequence
 
-from kvtierd.base.http import HttpError, TlsFiles, http_get
+from kvtierd.base.http import HttpError, TlsFiles, http_request
 from kvtierd.plan.model import HttpProbe, LogProbe, Probe, TcpProbe
 
 MAX_BODY_BYTES = 256 * 1024
@@ -93,7 +93,7 @@ async def _tcp(probe: TcpProbe) -> ProbeResult:
 
 async def _http(probe: HttpProbe, *, keep: bool) -> ProbeResult:
     try:
-        answer = await http_get(
+        answer = await http_request(
             probe.url,
             timeout_seconds=None,
             keep=keep,

@@ -11,7 +11,7 @@ from kvtierd_refengine.app import EngineServer
 from kvtierd_refengine.options import options
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvtierd.base.http import http_get
+from kvtierd.base.http import http_request
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
 from tests.compat.json_fields import json_fields
 from tests.support.full_snapshot import full
@@ -26,7 +26,7 @@ async def exporter() -> dict[str, Any]:
     port = await served.start(ListenAddress("127.0.0.1", 0))
     try:
         served.note()
-        pages = {path: await http_get(f"http://127.0.0.1:{port}{path}") for path in PAGES}
+        pages = {path: await http_request(f"http://127.0.0.1:{port}{path}") for path in PAGES}
     finally:
         await served.close()
     return {

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.base.events import Event
-from kvtierd.base.http import http_get
+from kvtierd.base.http import http_request
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
@@ -42,7 +42,7 @@ class Browser:
         self._base = f"{url}/session/{session}"
 
     async def _call(self, path, body=None, method="POST"):
-        answer = await http_get(
+        answer = await http_request(
             self._base + path, method=method, json_body=body, timeout_seconds=30, max_body_bytes=32 * 1024**2
         )
         value = json.loads(answer.body)["value"]
@@ -87,7 +87,7 @@ async def browser(folder, width=1200, height=1500):
     try:
         for _ in range(100):
             with contextlib.suppress(Exception):
-                if json.loads((await http_get(f"{url}/status")).body)["value"]["ready"]:
+                if json.loads((await http_request(f"{url}/status")).body)["value"]["ready"]:
                     break
             await asyncio.sleep(0.1)
         arguments = [
@@ -102,7 +102,7 @@ async def browser(folder, width=1200, height=1500):
             "goog:chromeOptions": options,
             "goog:loggingPrefs": {"browser": "ALL"},
         }
-        answer = await http_get(
+        answer = await http_request(
             f"{url}/session",
             method="POST",
             json_body={"capabilities": {"alwaysMatch": wish}},

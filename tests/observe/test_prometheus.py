@@ -16,7 +16,7 @@ from urllib.parse import quote
 import pytest
 import trustme
 
-from kvtierd.base.http import fetch_text, http_get
+from kvtierd.base.http import fetch_text, http_request
 from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
 from kvtierd.daemon.export.tls import ServerFiles
@@ -143,7 +143,7 @@ async def prometheus(folder, port, scheme="http", tls="", labels=({},)):
         url = f"http://127.0.0.1:{own}"
         for _ in range(100):
             with contextlib.suppress(Exception):
-                if (await http_get(f"{url}/-/ready")).status == 200:
+                if (await http_request(f"{url}/-/ready")).status == 200:
                     break
             await asyncio.sleep(0.2)
         else:
@@ -156,7 +156,7 @@ async def prometheus(folder, port, scheme="http", tls="", labels=({},)):
 
 
 async def query(url, expression):
-    answer = await http_get(f"{url}/api/v1/query?query={quote(expression, safe='')}")
+    answer = await http_request(f"{url}/api/v1/query?query={quote(expression, safe='')}")
     found = json.loads(answer.body)
     assert found["status"] == "success", (expression, found)
     return found["data"]["result"]
@@ -194,7 +194,7 @@ async def test_every_dashboard_query_returns_data_and_every_rule_is_well(tmp_pat
             if not result or any(r["value"][1] == "NaN" for r in result):
                 empty.append((where, expression))
         assert empty == []
-        rules = json.loads((await http_get(f"{url}/api/v1/rules")).body)["data"]["groups"]
+        rules = json.loads((await http_request(f"{url}/api/v1/rules")).body)["data"]["groups"]
         assert sorted(r["name"] for g in rules for r in g["rules"]) == sorted(NAMES)
         assert {r["health"] for g in rules for r in g["rules"]} <= {"ok", "unknown"}
         # What is wrong in the snapshot is seen: a die in alarm, a unit that has failed.

@@ -2,7 +2,7 @@
 
 import psutil
 
-from kvtierd.base.http import fetch_text, http_get
+from kvtierd.base.http import fetch_text, http_request
 from kvtierd.control.client import ControlClient
 from kvtierd.doctor.run import examine
 from kvtierd.drivers import BoundedDriver
@@ -42,7 +42,7 @@ DEADLINE_ARGUMENTS = (
     (MetaClient.__init__, "timeout_seconds"),
     (examine, "all_seconds"),
     (fetch_text, "timeout_seconds"),
-    (http_get, "timeout_seconds"),
+    (http_request, "timeout_seconds"),
     (inventory.take_inventory, "python_timeout_seconds"),
     (probe_interpreter, "timeout_seconds"),
 )

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.base.http import http_get
+from kvtierd.base.http import http_request
 from kvtierd.pool.machine import LOST_MEMBER_REMEDY
 from kvtierd.workload.demo import REFERENCE_ENGINE, DemoNode
 from tests.support.demo_node import TEXT, ask, kvtierctl, quiet, units
@@ -87,7 +87,7 @@ def record_answers(node, version):
     """Renews what ``make test`` replays."""
     answers = {}
     for route in ROUTES:
-        answer = asyncio.run(http_get(f"http://127.0.0.1:{node.metrics_port}{route}", timeout_seconds=5))
+        answer = asyncio.run(http_request(f"http://127.0.0.1:{node.metrics_port}{route}", timeout_seconds=5))
         answers[route] = {"status": answer.status, "body": answer.body.decode()}
     (FIXTURES / f"answers-{version}.json").write_text(json.dumps(answers, indent=1) + "\n")
 

@@ -12,7 +12,7 @@ from kvtierd.cluster.peers.wire import MAX_PROBLEMS
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
 from kvtierd.control.handlers import verb
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.daemon.status import NodeStatus
+from kvtierd.daemon.status import StatusCollector
 from kvtierd.observe.snapshot import TIERS, TierWindow, sum_engines
 from kvtierd.plan.pool import pool_holders
 from kvtierd.plan.units import pool_id
@@ -30,7 +30,7 @@ class ClusterStatusVerbs:
         peers: Returns the nodes and their roles, as ``kvtierctl peers`` shows them.
     """
 
-    def __init__(self, status: NodeStatus, peers: Callable[[], pb.PeersReply]) -> None:
+    def __init__(self, status: StatusCollector, peers: Callable[[], pb.PeersReply]) -> None:
         self._status = status
         self._node = status.node
         self._peers = peers

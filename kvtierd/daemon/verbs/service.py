@@ -15,12 +15,12 @@ from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.operations import UnitOperations
 from kvtierd.daemon.report import part_messages, status_message, unit_message
-from kvtierd.daemon.status import NodeStatus
+from kvtierd.daemon.status import StatusCollector
 from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.engines.benefit.report import benefit_reports
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.pool_wait import PROBLEM_SOURCE as WITHOUT_POOL
-from kvtierd.engines.whole import WholeEngines
+from kvtierd.engines.whole import MultiHostEngines
 from kvtierd.errors import KvtierError, PlanError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.apply import STOP_ORDER
@@ -57,12 +57,12 @@ class NodeVerbs:
         self,
         node: Node,
         *,
-        status: NodeStatus,
+        status: StatusCollector,
         pool: PoolLink,
         gateway: GatewayMembership,
         operations: UnitOperations,
         l3: L3Control,
-        whole: WholeEngines,
+        whole: MultiHostEngines,
         policy: PolicyVerbs,
         reload: Reload,
         preview: Callable[[], Awaitable[pb.ReloadReply]],

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from kvtierd.base.http import HttpError, http_get
+from kvtierd.base.http import HttpError, http_request
 from kvtierd.base.text_files import TextFileError, errors_as, read_chunks, read_text
 from kvtierd.errors import WorkloadError
 from kvtierd.plan.engine import EngineDriver
@@ -88,7 +88,7 @@ async def _scrape(url: str) -> str:
     if not rest.partition("/")[2]:
         url = f"{scheme}://{rest.rstrip('/')}/metrics"
     try:
-        answer = await http_get(url, timeout_seconds=_SCRAPE_SECONDS, max_body_bytes=_MAX_METRICS_BYTES)
+        answer = await http_request(url, timeout_seconds=_SCRAPE_SECONDS, max_body_bytes=_MAX_METRICS_BYTES)
     except HttpError as error:
         raise WorkloadError(
             error.message,

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable
 from importlib import resources
 
-from kvtierd.base.http import http_get
+from kvtierd.base.http import http_request
 from kvtierd.engines.talk import EngineRefusedError
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
@@ -434,7 +434,7 @@ class _Verification:
         if url is None:
             return None
         with contextlib.suppress(KvtierError, ValueError):
-            answer = await http_get(url, timeout_seconds=SCRAPE_SECONDS)
+            answer = await http_request(url, timeout_seconds=SCRAPE_SECONDS)
             if answer.status == 200:
                 return self._subject.driver.observe(answer.body.decode(errors="replace"))
         return None

@@ -1,4 +1,4 @@
-"""http_get over mutual TLS, against a real server: the name, both certificates, and what goes wrong."""
+"""http_request over mutual TLS, against a real server: the name, both certificates, and what goes wrong."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.base.http import HttpError, TlsFiles, http_get, kept_connections
+from kvtierd.base.http import HttpError, TlsFiles, http_request, kept_connections
 from kvtierd.cluster.certificates.authority import Authority, make_authority
 from kvtierd.plan.model import HttpProbe, HttpTls
 from kvtierd.units.probes import run_probe
@@ -58,7 +58,7 @@ async def service(files: TlsFiles) -> AsyncIterator[str]:
 async def test_the_right_node_is_asked_and_answers(tmp_path: Path) -> None:
     files = Certificates(tmp_path).issue("a")
     async with service(files) as url:
-        assert (await http_get(url, tls=files)).body == b"ok"
+        assert (await http_request(url, tls=files)).body == b"ok"
         probe = HttpProbe(url=url, tls=HttpTls(**files._asdict()))
 
         async def never(_: str) -> bool:
@@ -79,7 +79,7 @@ async def test_whoever_is_not_right_is_not_talked_to(tmp_path: Path, wrong: str)
         mine = mine._replace(key=str(tmp_path / "none"))
     async with service(theirs) as url:
         with pytest.raises(HttpError) as caught:
-            await http_get(url, tls=mine)
+            await http_request(url, tls=mine)
     assert caught.value.stable_code in {"http.tls", "http.unreachable", "http.answer"}
     if wrong != "another authority here":  # what a server says after a handshake, TLS 1.3 may lose
         assert caught.value.stable_code == "http.tls"
@@ -89,18 +89,18 @@ async def test_a_connection_is_reused_while_it_is_open_and_only_with_its_certifi
     files = Certificates(tmp_path).issue("a")
     async with service(files) as url, kept_connections():
         first, second, third = [
-            (await http_get(url + query, tls=files, keep=True)).body.split()
+            (await http_request(url + query, tls=files, keep=True)).body.split()
             for query in ("?port", "?port&close", "?port")
         ]
         assert len(first) == 50_000
         assert set(first) == set(second) != set(third)
         with pytest.raises(HttpError) as caught:
-            await http_get(url, tls=files._replace(server_name="b.c.kvtierd"), keep=True)
+            await http_request(url, tls=files._replace(server_name="b.c.kvtierd"), keep=True)
     assert caught.value.stable_code == "http.tls"
 
 
 async def test_https_without_certificates_and_http_with_them_are_refused() -> None:
     for url, tls in (("https://127.0.0.1:1/", None), ("http://127.0.0.1:1/", TlsFiles("a", "b", "c", "d"))):
         with pytest.raises(HttpError) as caught:
-            await http_get(url, tls=tls)
+            await http_request(url, tls=tls)
         assert caught.value.stable_code == "http.url"

@@ -8,7 +8,7 @@ import pytest
 import trustme
 from structlog.testing import capture_logs
 
-from kvtierd.base.http import HttpError, TlsFiles, http_get
+from kvtierd.base.http import HttpError, TlsFiles, http_request
 from kvtierd.daemon.export import http_server
 from kvtierd.daemon.export.exporter import Exporter, ExporterError, ListenAddress
 from kvtierd.daemon.export.page import load_page
@@ -45,7 +45,7 @@ def status_of(answer):
 
 async def test_prometheus_text_and_openmetrics_by_what_is_accepted():
     async with serving() as (_, url, port):
-        plain = await http_get(f"{url}/metrics")
+        plain = await http_request(f"{url}/metrics")
         assert plain.status == 200
         assert b'\nkvtierd_tier_hit_ratio{tier="L3",window="5m"} 0.8\n' in plain.body
         head = b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: application/openmetrics-text;version=1.0.0\r\n"
@@ -63,7 +63,7 @@ async def test_prometheus_text_and_openmetrics_by_what_is_accepted():
 async def test_the_page_and_its_json():
     async with serving() as (exporter, url, port):
         exporter.note()
-        assert json.loads((await http_get(f"{url}/status.json")).body)["history"]["L3"] == [0.8]
+        assert json.loads((await http_request(f"{url}/status.json")).body)["history"]["L3"] == [0.8]
         answer = await ask(port, b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         assert b"Content-Security-Policy: default-src 'none'; script-src 'sha256-" in answer
         assert b"X-Frame-Options: DENY" in answer
@@ -142,7 +142,7 @@ async def test_slow_and_silent_clients_are_hung_up_on(monkeypatch):
         silent = await asyncio.open_connection("127.0.0.1", port)
         slow = await asyncio.open_connection("127.0.0.1", port)
         slow[1].write(b"GET /met")
-        assert (await http_get(f"{url}/metrics")).status == 200
+        assert (await http_request(f"{url}/metrics")).status == 200
         assert await asyncio.wait_for(slow[0].read(), PATIENCE_SECONDS) == b""
         assert await asyncio.wait_for(silent[0].read(), PATIENCE_SECONDS) == b""
 
@@ -150,7 +150,7 @@ async def test_slow_and_silent_clients_are_hung_up_on(monkeypatch):
 async def test_many_clients_neither_grow_nor_shut_out_a_scrape(monkeypatch):
     async with serving() as (exporter, url, port):
         idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(100)]
-        assert (await http_get(f"{url}/metrics")).status == 200, "idle ones make room"
+        assert (await http_request(f"{url}/metrics")).status == 200, "idle ones make room"
         assert len(exporter._server._clients) <= http_server.MAX_CLIENTS
         for _, writer in idle:
             writer.close()
@@ -202,10 +202,10 @@ async def test_what_was_made_serves_many():
 
     async with serving(look, clock=lambda: clock[0]) as (_, url, __):
         for _ in range(20):
-            await http_get(f"{url}/metrics")
+            await http_request(f"{url}/metrics")
         assert len(made) == 1
         clock[0] = 1.0
-        await http_get(f"{url}/metrics")
+        await http_request(f"{url}/metrics")
         assert len(made) == 2
 
 
@@ -283,11 +283,11 @@ async def test_mutual_tls(files):
     port = await exporter.start(LOCAL)
     url = f"https://127.0.0.1:{port}/metrics"
     mine = TlsFiles(server_files.ca, *certificate(authority, folder, "prometheus"), "host-a")
-    assert (await http_get(url, tls=mine)).status == 200
+    assert (await http_request(url, tls=mine)).status == 200
     strange = trustme.CA()
     other = TlsFiles(server_files.ca, *certificate(strange, folder, "mallory"), "host-a")
     with pytest.raises(HttpError):
-        await http_get(url, tls=other)
+        await http_request(url, tls=other)
     context = ssl.create_default_context(cafile=server_files.ca)
     context.check_hostname = False
     with pytest.raises((ssl.SSLError, ConnectionError)):
@@ -297,7 +297,7 @@ async def test_mutual_tls(files):
         if not await reader.read(100):
             raise ConnectionResetError
     with pytest.raises(HttpError):
-        await http_get(f"http://127.0.0.1:{port}/metrics", timeout_seconds=PATIENCE_SECONDS)
+        await http_request(f"http://127.0.0.1:{port}/metrics", timeout_seconds=PATIENCE_SECONDS)
     await exporter.close()
 
 
@@ -311,7 +311,7 @@ async def test_a_renewed_certificate_counts_for_new_connections(files):
         with open(source, "rb") as read, open(target, "wb") as write:
             write.write(read.read())
     exporter.note()
-    answer = await http_get(
+    answer = await http_request(
         f"https://127.0.0.1:{port}/metrics", tls=TlsFiles(server_files.ca, *mine, "host-b")
     )
     assert answer.status == 200
@@ -319,7 +319,7 @@ async def test_a_renewed_certificate_counts_for_new_connections(files):
         write.write("nonsense")
     exporter.note()
     assert exporter.tls_problem
-    answer = await http_get(
+    answer = await http_request(
         f"https://127.0.0.1:{port}/metrics", tls=TlsFiles(server_files.ca, *mine, "host-b")
     )
     assert answer.status == 200, "what was read before stays in use"
@@ -335,8 +335,8 @@ async def test_certificates_that_cannot_be_used_are_an_error(tmp_path):
 
 async def test_before_the_first_snapshot_it_answers_too():
     async with serving(lambda: full(snapshot=None)) as (_, url, __):
-        assert (await http_get(f"{url}/metrics")).status == 200
-        assert json.loads((await http_get(f"{url}/status.json")).body)["tiers"] == []
+        assert (await http_request(f"{url}/metrics")).status == 200
+        assert json.loads((await http_request(f"{url}/status.json")).body)["tiers"] == []
 
 
 async def test_a_note_keeps_history():

@@ -15,7 +15,7 @@ import pytest
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.daemon.export import server as server_module
 from kvtierd.daemon.export.server import MetricsServer
-from kvtierd.daemon.status import NodeStatus
+from kvtierd.daemon.status import StatusCollector
 from kvtierd.node.restart_record import RestartRecord
 from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.observe.snapshot import Snapshot
@@ -60,7 +60,7 @@ class ServerDriver:
             quiet,
             SettingsWatch(self.node),
         )
-        self.status = NodeStatus(self.node, make_pool(self.node), *parts, "", str)
+        self.status = StatusCollector(self.node, make_pool(self.node), *parts, "", str)
         self.metrics_server = MetricsServer(
             self.node, self.status.read, lambda: None, lambda: {("pool-small", "done"): 2}
         )

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.base.http import MAX_BODY_BYTES, HttpError, fetch_text, http_get, kept_connections
+from kvtierd.base.http import MAX_BODY_BYTES, HttpError, fetch_text, http_request, kept_connections
 from kvtierd.errors import MemcacheError
 from kvtierd.memcache.rest import MetaClient
 from tests.support.waiting import until
@@ -167,14 +167,14 @@ async def test_all_ways_to_delimit_a_body(server: Server, answer: bytes) -> None
 async def test_a_body_without_end_is_cut_off(server: Server) -> None:
     server.answer = b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * 300_000
     with pytest.raises(HttpError) as caught:
-        await http_get(server.url, max_body_bytes=100_000)
+        await http_request(server.url, max_body_bytes=100_000)
     assert caught.value.stable_code == "http.answer"
     assert "the limit is 100000" in caught.value.why
 
 
 async def test_text_is_only_taken_from_a_200(server: Server) -> None:
     server.answer = http(b"no such page", "404 Not Found")
-    assert await http_get(server.url) == (404, b"no such page")
+    assert await http_request(server.url) == (404, b"no such page")
     with pytest.raises(HttpError, match="status 404"):
         await fetch_text(server.url)
 
