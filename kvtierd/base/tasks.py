@@ -1,4 +1,8 @@
-"""Background and periodic work on the event loop.
+"""Background and periodic work on the event loop. No failure of it is silent.
+
+Every task that nobody awaits is started by ``spawn``, directly or through ``Job`` or ``Background``. Its failure is
+logged at once. A loop runs each round inside ``surviving``, so that one failure does not end it. Work that fails
+several times in a row is listed by ``repeated_failures``, which the status shows.
 
 Periodic work is aligned to multiples of its period, so that one wake-up of the process serves all that is due.
 A deadline of "now + period" also slips: a loop with the same period often comes just too early, and skips a turn.
@@ -7,12 +11,116 @@ A deadline of "now + period" also slips: a loop with the same period often comes
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import dataclasses
 import functools
-from collections.abc import Callable, Coroutine
-from typing import Any, ParamSpec
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from typing import Any, ParamSpec, TypeVar
 
+from kvtierd.base.clock import boottime_seconds
+
+REPEATED_FAILURES = 2
+FORGET_FAILURES_SECONDS = 3600.0  # longer than every period; work that is never done again cannot succeed
+
+# The standard library's logging, because the endpoint uses this module and does without structlog.
+_log = logging.getLogger(__name__)
 _P = ParamSpec("_P")
+_T = TypeVar("_T")
 _sleepers: dict[tuple[asyncio.AbstractEventLoop, float], list[asyncio.Future[None]]] = {}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TaskFailure:
+    """Work that has failed ``count`` times since it last succeeded, with its latest error."""
+
+    name: str
+    count: int
+    error: str
+    at_seconds: float
+
+
+_failures: dict[str, TaskFailure] = {}
+
+
+def repeated_failures() -> list[TaskFailure]:
+    """The background work of this process that keeps failing."""
+    _forget_old_failures()
+    return [failure for failure in _failures.values() if failure.count >= REPEATED_FAILURES]
+
+
+def _forget_old_failures() -> None:
+    oldest_seconds = boottime_seconds() - FORGET_FAILURES_SECONDS
+    for failure in list(_failures.values()):
+        if failure.at_seconds < oldest_seconds:
+            del _failures[failure.name]
+
+
+def _record_failure(name: str, error: Exception) -> None:
+    _forget_old_failures()
+    earlier = _failures.get(name)
+    count = earlier.count + 1 if earlier else 1
+    text = f"{type(error).__name__}: {error}".splitlines()[0]
+    _failures[name] = TaskFailure(name, count, text, boottime_seconds())
+    # A loop can fail every second, so the same traceback is not repeated.
+    is_new = earlier is None or earlier.error != text
+    _log.error(
+        "%s failed: %s",
+        name,
+        text,
+        exc_info=error if is_new else None,
+        extra={"event": "task.failed", "task": name, "error": text, "failures": count},
+    )
+
+
+@contextlib.contextmanager
+def surviving(name: str) -> Iterator[None]:
+    """Logs and counts an exception of the block instead of raising it. Cancellation passes.
+
+    A loop must wait outside the block, or it would spin while the block keeps failing.
+
+    Args:
+        name: What the block does, in words for an operator. Failures are counted by it.
+    """
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - whatever it is, the work goes on
+        _record_failure(name, error)
+    else:
+        _failures.pop(name, None)
+
+
+@contextlib.contextmanager
+def suppressed(what: str, *kinds: type[Exception]) -> Iterator[None]:
+    """Ignores expected errors like ``contextlib.suppress``, but names them and ``what`` was tried in the debug log."""
+    try:
+        yield
+    except kinds as error:
+        text = f"{type(error).__name__}: {error}"
+        _log.debug(
+            "%s failed: %s", what, text, extra={"event": "error.suppressed", "what": what, "error": text}
+        )
+
+
+def spawn(name: str, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+    """Starts a task whose failure is logged and counted at once. The caller keeps it from being garbage collected."""
+    task = asyncio.create_task(work, name=name)
+    task.add_done_callback(_record_outcome)
+    return task
+
+
+def _record_outcome(task: asyncio.Task[Any]) -> None:
+    if not task.cancelled():
+        with surviving(task.get_name()):
+            task.result()
+
+
+async def repeat(name: str, period_seconds: float, work: Callable[[], Awaitable[object]]) -> None:
+    """Does the work now and at every multiple of the period until it is cancelled, also after a failure."""
+    while True:
+        with surviving(name):
+            await work()
+        await sleep_to_tick(period_seconds)
 
 
 def next_tick(now_seconds: float, period_seconds: float) -> float:
@@ -89,7 +197,7 @@ class Job:
         """Starts ``work(*args, **kwargs)`` unless earlier work is still running. Returns whether it did."""
         if self.busy:
             return False
-        self._task = asyncio.create_task(work(*args, **kwargs), name=self._name)
+        self._task = spawn(self._name, work(*args, **kwargs))
         return True
 
     async def wait(self) -> None:
@@ -114,11 +222,18 @@ class Background:
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[object]] = set()
 
-    def start(self, work: Coroutine[Any, Any, object]) -> None:
-        task = asyncio.create_task(work)
+    def start(self, name: str, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+        """Starts the work as ``spawn`` does."""
+        task = spawn(name, work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     def cancel(self) -> None:
         for task in self._tasks:
             task.cancel()
+
+    async def close(self) -> None:
+        """Cancels all work, and waits until it has ended."""
+        self.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)

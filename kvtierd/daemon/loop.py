@@ -244,16 +244,18 @@ class NodeDaemon:
             f"kvtierd {__version__} started, {counted(len(adopted), 'running unit')} found",
         )
         service.ready()
-        self._tasks.start(self._watch_files())
+        self._tasks.start("watch files", self._watch_files())
         if not node.witness:
             # In the background: a hung npu-smi must block neither the watchdog nor supervision.
-            self._tasks.start(self._plan())
+            self._tasks.start("plan", self._plan())
 
     def _watch_signals(self, service: ServiceManager) -> None:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop)
-        loop.add_signal_handler(signal.SIGHUP, lambda: self._tasks.start(self._reload_by_signal(service)))
+        loop.add_signal_handler(
+            signal.SIGHUP, lambda: self._tasks.start("reload", self._reload_by_signal(service))
+        )
 
     def _stop(self) -> None:
         self._stopping.set()
@@ -265,8 +267,8 @@ class NodeDaemon:
         )
         self._gates.start_checks.begin()
         await self._record_validated()
-        self._tasks.start(keep_heap_trimmed())
-        self._tasks.start(self._keep_logs_pruned())
+        self._tasks.start("trim the heap", keep_heap_trimmed())
+        self._tasks.start("prune logs", self._keep_logs_pruned())
         await self._replanner.run()
 
     async def _keep_logs_pruned(self) -> None:
@@ -287,7 +289,7 @@ class NodeDaemon:
         await asyncio.to_thread(record_validated, self.node.settings_file, self.node.runtime)
 
     async def _reload(self, restart_changed: bool) -> pb.ReloadReply:
-        self._tasks.start(self._record_validated())
+        self._tasks.start("record the validated settings", self._record_validated())
         await self._settings_watch.refresh()
         reply = await self._applier.reload(restart_changed)
         self._replanner.stop_waiting()

@@ -52,7 +52,7 @@ class Restarter:
             if kind := EVENT_KINDS.get(restart.requester):
                 cause = "" if restart.requester == "policy" else f": {restart.reason}"  # policy.acts has it
                 node.events.add("warning", kind, f"its restart begins{cause}", unit=restart.unit)
-            self._tasks.start(self._restart(restart))
+            self._tasks.start("restart a unit", self._restart(restart))
         for restart in pending:
             if restart.state == "failed":
                 node.events.add("warning", "engine.restart-failed", restart.detail, unit=restart.unit)

@@ -43,4 +43,4 @@ class EngineParts:
         ):
             self._poll_at = boottime_seconds() + POLL_SECONDS
             if names := set().union(*parts.values()) & network.links.keys():
-                self._polls.start(network.send_heartbeats(names))
+                self._polls.start("ask the head of an engine", network.send_heartbeats(names))

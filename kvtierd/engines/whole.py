@@ -68,7 +68,10 @@ class MultiHostEngines:
         if self.own and (changed or boottime_seconds() >= self._poll_at_seconds):
             quiet = all(run.state == UnitState.READY and not run.asks for run in self.own)
             self._poll_at_seconds = boottime_seconds() + (QUIET_POLL_SECONDS if quiet else POLL_SECONDS)
-            self._tasks.start(node.membership.network.send_heartbeats(set().union(*self._nodes.values())))
+            self._tasks.start(
+                "tell the other parts of engines",
+                node.membership.network.send_heartbeats(set().union(*self._nodes.values())),
+            )
 
     def others(self, unit: str) -> Others:
         """The engine's parts on other nodes; empty for any other unit."""
@@ -155,7 +158,7 @@ class MultiHostEngines:
         asked = self._restarts.get(view.id)
         if view.state is UnitState.STOPPING:
             if time.time() - view.since_unix_seconds >= STOP_SECONDS:
-                self._tasks.start(self._kill(view.id))
+                self._tasks.start(f"end {view.id}", self._kill(view.id))
         elif not (asked and asked.force and asked.pending and _is_about(asked, view)):
             restart = Restart(view.id, "recovery", reason, drain=False, force=True)
             self._restarts[view.id] = self._node.queue_restart(restart)
