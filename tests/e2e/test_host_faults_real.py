@@ -69,10 +69,15 @@ def test_an_interrupted_demo_leaves_nothing_behind(short_directory, number):
     )  # fmt: skip
     directory = wait_until(lambda: next(tmp_path.glob("kvtierd-demo-*"), None))
     shm = shm_dir_for(directory / "run" / "emulation")
-    wait_until(lambda: shm.exists() and any(shm.iterdir()), 40)
+    wait_until(lambda: any(shm.glob("memfabric*")), what="the pool has its file")
     os.killpg(demo.pid, number)
-    time.sleep(0.3)
-    os.killpg(demo.pid, number)  # an impatient operator
+
+    def has_ended_after_another_signal():  # an impatient operator
+        time.sleep(0.1)
+        os.killpg(demo.pid, number)
+        return demo.poll() is not None
+
+    wait_until(has_ended_after_another_signal, idle_seconds=60)
     _, errors = demo.communicate(timeout=60)
     assert demo.returncode == 130
     assert "Traceback" not in errors

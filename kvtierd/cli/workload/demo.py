@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import dataclasses
 import functools
 import signal
@@ -142,6 +143,8 @@ def demo(
 
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # all like Ctrl-C: leave nothing behind
         signal.signal(number, interrupt)
+        # Python drops its handlers while it exits: a second signal would then replace the exit code.
+        atexit.register(signal.signal, number, signal.SIG_IGN)
     comparison = comparison and engine == REFERENCE
     check_demo_packages(PLUGINS.get(engine, ""), comparison=comparison)
     with progress(quiet=as_json) as show:
