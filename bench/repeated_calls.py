@@ -20,7 +20,7 @@ from bench.report import Row, print_table
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.memcache import framing
 from kvtierd.node.assembly import cache_directory
-from tests.e2e.test_refengine_real import TEXT, Engine
+from tests.e2e.refengine_lab import TEXT, Engine
 from tests.support.real_tier import RealTier
 
 ENGINES = 3

@@ -15,7 +15,7 @@ from kvtierd.emulator.build import ensure_driver
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.node.assembly import cache_directory
 from kvtierd.workload.demo import DemoNode, free_ports
-from tests.e2e.test_endpoint_real import Endpoint
+from tests.e2e.real_endpoint import Endpoint
 from tests.support.real_tier import RawClient, RealTier
 from tests.support.waiting import wait_until
 

@@ -5,26 +5,12 @@ import time
 import psutil
 import pytest
 
+from tests.cluster.spanning_plugin import MODULE
 from tests.support.cluster_lab import Cluster, hits
 from tests.support.real_tier import install_plugin
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(400)]
-MODULE = """
-from kvtierd_refengine.plugin import RefengineDriver
-
-from kvtierd.hookspecs import hookimpl
-
-
-class Parts(RefengineDriver):
-    name = "parts"
-    multi_host_options = ("--port",)
-
-
-@hookimpl
-def kvtierd_engine_drivers():
-    return [Parts()]
-"""
 
 
 @pytest.mark.parametrize(("missing", "restarted"), [("b", "b"), ("b", "a"), ("a", "ab")])

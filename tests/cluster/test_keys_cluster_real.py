@@ -6,7 +6,7 @@ import signal
 import psutil
 import pytest
 
-from tests.cluster.test_engine_parts_real import MODULE
+from tests.cluster.spanning_plugin import MODULE
 from tests.support.cluster_lab import Cluster
 from tests.support.real_tier import install_plugin
 from tests.support.waiting import wait_until

@@ -39,7 +39,7 @@ from kvtierd.units.procfs import boot_id
 from kvtierd.units.systemd.record import UnitRecords
 from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.stream import complete
-from tests.cluster.test_policy_real import POLICY, Traffic, change, ctl, policy_events
+from tests.cluster.policy_lab import POLICY, Traffic, change, ctl, policy_events
 from tests.support.cluster_lab import Cluster
 from tests.support.waiting import wait_until
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from kvtierd.emulator.build import EmulatedDriver, ensure_driver
 from kvtierd.errors import KvtierError
-from kvtierd.workload.demo import DemoNode
+from kvtierd.workload.demo import DemoNode, free_ports
+from tests.e2e.real_endpoint import Endpoint
 from tests.support.pool_files import no_pool_files_left
 from tests.support.real_tier import RealTier
 
@@ -74,3 +76,17 @@ def make_tier(tmp_path: Path, driver: EmulatedDriver) -> Iterator[Callable[[], R
 def real_tier(make_tier: Callable[[], RealTier]) -> RealTier:
     """One real MemCache tier, with nothing started yet."""
     return make_tier()
+
+
+@pytest.fixture
+def endpoint(real_tier: RealTier, tmp_path: Path) -> Iterator[Callable[..., Endpoint]]:
+    made: list[Endpoint] = []
+
+    def make(**more: Any) -> Endpoint:
+        ports = free_ports(2)
+        made.append(Endpoint(real_tier, tmp_path, (ports[0], ports[1]), **more))
+        return made[-1]
+
+    yield make
+    for one in made:
+        one.close()

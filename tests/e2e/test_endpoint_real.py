@@ -6,116 +6,23 @@ away blocks for 60 s.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import json
 import signal
-import subprocess
-import sys
 import time
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from kvtierd.endpoint.control import EndpointControl
-from kvtierd.errors import EndpointError, MemcacheError
+from kvtierd.errors import MemcacheError
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.workload.demo import free_ports
+from tests.e2e.real_endpoint import SIZE, Endpoint, await_roles
 from tests.support.real_tier import Lookups, RawClient, RealTier, Unit
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
 LONGEST_CALL_SECONDS = 1.0
-SIZE = 1024
-
-
-class Endpoint:
-    """The endpoint as a process in front of a tier, and its commands from synchronous code."""
-
-    def __init__(self, tier: RealTier, folder: Path, ports: tuple[int, int], **more: Any) -> None:
-        self.folder = folder
-        tier.client_meta_port, tier.client_store_port = ports
-        config = {
-            "listen": {"meta": f"127.0.0.1:{ports[0]}", "config_store": f"127.0.0.1:{ports[1]}"},
-            "target": {
-                "meta": f"127.0.0.1:{tier.meta_port}",
-                "config_store": f"127.0.0.1:{tier.store_port}",
-            },
-            "control_socket": str(folder / "e.sock"),
-            "state_file": str(folder / "e.state"),
-            **more,
-        }
-        (folder / "e.json").write_text(json.dumps(config))
-        self.process = self.launch()
-
-    def launch(self) -> subprocess.Popen[bytes]:
-        with (self.folder / "endpoint.log").open("ab") as log:
-            self.process = subprocess.Popen(
-                [sys.executable, "-m", "kvtierd.endpoint", "--config", str(self.folder / "e.json")],
-                stderr=log,
-            )
-        return self.process
-
-    def do(self, command: str, *arguments: Any, **named: Any) -> Any:
-        async def call() -> Any:
-            control = EndpointControl(self.folder / "e.sock")
-            try:
-                return await getattr(control, command)(*arguments, **named)
-            finally:
-                await control.close()
-
-        return asyncio.run(call())
-
-    def status(self) -> dict[str, Any]:
-        with contextlib.suppress(EndpointError):
-            return dict(self.do("status"))
-        return {
-            "backend": {"reachable": False},
-            "survivors": {"expected": -1, "back": 0},
-            "waiting": 0,
-            "clients": [],
-        }
-
-    def await_back(self, survivors: int, timeout_seconds: float = 10.0) -> None:
-        def back() -> bool:
-            status = self.status()
-            return bool(status["backend"]["reachable"]) and status["survivors"]["back"] >= survivors
-
-        wait_until(back, timeout_seconds, f"{survivors} survivors are back: {self.status()}")
-
-    def close(self) -> None:
-        self.process.kill()
-        self.process.wait(10)
-
-
-@pytest.fixture
-def endpoint(real_tier: RealTier, tmp_path: Path) -> Iterator[Callable[..., Endpoint]]:
-    made: list[Endpoint] = []
-
-    def make(**more: Any) -> Endpoint:
-        ports = free_ports(2)
-        made.append(Endpoint(real_tier, tmp_path, (ports[0], ports[1]), **more))
-        return made[-1]
-
-    yield make
-    for one in made:
-        one.close()
-
-
-def await_roles(tier: RealTier, front: Endpoint, roles: dict[int, str]) -> None:
-    """A role report can get lost when a client comes back (1 in 13, more under load); cutting once brings it again."""
-
-    def are_as_before() -> bool:
-        return tier.ask(MetaClient.cluster_status).roles() == roles
-
-    try:
-        wait_until(are_as_before, 5.0, f"roles are {roles}")
-    except AssertionError:
-        front.do("cut")  # as kvtierd does after two seconds
-        wait_until(are_as_before, 10.0, f"roles are {roles}, after a cut")
 
 
 def start_all(tier: RealTier, *, threads: int = 4) -> tuple[Unit, RawClient, RawClient, Lookups]:

@@ -3,22 +3,13 @@
 import shutil
 
 import pytest
-from kvtierd_refengine.model import PRESETS, Model
-from kvtierd_refengine.weights import write_tensors
 
 from kvtierd.workload.demo import DemoNode, free_ports
 from kvtierd.workload.stream import complete
+from tests.e2e.model_files import write_model
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
-
-
-def write_model(directory, *, tuned=False):
-    """The fine-tune differs in one tensor, and has the same shapes and file size."""
-    tensors = Model(PRESETS["tiny"], block_size=64, max_tokens=64).tensors()
-    if tuned:
-        tensors["layers.0.qkv"] = tensors["layers.0.qkv"][::-1]
-    write_tensors(directory, tensors)
 
 
 def engine(model):

@@ -12,7 +12,7 @@ from kvtierd.endpoint.access_log import AccessLogReader
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.pool.curve.sample import AccessKind, sample_requests
 from kvtierd.workload.demo import free_ports
-from tests.e2e.test_endpoint_real import Endpoint
+from tests.e2e.real_endpoint import Endpoint
 from tests.support.real_tier import RawClient, RealTier
 
 pytestmark = pytest.mark.real

@@ -13,7 +13,7 @@ import pytest
 from kvtierd_vllm.pool_faults import RECONNECT_KEYS
 
 from kvtierd.endpoint.relay.pump import RECONNECT_SECONDS
-from tests.e2e.test_endpoint_real import SIZE, endpoint  # noqa: F401 - a fixture
+from tests.e2e.real_endpoint import SIZE
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
@@ -22,7 +22,7 @@ PAUSES_SECONDS = {"MetaService": (0.03, 0.09), "endpoint": (0.0, 0.002)}
 
 
 @pytest.fixture
-def front(real_tier, endpoint):  # noqa: F811
+def front(real_tier, endpoint):
     return endpoint()
 
 
@@ -119,7 +119,7 @@ def test_a_cut_leaves_a_provider_the_time_to_reconnect(real_tier, front):
     wait_until(lambda: worker.get_many(["a"], size=SIZE) == ["ok"], 20, "it hits again")
 
 
-def test_a_killed_endpoint_leaves_no_caller_waiting(real_tier, endpoint):  # noqa: F811
+def test_a_killed_endpoint_leaves_no_caller_waiting(real_tier, endpoint):
     """The client's own timeout is 60 s. One without a rank sends nothing when it reconnects."""
     front = endpoint(silence_seconds=30.0)
     meta = real_tier.start_meta()

@@ -15,7 +15,7 @@ import pytest
 from kvtierd.memcache.release_ranks import release_free_ranks
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.workload.demo import free_ports
-from tests.e2e.test_endpoint_real import SIZE, Endpoint, await_roles
+from tests.e2e.real_endpoint import SIZE, Endpoint, await_roles
 from tests.support.real_tier import RawClient, RealTier, Unit
 from tests.support.waiting import wait_until
 

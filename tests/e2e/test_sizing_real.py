@@ -14,7 +14,7 @@ import pytest
 from kvtierd.workload.dataset.records import Skips
 from kvtierd.workload.sizing.hit_rates import hit_rates
 from kvtierd.workload.sizing.trace import read_trace
-from tests.e2e.test_refengine_real import BLOCK, OBJECT_BYTES, Engine
+from tests.e2e.refengine_lab import BLOCK, OBJECT_BYTES, Engine
 from tests.support.real_tier import RealTier
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]

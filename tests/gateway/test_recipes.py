@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_keys_real import write_model
+from tests.e2e.model_files import write_model
 from tests.gateway.recipe_lab import ENGINE, PAGE, Hosts, blocks
 from tests.support.gateway_clients import Load, ask, errors, reference_texts
 from tests.support.gateway_lab import smg_process

@@ -27,7 +27,7 @@ from kvtierd.workload.demo import free_ports
 from kvtierd.workload.report.write import write_report
 from tests.support.cluster_samples import healthy_peers, healthy_summaries
 from tests.support.full_snapshot import NOW, UNIX, full, pool, snapshot, unit
-from tests.unit.workload.report.test_report import COLD, WARM, result, run_directory
+from tests.unit.workload.report.sample_runs import COLD, WARM, result, run_directory
 
 needs_chromium = pytest.mark.skipif(
     shutil.which("chromedriver") is None or shutil.which("chromium") is None,

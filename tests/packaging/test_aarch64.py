@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.packaging.test_build import deb, needs
+from tests.packaging.built import deb, needs
 from tests.support.debian import SUITE, CannotHaveError, Debian, build_packages, debian_image
 
 PACKAGES = "linux-image-arm64,dash,coreutils,mount,iproute2,gcc,libc6-dev,libstdc++6,zlib1g"

@@ -13,26 +13,12 @@ import pytest
 from kvpack.nfpm import Package, Release, make
 from kvpack.stage import X_Y
 
+from tests.packaging.built import deb, needs, rpm
 from tests.support.debian import ROOT, build_packages
 
 SITE = f"/usr/lib/kvtierd/lib/python{X_Y}/site-packages"
 PLUGINS = ("kvtierd-plugin-vllm", "kvtierd-plugin-sglang")
 OWN_PYTHON = X_Y == "3.11" and shutil.which("micromamba") is not None
-
-
-def needs(tool: str, package: str) -> None:
-    if shutil.which(tool) is None:
-        pytest.skip(f"{tool} is missing: apt-get install {package}")
-
-
-def deb(dist: Path, name: str = "kvtierd", arch: str = "amd64") -> Path:
-    (found,) = dist.glob(f"{name}_*_{arch}.deb")
-    return found
-
-
-def rpm(dist: Path, name: str = "kvtierd", arch: str = "x86_64") -> Path:
-    (found,) = dist.glob(f"{name}-[0-9]*.{arch}.rpm")
-    return found
 
 
 def deb_files(package: Path) -> dict[str, str]:

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from kvtierd.emulator.build import ensure_driver
+from tests.packaging.built import deb
 from tests.packaging.container import MIB, Container, Run, check_runc, parse, running
-from tests.packaging.test_build import deb
 from tests.support.debian import (
     CONTAINER_IMAGE,
     CONTAINER_PACKAGES,

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.emulator.build import ensure_driver
-from tests.packaging.test_build import deb
+from tests.packaging.built import deb
 from tests.support.debian import CONTAINER_CAPABILITIES, ROOT, Debian, commands
 
 PLUGIN_PROJECT = """

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from tests.packaging.test_build import deb, needs, rpm
+from tests.packaging.built import deb, needs, rpm
 from tests.support.debian import CannotHaveError, Debian, debian_image
 
 PYTHON = "/usr/lib/kvtierd/bin/python"

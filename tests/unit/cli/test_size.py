@@ -10,43 +10,18 @@ import threading
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from kvtierd.cli import main
 from tests.support.waiting import PATIENCE_SECONDS
+from tests.unit.cli.size_lab import CONFIG, Ctl
 
 GB = 1000**3
 GIB = 1024**3
 GIB_FORM = "Available KV cache memory: 9.21 GiB\nGPU KV cache size: 150,800 tokens\n"
 BYTES_FORM = "Available memory: 36408063180,\nGPU KV cache size: 277,760 tokens\n"
-CONFIG = {
-    "model_type": "qwen3", "num_hidden_layers": 64, "num_attention_heads": 64, "num_key_value_heads": 8, "head_dim": 128,
-    "hidden_size": 5120, "torch_dtype": "bfloat16",
-}  # fmt: skip
 DEMAND = ("--requests", "100", "--input", "4000", "--output", "1000", "--gb-per-1k", "0.25", "--cards", "2")
-
-
-class Ctl:
-    def __init__(self, capsys: pytest.CaptureFixture[str]) -> None:
-        self._capsys = capsys
-
-    def __call__(self, *arguments: object, code: int = 0) -> str:
-        with pytest.raises(SystemExit) as ended:
-            main(["size", *map(str, arguments)])
-        out, err = self._capsys.readouterr()
-        assert ended.value.code == code, out + err
-        return out + err
-
-    def json(self, *arguments: object, code: int = 0) -> Any:
-        return json.loads(self(*arguments, "--json", code=code))
-
-    def error(self, *arguments: object, code: int = 1) -> str:
-        error = self.json(*arguments, code=code)["error"]
-        assert error["message"]
-        assert error["hint"]
-        return str(error["code"])
 
 
 @pytest.fixture

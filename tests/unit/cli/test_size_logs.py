@@ -12,7 +12,7 @@ from kvtierd.plan.engine import EngineObservation
 from kvtierd.plugins import load_plugins
 from kvtierd.workload.sizing import from_engine
 from tests.support.mentions import Mentions
-from tests.unit.cli.test_size import CONFIG, Ctl
+from tests.unit.cli.size_lab import CONFIG, Ctl
 
 KIB = 1024
 INFO = "INFO 03-04 10:00:01 [x.py:1] "

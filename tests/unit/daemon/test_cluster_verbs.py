@@ -3,110 +3,22 @@
 from __future__ import annotations
 
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
 import pytest
 
-from kvtierd.cluster.leadership import ClusterView, LeadershipState, PeerContact
 from kvtierd.cluster.peers.facts import NodeFacts
-from kvtierd.daemon.verbs.cluster import ClusterVerbs
 from kvtierd.errors import ClusterError
 from kvtierd.plan.units import META_ID
-from kvtierd.pool.failover.handover import Handover
-from kvtierd.pool.machine import TierView
 from tests.support.mentions import raises_code
 from tests.support.node_lab import (
     event_kinds,
-    join_cluster,
-    make_node,
-    make_pool,
-    set_settings,
 )
+from tests.unit.daemon.verbs_lab import PEERS, FakeCluster
 
-PEERS = [{"name": n, "address": f"10.0.0.{i}"} for i, n in enumerate("abc", start=1)]
 PEERS.append({"name": "d", "address": "10.0.0.4", "voter": False})
 ALONE: dict[str, Any] = {"mode": "standalone"}
-LEASE: dict[str, Any] = {"mode": "lease", "peers": PEERS}
-
-
-class FakeCluster:
-    """The network, coordinator and tier keeper around ``node``; ``calls`` in the order they came."""
-
-    def __init__(self, directory: Path, cluster: dict[str, Any] = LEASE, *, master: bool = True) -> None:
-        self.calls: list[Any] = []
-        self.answers = {"b", "c", "d"}
-        self.facts = {
-            n: NodeFacts(n, memcache_version="1.3.0", world_size=16, role="follower") for n in "bcd"
-        }
-        self.quiet = True
-        self.view = TierView()
-        self.unprepared = False
-        self.newest = ClusterView(4, "a" if master else "b", since_unix_seconds=1000.0)
-        leadership = (
-            LeadershipState("master", 4, "a", "elected")
-            if master
-            else LeadershipState("follower", 4, "b", "b has it")
-        )
-        self.node = make_node(directory, META_ID)
-        set_settings(self.node, cluster=cluster)
-        links = {
-            n: SimpleNamespace(facts=f, clock=SimpleNamespace(seconds=0.25)) for n, f in self.facts.items()
-        }
-        coordinator = {"mode": cluster["mode"], "hand_over": self.hand_over, "promote": self.promote}
-        if cluster["mode"] != "standalone":
-            join_cluster(
-                self.node,
-                leadership,
-                coordinator=coordinator,
-                node="a",
-                links=links,
-                problem="",
-                send_heartbeats=self.send_heartbeats,
-                leader_cache=self,
-                prepare=self.prepare,
-                facts=lambda: NodeFacts(
-                    "a", memcache_version="1.3.0", world_size=16, role=leadership.role, epoch=4
-                ),
-                contact=lambda name: PeerContact(name, True, 1.0, "" if name in self.answers else "no route"),
-            )
-        self.handover, self.pool = Handover(), make_pool(self.node, keeper=self)
-        mastership = SimpleNamespace(
-            handover=self.handover,
-            kill_meta=self.kill_meta,
-            update_fitness=lambda: self.calls.append("judged"),
-        )
-        self.verbs = ClusterVerbs(self.node, self.pool, mastership, mock.AsyncMock())
-
-    def age_seconds(self) -> float:
-        return 0.5
-
-    async def quiesce(self) -> bool:
-        self.calls.append("quiesce")
-        return self.quiet
-
-    async def send_heartbeats(self, names: list[str]) -> set[str]:
-        self.calls.append(("greet", *names))
-        return self.answers & set(names)
-
-    async def prepare(self, to: str, epoch: int, seconds: float, timeout_seconds: float) -> None:
-        self.calls.append(("prepare", to, epoch))
-        if self.unprepared:
-            raise ClusterError("its MetaService does not come up", code="cluster.not-fit")
-
-    async def kill_meta(self, why: str) -> None:
-        self.calls.append("end-meta")
-        assert self.handover.handing_over, "nothing may start it again"
-        del self.node.supervisor.shown[META_ID]
-
-    async def hand_over(self, to: str) -> None:
-        self.calls.append(("hand-over", to, self.handover.clean_epoch))
-        assert event_kinds(self.node) == [], "not reported before it is done"
-        self.newest = ClusterView(5, to, served_life="2f")
-
-    async def promote(self) -> None:
-        self.calls.append("promote")
 
 
 async def test_a_switchover_goes_in_order(tmp_path: Path) -> None:

@@ -14,16 +14,7 @@ from kvtierd.pool.machine import NO_POOL
 from kvtierd.units.unit_state import UnitState
 from tests.support.full_snapshot import DECLARED, NOW, engine, full, host, pool, snapshot, unit
 from tests.support.hostile_text import FEW, HOSTILE
-
-
-def samples(shown):
-    return {
-        (s.name, tuple(sorted(s.labels.items()))): s.value for f in metric_families(shown) for s in f.samples
-    }
-
-
-def value(shown, metric, **labels):
-    return samples(shown).get((metric, tuple(sorted(labels.items()))))
+from tests.unit.daemon.exported import samples, value
 
 
 def test_a_full_state_has_a_value_for_every_declared_metric():

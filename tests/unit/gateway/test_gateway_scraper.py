@@ -7,8 +7,8 @@ from kvtierd.observe import observer as module
 from kvtierd.plan.gateway import GatewayPlan
 from kvtierd.policy.recorded import read_line, snapshot_line
 from tests.support.full_snapshot import full
-from tests.unit.daemon.test_families import samples, value
-from tests.unit.observe.test_observer import Meta, http
+from tests.unit.daemon.exported import samples, value
+from tests.unit.observe.metrics_server import Meta, http
 
 
 def metrics(good, failed):

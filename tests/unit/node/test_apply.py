@@ -10,7 +10,7 @@ import pytest
 from kvtierd.base.state_formats import ADJUSTMENTS
 from kvtierd.errors import KvtierError, PlanError, StateError
 from kvtierd.node import apply as apply_module
-from kvtierd.node.adjusted import adjustments_file, read_adjustments, write_adjustments
+from kvtierd.node.adjusted import adjustments_file, write_adjustments
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.carry_out import HugepageState
 from kvtierd.node.state import Node
@@ -20,32 +20,10 @@ from tests.support.mentions import InOrder, raises_code
 from tests.support.node_lab import (
     event_messages,
     make_applier,
-    node_from_file,
 )
+from tests.unit.node.apply_lab import emulated_node, lower, meta_conf, on_disk, write_settings
 
 HOLDER = AddedHolder(index=0, dram_bytes=8 << 20)
-
-
-def write_settings(file: Path, *, high: int = 90, more: str = "") -> Path:
-    paths = "".join(f'{n} = "{file.parent}/{n}"\n' for n in ("state", "runtime", "logs"))
-    file.write_text(
-        f'[node]\nseries = "emulated"\n[paths]\n{paths}[pool]\ndram = "64MiB"\nhost_reserve = "1MiB"\n'
-        f"evict_high = {high}\nevict_low = 60\n{more}"
-    )
-    return file
-
-
-def emulated_node(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
-    monkeypatch.setattr(apply_module, "prepare_emulation", lambda _: None)
-    return node_from_file(write_settings(directory / "s.toml"))
-
-
-def meta_conf(node: Node) -> str:
-    return Path(next(f.path for f in node.plan.files if f.path.endswith("mmc-meta.conf"))).read_text()
-
-
-def on_disk(node: Node) -> Adjustments:
-    return read_adjustments(adjustments_file(node.state))
 
 
 @pytest.fixture
@@ -58,10 +36,6 @@ async def applier(node: Node) -> SettingsApplier:
     made = make_applier(node)
     await made.reload(False)
     return made
-
-
-def lower(before: Adjustments) -> Adjustments:
-    return before.model_copy(update={"evict_high": 71, "evict_low": 51})
 
 
 def more(before: Adjustments) -> Adjustments:

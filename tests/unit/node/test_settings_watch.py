@@ -5,7 +5,7 @@ import pytest
 from kvtierd.errors import KvtierError
 from kvtierd.node.settings_watch import SettingsWatch
 from tests.support.node_lab import make_applier
-from tests.unit.node.test_apply import emulated_node, write_settings
+from tests.unit.node.apply_lab import emulated_node, write_settings
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from kvtierd.errors import PlanError
 from kvtierd.node.carry_out import last_plan, save_plan
 from kvtierd.plan.upgrade import upgrade_notes
 from tests.support.node_lab import make_applier, node_from_file
-from tests.unit.node.test_apply import emulated_node, lower, write_settings
+from tests.unit.node.apply_lab import emulated_node, lower, write_settings
 
 ENGINES = "".join(
     f'[[engine]]\nname = "{n}"\nplugin = "refengine"\nport = {p}\n' for n, p in (("a", 28113), ("b", 28114))

@@ -32,7 +32,7 @@ from kvtierd.pool.machine import TierMachine
 from kvtierd.settings import Settings
 from tests.support.node_lab import make_applier
 from tests.support.waiting import PATIENCE_SECONDS
-from tests.unit.node.test_apply import emulated_node, write_settings
+from tests.unit.node.apply_lab import emulated_node, write_settings
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root runs units as other users")
 

@@ -3,28 +3,14 @@ import math
 
 import pytest
 
-from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
-from kvtierd.memcache.health import PoolState
 from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import MemoryUsage, MetaMetrics
 from kvtierd.observe.snapshot import EngineSnapshot
 from kvtierd.plan.engine import EngineObservation
+from tests.unit.observe.sample_pool import pool_state
 
 MIB = 1024**2
-
-
-def pool_state(total=1000, used=400, ranks=(0,)):
-    usage = MediumUsage(total_bytes=total, used_bytes=used, free_bytes=total - used)
-    none = MediumUsage(total_bytes=0, used_bytes=0, free_bytes=0)
-    segments = tuple(
-        Segment(
-            segment_name=f"rank-{rank}-dram", medium="dram", total_bytes=total, used_bytes=used,
-            remaining_bytes=total - used,
-        )
-        for rank in ranks
-    )  # fmt: skip
-    return PoolState(Capacity(cpu=usage, npu=none), segments, ClusterStatus())
 
 
 def metrics(stored=10, allocated=400, capacity=1000, **counters):

@@ -27,7 +27,7 @@ from kvtierd.policy.proposals import (
 from kvtierd.policy.rules.registry import RULES
 from tests.support.mentions import InOrder
 from tests.support.scenes import GIB, NOW, PRESSED, at, engine, host, play, policy, pool, snapshot, verdict
-from tests.unit.policy.test_pool_rules import SHORT, idle_pool
+from tests.unit.policy.sample_pools import SHORT, idle_pool
 
 replace = dataclasses.replace
 SMALL = snapshot(pool=pool(PRESSED))

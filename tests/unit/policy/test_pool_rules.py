@@ -7,11 +7,11 @@ import pytest
 
 from kvtierd.observe.benefit import Benefit
 from kvtierd.observe.curve import PoolCurve
-from kvtierd.observe.snapshot import SegmentSnapshot
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import AddHolder, Advise, Rebalance, RemoveHolder
 from tests.support.mentions import InOrder
 from tests.support.scenes import GIB, NOW, PRESSED, QUIET, engine, findings, host, policy, pool, snapshot
+from tests.unit.policy.sample_pools import SHORT, idle_pool
 
 replace = dataclasses.replace
 
@@ -146,17 +146,6 @@ def test_a_window_that_is_not_full_says_nothing(rule):
 IDLE_HOST = host("b", holders=("kvtier-pool-9",))
 
 
-def idle_pool(**changes):
-    values = {
-        "used_bytes": 10 * GIB,
-        "segments": (
-            SegmentSnapshot("rank-0-dram", "cpu", 0, 32 * GIB, 8 * GIB, "a", "kvtier-pool-0"),
-            SegmentSnapshot("rank-1-dram", "cpu", 1, 32 * GIB, 2 * GIB, "b", "kvtier-pool-9"),
-        ),
-    }
-    return pool(QUIET, **{**values, **changes})
-
-
 @pytest.mark.parametrize(
     ("why", "changes", "state", "action"),
     [
@@ -180,9 +169,6 @@ def test_pool_idle(why, changes, state, action):
 def test_only_added_holders_are_taken_away():
     (found,) = findings("pool-idle", snapshot(pool=idle_pool()))
     assert isinstance(found.proposal.action, Advise)
-
-
-SHORT = host("b", available_bytes=15 * GIB, holders=("kvtier-pool-9",))
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from kvtierd.pool.machine import TierView
 from kvtierd.pool.ssd.monitor import SsdMonitor
 from tests.support.mentions import raises_code
 from tests.support.node_lab import event_kinds, make_applier, node_from_file
-from tests.unit.node.test_apply import meta_conf, on_disk, write_settings
+from tests.unit.node.apply_lab import meta_conf, on_disk, write_settings
 
 NAME, HOLDER = "/dev/scripted", "kvtier-pool-0"
 GOOD = Disk(name=NAME, path=NAME, identity="one", size_bytes=1 << 40, ours=True)

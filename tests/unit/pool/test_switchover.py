@@ -13,11 +13,11 @@ from kvtierd.plan.units import META_ID
 from kvtierd.pool.failover.switchover import SwitchoverSteps
 from kvtierd.pool.machine import TierView
 from tests.support.mentions import raises_code
-from tests.unit.daemon import test_cluster_verbs
-from tests.unit.pool import test_mastership
+from tests.unit.daemon import verbs_lab
+from tests.unit.pool import mastership_lab
 
 
-class OldMaster(test_cluster_verbs.FakeCluster):
+class OldMaster(verbs_lab.FakeCluster):
     """Node a with an endpoint; node c fails the step ``failing``. ``calls`` has the steps of c."""
 
     def __init__(self, directory, failing=""):
@@ -94,7 +94,7 @@ async def test_a_failed_hand_over_releases_the_calls(tmp_path):
     [("c", 3, "hold"), ("b", 2, "hold"), ("c", 3, "preconnect"), ("b", 3, "serve")],
 )
 async def test_only_the_master_leads_and_it_begins_with_the_hold(tmp_path, sender, epoch, step):
-    cluster = test_mastership.FakeCluster(tmp_path, LeadershipState("follower", 3, "b"))
+    cluster = mastership_lab.FakeCluster(tmp_path, LeadershipState("follower", 3, "b"))
     cluster.told.newest = ClusterView(3, "b")
     with raises_code(ClusterError, "cluster.not-master"):
         await SwitchoverSteps(cluster.node, cluster.pool, cluster.mastership).take(sender, epoch, step, "a")

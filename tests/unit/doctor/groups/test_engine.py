@@ -12,7 +12,7 @@ from kvtierd.plan.model import PortUse
 from kvtierd.plugins import load_plugins
 from tests.support.mentions import Mentions
 from tests.unit.doctor.fake_host import GIB, engine, examined, host, npus, planned, said, written
-from tests.unit.doctor.test_processes import SERVE, process
+from tests.unit.doctor.sample_processes import SERVE, process
 
 PY = "/opt/v/bin/python3"
 STORE = {
