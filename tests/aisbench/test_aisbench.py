@@ -23,7 +23,6 @@ pytestmark = [
     pytest.mark.skipif(
         not AISBENCH.exists(), reason=f"AISBench is not installed at {AISBENCH} (make test-aisbench)"
     ),
-    pytest.mark.slow,
     pytest.mark.timeout(400),
 ]
 TTFT, GAP, TOKENS, CONCURRENCY = 0.15, 0.02, 12, 4

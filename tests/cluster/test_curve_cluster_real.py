@@ -8,7 +8,7 @@ from tests.support.cluster_lab import Cluster
 from tests.support.netns_lab import NetLab, why_not
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.real, pytest.mark.root, pytest.mark.timeout(400)]
 
 
 @pytest.mark.skipif(why_not() is not None, reason=why_not() or "")

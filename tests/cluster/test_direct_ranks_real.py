@@ -19,7 +19,7 @@ from tests.e2e.real_endpoint import Endpoint
 from tests.support.real_tier import RawClient, RealTier
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow]
+pytestmark = [pytest.mark.real]
 
 SIZE = 4096
 

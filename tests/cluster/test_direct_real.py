@@ -19,7 +19,7 @@ from kvtierd.pool.machine import LOST_ROLE_REMEDY
 from tests.support.cluster_lab import Cluster, hits
 from tests.support.waiting import seconds_until, wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(700)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(700)]
 
 CLIENTS = ("pool-0", "engine-ref")
 

@@ -10,7 +10,7 @@ from tests.support.cluster_lab import ENGINE
 from tests.support.gateway_clients import ask
 from tests.support.gateway_lab import GatewayNode, edit_settings, kvtierctl, wait_for_workers
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
 
 POOL_MIB = 24
 POLICY = """

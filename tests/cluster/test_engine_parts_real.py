@@ -10,7 +10,7 @@ from tests.support.cluster_lab import Cluster, hits
 from tests.support.real_tier import install_plugin
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
 
 @pytest.mark.parametrize(("missing", "restarted"), [("b", "b"), ("b", "a"), ("a", "ab")])

@@ -28,7 +28,6 @@ KILL_SECONDS = 1.0  # the guard's margin
 FOUND = found()
 pytestmark = [
     pytest.mark.real,
-    pytest.mark.slow,
     pytest.mark.timeout(300),
     pytest.mark.skipif(
         not FOUND, reason="no etcd on this machine: python tests/support/etcd_lab.py gets Debian's"

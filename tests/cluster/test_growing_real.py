@@ -14,7 +14,7 @@ from tests.support.gateway_clients import Load, ask, errors, reference_texts
 from tests.support.gateway_lab import edit_settings, unused_ports, wait_for_workers
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 
 LOW_CEILINGS = 'world_size = 64\nmax_rank_dram = "64MiB"\n'
 

@@ -11,7 +11,7 @@ from tests.support.cluster_lab import Cluster
 from tests.support.real_tier import install_plugin
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
 
 def test_after_a_crash_all_parts_get_the_keys_of_the_weights_that_they_load(tmp_path, monkeypatch):

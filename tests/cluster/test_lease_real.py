@@ -23,7 +23,7 @@ from tests.support.cluster_lab import Cluster
 from tests.support.switching import raw_clients, switch_under_load
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,7 @@ from tests.support.cluster_lab import Cluster
 from tests.support.releases import CHECKOUT, install, require_mount_namespace, unpack
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
 CEILINGS = {"0.2.0": "64MB", "0.3.0": "1TB"}
 

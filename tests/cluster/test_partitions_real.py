@@ -15,7 +15,6 @@ from tests.support.netns_lab import NetLab, why_no_filter, why_not
 pytestmark = [
     pytest.mark.real,
     pytest.mark.root,
-    pytest.mark.slow,
     pytest.mark.timeout(400),
     pytest.mark.skipif(why_not() is not None, reason=why_not() or ""),
 ]

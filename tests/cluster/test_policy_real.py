@@ -21,7 +21,7 @@ from tests.support.cluster_lab import ENGINE, Cluster
 from tests.support.netns_lab import NetLab, why_not
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
 
 
 def newest(node: DemoNode) -> dict[str, Any]:

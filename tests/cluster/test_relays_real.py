@@ -14,7 +14,7 @@ from tests.support.cluster_lab import Cluster
 from tests.support.waiting import wait_until
 from tests.support.watch import TEXT
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
 
 def test_a_relay_process_is_killed_and_one_is_frozen() -> None:

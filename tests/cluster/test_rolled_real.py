@@ -14,7 +14,7 @@ from tests.support.cluster_lab import Cluster, hits
 from tests.support.real_tier import install_plugin
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
 # The reference engine, and beside it a process with a client of its own, as the schedulers of real engines are.
 MODULE = """

@@ -13,7 +13,6 @@ from tests.support.cluster_lab import Cluster
 
 pytestmark = [
     pytest.mark.real,
-    pytest.mark.slow,
     pytest.mark.timeout(300),
     pytest.mark.xdist_group("cluster"),
 ]

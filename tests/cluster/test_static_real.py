@@ -8,7 +8,7 @@ from tests.cluster.faults import FaultRun, lose_the_masters_host
 from tests.support.cluster_lab import Cluster
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 
 def test_two_hosts_and_an_operator() -> None:

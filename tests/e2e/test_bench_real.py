@@ -12,7 +12,7 @@ import pytest
 from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.load.results import read_requests
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.workload, pytest.mark.real, pytest.mark.timeout(240)]
 # An L1 of a few prompts, so that repeats come from the pool; prompts of some seconds' worth of words.
 ENGINE = 'plugin = "refengine"\nargs = { l1 = "20MiB" }\n'
 SMALL = ENGINE.replace("20MiB", "9MiB")

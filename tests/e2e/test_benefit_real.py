@@ -16,7 +16,7 @@ import pytest
 
 from kvtierd.workload.demo import DemoNode
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.workload, pytest.mark.real, pytest.mark.timeout(900)]
 ENGINE = 'plugin = "refengine"\nl3_switch = true\nargs = { preset = "%s", prefix-cache = "off", l3-call-limit = "30s" }\n'
 STALL_SECONDS = 0.4
 

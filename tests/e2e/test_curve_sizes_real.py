@@ -14,7 +14,7 @@ import pytest
 from kvtierd.workload.demo import DemoNode
 from tests.support.real_tier import RealTier
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.workload, pytest.mark.real, pytest.mark.timeout(1800)]
 
 POOL_MIB = 128
 REQUESTS = 12_000

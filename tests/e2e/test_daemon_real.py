@@ -18,7 +18,7 @@ from kvtierd.workload.demo_figures import wait_persisted
 from tests.support.demo_node import TEXT, ask, kvtierctl, quiet, units, was_started_with
 from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.main_path, pytest.mark.real, pytest.mark.timeout(1200)]
 
 
 @pytest.fixture

@@ -52,7 +52,6 @@ def check_load(
     return dict(load)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("attempt", range(2))
 def test_kill_and_restart_blocks_nobody(
     real_tier: RealTier, endpoint: Callable[..., Endpoint], attempt: int
@@ -77,7 +76,6 @@ def test_kill_and_restart_blocks_nobody(
     assert full.get_into("after", size=SIZE) == "ok"
 
 
-@pytest.mark.slow
 def test_a_frozen_metaservice_blocks_nobody(real_tier: RealTier, endpoint: Callable[..., Endpoint]) -> None:
     front = endpoint()
     meta, full, _, lookups = start_all(real_tier, threads=2)
@@ -91,7 +89,6 @@ def test_a_frozen_metaservice_blocks_nobody(real_tier: RealTier, endpoint: Calla
     assert front.status()["backend"]["deaths"] == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["hangs", "dies"])
 def test_calls_in_flight_end_as_misses_and_leases_count_as_reads(
     real_tier: RealTier, endpoint: Callable[..., Endpoint], fault: str
@@ -119,7 +116,6 @@ def test_calls_in_flight_end_as_misses_and_leases_count_as_reads(
     assert [call.result(10)["result"] for call in calls] == [[0, 0, 0], [not_found] * 3]
 
 
-@pytest.mark.slow
 def test_recover_withholds_lookups_until_serve(
     real_tier: RealTier, endpoint: Callable[..., Endpoint]
 ) -> None:
@@ -145,7 +141,6 @@ def test_recover_withholds_lookups_until_serve(
     assert full.get_into("key", size=SIZE) == "ok"
 
 
-@pytest.mark.slow
 def test_a_planned_stop_is_quiet(real_tier: RealTier, endpoint: Callable[..., Endpoint]) -> None:
     front = endpoint()
     meta, full, _, lookups = start_all(real_tier, threads=2)
@@ -166,7 +161,6 @@ def test_a_planned_stop_is_quiet(real_tier: RealTier, endpoint: Callable[..., En
     assert full.get_many(written, size=SIZE).count("ok") >= len(written) * 0.9
 
 
-@pytest.mark.slow
 def test_an_early_joiner_waits_and_joins(real_tier: RealTier, endpoint: Callable[..., Endpoint]) -> None:
     front = endpoint(purge_on_unclean=False)
     meta = real_tier.start_meta()
@@ -196,7 +190,6 @@ def test_an_early_joiner_waits_and_joins(real_tier: RealTier, endpoint: Callable
     assert full.put("still here", size=SIZE) == 0
 
 
-@pytest.mark.slow
 def test_a_cut_keeps_keys_and_roles(real_tier: RealTier, endpoint: Callable[..., Endpoint]) -> None:
     front = endpoint()
     _, full, _, lookups = start_all(real_tier, threads=2)
@@ -230,7 +223,6 @@ def test_a_closing_client_is_neither_reconnected_nor_waited_for(
     assert "Traceback" not in (front.folder / "endpoint.log").read_text()
 
 
-@pytest.mark.slow
 def test_the_endpoint_itself_may_be_killed(real_tier: RealTier, endpoint: Callable[..., Endpoint]) -> None:
     front = endpoint()
     real_tier.start_meta()
@@ -245,7 +237,6 @@ def test_the_endpoint_itself_may_be_killed(real_tier: RealTier, endpoint: Callab
     assert front.status()["admission"] == "survivors"
 
 
-@pytest.mark.slow
 def test_a_pool_holder_that_hangs_and_is_killed(
     real_tier: RealTier, endpoint: Callable[..., Endpoint]
 ) -> None:

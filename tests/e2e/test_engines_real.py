@@ -230,7 +230,6 @@ def test_a_new_daemon_knows_what_was_taken_off_and_a_new_run_of_the_engine_has_i
     until_l3_hits(node, "a new run " * 40)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(280)
 @pytest.mark.parametrize("endpoint", ["relay", "direct"])
 def test_an_engine_shares_its_own_memory_again_after_it_was_taken_off(endpoint):

@@ -11,7 +11,7 @@ from kvtierd_refengine.plugin import RefengineDriver
 from kvtierd.workload.demo import REFERENCE_ENGINE, DemoNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 FAULT = """
 import os, sys, threading

@@ -23,7 +23,7 @@ from tests.support import netns_lab
 from tests.support.real_tier import Lookups, RawClient, Unit
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.real]
 
 LONGEST_CALL_SECONDS = 1.0
 GET_ROUND_TRIPS = 3

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow]
+pytestmark = [pytest.mark.real]
 
 SCHEDULER = """
 from kvtierd_vllm.connector.store import MemcacheStore

@@ -16,7 +16,7 @@ from kvtierd.endpoint.relay.pump import RECONNECT_SECONDS
 from tests.e2e.real_endpoint import SIZE
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow]
+pytestmark = [pytest.mark.real]
 # Between a client's calls. Without pauses, a stop of the endpoint is sure to meet a call.
 PAUSES_SECONDS = {"MetaService": (0.03, 0.09), "endpoint": (0.0, 0.002)}
 

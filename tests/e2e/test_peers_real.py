@@ -19,6 +19,9 @@ import trustme
 
 from kvtierd.base.clock import boottime_seconds
 
+pytestmark = pytest.mark.cluster
+
+
 CLUSTER = "prod"
 PROGRAM = Path(__file__).with_name("peer_process.py")
 SPARE_SECONDS = 3.0  # that a failover may take beyond the lease
@@ -183,7 +186,6 @@ LEASE_SECONDS = 3.0
 LEASE = {"mode": "lease", "lease": f"{LEASE_SECONDS:g}s"}
 
 
-@pytest.mark.slow
 def test_killed_masters_are_replaced_within_the_lease_and_three_seconds(tmp_path):
     with started(tmp_path, "abc", **LEASE) as cluster:
         master = cluster.master(30.0)
@@ -203,7 +205,6 @@ def test_killed_masters_are_replaced_within_the_lease_and_three_seconds(tmp_path
         cluster.assert_never_two()
 
 
-@pytest.mark.slow
 def test_a_master_frozen_for_longer_than_its_lease_wakes_up_and_knows_that_it_is_none(tmp_path):
     with started(tmp_path, "abc", **LEASE) as cluster:
         for _ in range(2):
@@ -222,7 +223,6 @@ def test_a_master_frozen_for_longer_than_its_lease_wakes_up_and_knows_that_it_is
         cluster.assert_never_two()
 
 
-@pytest.mark.slow
 def test_a_master_frozen_for_less_than_its_lease_stays_the_master(tmp_path):
     with started(tmp_path, "abc", **LEASE) as cluster:
         master = cluster.master(30.0)
@@ -235,7 +235,6 @@ def test_a_master_frozen_for_less_than_its_lease_stays_the_master(tmp_path):
         assert master.last()["epoch"] == epoch
 
 
-@pytest.mark.slow
 def test_a_switchover_between_processes(tmp_path):
     with started(tmp_path, "abc", **LEASE) as cluster:
         master = cluster.master(30.0)
@@ -250,7 +249,6 @@ def test_a_switchover_between_processes(tmp_path):
         cluster.assert_never_two()
 
 
-@pytest.mark.slow
 def test_a_named_master_that_is_killed_replaced_and_comes_back(tmp_path):
     with started(tmp_path, "ab", mode="static", master="a") as cluster:
         assert cluster.master(30.0).name == "a"
@@ -267,7 +265,6 @@ def test_a_named_master_that_is_killed_replaced_and_comes_back(tmp_path):
         assert cluster.master(10.0).name == "a"
 
 
-@pytest.mark.slow
 def test_a_named_master_that_was_frozen_while_it_was_replaced_follows_when_it_wakes(tmp_path):
     with started(tmp_path, "abc", mode="static", master="a") as cluster:
         assert cluster.master(30.0).name == "a"

@@ -17,7 +17,7 @@ from kvtierd.workload.sizing.trace import read_trace
 from tests.e2e.refengine_lab import BLOCK, OBJECT_BYTES, Engine
 from tests.support.real_tier import RealTier
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.workload, pytest.mark.real, pytest.mark.timeout(180)]
 
 TEXT = (resources.files("kvtierd") / "data" / "alice_in_wonderland.txt").read_text(encoding="ascii")
 VALUE_BYTES = -(-OBJECT_BYTES // 4096) * 4096  # MemCache gives out memory in units of 4 KiB

@@ -26,7 +26,7 @@ from kvtierd.plan.tls import tls_keys
 from tests.support.real_tier import RealTier
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(420)]
+pytestmark = [pytest.mark.cluster, pytest.mark.real, pytest.mark.timeout(420)]
 
 JOIN_SECONDS = 150.0  # MemCache loses a first message over TLS now and then, and tries again 28 s later
 DELAY_SECONDS = 0.3

@@ -47,7 +47,7 @@ PLACED = {
 ENDING_FAULTS = ("kill -9 endpoint", "kill -9 pool holder")
 ENDS_THE_ENGINE = "engine.layerwise-faults"
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1500 + 30 * ROUNDS)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1500 + 30 * ROUNDS)]
 
 
 @pytest.fixture(scope="module")

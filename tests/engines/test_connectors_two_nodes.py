@@ -33,7 +33,7 @@ ROUTES = {
     "sglang": ("sglang", "sglang-b"),
 }
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]
 
 
 @pytest.fixture(scope="module")

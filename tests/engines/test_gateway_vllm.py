@@ -22,7 +22,7 @@ env.TORCH_COMPILE_DISABLE = "1"
 env.VLLM_CACHE_ROOT = "{VLLM_CACHE}"
 """
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(2400)]
 
 
 def test_no_request_fails_while_engines_daemon_and_gateway_are_replaced(tmp_path: Path) -> None:

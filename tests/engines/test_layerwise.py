@@ -9,7 +9,7 @@ import pytest
 from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, Wanted
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]
 
 
 def test_verify_outlasts_a_remembered_miss_and_each_block_is_loaded_once() -> None:

@@ -36,7 +36,7 @@ DRIVER = SglangDriver()
 L1_TOKENS = 12800  # of the environment's engine.toml
 LONG_ANSWER_TOKENS = 600
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]
 
 
 @pytest.fixture(scope="module")

@@ -46,7 +46,7 @@ L1_BLOCKS = 27  # three documents: with six, most repeats come from the pool
 MAX_SILENCE_SECONDS = 15
 RESTART_CPU_SECONDS = 2.0  # the next MetaService and the purge start on the cores that the engine computes on
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]
 
 
 @pytest.fixture(scope="module")

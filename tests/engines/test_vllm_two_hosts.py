@@ -17,7 +17,7 @@ from tests.support.cluster_lab import ENGINE, Cluster
 from tests.support.environments import VLLM_CACHE, VLLM_CPU, make_model, python_of
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(2400)]
 VLLM = """plugin = "vllm-cpu"
 python = "{python}"
 model = "{model}"

@@ -22,7 +22,7 @@ from tests.etcd.etcd_drivers import LEASE_SECONDS, serving
 from tests.support.coordinator_suite import NODES, Cluster
 from tests.support.etcd_lab import Etcd
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.timeout(240)]
 
 
 def master_epochs(cluster):

@@ -13,7 +13,7 @@ from tests.support.demo_node import ask, kvtierctl, units
 from tests.support.gateway_lab import GatewayNode, edit_settings, wait_for_workers
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
 ENGINE = 'plugin = "refengine"\nargs = { preset = "tiny", l3-init-deadline = "1s" }\n'
 
 

@@ -24,7 +24,7 @@ from tests.support.gateway_lab import (
 )
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 
 
 def states(node: GatewayNode) -> dict[str, str]:

@@ -18,7 +18,7 @@ from tests.support.gateway_clients import Load, ask, errors, reference_texts
 from tests.support.gateway_lab import smg_process
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 
 BLOCKS = 40
 

@@ -24,7 +24,7 @@ from tests.support.gateway_lab import (
 )
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]
 
 REQUESTS = 10_000
 CLIENTS = 8

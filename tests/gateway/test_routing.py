@@ -13,7 +13,7 @@ import pytest
 from tests.support.gateway_clients import Answer, ask, errors, session, stream
 from tests.support.gateway_lab import GatewayNode
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 
 Record = Callable[[str, object], None]
 PAIRS = 1000

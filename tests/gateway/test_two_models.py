@@ -22,7 +22,7 @@ from tests.support.gateway_lab import (
 )
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]
 
 REQUESTS = 10_000
 MODELS = {"chat": "ref", "code": "other"}  # served name -> its engine on each node

@@ -19,7 +19,7 @@ from tests.support.gateway_lab import GatewayNode, edit_settings, kvtierctl, smg
 from tests.support.real_tier import install_plugin
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 PLUGIN = f"""
     from kvtierd.hookspecs import hookimpl

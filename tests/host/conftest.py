@@ -19,7 +19,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Whichever test comes first waits for root file system, image and packages."""
     for item in items:
         if item.path.is_relative_to(Path(__file__).parent):
-            for mark in (pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(1200)):
+            for mark in (pytest.mark.root, pytest.mark.timeout(1200)):
                 item.add_marker(mark)
 
 

@@ -22,7 +22,7 @@ from tests.support.guest import INSTALLING, ROOT, CannotBootError, Guest, booted
 from tests.support.installed import APT_GET, DEB_ARCH, PAGES, Host, debs
 from tests.support.packages import NEXT_VERSION, OTHER_SETTINGS, with_other_settings
 
-pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 # Asks again and again until a file appears, and writes down how many answers there were and what failed.
 CLIENT = """
     import json, pathlib, sys, time

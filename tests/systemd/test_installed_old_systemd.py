@@ -13,7 +13,6 @@ from tests.support.installed import APT_GET, Host
 
 pytestmark = [
     pytest.mark.root,
-    pytest.mark.slow,
     pytest.mark.timeout(900),
     pytest.mark.skipif(not shutil.which("micromamba"), reason="no micromamba: the packages have no Python"),
 ]

@@ -12,7 +12,7 @@ from tests.support.guest import INSTALLING, CannotBootError, booted
 from tests.support.installed import ENGINE_PORT, Host
 from tests.support.packages import RELEASED_COMMITS, released
 
-pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(params=RELEASED_COMMITS)

@@ -15,7 +15,7 @@ from tests.support.guest import INSTALLING, CannotBootError, booted
 from tests.support.installed import APT_GET, SETTINGS, Host
 from tests.support.packages import released
 
-pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 # Prints a line at the first token, and the stream's last line at its end.
 CLIENT = """
 import json, urllib.request

@@ -10,7 +10,7 @@ import pytest
 from tests.support.guest import INSTALLING, OPEN_HUGEPAGES, CannotBootError, booted
 from tests.support.installed import PAGES, SETTINGS, Host
 
-pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 HOST_PAGES = Path("/sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages")
 AT_BOOT = "open-hugepages.service"
 

@@ -1,17 +1,19 @@
 """The source keeps the conventions of CONTRIBUTING.md, and docs/architecture.md describes it."""
 
+import ast
 import collections
 import re
+import subprocess
 import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/architecture.md").read_text()
+CONTRACTS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
 
 
 def test_the_page_lists_every_package_in_the_order_of_the_import_contract():
-    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    layers = next(c["layers"] for c in contracts if c.get("containers") == ["kvtierd"])
+    layers = next(c["layers"] for c in CONTRACTS if c.get("containers") == ["kvtierd"])
     names = [name for layer in layers for name in layer.split(" | ")]
     packages = [name for name in names if (ROOT / "kvtierd" / name).is_dir()]
     assert re.findall(r"^\| `kvtierd/(\w+)/` \|", PAGE, re.MULTILINE) == packages
@@ -30,3 +32,27 @@ def test_a_class_name_means_one_thing():
             for name in re.findall(r"^class ([A-Z]\w*)", file.read_text(), re.MULTILINE):
                 modules[name].append(str(file.relative_to(ROOT)))
     assert {name: files for name, files in modules.items() if len(files) > 1} == {}
+
+
+def test_every_module_that_calls_itself_pure_is_in_the_contract():
+    (contract,) = (c for c in CONTRACTS if c["name"].startswith("Pure cores"))
+    covered = tuple(f"{name}." for name in contract["source_modules"])
+    pure = []
+    for file in (ROOT / "kvtierd").rglob("*.py"):
+        source = file.read_text()
+        if "Pure" in source and re.search(r"\bPure\b", ast.get_docstring(ast.parse(source)) or ""):
+            pure.append(".".join(file.relative_to(ROOT).parts))
+    assert pure
+    assert [name for name in pure if not name.startswith(covered)] == []
+
+
+def test_nothing_is_imported_from_a_test_file():
+    imports = re.compile(r"^\s*(from|import) (tests\.[\w. ,]*)?\btest_\w+", re.MULTILINE)
+    files = [file for top in ("tests", "plugins", "bench") for file in (ROOT / top).rglob("*.py")]
+    assert [file for file in files if imports.search(file.read_text())] == []
+
+
+def test_make_help_lists_every_target():
+    targets = re.findall(r"^([a-z][\w-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    text = subprocess.run(["make", "help"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    assert re.findall(r"^  (\S+) ", text.partition("What to install")[0], re.MULTILINE) == targets

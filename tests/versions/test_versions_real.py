@@ -21,7 +21,7 @@ from tests.support.demo_node import TEXT, ask, kvtierctl, quiet, units
 from tests.support.waiting import wait_until
 from tests.versions.wheels import RELEASES, directory_of
 
-pytestmark = [pytest.mark.real, pytest.mark.slow]
+pytestmark = [pytest.mark.real]
 FIXTURES = Path(__file__).parents[1] / "fixtures" / "memcache"
 ROUTES = (
     "/health",

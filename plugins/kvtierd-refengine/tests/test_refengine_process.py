@@ -19,6 +19,9 @@ import pytest
 from tests.support.mentions import Mentions
 from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
+pytestmark = pytest.mark.slow
+
+
 Start = Callable[..., "Server"]
 
 

@@ -12,6 +12,9 @@ from hypothesis import strategies as st
 
 from kvtierd.base.secrets.redact import MASK, Redactor, secrets_in
 
+pytestmark = pytest.mark.slow
+
+
 PLANTED = "pl4nted-s3cret"
 redact = Redactor(["kn0wn-by-this-host", "abc"])
 

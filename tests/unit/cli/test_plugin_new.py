@@ -19,6 +19,9 @@ from kvtierd.errors import StateError
 from kvtierd.plugins import load_plugins
 from kvtierd.testing import new_plugin
 
+pytestmark = pytest.mark.slow
+
+
 Run = Callable[..., tuple[int, str, str]]
 
 
@@ -52,7 +55,6 @@ def test_the_skeletons_tests_pass_as_generated_without_an_install(run: Run, tmp_
     assert passed >= 40  # its own and the conformance suite
 
 
-@pytest.mark.slow
 def test_the_skeleton_is_clean_code_without_left_over_marks(run: Run, tmp_path: Path) -> None:
     run("plugin", "new", "x9-long-name", "--dest", tmp_path / "p")
     files = [p for p in (tmp_path / "p").rglob("*") if p.is_file()]

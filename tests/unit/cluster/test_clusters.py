@@ -11,6 +11,9 @@ from kvtierd.errors import ClusterError
 from tests.support.mentions import Mentions
 from tests.unit.cluster.peer_lab import Lab, running
 
+pytestmark = pytest.mark.slow
+
+
 LEASE_SECONDS = 1.0
 
 

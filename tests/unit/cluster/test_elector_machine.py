@@ -7,6 +7,7 @@ import itertools
 import math
 from typing import Any
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -28,6 +29,9 @@ from kvtierd.cluster.election.messages import (
     Probe,
     Send,
 )
+
+pytestmark = pytest.mark.slow
+
 
 NAMES = ("a", "b", "c", "d", "e")
 names = st.sampled_from(NAMES)

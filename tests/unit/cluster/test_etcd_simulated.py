@@ -20,6 +20,9 @@ from kvtierd.errors import ClusterError
 from tests.support.virtual_time import run_virtually
 from tests.unit.cluster.fake_etcd import FakeClient, FakeEtcd
 
+pytestmark = pytest.mark.slow
+
+
 NAMES = ("a", "b", "c")
 SECONDS = 120.0
 RUNS = int(os.environ.get("KVTIERD_SIM_RUNS", "100"))

@@ -11,6 +11,8 @@ from kvtierd.emulator import build
 from kvtierd.emulator.build import LIBRARY_NAMES, EmulatedDriver, driver_directory_name, ensure_driver
 from kvtierd.errors import EmulatorError
 
+pytestmark = pytest.mark.slow
+
 
 def write_compiler(path: Path, script: str) -> str:
     path.write_text(f"#!/bin/sh\n{script}\n")

@@ -34,6 +34,8 @@ from tests.support.endpoint_lab import (
 )
 from tests.support.waiting import PATIENCE_SECONDS
 
+pytestmark = pytest.mark.slow
+
 
 class Rig:
     def __init__(self, folder: Path) -> None:

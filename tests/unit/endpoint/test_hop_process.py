@@ -26,6 +26,9 @@ from tests.support.endpoint_lab import (
 )
 from tests.support.waiting import PATIENCE_SECONDS
 
+pytestmark = pytest.mark.slow
+
+
 MISS = framing.RESULT_NOT_FOUND
 
 

@@ -19,6 +19,8 @@ from kvtierd.memcache import framing
 from tests.support.endpoint_lab import CLUSTER, NEVER_SECONDS, Client, EndpointCluster, Node, answer_of, exist
 from tests.support.waiting import PATIENCE_SECONDS
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[EndpointCluster]:

@@ -36,6 +36,9 @@ from tests.support.endpoint_lab import (
 )
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 MISS = framing.RESULT_NOT_FOUND
 
 

@@ -11,6 +11,9 @@ from kvtierd.engines.hangs import processes as engine_processes
 from kvtierd.engines.hangs.processes import MAX_DUMPS, EngineProcesses
 from kvtierd.plan.model import UnitSpec
 
+pytestmark = pytest.mark.slow
+
+
 SPEC = UnitSpec(id="kvtier-engine-e", kind="engine", name="e", argv=("engine",))
 PROGRAM = "def stuck_here():\n print(flush=True); input(); print(flush=True)\n while True: pass\nstuck_here()"
 

@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from kvpack.contents import EXAMPLE_DROP_INS, SYSTEM
+from kvpack.contents import SYSTEM
 
 ROOT = Path(__file__).parents[3]
 SYSTEMD = ROOT / "systemd"
@@ -172,4 +172,4 @@ def test_systemd_takes_the_users_and_the_directories(tmp_path):
 
 
 def test_every_file_there_is_packaged():
-    assert {p.name for p in SYSTEMD.iterdir()} == {*SYSTEM, *EXAMPLE_DROP_INS}
+    assert {p.name for p in SYSTEMD.iterdir()} == {*SYSTEM}

@@ -29,6 +29,9 @@ from tests.support.mentions import InOrder
 from tests.support.scenes import GIB, NOW, PRESSED, at, engine, host, play, policy, pool, snapshot, verdict
 from tests.unit.policy.sample_pools import SHORT, idle_pool
 
+pytestmark = pytest.mark.slow
+
+
 replace = dataclasses.replace
 SMALL = snapshot(pool=pool(PRESSED))
 HOUR = 3600.0

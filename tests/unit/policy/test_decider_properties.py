@@ -18,6 +18,9 @@ from kvtierd.policy.recorded import read_line, snapshot_line
 from kvtierd.policy.rules import readings
 from tests.support.scenes import GIB, NOW, PRESSED, engine, host, policy, pool, snapshot
 
+pytestmark = pytest.mark.slow
+
+
 replace = dataclasses.replace
 BROKEN = [None, math.nan, math.inf, -1.0, 0.0, 1e30]
 AGES = [0.0, 1.0, 5.0, 29.0, 31.0, 1e6, -100.0, math.nan]

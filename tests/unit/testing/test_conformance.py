@@ -34,6 +34,9 @@ from kvtierd.testing.checks import CHECKS, shape_problems
 from kvtierd.testing.loading import PluginOptions, load_subject
 from tests.support.mentions import Mentions
 
+pytestmark = pytest.mark.slow
+
+
 DRIVERS = load_plugins().drivers
 
 

@@ -16,6 +16,9 @@ from kvtierd.workload.load.runner import LoadSettings
 from kvtierd.workload.load.start import RunRequest
 from tests.support.fake_openai import FakeOpenAi, serving
 
+pytestmark = pytest.mark.slow
+
+
 SETTINGS = """\
 [pool]
 dram = "1GiB"

@@ -19,6 +19,9 @@ from tests.support.fake_openai import FakeOpenAi, serving
 from tests.support.waiting import wait_until
 from tests.unit.workload.load.simulated_time import simulated
 
+pytestmark = pytest.mark.slow
+
+
 QA = [f"question {i} " + "alpha beta gamma " * 5 for i in range(12)]
 
 

@@ -20,6 +20,8 @@ from kvtierd.workload.report.write import write_report
 from tests.support.hostile_text import FEW, HOSTILE, assert_fit_for_people
 from tests.unit.workload.report.sample_runs import COLD, WARM, records, result, run_directory
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_speed_up_with_hits():
     cold, warm = rows_of([COLD, WARM])
