@@ -28,7 +28,10 @@ _USED_BY = ".used-by-"
 
 def shm_dir_for(root: Path) -> Path:
     """The path on the host that units launched with this root see as /dev/shm."""
-    owner = root / MEMORY_OF if _shares_memory(root) else root
+    return _name_for(root / MEMORY_OF if _shares_memory(root) else root)
+
+
+def _name_for(owner: Path) -> Path:
     return SHM / f"kvtierd-emulation-{_digest(owner)}"
 
 
@@ -87,15 +90,19 @@ def cleanup(root: Path) -> None:
     Call it when no unit of this root runs any more: a running pool keeps its memory but new units would not
     find it. The memory of a cluster goes with its last host.
     """
+    _remove(_name_for(root))  # a host that has joined a cluster still has its own from before
+    mark = _user_mark(root)
+    if mark is None:
+        return
+    with contextlib.suppress(OSError):
+        mark.rmdir()
+    if not any(mark.parent.glob(f"{_USED_BY}*")):
+        _remove(mark.parent)
+
+
+def _remove(name: Path) -> None:
     import shutil  # here, since it would slow every launch down
 
-    name = shm_dir_for(root)
-    if mark := _user_mark(root):
-        shutil.rmtree(mark, ignore_errors=True)
-        if any(name.glob(f"{_USED_BY}*")):
-            return
-    elif _shares_memory(root):
-        return  # it is another root's
     directory = _follow_own_link(name)
     shutil.rmtree(directory, ignore_errors=True)  # which leaves a stranger's link alone
     if directory != name:

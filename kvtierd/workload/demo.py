@@ -23,7 +23,7 @@ from kvtierd.base.events import NO_PLAN_EVENT
 from kvtierd.base.wording import state_sentence
 from kvtierd.control.client import CALL_SECONDS, ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.emulator.memory import MEMORY_OF, cleanup
+from kvtierd.emulator.memory import cleanup
 from kvtierd.errors import KvtierError
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.shim.backend import ShimBackend
@@ -269,15 +269,8 @@ class DemoNode:
             # Before the files go: a unit that was just being started would make them again.
             if self._orphans is not None:
                 self._orphans.end_all()
-            _remove_pool_files(self.directory / "run" / "emulation")
+            cleanup(self.directory / "run" / "emulation")
             shutil.rmtree(self.directory, ignore_errors=True)
-
-
-def _remove_pool_files(root: Path) -> None:
-    """A node that has joined a cluster has the cluster's memory, and its own from before."""
-    cleanup(root)
-    (root / MEMORY_OF).unlink(missing_ok=True)
-    cleanup(root)
 
 
 async def _kill_leftovers(directory: Path, kind: str) -> None:

@@ -15,9 +15,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 
+from kvtierd.base.liveness import is_running
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import KvtierError
 from kvtierd.units import procfs
@@ -190,7 +190,7 @@ def test_its_output_goes_on_and_it_can_be_stopped(node: Upgraded) -> None:
     assert "told to stop by SIGTERM" in "".join(
         [line.text for line in node.client.logs(ENGINE, lines=50)][len(begin) :]
     )
-    assert not psutil.pid_exists(node.runs[ENGINE]["pid"])
+    assert not is_running(node.runs[ENGINE]["pid"])
 
 
 def test_a_node_of_0_2_0_with_a_gateway() -> None:

@@ -83,3 +83,13 @@ def test_a_root_that_was_deleted_by_hand_works_again(tmp_path, free):
     make(tmp_path / "root")
     shutil.rmtree(tmp_path / "root")
     assert make(tmp_path / "root") == "root"
+
+
+def test_a_host_that_has_joined_a_cluster_leaves_neither_memory(tmp_path, free):
+    root = tmp_path / "root"
+    make(root)
+    share_memory(root, "cluster")
+    make(root)
+    assert len(list((tmp_path / "shm").iterdir())) == 2
+    cleanup(root)
+    assert list(tmp_path.glob("*/kvtierd-emulation-*")) == []
