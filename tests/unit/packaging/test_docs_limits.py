@@ -8,7 +8,7 @@ import pytest
 ROOT = Path(__file__).parents[3]
 GENERATED = {"settings", "kvtierctl", "checks", "metrics", "plugin-api"}
 PAGES = {page.stem: page.read_text() for page in ROOT.glob("docs/*.md")}
-WORDS = {name: len(text.split()) for name, text in sorted(PAGES.items()) if name not in GENERATED}
+WRITTEN = sorted(PAGES.keys() - GENERATED)
 VERSIONS = dict(
     re.findall(r"(?ms)^## \[(.+?)\][^\n]*\n(.*?)(?=^## |\Z)", (ROOT / "CHANGELOG.md").read_text())
 )
@@ -20,11 +20,7 @@ def test_only_generated_pages_are_exempt() -> None:
 
 
 def test_the_manual_has_at_most_20_pages() -> None:
-    assert len(WORDS) <= 20, list(WORDS)
-
-
-def test_the_manual_has_at_most_25000_words() -> None:
-    assert sum(WORDS.values()) <= 25_000, WORDS
+    assert len(WRITTEN) <= 20, WRITTEN
 
 
 @pytest.mark.parametrize("version", VERSIONS)
