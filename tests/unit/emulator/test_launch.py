@@ -182,6 +182,7 @@ def test_an_ordinary_user_gets_the_same(prepared: bool, ascend_home: Path) -> No
         assert (base / "root/log/memcache_hybrid/a.log").read_text() == "mine"
     finally:
         cleanup(base / "root")
+        shm_dir_for(base / "root").unlink(missing_ok=True)  # cleanup does not follow the link of another user
         shutil.rmtree(base)
 
 
