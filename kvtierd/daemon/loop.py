@@ -7,18 +7,15 @@ compares the plan with what runs and starts the work that follows. A fault of th
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import signal
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-
-import structlog
 
 from kvtierd import __version__
 from kvtierd.base.events import EventLog
-from kvtierd.base.tasks import Background, seconds_to_tick, sleep_to_tick
+from kvtierd.base.tasks import Background, repeat, seconds_to_tick, suppressed, surviving
 from kvtierd.base.wording import counted
 from kvtierd.cluster.certificates.identity import own_name
 from kvtierd.cluster.coordination import facts_of, make_coordination
@@ -86,8 +83,6 @@ from kvtierd.units.supervisor import Supervisor
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitEvent, UnitView
 
-log = structlog.get_logger(__name__)
-
 ROUND_SECONDS = 1.0  # in steady state; a change of a unit wakes the loop at once
 BUSY_ROUND_SECONDS = 0.5  # while a unit or the tier is changing
 RECOVERY_ROUND_SECONDS = 0.1  # while clients are held up because the MetaService died
@@ -134,9 +129,8 @@ class NodeDaemon:
         self._observer = observer = Observer(self._sources.sources(), state_dir=node.state)
         self._ssd = SsdMonitor(node, self._applier, pool, observer.current)
         self._actions = NodeActions(node, self._applier, pool, l3, lambda: observer.snapshot)
-        self._controller: PolicyController | None = (
-            None  # its journal needs the node's name from the first plan
-        )
+        # Built after the first plan, because its journal needs the node's name.
+        self._controller: PolicyController | None = None
 
         self._operations = UnitOperations(node, pool, gateway, engines.scraper, self._whole)
         self._restarter = Restarter(node, pool, gateway, self._operations)
@@ -244,7 +238,7 @@ class NodeDaemon:
             f"kvtierd {__version__} started, {counted(len(adopted), 'running unit')} found",
         )
         service.ready()
-        self._tasks.start("watch files", self._watch_files())
+        self._watch_files()
         if not node.witness:
             # In the background: a hung npu-smi must block neither the watchdog nor supervision.
             self._tasks.start("plan", self._plan())
@@ -268,22 +262,27 @@ class NodeDaemon:
         self._gates.start_checks.begin()
         await self._record_validated()
         self._tasks.start("trim the heap", keep_heap_trimmed())
-        self._tasks.start("prune logs", self._keep_logs_pruned())
+        self._keep_logs_pruned()
         await self._replanner.run()
 
-    async def _keep_logs_pruned(self) -> None:
-        while True:
-            units = self.node.plan.units if self.node.plan is not None else ()
-            for root in {unit.namespace for unit in units if unit.kind == "pool" or unit.uses_pool}:
-                await asyncio.to_thread(traces.prune_traces, root)
-            await asyncio.to_thread(homes.trim_logs, self.node.settings.paths.state)
-            await sleep_to_tick(traces.PRUNE_SECONDS)
+    def _repeat(self, name: str, period_seconds: float, work: Callable[[], Awaitable[object]]) -> None:
+        self._tasks.start(name, repeat(name, period_seconds, work))
 
-    async def _watch_files(self) -> None:
-        while True:
-            await sleep_to_tick(FILES_SECONDS)
-            await self._storage.check()
-            await self._settings_watch.refresh()
+    def _watch_files(self) -> None:
+        self._repeat("watch the free space", FILES_SECONDS, self._storage.check)
+        self._repeat("watch the settings file", FILES_SECONDS, self._settings_watch.refresh)
+
+    def _keep_logs_pruned(self) -> None:
+        self._repeat("prune MemCache's traces", traces.PRUNE_SECONDS, self._prune_traces)
+        self._repeat("trim the units' logs", traces.PRUNE_SECONDS, self._trim_logs)
+
+    async def _prune_traces(self) -> None:
+        units = self.node.plan.units if self.node.plan is not None else ()
+        for root in {unit.namespace for unit in units if unit.kind == "pool" or unit.uses_pool}:
+            await asyncio.to_thread(traces.prune_traces, root)
+
+    async def _trim_logs(self) -> None:
+        await asyncio.to_thread(homes.trim_logs, self.node.settings.paths.state)
 
     async def _record_validated(self) -> None:
         await asyncio.to_thread(record_validated, self.node.settings_file, self.node.runtime)
@@ -305,7 +304,7 @@ class NodeDaemon:
     async def _reload_by_signal(self, service: ServiceManager) -> None:
         service.reloading(time.monotonic())
         try:
-            with contextlib.suppress(KvtierError):  # it is in the events and in status
+            with suppressed("reload the settings", KvtierError):  # it is in the events and in status
                 await self._reload(False)
         finally:
             service.ready()
@@ -313,8 +312,8 @@ class NodeDaemon:
     async def _shut_down(self, server: ControlServer) -> None:
         node = self.node
         if node.settings.daemon.stop_units_on_exit and node.planned:
-            looping = asyncio.create_task(self._loop_while_stopping())
-            with contextlib.suppress(KvtierError):
+            looping = self._tasks.start("supervise while stopping", self._loop_while_stopping())
+            with suppressed("stop all units", KvtierError):
                 await self._operations.stop_all(STOP_ALL_SECONDS, persist=False)
             looping.cancel()
         self._restarter.cancel()
@@ -341,23 +340,27 @@ class NodeDaemon:
 
     async def _loop_while_stopping(self) -> None:
         while True:
-            await self._round()
+            await self._try_round()
             await asyncio.sleep(RECOVERY_ROUND_SECONDS)
 
     # -- the loop
 
     async def _loop(self, service: ServiceManager) -> None:
         while not self._stopping.is_set():
-            try:
-                await self._round()
-            except Exception:
-                # A bug must not end supervision; if every round fails, the watchdog restarts the daemon.
-                log.exception("round.failed")
-                await asyncio.sleep(BUSY_ROUND_SECONDS)
+            if await self._try_round():
+                service.alive()  # so if every round fails, the watchdog restarts the daemon
             else:
-                service.alive()
+                await asyncio.sleep(BUSY_ROUND_SECONDS)
             service.status(self._status_line())
             await self.node.supervisor.wait(min(self._pause_seconds(), service.ping_seconds))
+
+    async def _try_round(self) -> bool:
+        """Returns whether the round succeeded. A bug in it must not end supervision."""
+        succeeded = False
+        with surviving("supervise the node"):
+            await self._round()
+            succeeded = True
+        return succeeded
 
     async def _round(self) -> None:
         plan = self.node.plan

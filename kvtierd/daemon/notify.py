@@ -14,8 +14,11 @@ import sdnotify
 import structlog
 
 from kvtierd.base.readable import readable, readable_lines
+from kvtierd.base.secrets.redact import redact
 
 LogFormat = Literal["auto", "json", "console"]
+# What every record of the standard library has. Its other attributes come from ``extra``.
+_RECORD_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 
 
 def configure_logging(level: str, form: LogFormat) -> None:
@@ -25,22 +28,47 @@ def configure_logging(level: str, form: LogFormat) -> None:
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
         structlog.processors.format_exc_info,
+        _mask_traceback,
     ]
     if not os.environ.get("JOURNAL_STREAM"):
         processors.append(structlog.processors.TimeStamper(fmt="iso", utc=True))
     if console:
         processors.append(_readable)
-    processors.append(
-        structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty())
-        if console
-        else structlog.processors.JSONRenderer(sort_keys=True)
-    )
+        processors.append(structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty()))
+    else:
+        processors.append(structlog.processors.JSONRenderer(sort_keys=True))
+    level_number = getattr(logging, level.upper())
     structlog.configure(
         processors=processors,
-        wrapper_class=structlog.make_filtering_bound_logger(getattr(logging, level.upper())),
+        wrapper_class=structlog.make_filtering_bound_logger(level_number),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),
         cache_logger_on_first_use=True,
     )
+    # Other libraries log each request and connection below the level of a warning.
+    logging.basicConfig(handlers=[_ToStructlog()], level=max(level_number, logging.WARNING), force=True)
+    logging.getLogger("kvtierd").setLevel(level_number)
+
+
+class _ToStructlog(logging.Handler):
+    """Passes the standard library's records on to structlog, with secrets masked.
+
+    A record's ``extra`` becomes its fields. An ``event`` among them takes the place of its message.
+    """
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            fields = {name: value for name, value in vars(record).items() if name not in _RECORD_ATTRIBUTES}
+            fields.setdefault("event", record.getMessage())
+            fields["logger"] = record.name
+            structlog.get_logger().log(record.levelno, exc_info=record.exc_info, **redact(fields))
+        except Exception:  # noqa: BLE001 - a log call must not fail in the code that made it
+            self.handleError(record)
+
+
+def _mask_traceback(_: object, __: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
+    if "exception" in event:
+        event["exception"] = redact(event["exception"])
+    return event
 
 
 def _readable(_: object, __: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 
+import structlog
+
 from kvtierd.base.tasks import wait_until
 from kvtierd.emulator.memory import cleanup as cleanup_emulation
 from kvtierd.engines.drain import Drained, drain
@@ -18,6 +20,8 @@ from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.pool.link import PoolLink
 from kvtierd.units.unit_state import UnitState
+
+log = structlog.get_logger(__name__)
 
 POLL_SECONDS = 0.05
 
@@ -46,6 +50,7 @@ class UnitOperations:
 
     def restart(self, unit_id: str, *, force: bool) -> Restart:
         """Queues an operator's restart. Parts on other nodes that are stopped or have failed start too."""
+        log.debug("restart.requested", unit=unit_id, requester="operator", force=force)
         self._whole.order(unit_id, "start")
         return self._node.queue_restart(
             Restart(unit_id, "operator", "kvtierctl restart", drain=False, force=force)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 
+import structlog
+
 from kvtierd.base.tasks import Background
 from kvtierd.base.wording import state_sentence
 from kvtierd.daemon.operations import UnitOperations
@@ -15,6 +17,8 @@ from kvtierd.node.restart_queue import AUTOMATIC, Restart, others_in_group
 from kvtierd.node.state import Node
 from kvtierd.policy.controller import PolicyController
 from kvtierd.pool.link import PoolLink
+
+log = structlog.get_logger(__name__)
 
 EVENT_KINDS = {"recovery": "cluster.client-rolled", "policy": "policy.roll"}
 # Why a unit stops. The cause itself has its event already, and kvtierctl why shows it.
@@ -52,7 +56,8 @@ class Restarter:
             if kind := EVENT_KINDS.get(restart.requester):
                 cause = "" if restart.requester == "policy" else f": {restart.reason}"  # policy.acts has it
                 node.events.add("warning", kind, f"its restart begins{cause}", unit=restart.unit)
-            self._tasks.start("restart a unit", self._restart(restart))
+            log.debug("restart.begins", unit=restart.unit, requester=restart.requester, reason=restart.reason)
+            self._tasks.start(f"restart {restart.unit}", self._restart(restart))
         for restart in pending:
             if restart.state == "failed":
                 node.events.add("warning", "engine.restart-failed", restart.detail, unit=restart.unit)
@@ -68,15 +73,21 @@ class Restarter:
             view = node.view(unit)
             started = view is not None and view.started
             if restart.drain and (started or self._gateway.is_listed(unit)):
+                log.debug("restart.draining", unit=unit, deadline_seconds=DRAIN_SECONDS)
                 outcome = await self._operations.drain(unit, DRAIN_SECONDS)
                 node.events.add("info", "engine.drained", f"rolling restart: {outcome.describe()}", unit=unit)
+                # The drain takes time, in which another engine of its group can fail.
                 if not node.restarts.may_stop(restart):
+                    log.debug("restart.held-back", unit=unit, why=restart.detail)
                     return
             self._warn_if_last(unit)
             async with self._in_order:
+                log.debug("restart.quiescing", unit=unit)
                 await self._pool.quiesce(unit)
+                # A stop during these waits drops the restart, which must not start the unit again.
                 if restart.state == "running":
                     reason = STOP_REASONS.get(restart.requester, restart.reason)
+                    log.debug("restart.stopping", unit=unit, reason=reason)
                     node.supervisor.request_restart(unit, reason, automatic=restart.requester in AUTOMATIC)
         except KvtierError as error:
             restart.end("failed", error.message)

@@ -6,6 +6,9 @@ import dataclasses
 import time
 from collections.abc import Callable, Sequence
 
+from kvtierd.base.secrets.redact import redact
+from kvtierd.base.tasks import repeated_failures
+from kvtierd.base.wording import counted
 from kvtierd.daemon.gates import Gates
 from kvtierd.daemon.report import NodeState, partly_stopped, tier_messages, unit_problems
 from kvtierd.daemon.storage import StorageWatch
@@ -22,6 +25,9 @@ from kvtierd.plan.upgrade import upgrade_notes
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.ssd.report import ssd_problems
 from kvtierd.units.views import UnitView
+
+MAX_FAILING_TASKS = 5
+MAX_ERROR_CHARS = 200
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -83,27 +89,30 @@ class StatusCollector:
         """All problems of the node, worst first."""
         node = self.node
         plan = self.node.plan
-        found = [node.plan_problem]
+        problems = [node.plan_problem]
         if plan is None and not node.plan_problem and not node.witness:
-            found.append("no plan is in force yet: the first one is being made")
-        found.append(self.backend_note)
+            problems.append("no plan is in force yet: the first one is being made")
+        problems.append(self.backend_note)
         if plan is not None:
-            found += plan.left_out.values()
-            found += plan.ssd.problems() if plan.ssd else ()
-        found += unit_problems(views)
-        found += partly_stopped([v for v in views if not node.supervisor.is_suspended(v.id)])
-        found += [f"the restart of {r.unit} waits: {r.detail}" for r in node.restarts.held_up()]
-        found += self.gates.problems()
-        found += node.hugepages.problem.splitlines()[:1]
-        found += node.membership.problems()
-        found += self.gateway.problems()
-        found.append(self.exporter_problem())
+            problems += plan.left_out.values()
+            problems += plan.ssd.problems() if plan.ssd else ()
+        problems += unit_problems(views)
+        problems += partly_stopped([v for v in views if not node.supervisor.is_suspended(v.id)])
+        problems += [f"the restart of {r.unit} waits: {r.detail}" for r in node.restarts.held_up()]
+        problems += self.gates.problems()
+        problems += node.hugepages.problem.splitlines()[:1]
+        problems += node.membership.problems()
+        problems += self.gateway.problems()
+        problems.append(self.exporter_problem())
         if node.paused is not None:
-            found.append(f"paused by an operator{': ' if node.paused else ''}{node.paused}; kvtierctl resume")
-        found += self.pool.problems(views)
-        found += self.engines.problems()
-        found += self.storage.problems()
-        return [text for text in found if text]
+            problems.append(
+                f"paused by an operator{': ' if node.paused else ''}{node.paused}; kvtierctl resume"
+            )
+        problems += self.pool.problems(views)
+        problems += self.engines.problems()
+        problems += self.storage.problems()
+        problems += _task_problems()
+        return [text for text in problems if text]
 
     def _notes(self) -> list[str]:
         """What an operator should know although nothing is wrong."""
@@ -117,3 +126,19 @@ class StatusCollector:
         notes += pending_notes(plan.pool, older_peers=has_older_peers(self.node))
         notes += upgrade_notes(plan, self.node.supervisor.running_digests())
         return [*notes, *self.keys.notes, *filter(None, [self.gates.pool_memory.note])]
+
+
+def _task_problems() -> list[str]:
+    """Describes the daemon's background work that keeps failing."""
+    failures = repeated_failures()
+    problems = []
+    for failure in failures[:MAX_FAILING_TASKS]:
+        error = redact(failure.error)[:MAX_ERROR_CHARS]  # masked first: a cut secret may not be recognised
+        problems.append(
+            f'the task "{failure.name}" has failed {failure.count} times in a row ({error});'
+            " look for task.failed in kvtierd's log, and if the host is not the cause,"
+            " report it with kvtierctl support-bundle"
+        )
+    if unlisted := failures[MAX_FAILING_TASKS:]:
+        problems.append(f"kvtierd's log names {counted(len(unlisted), 'more failing task')}")
+    return problems

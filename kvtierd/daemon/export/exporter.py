@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import ipaddress
 import time
 from collections.abc import Callable
@@ -10,6 +9,7 @@ from typing import Final, NamedTuple, Self
 
 from aiohttp import web
 
+from kvtierd.base.tasks import surviving
 from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.families import encode, metric_families
 from kvtierd.daemon.export.http_server import HttpServer
@@ -147,8 +147,9 @@ class Exporter:
         """
         if self._tls is not None:
             self._tls.renew()
-        with contextlib.suppress(Exception):  # the history is only displayed
-            if (snapshot := snapshot or self._get_state().snapshot) is not None:
+        with surviving("record the status page's history"):
+            snapshot = snapshot or self._get_state().snapshot
+            if snapshot is not None:
                 self.history.add(snapshot)
 
     def _metrics(self, request: web.BaseRequest) -> web.Response:

@@ -63,6 +63,7 @@ def test_any_text_is_fit_for_people_and_shown_the_same_way_twice(text):
 def logged(monkeypatch):
     """What a call of the logger writes, in one of the daemon's two formats."""
     before = structlog.get_config()
+    monkeypatch.setattr("logging.root.handlers", [])
 
     def write(form, text):
         monkeypatch.setattr(

@@ -1,0 +1,114 @@
+"""What fails in the daemon's background is in its log at once, and in its status when it repeats."""
+
+import asyncio
+import io
+import json
+import logging
+from unittest import mock
+
+import pytest
+import structlog
+
+from kvtierd.base import tasks
+from kvtierd.daemon import loop
+from kvtierd.daemon.notify import configure_logging
+from kvtierd.daemon.status import MAX_FAILING_TASKS
+from kvtierd.settings import Settings
+from kvtierd.units.choice import Choice
+from tests.support.mentions import InOrder
+
+SECRET = "hunter2hunter2"
+
+
+@pytest.fixture
+def log_lines(monkeypatch):
+    """Returns what the daemon's log holds at debug level."""
+    before = structlog.get_config()
+    stream = io.StringIO()
+    with mock.patch("sys.stderr", stream):
+        monkeypatch.setattr(logging.root, "handlers", [])
+        configure_logging("debug", "json")
+    structlog.configure(cache_logger_on_first_use=False)
+    yield lambda: [json.loads(line) for line in stream.getvalue().splitlines()]
+    structlog.configure(**before)
+    logging.getLogger("kvtierd").setLevel(logging.NOTSET)
+
+
+@pytest.fixture
+async def daemon(tmp_path, monkeypatch):
+    monkeypatch.setattr(tasks, "_failures", {})
+    paths = dict.fromkeys(("state", "runtime", "logs"), str(tmp_path))
+    backend = mock.Mock()
+    backend.name = "shim"
+    settings = Settings(pool={"dram": 1 << 30}, paths=paths)
+    daemon = loop.NodeDaemon(tmp_path / "kvtierd.toml", settings, Choice(backend, ""))
+    yield daemon
+    await daemon._tasks.close()
+
+
+async def task_problems(daemon):
+    reply = await daemon._handlers["Status"]()
+    return [problem for problem in reply.problems if " task" in problem]
+
+
+@pytest.mark.parametrize("work", ["StorageWatch.check", "NodeDaemon._prune_traces", "NodeDaemon._trim_logs"])
+async def test_a_loop_goes_on_and_is_a_problem_while_it_fails(daemon, log_lines, monkeypatch, work):
+    rounds = asyncio.Queue()
+
+    async def wait_for_outcome(_):
+        outcome = asyncio.Future()
+        rounds.put_nowait(outcome)
+        await outcome
+
+    monkeypatch.setattr(f"kvtierd.daemon.loop.{work}", wait_for_outcome)
+    monkeypatch.setattr(loop, "FILES_SECONDS", 0.01)
+    monkeypatch.setattr(loop.traces, "PRUNE_SECONDS", 0.01)
+    daemon._watch_files()
+    daemon._keep_logs_pruned()
+
+    first = await rounds.get()
+    first.set_exception(ValueError(f"api_key={SECRET}"))
+    second = await rounds.get()
+    (line,) = [line for line in log_lines() if line["level"] != "debug"]
+    assert line["event"] == "task.failed"
+    assert line["exception"] == InOrder("Traceback", "ValueError: api_key=***")
+    assert SECRET not in str(line)
+    assert await task_problems(daemon) == []
+
+    second.set_exception(ValueError(f"api_key={SECRET}"))
+    third = await rounds.get()
+    assert await task_problems(daemon) == [InOrder(line["task"], "2 times", "api_key=***", "support-bundle")]
+
+    third.set_result(None)
+    await rounds.get()
+    assert await task_problems(daemon) == []
+
+
+async def test_a_failed_round_of_supervision_is_survived(daemon):
+    daemon._round = mock.AsyncMock(side_effect=[ValueError(), ValueError(), None])
+    assert not await daemon._try_round()
+    assert not await daemon._try_round()
+    assert await task_problems(daemon) == [InOrder("supervise", "ValueError")]
+    assert await daemon._try_round()
+
+
+async def test_the_problems_are_bounded(daemon, log_lines):
+    for number in [*range(20)] * 2:
+        with tasks.surviving(f"work {number}"):
+            raise ValueError("long " * 500)
+    problems = await task_problems(daemon)
+    assert len(problems) == MAX_FAILING_TASKS + 1
+    assert max(map(len, problems)) < 500
+
+
+async def test_libraries_log_errors_as_one_line_and_no_details(log_lines):
+    logging.getLogger("grpc").debug("a poll")
+    logging.getLogger("aiohttp.access").info("a request")
+    asyncio.get_running_loop().call_exception_handler({"message": "100%\nlost", "exception": KeyError("x")})
+    with tasks.suppressed("ask a peer", OSError):
+        raise OSError("it is down")
+    of_asyncio, of_kvtierd = log_lines()
+    assert of_asyncio["logger"] == "asyncio"
+    assert "KeyError" in of_asyncio["exception"]
+    assert of_kvtierd["event"] == "error.suppressed"
+    assert of_kvtierd["what"] == "ask a peer"
