@@ -74,6 +74,8 @@ def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) 
     parts += _benefit_lines(reply.benefits if serves else (), in_full=in_full)
     parts += [styled(line, style="cyan") for line in _decisions(reply)]
     parts += [styled(f"note: {note}", style="yellow") for note in reply.notes]
+    if in_full:
+        parts += [styled(f"ignored figure: {text}", style="yellow") for text in reply.ignored_figures]
     parts += [styled(f"! {problem}", style="bold red") for problem in reply.problems]
     return parts[:-1] if parts[-1] == "" else parts
 
@@ -190,7 +192,7 @@ def _units(reply: pb.StatusReply, summed_up: Collection[str]) -> FittedTable:
         since = max((each.since for each in units if each.HasField("since")), default=None)
         table.add_row(
             unit.id if alone else counted(len(units), _KIND_NOUNS[unit.kind]),
-            state_cell("standby" if unit.reason.startswith("standby: ") else unit.state),
+            state_cell("standby" if _is_on_standby(unit) else unit.state),
             str(unit.pid) if alone and unit.HasField("pid") else "-",
             "-" if since is None else format_duration(max(0.0, reply.at - since)),
             str(sum(u.automatic_restarts if u.HasField("automatic_restarts") else u.restarts for u in units)),
@@ -199,6 +201,12 @@ def _units(reply: pb.StatusReply, summed_up: Collection[str]) -> FittedTable:
         for part in unit.other_parts if alone else ():
             table.add_row(f"  on {part.node}", state_cell(part.state), "-", "-", "-", part.reason)
     return table
+
+
+def _is_on_standby(unit: pb.Unit) -> bool:
+    if unit.HasField("suspended"):
+        return unit.suspended
+    return unit.reason.startswith("standby: ")  # up to 0.3.0, a daemon says it only in words
 
 
 def _why(unit: pb.Unit) -> str:

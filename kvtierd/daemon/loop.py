@@ -134,6 +134,7 @@ class NodeDaemon:
 
         self._operations = UnitOperations(node, pool, gateway, engines.scraper, self._whole)
         self._restarter = Restarter(node, pool, gateway, self._operations)
+        policy = PolicyVerbs(self.node, self._gateway, lambda: self._controller)
         status = StatusCollector(
             node,
             pool,
@@ -147,13 +148,15 @@ class NodeDaemon:
             self._settings_watch,
             choice.note,
             self._exporter_problem,
+            self._whole,
+            policy.decisions,
         )
         cluster = ClusterVerbs(node, pool, mastership, self._switchover)
         self._cluster_status = ClusterStatusVerbs(status, cluster.peers)
         self._metrics_server = MetricsServer(
             node, status.read, lambda: observer.snapshot, self._action_counts, self._surroundings
         )
-        self._handlers = handlers_of(*self._make_verbs(status, cluster, l3), self._cluster_status)
+        self._handlers = handlers_of(*self._make_verbs(status, cluster, policy, l3), self._cluster_status)
         self._stopping = asyncio.Event()
         self._tasks = Background()
 
@@ -189,9 +192,8 @@ class NodeDaemon:
         )
 
     def _make_verbs(
-        self, status: StatusCollector, cluster: ClusterVerbs, l3: L3Control
+        self, status: StatusCollector, cluster: ClusterVerbs, policy: PolicyVerbs, l3: L3Control
     ) -> tuple[object, ...]:
-        policy = PolicyVerbs(self.node, self._gateway, lambda: self._controller)
         units = NodeVerbs(
             self.node,
             status=status,
@@ -199,8 +201,6 @@ class NodeDaemon:
             gateway=self._gateway,
             operations=self._operations,
             l3=l3,
-            whole=self._whole,
-            policy=policy,
             reload=self._reload,
             preview=self._applier.preview,
         )
@@ -404,7 +404,7 @@ class NodeDaemon:
         return self._controller.counts if self._controller is not None else {}
 
     def _surroundings(self) -> Surroundings:
-        return Surroundings(self._gateway.status(), self._cluster_status.recent())
+        return Surroundings(self._cluster_status.recent())
 
     def _exporter_problem(self) -> str:
         return self._metrics_server.problem

@@ -1,17 +1,19 @@
-"""Builds the control service's status reply from the node's state. Pure."""
+"""Builds the node's status, which kvtierctl, /status.json and the status page show. Pure."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from kvtierd import __version__
 from kvtierd.base.wording import listed
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.cluster.peers.facts import PartRun
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.engines.benefit.report import benefit_reports
 from kvtierd.node.carry_out import HugepageState
-from kvtierd.observe.snapshot import Snapshot, sum_known
+from kvtierd.observe.curve import PoolCurve
+from kvtierd.observe.snapshot import DiskSnapshot, Snapshot, sum_known
 from kvtierd.plan.model import NodePlan
 from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.machine import TierView
@@ -20,9 +22,18 @@ from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 MAX_LAST_LINES = 5
-_LOCATIONS = {"L1": "engine (HBM)", "L2": "engine (host DRAM)", "L3": "pool (DRAM)"}
+TIER_LOCATIONS = {"L1": "engine (HBM)", "L2": "engine (host DRAM)", "L3": "pool (DRAM)", "L4": "pool (SSD)"}
 _POOL_STATES = {"joinable": "ready", "down": "down"}
 _KIND_ORDER = {"endpoint": 0, "meta": 1, "pool": 2, "engine": 3, "gateway": 4}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Decisions:
+    """What the policy did last, and what it could do next."""
+
+    dry_run: bool = False
+    last: pb.Decision | None = None
+    next_possible: pb.Decision | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -34,6 +45,7 @@ class NodeState:
     remarks: Mapping[str, str]  # unit -> what an operator did to it
     tier: TierView
     tiers: Sequence[pb.Tier]
+    snapshot: Snapshot
     endpoint: EndpointStatus | None
     hugepages: HugepageState
     problems: Sequence[str]
@@ -43,16 +55,22 @@ class NodeState:
     now_unix_seconds: float
     notes: Sequence[str] = ()
     automatic_restarts: Mapping[str, int] = dataclasses.field(default_factory=dict)
+    suspended_units: Collection[str] = ()
+    other_parts: Mapping[str, Mapping[str, PartRun | None]] = dataclasses.field(default_factory=dict)
+    pending_restarts: Collection[str] = ()
+    planned: bool = True  # the first attempt to plan is over
+    decisions: Decisions = Decisions()
+    gateway: pb.Gateway | None = None
 
 
-def unit_message(view: UnitView, remark: str = "", automatic_restarts: int | None = None) -> pb.Unit:
-    """One unit as the control service shows it."""
+def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
+    """One unit, with the fields that every reply has."""
     return pb.Unit(
         id=view.id,
         kind=view.kind,
         name=view.name,
         state=view.state,
-        reason=view.reason or "",
+        reason=_valid_utf8(view.reason or ""),
         pid=view.pid,
         since=view.since_unix_seconds,
         restarts=view.restarts,
@@ -61,8 +79,21 @@ def unit_message(view: UnitView, remark: str = "", automatic_restarts: int | Non
         stale=view.stale,
         last_exit=view.last_exit.describe() if view.last_exit else "",
         remark=remark,
-        automatic_restarts=automatic_restarts,
     )
+
+
+def _unit_in_status(view: UnitView, state: NodeState) -> pb.Unit:
+    """One unit, with the fields that only the status has."""
+    unit = unit_message(view, state.remarks.get(view.id, ""))
+    unit.automatic_restarts = state.automatic_restarts.get(view.id, 0)
+    unit.suspended = view.state is UnitState.STOPPED and view.id in state.suspended_units
+    unit.other_parts.extend(part_messages(state.other_parts.get(view.id, {})))
+    return unit
+
+
+def _valid_utf8(text: str) -> str:
+    """Escapes what protobuf refuses, such as the undecodable bytes of a file name."""
+    return text.encode(errors="backslashreplace").decode()
 
 
 def part_messages(others: Mapping[str, PartRun | None]) -> list[pb.OtherPart]:
@@ -90,7 +121,7 @@ def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: flo
         counts = snapshot.since_start(tier)
         tiers[tier] = pb.Tier(
             name=tier,
-            where=_LOCATIONS[tier],
+            where=TIER_LOCATIONS[tier],
             state=_POOL_STATES.get(pool_view.state, "degraded") if tier == "L3" else state,
             reason="; ".join(pool_view.reasons) if tier == "L3" else reason,
             capacity_tokens=capacity_tokens.get(tier),
@@ -106,11 +137,93 @@ def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: flo
             tiers["L3"].MergeFrom(pb.Tier(capacity_bytes=pool.capacity_bytes, used_bytes=pool.used_bytes))
     if not snapshot.has_ssd:
         return list(tiers.values())
-    ssd = pb.Tier(**tier_report(snapshot))
+    ssd = _ssd_tier(snapshot)
     if pool_view.state == "down":
         ssd.state = "down"
         ssd.reason = "the pool is down"
     return [*tiers.values(), ssd]
+
+
+def _ssd_tier(snapshot: Snapshot) -> pb.Tier:
+    report = tier_report(snapshot)
+    summaries = [disk["summary"] for disk in report["disks"]]
+    return pb.Tier(
+        name=report["name"],
+        where=report["where"],
+        state=report["state"],
+        reason=report["reason"],
+        capacity_bytes=report["capacity_bytes"],
+        used_bytes=report["used_bytes"],
+        hit_rate=report["hit_rate"],
+        hit_rate_5m=report["hit_rate_5m"],
+        read_share=report["read_share"],
+        age_seconds=report["age_seconds"],
+        disks=[_disk(disk, summary) for disk, summary in zip(snapshot.disks, summaries, strict=True)],
+    )
+
+
+def _disk(disk: DiskSnapshot, summary: str) -> pb.SsdDevice:
+    return pb.SsdDevice(
+        name=disk.name,
+        unit=disk.unit,
+        size_bytes=disk.size_bytes,
+        off=disk.off,
+        written_bytes=disk.written_bytes,
+        written_bytes_per_day=disk.written_bytes_per_day,
+        measured_seconds=disk.measured_seconds,
+        healthy=disk.healthy,
+        wear_used_percent=disk.wear_used_percent,
+        life_left_days=disk.life_left_days,
+        health_problem=disk.health_problem,
+        summary=summary,
+    )
+
+
+def _benefits(snapshot: Snapshot) -> list[pb.PoolBenefit]:
+    benefits = {engine.unit: engine.benefit for engine in snapshot.engines if engine.benefit is not None}
+    messages = []
+    for report in benefit_reports(snapshot):
+        benefit = benefits[report["unit"]]
+        message = pb.PoolBenefit(
+            unit=report["unit"],
+            summary=report["summary"],
+            advice=report["advice"],
+            verdict=benefit.verdict,
+            reason=benefit.reason,
+            hit_saving_seconds=benefit.hit_saving_seconds,
+            hit_share=benefit.hit_share,
+            net_saving_seconds=benefit.net_saving_seconds,
+            miss_cost_seconds=benefit.miss_cost_seconds,
+            error_seconds=benefit.error_seconds,
+            pairs=benefit.pairs,
+            saved_ratio=benefit.saved_ratio,
+            min_load_tokens=benefit.min_load_tokens,
+            min_load_setting=benefit.min_load_setting,
+        )
+        messages.append(message)
+    return messages
+
+
+def _curve(curve: PoolCurve | None) -> pb.HitRateCurve | None:
+    if curve is None:
+        return None
+    points = [
+        pb.HitRateCurve.Point(
+            factor=point["factor"],
+            pool_bytes=point["pool_bytes"],
+            hit_rate=point["hit_rate"],
+            lower_bound=point["lower_bound"],
+        )
+        for point in curve.report()["points"]
+    ]
+    return pb.HitRateCurve(
+        reason=curve.reason,
+        summary=curve.summary,
+        measured_hit_rate=curve.measured_hit_rate,
+        sampling_rate=curve.sampling_rate,
+        error=curve.error,
+        points=points,
+    )
 
 
 def _engine_state(age_seconds: float | None, fresh_seconds: float) -> tuple[str, str]:
@@ -122,7 +235,9 @@ def _engine_state(age_seconds: float | None, fresh_seconds: float) -> tuple[str,
 
 
 def status_message(state: NodeState) -> pb.StatusReply:
+    """The whole status. Those who show it add nothing to it."""
     plan = state.plan
+    expects_units = bool(plan.units) if plan else not state.planned
     views = sorted(state.views, key=lambda v: (_KIND_ORDER.get(v.kind, 9), v.name))
     return pb.StatusReply(
         node=plan.node if plan else "",
@@ -140,15 +255,22 @@ def status_message(state: NodeState) -> pb.StatusReply:
         version=__version__,
         memcache_version=plan.memcache_version if plan else "",
         tier_state=state.tier.state,
-        tier_reasons=state.tier.reasons,
+        tier_reasons=map(_valid_utf8, state.tier.reasons),
         tiers=state.tiers,
-        units=[
-            unit_message(v, state.remarks.get(v.id, ""), state.automatic_restarts.get(v.id, 0)) for v in views
-        ],
+        units=[_unit_in_status(view, state) for view in views],
+        planning=expects_units and not views,
+        pending_restarts=sorted(state.pending_restarts),
         clients=_clients(state.endpoint, views),
         hugepages=_hugepages(plan, state.hugepages),
-        problems=state.problems,
-        notes=state.notes,
+        problems=map(_valid_utf8, state.problems),
+        notes=map(_valid_utf8, state.notes),
+        ignored_figures=map(_valid_utf8, state.snapshot.problems),
+        dry_run=state.decisions.dry_run,
+        last_decision=state.decisions.last,
+        next_decision=state.decisions.next_possible,
+        gateway=state.gateway,
+        benefits=_benefits(state.snapshot),
+        curve=_curve(state.snapshot.curve),
         endpoint_mode=state.endpoint.mode if state.endpoint else "",
         started=state.started_unix_seconds,
         at=state.now_unix_seconds,

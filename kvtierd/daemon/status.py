@@ -10,10 +10,11 @@ from kvtierd.base.secrets.redact import redact
 from kvtierd.base.tasks import repeated_failures
 from kvtierd.base.wording import counted
 from kvtierd.daemon.gates import Gates
-from kvtierd.daemon.report import NodeState, partly_stopped, tier_messages, unit_problems
+from kvtierd.daemon.report import Decisions, NodeState, partly_stopped, tier_messages, unit_problems
 from kvtierd.daemon.storage import StorageWatch
 from kvtierd.engines.keys import KeyKeeper
 from kvtierd.engines.monitor import EngineMonitor
+from kvtierd.engines.whole import MultiHostEngines
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.ceilings import has_older_peers
 from kvtierd.node.restart_record import RestartRecord
@@ -51,6 +52,8 @@ class StatusCollector:
     settings_watch: SettingsWatch
     backend_note: str
     exporter_problem: Callable[[], str]
+    multi_host: MultiHostEngines
+    decisions: Callable[[], Decisions]
     started_unix_seconds: float = dataclasses.field(default_factory=time.time)
 
     def read(self) -> NodeState:
@@ -62,7 +65,7 @@ class StatusCollector:
         observed = self.observer.current()
         tiers = tier_messages(observed, tier, fresh_seconds=3 * node.settings.observe.interval + 2)
         if not node.settings.has_pool:  # an engine may still have an L3 of its own
-            tiers = [each for each in tiers if each.name != "L3" or each.query_tokens]
+            tiers = [message for message in tiers if message.name != "L3" or message.query_tokens]
         return NodeState(
             plan=node.plan,
             views=views,
@@ -74,6 +77,13 @@ class StatusCollector:
             problems=self._problems(views) + (ssd_problems(observed) if observed.has_ssd else []),
             notes=self._notes(),
             automatic_restarts=self.restart_record.automatic_restarts(),
+            snapshot=observed,
+            suspended_units={view.id for view in views if node.supervisor.is_suspended(view.id)},
+            other_parts={view.id: self.multi_host.others(view.id) for view in views},
+            pending_restarts={restart.unit for restart in node.restarts.requests if restart.pending},
+            planned=node.planned,
+            decisions=self.decisions(),
+            gateway=self.gateway.status(),
             backend=node.backend.name,
             cluster=dataclasses.replace(
                 node.membership.state(),

@@ -183,15 +183,17 @@ async def test_it_shows_tiers_units_history_and_events(tmp_path):
 
 
 async def test_words_of_engines_stay_words(tmp_path):
+    worker = dict.fromkeys(("node", "unit", "model", "role", "state", "reason"), EVIL)
     state = full(
         problems=(EVIL,),
+        notes=(EVIL,),
+        tier=TierView("meta_up", (EVIL,)),
+        gateway=pb.Gateway(workers=[worker]),
         units=(unit("e0", reason=EVIL, state=UnitState.DEGRADED), unit(EVIL)),
         events=(Event(1, UNIX, "error", "unit.failed", EVIL, EVIL),),
     )
-    state = dataclasses.replace(state, tier=dataclasses.replace(state.tier, state="meta_up", reasons=(EVIL,)))
-    worker = dict.fromkeys(("node", "unit", "model", "role", "state", "reason"), EVIL)
     node = {"name": EVIL, "role": "follower", "state": "problems", "problems": [EVIL]}
-    around = Surroundings(pb.Gateway(workers=[worker]), pb.ClusterStatusReply(nodes=[node]))
+    around = Surroundings(pb.ClusterStatusReply(nodes=[node]))
     async with serving(lambda: state, lambda: around) as (_, url), browser(tmp_path) as page:
         await page.open(url)
         await page.until("return document.querySelectorAll('#events tr').length === 1")
@@ -199,6 +201,7 @@ async def test_words_of_engines_stay_words(tmp_path):
         assert await page.run("return document.title") == "kvtierd host-0"
         assert await page.run("return document.images.length") == 0
         assert (await page.texts("#problems li"))[0] == EVIL
+        assert await page.texts("#notes li") == [f"note: {EVIL}"]
         assert [row.count(EVIL) for row in await page.texts("#nodes tr, #workers tr")] == [2, 6]
         assert (await page.run("return document.body.innerText")).count("onerror=") >= 5
         assert await page.complaints() == []
@@ -262,9 +265,11 @@ async def test_a_cluster_in_trouble_with_two_models(tmp_path, width):
         ("code", "prefill", "kvtier-engine-b", "n1", "in"),
         ("chat", "decode", "kvtier-engine-a", "n2", "in"),
     )
-    around = Surroundings(pb.Gateway(nodes=["n1"], workers=listed), cluster_message(peers, summaries))
+    around = Surroundings(cluster_message(peers, summaries))
     reason = "after its restart these ranks did not come back: 1"
-    state = full(problems=(), tier=TierView("joinable", (reason,)))
+    state = full(
+        problems=(), tier=TierView("joinable", (reason,)), gateway=pb.Gateway(nodes=["n1"], workers=listed)
+    )
     async with serving(lambda: state, lambda: around) as (_, url), browser(tmp_path, width) as page:
         await page.open(url)
         await page.until("return document.querySelectorAll('#nodes tr').length")
@@ -298,9 +303,12 @@ async def test_a_node_without_the_gateway_and_the_pool_shows_their_totals(tmp_pa
     gateway = pb.Gateway(
         nodes=["n1"], workers=workers(("chat", "both", "kvtier-engine-a", "n2", "in")), counts=counts
     )
-    around = Surroundings(gateway, cluster_message(healthy_peers(), healthy_summaries()))
+    around = Surroundings(cluster_message(healthy_peers(), healthy_summaries()))
     state = full(
-        problems=(), snapshot=snapshot(gateway=None, pool=None), cluster=ClusterState("follower", 1, "n1")
+        gateway=gateway,
+        problems=(),
+        snapshot=snapshot(gateway=None, pool=None),
+        cluster=ClusterState("follower", 1, "n1"),
     )
     async with serving(lambda: state, lambda: around) as (_, url), browser(tmp_path) as page:
         await page.open(url)

@@ -7,6 +7,8 @@ import dataclasses
 from kvtierd.base.events import Event
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.daemon.export.declared import GROUPS, ExporterState
+from kvtierd.daemon.report import NodeState, status_message, tier_messages
+from kvtierd.node.carry_out import HugepageState
 from kvtierd.observe.benefit import Benefit
 from kvtierd.observe.curve import PoolCurve
 from kvtierd.observe.logs.meta_log import ERROR_KINDS
@@ -100,7 +102,27 @@ def snapshot(**more):
     return Snapshot(**(figures | more))
 
 
-def full(**more):
+def node_state(**more):
+    """Of a node on which nothing runs."""
+    empty = NodeState(
+        plan=None,
+        views=(),
+        remarks={},
+        tier=TierView(),
+        tiers=(),
+        snapshot=Snapshot(NOW, ""),
+        endpoint=None,
+        hugepages=HugepageState(),
+        problems=(),
+        backend="shim",
+        cluster=ClusterState(),
+        started_unix_seconds=UNIX,
+        now_unix_seconds=UNIX,
+    )
+    return dataclasses.replace(empty, **more)
+
+
+def full(*, notes=("the settings have changed",), gateway=None, **more):
     """Every family of ``DECLARED`` has a value in it."""
     figures = {
         "now_seconds": NOW + 1, "now_unix_seconds": UNIX, "version": "0.6.0", "snapshot": snapshot(),
@@ -114,7 +136,23 @@ def full(**more):
         ),
         "actions": {("pool-small", "done"): 2, ("zero-hits", "said"): 1},
     }  # fmt: skip
-    return ExporterState(**(figures | more))
+    state = ExporterState(**(figures | more))
+
+    def status():
+        observed = state.snapshot or Snapshot(NOW, "")
+        node = node_state(
+            views=state.units,
+            tier=state.tier,
+            tiers=tier_messages(observed, state.tier, fresh_seconds=10),
+            snapshot=observed,
+            cluster=state.cluster,
+            problems=state.problems,
+            notes=notes,
+            gateway=gateway,
+        )
+        return status_message(node)
+
+    return dataclasses.replace(state, status=status)
 
 
 def crowded(engines=8, segments=256):

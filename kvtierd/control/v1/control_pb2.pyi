@@ -358,7 +358,7 @@ class SsdDevice(_message.Message):
     def __init__(self, name: _Optional[str] = ..., unit: _Optional[str] = ..., size_bytes: _Optional[int] = ..., off: _Optional[str] = ..., written_bytes: _Optional[int] = ..., written_bytes_per_day: _Optional[float] = ..., measured_seconds: _Optional[float] = ..., healthy: _Optional[bool] = ..., wear_used_percent: _Optional[int] = ..., life_left_days: _Optional[float] = ..., health_problem: _Optional[str] = ..., summary: _Optional[str] = ...) -> None: ...
 
 class Unit(_message.Message):
-    __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark", "other_parts", "standby", "automatic_restarts")
+    __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark", "other_parts", "standby", "automatic_restarts", "suspended")
     ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -375,6 +375,7 @@ class Unit(_message.Message):
     OTHER_PARTS_FIELD_NUMBER: _ClassVar[int]
     STANDBY_FIELD_NUMBER: _ClassVar[int]
     AUTOMATIC_RESTARTS_FIELD_NUMBER: _ClassVar[int]
+    SUSPENDED_FIELD_NUMBER: _ClassVar[int]
     id: str
     kind: str
     name: str
@@ -391,7 +392,8 @@ class Unit(_message.Message):
     other_parts: _containers.RepeatedCompositeFieldContainer[OtherPart]
     standby: bool
     automatic_restarts: int
-    def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ..., other_parts: _Optional[_Iterable[_Union[OtherPart, _Mapping]]] = ..., standby: _Optional[bool] = ..., automatic_restarts: _Optional[int] = ...) -> None: ...
+    suspended: bool
+    def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ..., other_parts: _Optional[_Iterable[_Union[OtherPart, _Mapping]]] = ..., standby: _Optional[bool] = ..., automatic_restarts: _Optional[int] = ..., suspended: _Optional[bool] = ...) -> None: ...
 
 class OtherPart(_message.Message):
     __slots__ = ("node", "state", "reason")
@@ -495,7 +497,7 @@ class HitRateCurve(_message.Message):
     def __init__(self, reason: _Optional[str] = ..., summary: _Optional[str] = ..., points: _Optional[_Iterable[_Union[HitRateCurve.Point, _Mapping]]] = ..., measured_hit_rate: _Optional[float] = ..., sampling_rate: _Optional[float] = ..., error: _Optional[float] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("node", "series", "emulated", "epoch", "master", "backend", "version", "memcache_version", "tier_state", "tier_reasons", "tiers", "units", "clients", "hugepages", "problems", "endpoint_mode", "started", "at", "role", "master_why", "view_age_seconds", "paused", "last_decision", "next_decision", "dry_run", "notes", "gateway", "pending_restarts", "relay_processes", "relay_failures", "planning", "curve", "benefits")
+    __slots__ = ("node", "series", "emulated", "epoch", "master", "backend", "version", "memcache_version", "tier_state", "tier_reasons", "tiers", "units", "clients", "hugepages", "problems", "endpoint_mode", "started", "at", "role", "master_why", "view_age_seconds", "paused", "last_decision", "next_decision", "dry_run", "notes", "gateway", "pending_restarts", "relay_processes", "relay_failures", "planning", "ignored_figures", "curve", "benefits")
     NODE_FIELD_NUMBER: _ClassVar[int]
     SERIES_FIELD_NUMBER: _ClassVar[int]
     EMULATED_FIELD_NUMBER: _ClassVar[int]
@@ -527,6 +529,7 @@ class StatusReply(_message.Message):
     RELAY_PROCESSES_FIELD_NUMBER: _ClassVar[int]
     RELAY_FAILURES_FIELD_NUMBER: _ClassVar[int]
     PLANNING_FIELD_NUMBER: _ClassVar[int]
+    IGNORED_FIGURES_FIELD_NUMBER: _ClassVar[int]
     CURVE_FIELD_NUMBER: _ClassVar[int]
     BENEFITS_FIELD_NUMBER: _ClassVar[int]
     node: str
@@ -560,9 +563,10 @@ class StatusReply(_message.Message):
     relay_processes: int
     relay_failures: int
     planning: bool
+    ignored_figures: _containers.RepeatedScalarFieldContainer[str]
     curve: HitRateCurve
     benefits: _containers.RepeatedCompositeFieldContainer[PoolBenefit]
-    def __init__(self, node: _Optional[str] = ..., series: _Optional[str] = ..., emulated: _Optional[bool] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., backend: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., tier_state: _Optional[str] = ..., tier_reasons: _Optional[_Iterable[str]] = ..., tiers: _Optional[_Iterable[_Union[Tier, _Mapping]]] = ..., units: _Optional[_Iterable[_Union[Unit, _Mapping]]] = ..., clients: _Optional[_Iterable[_Union[EndpointClient, _Mapping]]] = ..., hugepages: _Optional[_Union[Hugepages, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ..., endpoint_mode: _Optional[str] = ..., started: _Optional[float] = ..., at: _Optional[float] = ..., role: _Optional[str] = ..., master_why: _Optional[str] = ..., view_age_seconds: _Optional[float] = ..., paused: _Optional[bool] = ..., last_decision: _Optional[_Union[Decision, _Mapping]] = ..., next_decision: _Optional[_Union[Decision, _Mapping]] = ..., dry_run: _Optional[bool] = ..., notes: _Optional[_Iterable[str]] = ..., gateway: _Optional[_Union[Gateway, _Mapping]] = ..., pending_restarts: _Optional[_Iterable[str]] = ..., relay_processes: _Optional[int] = ..., relay_failures: _Optional[int] = ..., planning: _Optional[bool] = ..., curve: _Optional[_Union[HitRateCurve, _Mapping]] = ..., benefits: _Optional[_Iterable[_Union[PoolBenefit, _Mapping]]] = ...) -> None: ...
+    def __init__(self, node: _Optional[str] = ..., series: _Optional[str] = ..., emulated: _Optional[bool] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., backend: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., tier_state: _Optional[str] = ..., tier_reasons: _Optional[_Iterable[str]] = ..., tiers: _Optional[_Iterable[_Union[Tier, _Mapping]]] = ..., units: _Optional[_Iterable[_Union[Unit, _Mapping]]] = ..., clients: _Optional[_Iterable[_Union[EndpointClient, _Mapping]]] = ..., hugepages: _Optional[_Union[Hugepages, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ..., endpoint_mode: _Optional[str] = ..., started: _Optional[float] = ..., at: _Optional[float] = ..., role: _Optional[str] = ..., master_why: _Optional[str] = ..., view_age_seconds: _Optional[float] = ..., paused: _Optional[bool] = ..., last_decision: _Optional[_Union[Decision, _Mapping]] = ..., next_decision: _Optional[_Union[Decision, _Mapping]] = ..., dry_run: _Optional[bool] = ..., notes: _Optional[_Iterable[str]] = ..., gateway: _Optional[_Union[Gateway, _Mapping]] = ..., pending_restarts: _Optional[_Iterable[str]] = ..., relay_processes: _Optional[int] = ..., relay_failures: _Optional[int] = ..., planning: _Optional[bool] = ..., ignored_figures: _Optional[_Iterable[str]] = ..., curve: _Optional[_Union[HitRateCurve, _Mapping]] = ..., benefits: _Optional[_Iterable[_Union[PoolBenefit, _Mapping]]] = ...) -> None: ...
 
 class Gateway(_message.Message):
     __slots__ = ("name", "url", "nodes", "workers", "counts")

@@ -13,6 +13,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from kvtierd.base.events import Event
 from kvtierd.cluster.membership import ClusterState
+from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.observe.benefit import VERDICTS
 from kvtierd.observe.snapshot import (
     DiskSnapshot,
@@ -52,7 +53,7 @@ class ExporterState:
         problems: As listed by ``kvtierctl status``.
         events: The latest events, newest last; only for the status page.
         actions: Number of policy actions and advice since kvtierd started, by rule and outcome.
-        automatic_restarts: By unit, since the host booted; only for the status page.
+        status: Builds the status of the same moment; only for the status page, so a scrape does not pay for it.
     """
 
     now_seconds: float
@@ -65,7 +66,7 @@ class ExporterState:
     problems: Sequence[str] = ()
     events: Sequence[Event] = ()
     actions: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
-    automatic_restarts: Mapping[str, int] = dataclasses.field(default_factory=dict)
+    status: Callable[[], pb.StatusReply] = pb.StatusReply
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -80,7 +80,7 @@ class Exporter:
 
     Args:
         get_state: Returns the current state without blocking. Called at most twice a second per page.
-        surroundings: Returns the gateway's workers and the other nodes, for the status page only.
+        surroundings: Returns the other nodes, for the status page only.
         tls: Required beyond loopback; clients must present a certificate signed by ``ca``.
         clock: A monotonic clock.
     """

@@ -15,7 +15,7 @@ from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
 from kvtierd.daemon.export.status import Surroundings
 from kvtierd.daemon.export.tls import ServerFiles
-from kvtierd.daemon.report import NodeState
+from kvtierd.daemon.report import NodeState, status_message
 from kvtierd.errors import KvtierError
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import Snapshot
@@ -34,7 +34,7 @@ class MetricsServer:
         status: Returns the node's status.
         snapshot: Returns the newest snapshot.
         actions: Returns how many actions the policy has taken, by rule and outcome.
-        surroundings: Returns the gateway's workers and the other nodes.
+        surroundings: Returns the other nodes.
 
     Attributes:
         problem: Why it does not listen, or "".
@@ -122,7 +122,7 @@ class MetricsServer:
             problems=state.problems,
             events=node.events.last(SHOWN_EVENTS),
             actions=dict(self._actions()),
-            automatic_restarts=state.automatic_restarts,
+            status=lambda: status_message(state),
         )
 
     async def close(self) -> None:

@@ -1,10 +1,11 @@
-"""The status page's data as JSON, with an hour of history for its charts. No I/O."""
+"""The status page's data as JSON: the node's status, more figures, and an hour of history for the charts. No I/O."""
 
 from __future__ import annotations
 
 import collections
 import dataclasses
 import json
+from collections.abc import Sequence
 from typing import Any, Final
 
 from kvtierd.base.readable import readable
@@ -12,16 +13,15 @@ from kvtierd.base.wording import with_unit_names
 from kvtierd.control.messages import message_dict
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.export.declared import WINDOW_NAMES, ExporterState
-from kvtierd.engines.benefit.report import benefit_reports
+from kvtierd.daemon.report import TIER_LOCATIONS
 from kvtierd.observe.snapshot import TIERS, EngineSnapshot, GatewaySnapshot, PoolSnapshot, Snapshot
-from kvtierd.pool.ssd.report import tier_report
 
 HISTORY_SECONDS: Final = 3600.0
 HISTORY_POINTS: Final = 240
 MAX_EVENTS: Final = 50
 MAX_SHOWN: Final = 128
 MAX_TEXT_CHARS: Final = 500
-_PLACES: Final = {"L1": "device memory", "L2": "host memory of the engine", "L3": "pool"}
+MAX_REASONS: Final = 8
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -29,11 +29,9 @@ class Surroundings:
     """What the page shows of other nodes, and the metrics do not need.
 
     Attributes:
-        gateway: ``None`` without ``[gateway]``.
         cluster: ``None`` until the nodes have been asked.
     """
 
-    gateway: pb.Gateway | None = None
     cluster: pb.ClusterStatusReply | None = None
 
 
@@ -63,39 +61,74 @@ class History:
     def as_dict(self, now_seconds: float) -> dict[str, list[float | None]]:
         """Parallel lists of ages in seconds and values, oldest first."""
         points = [(at, figures) for at, figures in self._points if now_seconds - at <= HISTORY_SECONDS]
-        found: dict[str, list[float | None]] = {
+        columns: dict[str, list[float | None]] = {
             "age_seconds": [round(now_seconds - at, 1) for at, _ in points]
         }
         for name in (*TIERS, "L4", "evicted"):
-            found[name] = [_rounded(figures.get(name)) for _, figures in points]
-        return found
+            columns[name] = [_rounded(figures.get(name)) for _, figures in points]
+        return columns
 
 
 def status_json(state: ExporterState, history: History, around: Surroundings | None = None) -> bytes:
     """The status as JSON; ``null`` is unknown."""
-    status = _status(state, history) | _surroundings(around or Surroundings())
-    return json.dumps(status, separators=(",", ":"), allow_nan=False).encode()
+    document = _from_status(state.status()) | _details(state, history)
+    document["cluster_status"] = _nodes(around.cluster) if around and around.cluster else None
+    return json.dumps(document, separators=(",", ":"), allow_nan=False).encode()
 
 
-def _surroundings(around: Surroundings) -> dict[str, Any]:
-    """Long lists are cut, but what is in trouble comes first."""
-    routing, cluster = (message and message_dict(message) for message in (around.gateway, around.cluster))
-    if routing:
-        workers = sorted(routing["workers"], key=lambda worker: worker["state"] == "in")
-        routing["workers"] = [worker | {"reason": _text(worker["reason"])} for worker in workers[:MAX_SHOWN]]
-        routing["more_workers"] = len(workers[MAX_SHOWN:])
-    if cluster:
-        nodes = sorted(cluster["nodes"], key=lambda node: (node["role"] != "master", node["state"] == "ok"))
-        cluster["nodes"], cluster["more_nodes"] = nodes[:MAX_SHOWN], len(nodes[MAX_SHOWN:])
-        for node in cluster["nodes"]:
-            node["problems"] = [_text(problem) for problem in node["problems"]]
-        cluster["nodes_with_problems"] = [node["name"] for node in nodes if node["problems"]]
-    return {"routing": routing, "cluster_status": cluster}
+def _from_status(status: pb.StatusReply) -> dict[str, Any]:
+    """What the page has in common with ``kvtierctl status``, under the page's keys."""
+    document: dict[str, Any] = {
+        "tier": {"state": status.tier_state, "reasons": _texts(status.tier_reasons[:MAX_REASONS])},
+        "units": [_unit(unit) for unit in status.units[:MAX_SHOWN]],
+        "problems": _texts(status.problems),
+        "notes": _texts(status.notes),
+        "ignored_figures": _texts(status.ignored_figures),
+        "curve": message_dict(status.curve) if status.HasField("curve") else None,
+        "benefits": [message_dict(benefit) for benefit in status.benefits[:MAX_SHOWN]],
+        "routing": _routing(status.gateway) if status.HasField("gateway") else None,
+    }
+    for tier in status.tiers:
+        if tier.name == "L4":
+            document["ssd"] = message_dict(tier)
+    return document
 
 
-def _status(state: ExporterState, history: History) -> dict[str, Any]:
+def _unit(unit: pb.Unit) -> dict[str, Any]:
+    fields = message_dict(unit)
+    del fields["last_lines"]  # an engine's output can contain prompts
+    fields["reason"] = _text(unit.reason)
+    fields["remark"] = _text(unit.remark)
+    for part in fields["other_parts"]:
+        part["reason"] = _text(part["reason"])
+    return fields
+
+
+def _routing(gateway: pb.Gateway) -> dict[str, Any]:
+    """A long list of workers is cut, so those in trouble come first."""
+    routing = message_dict(gateway)
+    workers = sorted(routing["workers"], key=lambda worker: worker["state"] == "in")
+    routing["workers"] = [worker | {"reason": _text(worker["reason"])} for worker in workers[:MAX_SHOWN]]
+    routing["more_workers"] = len(workers[MAX_SHOWN:])
+    return routing
+
+
+def _nodes(reply: pb.ClusterStatusReply) -> dict[str, Any]:
+    """A long list of nodes is cut, so the master and those in trouble come first."""
+    cluster = message_dict(reply)
+    nodes = sorted(cluster["nodes"], key=lambda node: (node["role"] != "master", node["state"] == "ok"))
+    cluster["nodes"] = nodes[:MAX_SHOWN]
+    cluster["more_nodes"] = len(nodes[MAX_SHOWN:])
+    for node in cluster["nodes"]:
+        node["problems"] = _texts(node["problems"])
+    cluster["nodes_with_problems"] = [node["name"] for node in nodes if node["problems"]]
+    return cluster
+
+
+def _details(state: ExporterState, history: History) -> dict[str, Any]:
+    """The page's heading, the figures that it has in common with the metrics, and its events and history."""
     snapshot = state.snapshot
-    return {
+    document: dict[str, Any] = {
         "version": state.version,
         "node": snapshot.node if snapshot is not None else "",
         "at": state.now_unix_seconds,
@@ -106,31 +139,10 @@ def _status(state: ExporterState, history: History) -> dict[str, Any]:
             "epoch": state.cluster.epoch,
             "paused": state.cluster.paused,
         },
-        "tier": {"state": state.tier.state, "reasons": [_text(r) for r in state.tier.reasons[:8]]},
         "tiers": _tiers(snapshot) if snapshot is not None else [],
         "saved_tokens": snapshot.saved_tokens if snapshot is not None else None,
         "pool": _pool(snapshot.pool) if snapshot is not None and snapshot.pool is not None else None,
-        **({"gateway": _gateway(snapshot.gateway)} if snapshot is not None and snapshot.gateway else {}),
-        **({"ssd": _ssd(snapshot)} if snapshot is not None and snapshot.has_ssd else {}),
-        "units": [
-            {
-                "id": unit.id,
-                "kind": unit.kind,
-                "name": unit.name,
-                "state": str(unit.state),
-                "reason": _text(unit.reason or ""),
-                "restarts": unit.restarts,
-                "automatic_restarts": state.automatic_restarts.get(unit.id, 0),
-                "since": unit.since_unix_seconds,
-            }
-            for unit in state.units[:MAX_SHOWN]
-        ],
         "engines": [_engine(e) for e in snapshot.engines[:MAX_SHOWN]] if snapshot is not None else [],
-        "curve": snapshot.curve.report() if snapshot is not None and snapshot.curve is not None else None,
-        "benefits": benefit_reports(snapshot)[:MAX_SHOWN] if snapshot is not None else [],
-        "problems": [
-            _text(p) for p in (*state.problems, *(snapshot.problems if snapshot is not None else ()))
-        ][:MAX_SHOWN],
         "events": [
             {
                 "id": event.id,
@@ -144,13 +156,16 @@ def _status(state: ExporterState, history: History) -> dict[str, Any]:
         ],
         "history": history.as_dict(state.now_seconds),
     }
+    if snapshot is not None and snapshot.gateway:
+        document["gateway"] = _gateway(snapshot.gateway)
+    return document
 
 
 def _tiers(snapshot: Snapshot) -> list[dict[str, Any]]:
     tiers: list[dict[str, Any]] = [
         {
             "name": tier,
-            "where": _PLACES[tier],
+            "where": TIER_LOCATIONS[tier],
             "hit_rate": {name: _rounded(snapshot.hit_rate(tier, w)) for w, name in WINDOW_NAMES.items()},
             "hit_rate_since_start": _rounded(snapshot.since_start(tier).hit_rate),
         }
@@ -161,16 +176,12 @@ def _tiers(snapshot: Snapshot) -> list[dict[str, Any]]:
         tiers.append(
             {
                 "name": "L4",
-                "where": "SSDs of the pool",
+                "where": TIER_LOCATIONS["L4"],
                 "hit_rate": rates,
                 "hit_rate_since_start": _rounded(ssd.hit_rate),
             }
         )
     return tiers
-
-
-def _ssd(snapshot: Snapshot) -> dict[str, Any]:
-    return tier_report(snapshot)
 
 
 def _pool(pool: PoolSnapshot) -> dict[str, Any]:
@@ -210,6 +221,10 @@ def _engine(engine: EngineSnapshot) -> dict[str, Any]:
 
 def _rounded(value: float | None) -> float | None:
     return None if value is None else round(value, 4)
+
+
+def _texts(texts: Sequence[str]) -> list[str]:
+    return [_text(text) for text in texts[:MAX_SHOWN]]
 
 
 def _text(text: str) -> str:

@@ -19,8 +19,6 @@ from kvtierd.plan.units import pool_id
 
 ASK_SECONDS = 8.0  # for all nodes together
 MAX_PROBLEM_CHARS = 500
-_FIGURES = ("engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes")
-_TIER_FIELDS = NodeSummary.TierCounts.DESCRIPTOR.fields_by_name
 
 
 class ClusterStatusVerbs:
@@ -73,18 +71,14 @@ class ClusterStatusVerbs:
         if (more := len(problems) - MAX_PROBLEMS + 1) > 1:
             problems[-more:] = [f"{more} more problems; kvtierctl status there lists them"]
         running = {view.id for view in state.views if view.started}
-        running -= {
-            e.unit for e in self._status.observer.current().engines if e.l3_detached or e.registered is False
-        }
+        running -= {e.unit for e in state.snapshot.engines if e.l3_detached or e.registered is False}
         providers = self._providers()
         return NodeSummary(
             engines_ready=len(engines & ready),
             engines_planned=len(engines),
             pool_bytes=sum(size_bytes for unit, size_bytes in providers.items() if unit in running),
             planned_pool_bytes=sum(providers.values()),
-            tiers=[
-                {f.name: value for f, value in t.ListFields() if f.name in _TIER_FIELDS} for t in state.tiers
-            ],
+            tiers=[_tier_counts(tier) for tier in state.tiers],
             problems=problems,
         )
 
@@ -95,6 +89,16 @@ class ClusterStatusVerbs:
         sizes = {pool_id(h.name): h.dram_bytes for h in pool_holders(plan.pool, self._node.adjusted)}
         sizes |= {share.unit: share.dram_bytes for share in plan.pool.shares}
         return {unit.id: sizes[unit.id] for unit in plan.units if unit.id in sizes}
+
+
+def _tier_counts(tier: pb.Tier) -> NodeSummary.TierCounts:
+    return NodeSummary.TierCounts(
+        name=tier.name,
+        query_tokens=tier.query_tokens if tier.HasField("query_tokens") else None,
+        hit_tokens=tier.hit_tokens if tier.HasField("hit_tokens") else None,
+        capacity_bytes=tier.capacity_bytes if tier.HasField("capacity_bytes") else None,
+        used_bytes=tier.used_bytes if tier.HasField("used_bytes") else None,
+    )
 
 
 def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | None]) -> pb.ClusterStatusReply:
@@ -112,7 +116,10 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | Non
             version=peer.version,
         )
         if (summary := summaries.get(peer.name)) is not None:
-            node.MergeFrom(pb.ClusterNode(**{name: getattr(summary, name) for name in _FIGURES}))
+            node.engines_ready = summary.engines_ready
+            node.engines_planned = summary.engines_planned
+            node.pool_bytes = summary.pool_bytes
+            node.planned_pool_bytes = summary.planned_pool_bytes
             node.state = "problems" if summary.problems else "ok"
             node.problems.extend(summary.problems)
             if peer.name == peers.master or not peer.role:

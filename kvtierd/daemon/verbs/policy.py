@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.report import Decisions
 from kvtierd.daemon.verbs.logs import event_message
 from kvtierd.errors import ActionError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
@@ -18,7 +19,7 @@ from kvtierd.node.adjusted import adjustments_file, read_adjustments
 from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID, pool_id
 from kvtierd.policy.controller import PolicyController
-from kvtierd.policy.decider import Explanation
+from kvtierd.policy.decider import Decider, Explanation
 from kvtierd.policy.journal import JournaledAction
 from kvtierd.policy.proposals import POOL
 
@@ -118,33 +119,14 @@ class PolicyVerbs:
         for snapshot in list(self._attached().snapshots):
             yield pb.Picture(line=zlib.decompress(snapshot).decode())
 
-    def decisions(self, reply: pb.StatusReply) -> None:
-        """Adds the last decision and the next possible one to a status reply."""
-        reply.dry_run = self._node.settings.policy.dry_run
+    def decisions(self) -> Decisions:
+        """The last decision and the next possible one, for the status."""
+        dry_run = self._node.settings.policy.dry_run
         if self._controller is None:
-            return
+            return Decisions(dry_run)
         now = boottime_seconds()
         decider = self._controller.decider
-        if (last := decider.last) is not None:
-            reply.last_decision.CopyFrom(
-                pb.Decision(
-                    rule=last.proposal.rule,
-                    what=last.proposal.action.text,
-                    why=last.proposal.reason,
-                    age_seconds=max(0.0, now - last.at_seconds),
-                    outcome=f"{last.outcome}{f': {last.text}' if last.text else ''}",
-                )
-            )
-        if (coming := decider.next_possible()) is not None and coming.proposal is not None:
-            reply.next_decision.CopyFrom(
-                pb.Decision(
-                    rule=coming.rule,
-                    what=coming.proposal.action.text,
-                    why=coming.text,
-                    outcome=coming.verdict,
-                    in_seconds=max(0.0, (coming.next_seconds or now) - now),
-                )
-            )
+        return Decisions(dry_run, _last_decision(decider, now), _next_decision(decider, now))
 
     def _attached(self) -> PolicyController:
         if self._controller is None:
@@ -154,6 +136,32 @@ class PolicyVerbs:
                 code="act.not-yet",
             )
         return self._controller
+
+
+def _last_decision(decider: Decider, now: float) -> pb.Decision | None:
+    last = decider.last
+    if last is None:
+        return None
+    return pb.Decision(
+        rule=last.proposal.rule,
+        what=last.proposal.action.text,
+        why=last.proposal.reason,
+        age_seconds=max(0.0, now - last.at_seconds),
+        outcome=f"{last.outcome}: {last.text}" if last.text else last.outcome,
+    )
+
+
+def _next_decision(decider: Decider, now: float) -> pb.Decision | None:
+    coming = decider.next_possible()
+    if coming is None or coming.proposal is None:
+        return None
+    return pb.Decision(
+        rule=coming.rule,
+        what=coming.proposal.action.text,
+        why=coming.text,
+        outcome=coming.verdict,
+        in_seconds=max(0.0, (coming.next_seconds or now) - now),
+    )
 
 
 def _targets(unit: str) -> tuple[str, ...]:
@@ -191,19 +199,14 @@ def _entry(entry: JournaledAction) -> pb.ActionEntry:
         id=entry.id,
         at=entry.at_unix_seconds,
         ended=entry.ended_unix_seconds,
-        **{
-            k: str(getattr(entry, k))
-            for k in (
-                "rule",
-                "target",
-                "what",
-                "why",
-                "precondition",
-                "state",
-                "outcome",
-                "undo",
-                "node",
-                "step",
-            )
-        },
+        rule=entry.rule,
+        target=entry.target,
+        what=entry.what,
+        why=entry.why,
+        precondition=entry.precondition,
+        state=entry.state,
+        outcome=entry.outcome,
+        undo=entry.undo,
+        node=entry.node,
+        step=entry.step,
     )

@@ -14,13 +14,10 @@ from kvtierd import __version__
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.operations import UnitOperations
-from kvtierd.daemon.report import part_messages, status_message, unit_message
+from kvtierd.daemon.report import status_message, unit_message
 from kvtierd.daemon.status import StatusCollector
-from kvtierd.daemon.verbs.policy import PolicyVerbs
-from kvtierd.engines.benefit.report import benefit_reports
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.pool_wait import PROBLEM_SOURCE as WITHOUT_POOL
-from kvtierd.engines.whole import MultiHostEngines
 from kvtierd.errors import KvtierError, PlanError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.apply import STOP_ORDER
@@ -62,8 +59,6 @@ class NodeVerbs:
         gateway: GatewayMembership,
         operations: UnitOperations,
         l3: L3Control,
-        whole: MultiHostEngines,
-        policy: PolicyVerbs,
         reload: Reload,
         preview: Callable[[], Awaitable[pb.ReloadReply]],
     ) -> None:
@@ -73,8 +68,6 @@ class NodeVerbs:
         self._gateway = gateway
         self._operations = operations
         self._l3 = l3
-        self._policy = policy
-        self._whole = whole
         self._reload = reload
         self._preview = preview
 
@@ -82,20 +75,7 @@ class NodeVerbs:
     async def status(self) -> pb.StatusReply:
         """The node as last seen."""
         await asyncio.gather(self._node.supervisor.refresh_lines(), self._status.settings_watch.refresh())
-        reply = status_message(self._status.read())
-        plan = self._node.plan
-        reply.planning = not reply.units and (bool(plan.units) if plan else not self._node.planned)
-        for unit in reply.units:
-            unit.other_parts.extend(part_messages(self._whole.others(unit.id)))
-        self._policy.decisions(reply)
-        snapshot = self._status.observer.current()
-        reply.benefits.extend(pb.PoolBenefit(**b) for b in benefit_reports(snapshot))
-        if snapshot.curve is not None:
-            reply.curve.CopyFrom(pb.HitRateCurve(**snapshot.curve.report()))
-        reply.pending_restarts.extend(sorted({r.unit for r in self._node.restarts.requests if r.pending}))
-        if (gateway := self._gateway.status()) is not None:
-            reply.gateway.CopyFrom(gateway)
-        return reply
+        return status_message(self._status.read())
 
     @verb("GetPlan")
     def get_plan(self, *, all_fields: bool) -> pb.GetPlanReply:

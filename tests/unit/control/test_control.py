@@ -227,7 +227,7 @@ async def test_a_follower_that_goes_away_leaves_nothing_behind(served):
 
 
 def node_verbs(reload=None):
-    parts = dict.fromkeys(("status", "pool", "gateway", "operations", "l3", "whole", "policy", "preview"))
+    parts = dict.fromkeys(("status", "pool", "gateway", "operations", "l3", "preview"))
     return NodeVerbs(mock.Mock(), reload=reload, **parts)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,10 +13,15 @@ from unittest import mock
 
 import pytest
 
+from kvtierd.base.http import http_request
+from kvtierd.base.wording import with_unit_names
 from kvtierd.cluster.leadership import LeadershipState
+from kvtierd.control.messages import message_dict
 from kvtierd.daemon.export import server as server_module
 from kvtierd.daemon.export.server import MetricsServer
+from kvtierd.daemon.report import Decisions
 from kvtierd.daemon.status import StatusCollector
+from kvtierd.daemon.verbs.service import NodeVerbs
 from kvtierd.node.restart_record import RestartRecord
 from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.observe.snapshot import Snapshot
@@ -48,7 +54,13 @@ class ServerDriver:
             server_module, "time", SimpleNamespace(monotonic=lambda: self.clock, time=lambda: 1e9)
         )
         self.node = make_node(directory, plan_problem="a problem")
-        quiet = mock.Mock(problems=list, notes=(), pool_memory=SimpleNamespace(note=""))
+        quiet = mock.Mock(
+            problems=list,
+            status=lambda: None,
+            others=lambda _: {},
+            notes=(),
+            pool_memory=SimpleNamespace(note=""),
+        )
         observer = SimpleNamespace(current=lambda: Snapshot(0.0, ""))
         parts = (
             quiet,
@@ -60,7 +72,7 @@ class ServerDriver:
             quiet,
             SettingsWatch(self.node),
         )
-        self.status = StatusCollector(self.node, make_pool(self.node), *parts, "", str)
+        self.status = StatusCollector(self.node, make_pool(self.node), *parts, "", str, quiet, Decisions)
         self.metrics_server = MetricsServer(
             self.node, self.status.read, lambda: None, lambda: {("pool-small", "done"): 2}
         )
@@ -177,3 +189,26 @@ async def test_closing_closes_the_port(server: ServerDriver) -> None:
     await server.listen(f"127.0.0.1:{(port := free_port())}")
     await server.metrics_server.close()
     assert not await answers(port)
+
+
+async def test_the_page_has_the_units_problems_and_notes_of_the_status(server: ServerDriver) -> None:
+    supervisor = server.node.supervisor
+    supervisor.show("kvtier-engine-a", "failed")
+    supervisor.change("kvtier-engine-a", last_lines=("a prompt",))
+    supervisor.show("kvtier-meta-main", "stopped")
+    supervisor.is_suspended = lambda unit: unit == "kvtier-meta-main"
+    server.status.keys.notes = ["a note"]
+    server.status.observer.current = lambda: Snapshot(0.0, "", problems=("hits is -1",))
+    unused = dict.fromkeys(("pool", "gateway", "operations", "l3", "reload", "preview"))
+    port = free_port()
+    await server.listen(f"127.0.0.1:{port}")
+
+    status = message_dict(await NodeVerbs(server.node, status=server.status, **unused).status())
+    page = json.loads((await http_request(f"http://127.0.0.1:{port}/status.json")).body)
+
+    assert [unit.pop("last_lines") for unit in status["units"]] == [[], ["a prompt"]]
+    assert page["units"] == status["units"]
+    assert [unit["suspended"] for unit in page["units"]] == [True, False]
+    for key in ("problems", "notes", "ignored_figures"):
+        assert status[key]
+        assert page[key] == [with_unit_names(text) for text in status[key]]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvtierd.base.state_formats import ADJUSTMENTS
-from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.report import status_message
 from kvtierd.daemon.verbs import policy as policy_verbs
 from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.errors import ActionError, UsageError
@@ -22,6 +22,7 @@ from kvtierd.policy.journal import ActionJournal
 from kvtierd.policy.proposals import DetachL3, RestartUnit
 from kvtierd.policy.recorded import read_line, snapshot_line
 from tests.support.act_lab import GIB, proposal
+from tests.support.full_snapshot import node_state
 from tests.support.mentions import InOrder, raises_code
 from tests.support.node_lab import (
     make_node,
@@ -75,8 +76,7 @@ async def test_before_the_daemon_looks_it_says_so(node: Node) -> None:
             await ask
     with raises_code(ActionError, "act.not-yet"):
         await anext(verbs.snapshots())
-    reply = pb.StatusReply()
-    verbs.decisions(reply)
+    reply = status_message(node_state(decisions=verbs.decisions()))
     assert not reply.HasField("last_decision")
     assert json.loads((await verbs.show()).policy_json)["dry_run"] is False
 
@@ -177,12 +177,11 @@ async def test_snapshots_are_lines_that_can_be_read_again(
 async def test_status_has_the_last_decision_and_the_next(
     node: Node, controller: RunningController, verbs: PolicyVerbs
 ) -> None:
-    reply = pb.StatusReply()
-    verbs.decisions(reply)
+    reply = status_message(node_state(decisions=verbs.decisions()))
     assert not reply.HasField("last_decision"), "nothing was decided yet"
     decider = controller.decider = Decider(policy())
     decider.step(snapshot(engines=(engine("e1", failed=50), engine("e2")), pool=pool(PRESSED)))
-    verbs.decisions(reply)
+    reply = status_message(node_state(decisions=verbs.decisions()))
     last = reply.last_decision
     assert (last.rule, last.what, last.outcome) == ("failed-loads", f"detach L3 from {ONE}", "under way")
     assert last.age_seconds == pytest.approx(10.0)
@@ -190,10 +189,9 @@ async def test_status_has_the_last_decision_and_the_next(
     assert (coming.rule, coming.what) == ("pool-small", InOrder("add", "16 GiB", "b"))
     assert coming.in_seconds == pytest.approx(290.0)
     decider.outcome(2, ok=False, text="it was busy", now_seconds=NOW)
-    reply = pb.StatusReply()
-    verbs.decisions(reply)
+    reply = status_message(node_state(decisions=verbs.decisions()))
     assert reply.last_decision.outcome == "failed: it was busy"
     assert not reply.dry_run
     set_settings(node, policy={"dry_run": True})
-    verbs.decisions(reply)
+    reply = status_message(node_state(decisions=verbs.decisions()))
     assert reply.dry_run

@@ -62,8 +62,8 @@ def test_of_too_many_nodes_and_workers_those_in_trouble_are_kept():
         {"name": "ill", "state": "problems", "problems": ["x"]}
     ]
     workers = [{"state": "in"}] * 499 + [{"state": "out"}]
-    around = Surroundings(pb.Gateway(workers=workers), pb.ClusterStatusReply(nodes=nodes))
-    found = json.loads(status_json(full(), History(), around))
+    around = Surroundings(pb.ClusterStatusReply(nodes=nodes))
+    found = json.loads(status_json(full(gateway=pb.Gateway(workers=workers)), History(), around))
     cluster, routing = found["cluster_status"], found["routing"]
     assert (cluster["nodes"][0]["name"], routing["workers"][0]["state"]) == ("ill", "out")
     assert len(cluster["nodes"]) == len(routing["workers"]) == MAX_SHOWN

@@ -98,6 +98,8 @@ function showProblems(s) {
   const elsewhere = others.length && `other nodes need attention: ${others.slice(0, 5).join(", ")}${more} (see Nodes)`;
   const problems = [...s.problems, gatewayProblem(s.gateway, s.routing), elsewhere].filter(Boolean);
   fill("problems", problems.map(text => el("li", text)));
+  const notes = [...s.notes.map(text => "note: " + text), ...s.ignored_figures.map(text => "ignored figure: " + text)];
+  fill("notes", notes.map(text => el("li", text)));
   $("well").hidden = problems.length > 0;
   $("well").textContent = s.cluster.role && !s.cluster_status ? "None on this node." : "None.";
 }
@@ -195,12 +197,12 @@ function show(s) {
   const engines = new Map(s.engines.map(e => [e.unit, e]));
   fill("units", s.units.map(u => {
     const e = engines.get(u.id) || {};
-    const remarks = [u.reason, e.problem, e.registered === false ? "not registered with the MetaService" : "", e.l3_detached ? "L3 detached" : "",
+    const remarks = [u.reason, u.stale ? "it runs with older settings" : "", e.problem, e.registered === false ? "not registered with the MetaService" : "", e.l3_detached ? "L3 detached" : "",
       e.l3_load_p95_seconds > 1 ? "a load from L3 takes " + seconds(e.l3_load_p95_seconds) : "",
       e.l3_saving_requests ? number(e.l3_saving_requests) + " finished requests are still saving to L3" : ""];
     const figures = [number(u.automatic_restarts), number(e.running), number(e.waiting), seconds(e.ttft_p50_seconds),
       seconds(e.ttft_p95_seconds), number(e.failed_loads)];
-    return row([[unitName(u.id), "w"], [u.state, "w " + (GOOD[u.state] || (u.state === "stopped" || u.state === "planned" ? "dim" : "warn"))],
+    return row([[unitName(u.id), "w"], [u.suspended ? "standby" : u.state, "w " + (GOOD[u.state] || (u.state === "stopped" || u.state === "planned" ? "dim" : "warn"))],
       ...figures.map(text => [text, "n wide"]), [remarks.filter(Boolean).join("; "), "why dim"]]);
   }));
   showCurve(s.curve);
