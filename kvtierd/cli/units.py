@@ -251,9 +251,8 @@ def unit_reason(unit: Any) -> str:
     """Why a unit is in its state; after a failure, also whether it will be tried again."""
     outlook = ""
     if unit.state == "failed":
-        outlook = (
-            "" if "kvtierctl start" in unit.reason else f"(no further try until kvtierctl start {unit.id})"
-        )
+        advised = unit.advised or "kvtierctl start" in unit.reason  # up to 0.3.0, only the words tell
+        outlook = "" if advised else f"(no further try until kvtierctl start {unit.id})"
     elif unit.HasField("next_try_in_seconds"):
         outlook = f"(next try in {format_duration(max(0.0, unit.next_try_in_seconds))})"
     return f"{unit.reason} {outlook}".strip()

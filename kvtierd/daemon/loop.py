@@ -360,7 +360,7 @@ class NodeDaemon:
         with surviving("supervise the node"):
             await self._round()
             succeeded = True
-        return succeeded
+        return succeeded  # noqa: RET504 - also reached when the round has failed
 
     async def _round(self) -> None:
         plan = self.node.plan

@@ -163,7 +163,7 @@ def crowded(engines=8, segments=256):
         *(unit(f"p{n}", "pool") for n in range(4)),
         *(unit(f"e{n}") for n in range(engines)),
     )
-    return dataclasses.replace(full(), snapshot=seen, units=units)
+    return full(snapshot=seen, units=units)
 
 
 DECLARED = {

@@ -5,7 +5,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvtierd.cli.console import Console
+from kvtierd.cli.status_text import render
 from kvtierd.control.messages import message_dict
+from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.status import History, status_json
 from kvtierd.daemon.report import tier_messages
@@ -151,3 +154,17 @@ def test_old_figures_are_not_shown_as_if_all_were_well():
     assert lines(EngineObservation(), now=105.0)["L1"].state == "ready"
     late = lines(EngineObservation(), now=300.0)["L1"]
     assert (late.state, late.reason) == ("degraded", InOrder("engine", "200 s"))
+
+
+def test_only_an_older_daemons_state_is_read_from_its_words():
+    def shown(**fields):
+        console = Console()
+        with console.capture() as captured:
+            console.print(render(pb.StatusReply(units=[fields])))
+        return captured.get()
+
+    assert "standby" in shown(state="stopped", reason="other words", suspended=True)
+    assert "stopped" in shown(state="stopped", reason="standby: b is the master", suspended=False)
+    assert "stopped" not in shown(state="stopped", reason="standby: b is the master")
+    assert "no further try" not in shown(state="failed", reason="other words", advised=True)
+    assert "no further try" in shown(state="failed", reason="other words")
