@@ -340,7 +340,8 @@ def _issue(
         certificate_names(node, cluster)  # validate all before the first is written
         if pair[0].name == certs.CA_CERTIFICATE:
             raise UsageError(f"a certificate for {node} would be named like the authority's: rename the node")
-    kept = {node for node, pair in files.items() if keep and not force and all(f.exists() for f in pair)}
+    existing = {node for node, pair in files.items() if all(file.exists() for file in pair)}
+    kept = existing if keep and not force else set()
     for node in kept:
         authority.refuse_foreign(files[node][0], node, cluster)
     certs.refuse_existing(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -180,15 +180,13 @@ def _headline(reply: pb.PeersReply) -> str:
 
 def _row(peer: pb.Peer) -> tuple[str, ...]:
     here = " *" if peer.this_node else ""
-    contact = (
-        "here"
-        if peer.this_node
-        else f"{format_duration(peer.last_contact_seconds)} ago"
-        if peer.HasField("last_contact_seconds")
-        else "never"
-    )
+    if peer.this_node:
+        contact = "here"
+    elif peer.HasField("last_contact_seconds"):
+        contact = f"{format_duration(peer.last_contact_seconds)} ago"
+    else:
+        contact = "never"
     clock = f"{peer.clock_offset_seconds:+.2f}s" if peer.HasField("clock_offset_seconds") else "-"
-    known: Any = (peer.version or "-", peer.memcache_version or "-", peer.settings_digest[:8] or "-")
     return (
         peer.name + here,
         peer.address,
@@ -196,5 +194,7 @@ def _row(peer: pb.Peer) -> tuple[str, ...]:
         str(peer.epoch or "-"),
         contact,
         clock,
-        *known,
+        peer.version or "-",
+        peer.memcache_version or "-",
+        peer.settings_digest[:8] or "-",
     )

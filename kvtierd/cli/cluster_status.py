@@ -63,7 +63,10 @@ def render(reply: pb.ClusterStatusReply) -> RenderableType:
 
 def role_text(node: pb.Peer | pb.ClusterNode) -> str:
     """The node's role, and whether it only votes or only follows."""
-    return (node.role or "-") + (" (witness)" if node.witness else "" if node.voter else " (observer)")
+    role = node.role or "-"
+    if node.witness:
+        return f"{role} (witness)"
+    return role if node.voter else f"{role} (observer)"
 
 
 def _headline(reply: pb.ClusterStatusReply) -> str:

@@ -97,7 +97,8 @@ def connect(settings: Path | None, socket: Path | None, *, needs_settings: bool 
 
 def piped_width(*, stderr: bool = False) -> int | None:
     """A width at which nothing wraps, for a pipe or a file; ``None`` if a terminal or ``COLUMNS`` sets the width."""
-    return None if os.isatty(2 if stderr else 1) or os.environ.get("COLUMNS") else UNLIMITED_COLUMNS
+    is_terminal = os.isatty(2 if stderr else 1)
+    return None if is_terminal or os.environ.get("COLUMNS") else UNLIMITED_COLUMNS
 
 
 def warn(text: str) -> None:

@@ -88,7 +88,8 @@ def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
 
     plan, inventory = asyncio.run(plan_this_host(settings, load_plugins()))
     witness = is_witness(settings)
-    if not witness and (stopping := page_refusals(plan)):
+    stopping = () if witness else page_refusals(plan)
+    if stopping:
         last = asyncio.run(fitting_last_plan(settings, inventory))
         if last is None:
             raise PlanError(stopping[0].message, hint=stopping[0].hint, code="plan.refused")

@@ -79,9 +79,12 @@ def _import(files: Sequence[Path], output: Path, inventory: Path | None) -> Impo
         except ValueError:  # it is one; converting it will say what is wrong
             return True
 
-    found, node, meta_conf = (
-        (engines_in_files(files, starts_engine), {}, "") if files else _running(starts_engine)
-    )
+    node: dict[str, Any] = {}
+    meta_conf = ""
+    if files:
+        found = engines_in_files(files, starts_engine)
+    else:
+        found, node, meta_conf = _running(starts_engine)
     return convert(
         found,
         plugins,
@@ -114,9 +117,13 @@ def _running(starts_engine: StartsEngine) -> tuple[list[FoundEngine], dict[str, 
             hint="name its start script or compose file: kvtierctl import FILE",
             code="import.no-engine",
         )
-    metas = (conf for process, _, conf in confs_of(view, processes.values()) if process.pid not in ours)
-    meta_conf = next((read_small(conf.path) or "" for conf in metas if conf.kind == "meta"), "")
-    return found, {} if client == CLIENTS[0] else {"container_client": client}, meta_conf
+    meta_conf = ""
+    for process, _, conf in confs_of(view, processes.values()):
+        if process.pid not in ours and conf.kind == "meta":
+            meta_conf = read_small(conf.path) or ""
+            break
+    node = {} if client == CLIENTS[0] else {"container_client": client}
+    return found, node, meta_conf
 
 
 def _write(output: Path, text: str, result: ImportResult) -> list[str]:
@@ -125,9 +132,10 @@ def _write(output: Path, text: str, result: ImportResult) -> list[str]:
     from kvtierd.importing.toml_text import toml_text
     from kvtierd.settings.sources import DROP_IN_DIRECTORY
 
-    files = {
-        Path(p): (f"{c}\n", 0o600, e.found.user) for e in result.engines for p, c in e.secret_files.items()
-    }
+    files = {}  # path -> content, mode, owner
+    for engine in result.engines:
+        for name, secret in engine.secret_files.items():
+            files[Path(name)] = (f"{secret}\n", 0o600, engine.found.user)
     if secrets := [{"name": e.table["name"], **e.secrets} for e in result.engines if e.secrets]:
         directory = (
             output.parent if output.parent.name == DROP_IN_DIRECTORY else output.parent / DROP_IN_DIRECTORY
@@ -197,22 +205,29 @@ def _report(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
 def _lines(found: Sequence[Difference]) -> Iterator[str]:
     """A line for each difference; many added variables share one."""
     added = [d.name for d in found if d.kind == "variable" and d.old is None]
-    if len(added) > 3:
-        yield f"+ {', '.join(added)}"
-    for one in (d for d in found if len(added) <= 3 or d.name not in added):
-        if one.name.endswith("PATH") and one.old and one.new and ":" in one.new:  # too long to compare by eye
-            gained = [entry for entry in one.new.split(":") if entry not in one.old.split(":")]
-            yield f"~ {one.name} gains {len(gained)} directories; --json has them"
-            continue
-        name = f"--{one.name} " if one.kind == "option" else f"{one.name}="
-        old, new = (
-            t and (t if len(t) <= MAX_SHOWN_CHARS else f"{t[:MAX_SHOWN_CHARS]}...")
-            for t in (one.old, one.new)
-        )
-        yield (
-            f"+ {name}{new}"
-            if old is None
-            else f"- {name}{old}"
-            if new is None
-            else f"~ {name}{old} -> {new}"
-        )
+    summed_up = added if len(added) > 3 else []
+    if summed_up:
+        yield f"+ {', '.join(summed_up)}"
+    for difference in found:
+        if difference.name not in summed_up:
+            yield _line(difference)
+
+
+def _line(difference: Difference) -> str:
+    old = difference.old
+    new = difference.new
+    if difference.name.endswith("PATH") and old and new and ":" in new:  # too long to compare by eye
+        gained = [entry for entry in new.split(":") if entry not in old.split(":")]
+        return f"~ {difference.name} gains {len(gained)} directories; --json has them"
+    name = f"--{difference.name} " if difference.kind == "option" else f"{difference.name}="
+    if old is None:
+        return f"+ {name}{_shortened(new)}"
+    if new is None:
+        return f"- {name}{_shortened(old)}"
+    return f"~ {name}{_shortened(old)} -> {_shortened(new)}"
+
+
+def _shortened(value: str | None) -> str | None:
+    if value is None or len(value) <= MAX_SHOWN_CHARS:
+        return value
+    return f"{value[:MAX_SHOWN_CHARS]}..."

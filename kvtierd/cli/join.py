@@ -63,11 +63,11 @@ def join(
     trusted_by = bundle.check(wanted, ask_peers=True)
     bundle.install_certificates(wanted.cluster.tls)
     private = {f"{DROP_IN_DIRECTORY}/{name}" if name else target.name for name in bundle.private}
-    saved = [
-        kept
-        for name, text in files.items()
-        if (kept := _replace(target.parent / name, text.encode(), private=name in private))
-    ]
+    saved = []
+    for name, text in files.items():
+        kept = _replace(target.parent / name, text.encode(), private=name in private)
+        if kept:
+            saved.append(kept)
     started = start and target == DEFAULT_SETTINGS
     if started:
         for verb in ("enable", "restart"):

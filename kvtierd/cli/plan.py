@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
@@ -184,12 +183,21 @@ def _print_ssd(ssd: SsdPlan) -> None:
 
 def _port_lines(ports: Sequence[PortUse]) -> list[str]:
     """A line for each use; neighbouring ports with the same use, such as those of the ranks, share one."""
+    runs: list[list[PortUse]] = []
+    for use in ports:
+        if runs and _continues(runs[-1][-1], use):
+            runs[-1].append(use)
+        else:
+            runs.append([use])
     lines = []
-    for _, run in itertools.groupby(enumerate(ports), lambda p: (p[1].port - p[0], p[1].unit, p[1].purpose)):
-        first, *others = (use for _, use in run)
+    for first, *others in runs:
         last = f" (up to {others[-1].port})" if others else ""
         lines.append(f"{first.port:<6}{first.address:<16}{unit_name(first.unit)}: {first.purpose}{last}")
     return lines
+
+
+def _continues(previous: PortUse, use: PortUse) -> bool:
+    return use.port == previous.port + 1 and use.unit == previous.unit and use.purpose == previous.purpose
 
 
 def _short(argv: tuple[str, ...]) -> list[str]:

@@ -185,9 +185,8 @@ def record(
     try:
         with connect(settings, socket) as client:
             lines = (snapshot.line for snapshot in client.pictures())
-            first = next(
-                lines, None
-            )  # before opening the file, so that a failed call keeps an earlier recording
+            # Before the file is opened, so that a failed call keeps an earlier recording.
+            first = next(lines, None)
             with file.open("w", encoding="utf-8") as out:
                 for line in chain(() if first is None else (first,), lines):
                     out.write(line + "\n")
@@ -254,9 +253,8 @@ def fitted(lines: list[str]) -> list[str]:
     found: list[str] = []
     for line in lines:
         indent = " " * (len(line) - len(line.lstrip()) + 4)
-        found += textwrap.wrap(for_people(line), width, subsequent_indent=indent, break_on_hyphens=False) or [
-            ""
-        ]
+        pieces = textwrap.wrap(for_people(line), width, subsequent_indent=indent, break_on_hyphens=False)
+        found += pieces or [""]
     return found
 
 

@@ -219,9 +219,8 @@ def _gateway_line(gateway: pb.Gateway, node: str) -> str:
     counts = [(count.model, count.role, count.routed, count.engines) for count in gateway.counts]
     routed = Counter[str]()
     engines = Counter[str]()
-    for model, role, some, every in counts or [
-        (w.model, w.role, w.state == "in", 1) for w in gateway.workers
-    ]:
+    local_counts = [(worker.model, worker.role, int(worker.state == "in"), 1) for worker in gateway.workers]
+    for model, role, some, every in counts or local_counts:
         name = " ".join(filter(None, (model, role.replace("both", ""))))
         routed[name] += some
         engines[name] += every

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from typing import Annotated, Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -22,6 +23,10 @@ from kvtierd.cli.completion import EngineArgument, UnitArgument, unit_names
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import KvtierError, PlanError, UsageError
 from kvtierd.quantities import format_duration
+
+if TYPE_CHECKING:
+    from kvtierd.control.client import ControlClient
+    from kvtierd.control.v1 import control_pb2 as pb
 
 PLAN_POLL_SECONDS = 0.1
 
@@ -172,7 +177,7 @@ def _check_usage(unit: str, *, all_units: bool) -> None:
         raise UsageError("name one unit or several, or write --all")
 
 
-def _start_each(client: Any, ids: list[str], wait_seconds: float) -> list[Any]:
+def _start_each(client: ControlClient, ids: list[str], wait_seconds: float) -> list[pb.Unit]:
     """Starts the units and returns them, without those that a reload has removed from the plan meanwhile."""
     units = []
     for unit_id in ids:
@@ -184,10 +189,11 @@ def _start_each(client: Any, ids: list[str], wait_seconds: float) -> list[Any]:
     return units
 
 
-def _planned_status(client: Any, wait_seconds: float) -> Any:
+def _planned_status(client: ControlClient, wait_seconds: float) -> pb.StatusReply:
     """The status, once the daemon knows its units: at its first start it answers before it has planned them."""
     deadline = time.monotonic() + wait_seconds
-    while not (status := client.status()).units and status.planning:
+    status = client.status()
+    while status.planning and not status.units:
         if time.monotonic() >= deadline:
             raise PlanError(
                 "this node has no units yet",
@@ -196,10 +202,11 @@ def _planned_status(client: Any, wait_seconds: float) -> Any:
                 code="plan.none",
             )
         time.sleep(PLAN_POLL_SECONDS)
+        status = client.status()
     return status
 
 
-def _all_units(client: Any, wait_seconds: float) -> list[str]:
+def _all_units(client: ControlClient, wait_seconds: float) -> list[str]:
     """The ids of all units. Without a plan that is an error, except on a witness, which has a role and never a plan."""
     status = _planned_status(client, wait_seconds)
     if status.problems and not (status.units or status.node or status.role):
@@ -212,7 +219,7 @@ def _all_units(client: Any, wait_seconds: float) -> list[str]:
     return [unit.id for unit in status.units]
 
 
-def _resolve(client: Any, names: list[str], wait_seconds: float) -> list[str]:
+def _resolve(client: ControlClient, names: list[str], wait_seconds: float) -> list[str]:
     """The units' ids, each once. Called before any action, so that a misspelled name changes nothing."""
     from kvtierd.plan.units import resolve_unit
 
@@ -220,7 +227,7 @@ def _resolve(client: Any, names: list[str], wait_seconds: float) -> list[str]:
     return list(dict.fromkeys(resolve_unit(name, known) for name in names))
 
 
-def _show_all(units: list[Any], as_json: bool, *, wanted: set[str]) -> None:
+def _show_all(units: list[pb.Unit], as_json: bool, *, wanted: set[str]) -> None:
     if as_json:
         print_json([message_dict(u) for u in units])
     else:
@@ -231,7 +238,14 @@ def _show_all(units: list[Any], as_json: bool, *, wanted: set[str]) -> None:
 
 
 def _control(
-    action: str, unit: str, settings: Any, socket: Any, wait: float, as_json: bool, *, force: bool = False
+    action: str,
+    unit: str,
+    settings: Path | None,
+    socket: Path | None,
+    wait: float,
+    as_json: bool,
+    *,
+    force: bool = False,
 ) -> None:
     with connect(settings, socket) as client:
         _planned_status(client, wait)
@@ -247,7 +261,7 @@ def _control(
         raise typer.Exit(1)
 
 
-def unit_reason(unit: Any) -> str:
+def unit_reason(unit: pb.Unit) -> str:
     """Why a unit is in its state; after a failure, also whether it will be tried again."""
     outlook = ""
     if unit.state == "failed":
@@ -258,7 +272,7 @@ def unit_reason(unit: Any) -> str:
     return f"{unit.reason} {outlook}".strip()
 
 
-def _print(unit: Any) -> None:
+def _print(unit: pb.Unit) -> None:
     print_text(state_sentence(unit.id, unit.state, unit_reason(unit)))
     if unit.state in {"failed", "backoff"}:
         for line in unit.last_lines[-5:]:

@@ -52,7 +52,8 @@ def accept(
     cluster = loaded.cluster
     former: tuple[str, ...] = ()
     with _all_stopped(loaded, node) as directory:
-        if has_voted := (directory / VOTER_FILE).exists():
+        has_voted = (directory / VOTER_FILE).exists()
+        if has_voted:
             names = [*(peer.name for peer in cluster.peers), *(removed or ())]
             former = _store(loaded, node, directory).accept_voters(names)
     if node not in cluster.voters:

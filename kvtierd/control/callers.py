@@ -32,10 +32,13 @@ async def is_operator(link: socket.socket, runtime: Path) -> bool:
     if pid == 0:  # the daemon and its units are in a container, and the caller is outside
         return True
     ancestors = procfs.ancestors(pid)
+    # Interpreter probes and the purge helper run code that the unit's user controls.
+    is_helper_of_unit = uid != os.geteuid() and os.getpid() in {stat.pid for stat in ancestors}
+    # Whether it has ended is asked last: a caller can connect, pass the socket on and exit, and its pid be reused
+    # before /proc is read. What was read is the caller's only if the caller still lives afterwards.
     refused = (
         is_owned(ancestors, runtime)
-        # Interpreter probes and the purge helper run code that the unit's user controls.
-        or (uid != os.geteuid() and os.getpid() in {stat.pid for stat in ancestors})
+        or is_helper_of_unit
         or await _in_container_of_unit(ancestors, runtime)
         or _has_ended(link, pid)
     )
@@ -47,9 +50,10 @@ async def is_operator(link: socket.socket, runtime: Path) -> bool:
 async def _in_container_of_unit(ancestors: Sequence[procfs.Stat], runtime: Path) -> bool:
     """Docker is only asked about a process that is in a container."""
     containers = {procfs.namespace(stat.pid) for stat in ancestors} - {procfs.namespace(os.getpid()), ""}
-    return bool(containers) and not containers.isdisjoint(
-        map(procfs.namespace, await asyncio.to_thread(owned_pids, runtime))
-    )
+    if not containers:
+        return False
+    unit_pids = await asyncio.to_thread(owned_pids, runtime)
+    return not containers.isdisjoint(map(procfs.namespace, unit_pids))
 
 
 def _has_ended(link: socket.socket, pid: int) -> bool:

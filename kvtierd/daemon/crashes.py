@@ -25,7 +25,8 @@ async def explain_crash(
     crash = await lines.final_crash(spec.id, process.instance, driver, last_lines) if driver else None
     if crash is None:
         return ""
-    return "; ".join([crash.cause, *(await device_faults(check_context(node)) if crash.of_device else ())])
+    faults = await device_faults(check_context(node)) if crash.of_device else []
+    return "; ".join([crash.cause, *faults])
 
 
 async def device_faults(context: CheckContext) -> list[str]:

@@ -84,25 +84,32 @@ class Gates:
             return self._gateway.why_not_start()
         if spec.kind == "meta" and not self._mastership.may_run_meta:
             return "waits until this node is the master"  # a newly planned unit is not suspended yet
-        if spec.kind == "meta" and (why := self._fit.why_wait(spec, views.get(spec.id))):
-            return why
-        return (self.pool_wait.why_not_start if spec.kind == "engine" else self._why_no_pool)(spec, views)
+        if spec.kind == "meta":
+            why = self._fit.why_wait(spec, views.get(spec.id))
+            if why:
+                return why
+        if spec.kind == "engine":
+            return self.pool_wait.why_not_start(spec, views)
+        return self._why_no_pool(spec, views)
 
     def _why_no_pool(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         node = self._node
-        if spec.kind in {"pool", "engine"} and node.hugepages.problem:
+        is_client = spec.kind in {"pool", "engine"}
+        if is_client and node.hugepages.problem:
             return f"{node.hugepages.problem.splitlines()[0]} (kvtierctl reload tries again)"
-        if spec.kind in {"pool", "engine"} and (why := self._fit.why_wait(spec, views.get(spec.id))):
-            return why
+        if is_client:
+            why = self._fit.why_wait(spec, views.get(spec.id))
+            if why:
+                return why
         for other in spec.after:
             view = views.get(other)
             if view is None or not view.started:
                 return f"waits for {other} ({view.state if view else 'not there'})"
         tier = self._pool.tier
-        if spec.kind in {"pool", "engine"} and (
-            why := self._mastership.client_gate() or self._fit.why_unknown()
-        ):
-            return why
+        if is_client:
+            why = self._mastership.client_gate() or self._fit.why_unknown()
+            if why:
+                return why
         recovering = self._pool.keeper is not None and tier.phase == "recovering"
         if recovering and self._pool.endpoint is None and spec.kind != "meta":
             return "waits until the existing clients of the MetaService are back"  # no endpoint holds new clients back
@@ -121,7 +128,8 @@ class Gates:
         plan = self._node.plan
         if plan is None or plan.meta is None or process.instance == self._meta_verified:
             return None  # its sockets do not change, and the probe checks that it answers
-        if (planned := plan.unit(spec.id)) is not None and planned.ports != spec.ports:
+        planned = plan.unit(spec.id)
+        if planned is not None and planned.ports != spec.ports:
             return None  # it runs with older settings; its probe asks the port that it has
         expected = {(p.address, p.port) for p in plan.ports if p.unit == spec.id}
         problem = await check_meta_service(

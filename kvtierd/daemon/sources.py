@@ -107,9 +107,8 @@ class NodeSources:
             if unit.kind != "engine" or view is None:
                 continue
             observation, at_seconds = self._monitor.scraper.samples.get(unit.id, (None, None))
-            if (
-                observation is not None and unit.id in self._monitor.lines.readings
-            ):  # the log fills gaps in the metrics
+            # The log fills gaps in the metrics.
+            if observation is not None and unit.id in self._monitor.lines.readings:
                 observation = merged(self._monitor.lines.readings[unit.id], observation)
             engine = EngineSnapshot(
                 unit.id,
@@ -159,7 +158,8 @@ class NodeSources:
         return GatewayTarget(plan, node.plugins.gateways[plan.driver], instance)
 
     def _gateway_runs(self) -> bool:
-        return (target := self._gateway()) is not None and target.instance is not None
+        target = self._gateway()
+        return target is not None and target.instance is not None
 
     async def _poll_gateway(self) -> None:
         if (target := self._gateway()) is not None:
@@ -170,7 +170,9 @@ class NodeSources:
             return None
         seen = self._gateway_scraper.snapshot(target)
         local = self._local_gateway
-        healthy = seen.healthy_workers and max(0, seen.healthy_workers - local.placeholders.routed)
+        healthy = seen.healthy_workers
+        if healthy is not None:
+            healthy = max(0, healthy - local.placeholders.routed)
         return dataclasses.replace(seen, healthy_workers=healthy, models=local.by_model())
 
     def _disks(self) -> tuple[SsdDisk, ...]:
@@ -205,20 +207,24 @@ class NodeSources:
         plan = self._node.plan
         if plan is None:
             return ()
-        return tuple(
-            dataclasses.replace(share, group=self._group(plan, spec), serving=view.serving)
-            for share in plan.pool.shares
-            if (spec := plan.unit(share.unit)) and (view := node.view(share.unit))
-        )
+        shares = []
+        for share in plan.pool.shares:
+            spec = plan.unit(share.unit)
+            view = node.view(share.unit)
+            if spec is not None and view is not None:
+                shares.append(dataclasses.replace(share, group=self._group(plan, spec), serving=view.serving))
+        return tuple(shares)
 
     def _group(self, plan: NodePlan, spec: UnitSpec) -> str:
         """Names the engines that take this one's requests. The parts of a multi-host engine cannot."""
         if spanned_nodes(spec, self._node.settings, self._node.plugins.drivers.get(spec.plugin or "")):
             return ""
         worker = plan.gateway.workers.get(spec.id) if plan.gateway is not None else None
-        return spec.group or (
-            f"{worker.role} {worker.served_name or worker.model}"[:MAX_TEXT_CHARS] if worker else ""
-        )
+        if spec.group:
+            return spec.group
+        if worker is None:
+            return ""
+        return f"{worker.role} {worker.served_name or worker.model}"[:MAX_TEXT_CHARS]
 
     def _shm_directory(self) -> str:
         plan = self._node.plan

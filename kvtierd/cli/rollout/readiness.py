@@ -38,7 +38,8 @@ def check_units(
     for unit in units:
         old = earlier.get(unit.id, pb.Unit())
         gave_up = unit.state == "failed" and (unit.id not in changed or unit.since != old.since)
-        if gave_up or (unit.state == "backoff" and unit.restarts - old.restarts >= MAX_STARTS):
+        keeps_crashing = unit.state == "backoff" and unit.restarts - old.restarts >= MAX_STARTS
+        if gave_up or keeps_crashing:
             return RolloutCheck("units", "fail", f"{unit.id} does not start: {unit.reason}")
         # A gateway is replaced in place and keeps its pid.
         old_process = unit.id in change.stale_units and unit.pid == old.pid and unit.kind != "gateway"
@@ -70,6 +71,8 @@ def crashed(ready: list[pb.Unit], now: pb.StatusReply) -> RolloutCheck | None:
     """A failed check if one of the units that were ready has ended since. A MetaService may move to another node."""
     pids = {unit.id: unit.pid for unit in ready}
     for unit in now.units:
-        if pids.get(unit.id, unit.pid) != unit.pid and (unit.kind, unit.state) != ("meta", "stopped"):
+        has_ended = unit.id in pids and pids[unit.id] != unit.pid
+        has_moved = unit.kind == "meta" and unit.state == "stopped"
+        if has_ended and not has_moved:
             return RolloutCheck("units", "fail", f"{unit.id} ended after it was ready: {unit.last_exit}")
     return None

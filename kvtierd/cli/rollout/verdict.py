@@ -81,8 +81,10 @@ def traffic_between(first: EngineObservation, last: EngineObservation, seconds: 
     buckets = {b: n - (first.ttft_buckets or {}).get(b, 0) for b, n in (last.ttft_buckets or {}).items()}
     served = max(buckets.values(), default=0)
     queries = [n for tier in ("l1", "l2", "l3") if (n := increase(f"{tier}_query_tokens")) is not None]
-    probes = served <= seconds / PROBE_SECONDS + 1 and max(queries, default=0) <= served * MAX_PROBE_TOKENS
-    if probes or any(count < 0 for count in buckets.values()):
+    as_rare_as_probes = served <= seconds / PROBE_SECONDS + 1
+    as_short_as_probes = max(queries, default=0) <= served * MAX_PROBE_TOKENS
+    restarted = any(count < 0 for count in buckets.values())
+    if restarted or (as_rare_as_probes and as_short_as_probes):
         return WindowTraffic(failed=increase("failed_requests"))
     hits = sum_known(increase(f"{tier}_hit_tokens") for tier in ("l1", "l2", "l3"))
     # The first tier in use is asked for every token.
@@ -92,7 +94,8 @@ def traffic_between(first: EngineObservation, last: EngineObservation, seconds: 
 def gateway_traffic(first: GatewayObservation, last: GatewayObservation) -> WindowTraffic:
     """A gateway's traffic between two scrapes; rejected requests count as failed."""
     requests = max(0, (last.requests or 0) - (first.requests or 0))
-    old, new = (sum_known((each.failed, each.rejected)) for each in (first, last))
+    old = sum_known((first.failed, first.rejected))
+    new = sum_known((last.failed, last.rejected))
     failed = None if new is None else min(requests, max(0, new - (old or 0)))
     return WindowTraffic(requests - (failed or 0), failed)
 
@@ -137,7 +140,8 @@ def judge_traffic(
     """
     after = windows[-1]
     failures = check_failures("failed_requests", before, sum_traffic(windows), limits)
-    final = failures.result == "fail" or (len(windows) - 1) * limits.window_seconds >= limits.warmup_seconds
+    warmed_up = (len(windows) - 1) * limits.window_seconds >= limits.warmup_seconds
+    final = failures.result == "fail" or warmed_up
     served = min(before.served, after.served)
     detail = f"{before.served} -> {after.served} served in {limits.window_seconds:g} s (at least {limits.min_requests})"
     traffic = RolloutCheck("requests", "pass", detail, before.served, after.served, limits.min_requests)
@@ -156,7 +160,9 @@ def judge_traffic(
 
 def verdict_of(checks: Sequence[RolloutCheck], passed: Verdict = "good") -> Verdict:
     results = {check.result for check in checks}
-    return "bad" if "fail" in results else "unproven" if "unknown" in results else passed
+    if "fail" in results:
+        return "bad"
+    return "unproven" if "unknown" in results else passed
 
 
 def _why_cold(
@@ -180,7 +186,8 @@ def _check_ttft(
     percentile: int, before: WindowTraffic, after: WindowTraffic, limits: Thresholds
 ) -> RolloutCheck:
     name = f"ttft_p{percentile}_seconds"
-    old, new = (quantile(each.ttft_buckets, percentile / 100) for each in (before, after))
+    old = quantile(before.ttft_buckets, percentile / 100)
+    new = quantile(after.ttft_buckets, percentile / 100)
     if old is None or new is None:
         return RolloutCheck(name, "unknown", "not in the metrics")
     limit = max(old * limits.max_ttft_ratio, old + TTFT_NOISE_SECONDS)

@@ -67,7 +67,8 @@ class RolloutWatch:
     def apply(self) -> pb.ReloadReply:
         """Measures the traffic, if there is something to compare later, and applies the settings."""
         serving = any(u.kind in {"engine", "gateway"} and u.pid for u in self._before.units)
-        if self._limits.window_seconds and serving and (plan := self._plan_if_changing()):
+        plan = self._plan_if_changing() if self._limits.window_seconds and serving else None
+        if plan is not None:
             self._say(f"measuring the traffic before the change for {self._limits.window_seconds:g} s")
             first = self._scrape(plan)
             time.sleep(self._limits.window_seconds)
@@ -124,10 +125,12 @@ class RolloutWatch:
         changed = changed_units(self._change)
         headless = {u.id for u in plan.units if u.talk and u.talk.base_url is None}
         engines = {u.id for u in ready if u.kind == "engine"} - headless
-        engines = engines & changed or engines  # unchanged engines would hide a slow one
+        if engines & changed:
+            engines &= changed  # unchanged engines would hide a slow one
         gateway = any(u.kind == "gateway" and u.id in changed for u in ready)
         # New engines are compared with those that ran before.
-        before = sum_traffic([self._baseline[u] for u in engines & self._baseline.keys() or self._baseline])
+        measured_before = engines & self._baseline.keys()
+        before = sum_traffic([self._baseline[unit] for unit in measured_before or self._baseline])
         windows: list[WindowTraffic] = []
         checks: list[RolloutCheck] = []
         start = last = self._scrape(plan)
@@ -137,7 +140,8 @@ class RolloutWatch:
             self._say(f"measuring window {len(windows) + 1} after the change{pending}")
             if ended := self._watch_window(ready):
                 return [ended]
-            first, last = last, self._scrape(plan)
+            first = last
+            last = self._scrape(plan)
             checks = []
             final = True
             if engines:

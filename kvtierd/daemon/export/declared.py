@@ -122,7 +122,8 @@ def _engines(state: ExporterState) -> Items[EngineSnapshot]:
 
 
 def _segments(state: ExporterState) -> Items[SegmentSnapshot]:
-    return [((s.name, s.medium, s.node), s) for s in pool.segments] if (pool := _pool(state)) else []
+    pool = _pool(state)
+    return [((s.name, s.medium, s.node), s) for s in pool.segments] if pool else []
 
 
 def _disks(state: ExporterState) -> Items[DiskSnapshot]:
@@ -139,11 +140,13 @@ def _gateway_models(state: ExporterState) -> Items[ModelWorkers]:
 
 
 def _hugepages(state: ExporterState) -> Items[NumaSnapshot]:
-    return [((str(one.numa),), one) for one in host.hugepages] if (host := _host(state)) else []
+    host = _host(state)
+    return [((str(one.numa),), one) for one in host.hugepages] if host else []
 
 
 def _npus(state: ExporterState) -> Items[NpuSnapshot]:
-    return [((str(npu.device), str(npu.card)), npu) for npu in host.npus] if (host := _host(state)) else []
+    host = _host(state)
+    return [((str(npu.device), str(npu.card)), npu) for npu in host.npus] if host else []
 
 
 def _peers(state: ExporterState) -> Items[HostSnapshot]:

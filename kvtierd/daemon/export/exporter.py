@@ -54,12 +54,9 @@ class ListenAddress(NamedTuple):
         except ValueError:
             address = None
         bracketed = host.startswith("[")
-        if (
-            not colon
-            or address is None
-            or (address.version == 6) != bracketed
-            or not (port.isascii() and port.isdigit() and 0 <= int(port) <= 65535)
-        ):
+        has_port = bool(colon) and port.isascii() and port.isdigit() and int(port) <= 65535
+        needs_brackets = address is not None and address.version == 6
+        if address is None or not has_port or bracketed != needs_brackets:
             raise ExporterError(
                 f"[observe] exporter is {text!r}, not an address to listen on",
                 hint='write it as "127.0.0.1:9476" or "[::1]:9476"; "off" for none',
@@ -177,7 +174,10 @@ class Exporter:
 
     def _cached(self, what: str, make: Callable[[], bytes]) -> bytes:
         now = self._clock()
-        cached = self._cache.get(what)
-        if cached is None or not 0 <= now - cached[0] < CACHE_SECONDS:
-            cached = self._cache[what] = (now, make())
-        return cached[1]
+        if what in self._cache:
+            made_at, body = self._cache[what]
+            if 0 <= now - made_at < CACHE_SECONDS:
+                return body
+        body = make()
+        self._cache[what] = (now, body)
+        return body

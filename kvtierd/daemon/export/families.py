@@ -45,11 +45,13 @@ def _series(metric: Metric[Any], items: Items[Any], now_seconds: float) -> dict[
         found = metric.value(item)
         if found is None:
             continue
-        for own, value in [((), found)] if isinstance(found, int | float) else found.items():
+        values = [((), found)] if isinstance(found, int | float) else found.items()
+        for key, value in values:
             if value is not None and math.isfinite(value):
                 number = max(0.0, now_seconds - value) if isinstance(metric, Age) else float(value)
-                own_labels = _labels(own if isinstance(own, tuple) else (own,)) if metric.labels else ()
-                series.setdefault(item_labels + own_labels, number)
+                label_values = key if isinstance(key, tuple) else (key,)
+                metric_labels = _labels(label_values) if metric.labels else ()
+                series.setdefault(item_labels + metric_labels, number)
     return series
 
 

@@ -118,7 +118,8 @@ def _is_local(host: str | None) -> bool:
     """Whether a ``Host`` header is an address or localhost; a request without one comes from no browser."""
     if host is None:
         return True
-    name = host.rpartition(":")[0] if host.rpartition(":")[2].isdigit() and not host.endswith("]") else host
+    before_port, _, port = host.rpartition(":")
+    name = before_port if port.isdigit() else host
     if name == "localhost":
         return True
     try:

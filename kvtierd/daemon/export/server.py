@@ -78,7 +78,8 @@ class MetricsServer:
     async def _rebind(self, *, again: bool) -> None:
         node = self._node
         observe = self._node.settings.observe
-        before, self._exporter = self._exporter, None
+        before = self._exporter
+        self._exporter = None
         if before is not None:
             await before.close()
         tls = observe.tls

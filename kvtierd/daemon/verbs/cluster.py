@@ -137,8 +137,13 @@ class ClusterVerbs:
         await membership.network.prepare(to, membership.leadership.epoch, PERMIT_SECONDS, PERMIT_SECONDS)
         await Switchover(node, self._pool, self._mastership, self._steps, to).run()
         node.events.add("info", "cluster.switchover", f"mastership was given to {to}")
+
+        def target_serves() -> bool:
+            view = membership.view
+            return view is not None and view.master == to and bool(view.served_life)
+
         served = await wait_until(
-            lambda: (v := membership.view) is not None and v.master == to and bool(v.served_life),
+            target_serves,
             max(1.0, wait_seconds - (time.monotonic() - began)),
             POLL_SECONDS,
         )
@@ -208,8 +213,11 @@ class ClusterVerbs:
         """
         self._node.set_paused(reason if on else None)
         self._mastership.update_fitness()
-        told = f"paused by an operator{f': {reason}' if reason else ''}" if on else "resumed by an operator"
-        self._node.events.add("info", "node.paused" if on else "node.resumed", told)
+        if on:
+            because = f": {reason}" if reason else ""
+            self._node.events.add("info", "node.paused", f"paused by an operator{because}")
+        else:
+            self._node.events.add("info", "node.resumed", "resumed by an operator")
         return self.peers()
 
     def _taking_part(self) -> Membership:

@@ -60,7 +60,8 @@ class ClusterStatusVerbs:
             peers.peers.add(name=membership.name, this_node=True, voter=True, version=__version__)
             own.problems.extend(peers.problems)
         self._reply = cluster_message(peers, summaries | {membership.name: own})
-        self._reply.at, self._answered_seconds = time.time(), time.monotonic()
+        self._reply.at = time.time()
+        self._answered_seconds = time.monotonic()
 
     def summary(self) -> NodeSummary:
         """The short form of this node's status."""
@@ -68,7 +69,8 @@ class ClusterStatusVerbs:
         ready = {view.id for view in state.views if view.ready}
         engines = {unit.id for unit in state.plan.units if unit.kind == "engine"} if state.plan else set()
         problems = [one_line(problem)[:MAX_PROBLEM_CHARS] for problem in state.problems]
-        if (more := len(problems) - MAX_PROBLEMS + 1) > 1:
+        if len(problems) > MAX_PROBLEMS:
+            more = len(problems) - MAX_PROBLEMS + 1  # the line that counts them takes a place too
             problems[-more:] = [f"{more} more problems; kvtierctl status there lists them"]
         running = {view.id for view in state.views if view.started}
         running -= {e.unit for e in state.snapshot.engines if e.l3_detached or e.registered is False}

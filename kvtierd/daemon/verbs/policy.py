@@ -77,8 +77,10 @@ class PolicyVerbs:
         explained.sort(key=lambda e: _ORDER.get(e.state, 9))
         reply.rules.extend(_explanation(e, now) for e in explained)
         count = min(last or 10, MAX_ENTRIES)
-        found = [await asyncio.to_thread(controller.journal.last, count, target=t) for t in about or ("",)]
-        entries = sorted((e for some in found for e in some), key=lambda e: e.id)
+        entries: list[JournaledAction] = []
+        for target in about or ("",):
+            entries += await asyncio.to_thread(controller.journal.last, count, target=target)
+        entries.sort(key=lambda entry: entry.id)
         reply.actions.extend(_entry(e) for e in entries[-count:])
         return reply
 
