@@ -72,23 +72,23 @@ def apply(
     """
     _check_usage(context)
     with connect(settings, socket, needs_settings=True) as client:
-        said: list[str] = []
+        announced_lines: list[str] = []
         if not dry_run and not as_json:
-            said = _announce(client, may_ask=not yes and _on_terminal())
+            announced_lines = _announce(client, may_ask=not yes and _on_terminal())
         if wait:
             from kvtierd.cli.rollout.verdict import Thresholds
 
             limits = Thresholds(
                 timeout, window, warmup, min_requests, max_failure_increase, max_ttft_ratio, max_hit_rate_drop
             )
-            raise typer.Exit(_apply_and_wait(client, limits, said, as_json=as_json))
+            raise typer.Exit(_apply_and_wait(client, limits, announced_lines, as_json=as_json))
         reply = client.preview_apply() if dry_run else client.reload(restart_changed=True)
     if as_json:
         print_json(message_dict(reply))
     elif dry_run:
         print_text(*_cost(reply) or ["the host is as planned"], "dry run: nothing was changed")
     else:
-        _print_applied(reply, said)
+        _print_applied(reply, announced_lines)
         if reply.stale_units or reply.new_units or reply.removed_units:
             print_text(
                 "this is still under way: kvtierctl status shows how far it is; apply --wait waits for it"
@@ -127,7 +127,9 @@ def _check_usage(context: typer.Context) -> None:
         raise UsageError("--window must be 0, or at least 1 second")
 
 
-def _apply_and_wait(client: ControlClient, limits: Thresholds, said: list[str], *, as_json: bool) -> int:
+def _apply_and_wait(
+    client: ControlClient, limits: Thresholds, announced_lines: list[str], *, as_json: bool
+) -> int:
     """Returns the exit code."""
     from kvtierd.cli.progress import progress
     from kvtierd.cli.rollout.watch import RolloutWatch
@@ -137,7 +139,7 @@ def _apply_and_wait(client: ControlClient, limits: Thresholds, said: list[str], 
         reply = watch.apply()
         if not as_json:
             say("")
-            _print_applied(reply, said)
+            _print_applied(reply, announced_lines)
         verdict, checks = watch.wait()
     decisive = "fail" if verdict == "bad" else "unknown"
     why = "; ".join(f"{check.name}: {check.detail}" for check in checks if check.result == decisive)
@@ -152,8 +154,8 @@ def _apply_and_wait(client: ControlClient, limits: Thresholds, said: list[str], 
     return 1 if verdict in {"bad", "unproven"} else 0
 
 
-def _print_applied(reply: pb.ReloadReply, said: list[str]) -> None:
-    print_text(*_outcome(reply, "unit restarting "), *(n for n in _notes(reply) if n not in said))
+def _print_applied(reply: pb.ReloadReply, announced_lines: list[str]) -> None:
+    print_text(*_outcome(reply, "unit restarting "), *(n for n in _notes(reply) if n not in announced_lines))
 
 
 def _on_terminal() -> bool:

@@ -43,20 +43,20 @@ def init(
     from kvtierd.cluster.certificates import authority as certs
 
     certs.make_authority(directory, days=days, force=force)
-    (made,) = certs.describe(directory / certs.CA_CERTIFICATE)
+    (description,) = certs.describe(directory / certs.CA_CERTIFICATE)
     key = directory / certs.CA_KEY
     if as_json:
         print_json(
             {
-                "certificate": made.file,
+                "certificate": description.file,
                 "key": str(key),
-                "not_after": made.not_after,
-                "fingerprint_sha256": made.fingerprint_sha256,
+                "not_after": description.not_after,
+                "fingerprint_sha256": description.fingerprint_sha256,
             }
         )
         return
     print_text(
-        f"{made.file}   goes to every node as /etc/kvtierd/tls/ca.pem; valid until {made.not_after[:10]}"
+        f"{description.file}   goes to every node as /etc/kvtierd/tls/ca.pem; valid until {description.not_after[:10]}"
     )
     print_text(f"{key}   stays here: whoever has it can be any node")
 
@@ -103,9 +103,9 @@ def issue(
         raise UsageError("say for whom: a node's name, or --all")
     if every and address:
         raise UsageError("--address is for one node; --all takes the addresses from the settings")
-    known = _cluster_settings(settings, needed=every or cluster is None)
-    wanted = _wanted(name, address, known)
-    cluster_name = cluster or (known.name if known else "")
+    cluster_settings = _cluster_settings(settings, needed=every or cluster is None)
+    wanted = _wanted(name, address, cluster_settings)
+    cluster_name = cluster or (cluster_settings.name if cluster_settings else "")
     authority = certs.Authority.load(ca)
     directory = out or ca
     issued = _issue(authority, wanted, cluster_name, directory, days=days, force=force, keep=every)
@@ -178,29 +178,29 @@ def bundle(
     )
     written = []
     for node in names or addresses:
-        made = authority.issue(node, loaded.cluster.name, [addresses[node]], days=days)
-        one = NodeBundle(
+        issued = authority.issue(node, loaded.cluster.name, [addresses[node]], days=days)
+        node_bundle = NodeBundle(
             cluster=loaded.cluster.name,
             node=node,
             ca="".join(trusted),
-            certificate=made.certificate_pem.decode(),
-            key=made.key_pem.decode(),
+            certificate=issued.certificate_pem.decode(),
+            key=issued.key_pem.decode(),
         )
-        left_out = one.add_settings(file, addresses[node], of_this_machine=node == own_name(loaded))
+        left_out = node_bundle.add_settings(file, addresses[node], of_this_machine=node == own_name(loaded))
         path = (out or ca) / f"{node}.bundle"
-        one.write(path)
-        until = f"{made.certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}"
+        node_bundle.write(path)
+        until = f"{issued.certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}"
         written.append(
             {
                 "node": node,
                 "file": str(path),
                 "not_after": until,
-                "has_settings": bool(one.settings),
+                "has_settings": bool(node_bundle.settings),
                 "left_out": left_out,
             }
         )
         if not as_json:
-            without = "" if one.settings else "; without the settings, whose [node] is another one"
+            without = "" if node_bundle.settings else "; without the settings, whose [node] is another one"
             print_text(
                 f"{node}: {path}, valid until {until[:10]}{without}",
                 *(f"    without {name}, which has this machine's engines or [node]" for name in left_out),
@@ -290,8 +290,8 @@ def show(
 
 
 def _cluster_settings(option: Path | None, *, needed: bool) -> ClusterSettings | None:
-    file, named = settings_path(option)
-    if not named and not file.exists():
+    file, is_explicit = settings_path(option)
+    if not is_explicit and not file.exists():
         if not needed:
             return None
         raise UsageError(
@@ -302,10 +302,12 @@ def _cluster_settings(option: Path | None, *, needed: bool) -> ClusterSettings |
 
 
 def _wanted(
-    name: str | None, addresses: list[str] | None, known: ClusterSettings | None
+    name: str | None, addresses: list[str] | None, cluster_settings: ClusterSettings | None
 ) -> dict[str, tuple[str, ...]]:
     """The addresses of each node that needs a certificate."""
-    peers: dict[str, tuple[str, ...]] = {p.name: (p.address,) for p in known.peers} if known else {}
+    peers: dict[str, tuple[str, ...]] = (
+        {p.name: (p.address,) for p in cluster_settings.peers} if cluster_settings else {}
+    )
     if name is None:
         if not peers:
             raise UsageError(
@@ -341,19 +343,19 @@ def _issue(
         if pair[0].name == certs.CA_CERTIFICATE:
             raise UsageError(f"a certificate for {node} would be named like the authority's: rename the node")
     existing = {node for node, pair in files.items() if all(file.exists() for file in pair)}
-    kept = existing if keep and not force else set()
-    for node in kept:
+    already_issued = existing if keep and not force else set()
+    for node in already_issued:
         authority.refuse_foreign(files[node][0], node, cluster)
     certs.refuse_existing(
-        [file for node, pair in files.items() if node not in kept for file in pair], force=force
+        [file for node, pair in files.items() if node not in already_issued for file in pair], force=force
     )
     entries = []
     for node, (certificate_file, key_file) in files.items():
         shortened = False
-        if node not in kept:
-            made = authority.issue(node, cluster, wanted[node], days=days)
-            certs.write_pair(certificate_file, made.certificate_pem, key_file, made.key_pem)
-            shortened = made.shortened
+        if node not in already_issued:
+            issued = authority.issue(node, cluster, wanted[node], days=days)
+            certs.write_pair(certificate_file, issued.certificate_pem, key_file, issued.key_pem)
+            shortened = issued.shortened
         description = certs.describe(certificate_file)[0]
         entries.append(
             {
@@ -364,7 +366,7 @@ def _issue(
                 "ip_addresses": list(description.ip_addresses),
                 "not_after": description.not_after,
                 "shortened": shortened,
-                "written": node not in kept,
+                "written": node not in already_issued,
             }
         )
     return entries

@@ -87,16 +87,16 @@ def _figures(node: pb.ClusterNode) -> tuple[str, str]:
 
 
 def _totals(reply: pb.ClusterStatusReply) -> list[str]:
-    known = [node for node in reply.nodes if node.HasField("engines_planned")]
-    scope = "" if len(known) == len(reply.nodes) else f" ({len(known)} of {len(reply.nodes)} nodes)"
+    answering = [node for node in reply.nodes if node.HasField("engines_planned")]
+    scope = "" if len(answering) == len(reply.nodes) else f" ({len(answering)} of {len(reply.nodes)} nodes)"
     rates = [f"{tier.name} {tier.hit_rate:.1%}" for tier in reply.tiers if tier.HasField("hit_rate")]
     lines = [
-        f"engines{scope}: {sum(n.engines_ready for n in known)} of {sum(n.engines_planned for n in known)} ready",
+        f"engines{scope}: {sum(n.engines_ready for n in answering)} of {sum(n.engines_planned for n in answering)} ready",
         f"hit rate{scope}: {', '.join(rates) or 'no running engine has had a request'}",
     ]
     if reply.HasField("pool_capacity_bytes"):
         line = f"pool: {format_size(reply.pool_used_bytes)} of {format_size(reply.pool_capacity_bytes)} used"
-        if (brought_bytes := sum(node.pool_bytes for node in known)) != reply.pool_capacity_bytes:
+        if (brought_bytes := sum(node.pool_bytes for node in answering)) != reply.pool_capacity_bytes:
             line += f" at the master's last look; these nodes bring {format_size(brought_bytes)} now"
         lines.append(line)
     return lines

@@ -41,10 +41,10 @@ final_warnings: set[str] = set()
 
 def settings_path(option: Path | None) -> tuple[Path, bool]:
     """The settings file to use, and whether somebody named it."""
-    named = option or chosen["settings"]
-    if named is None and os.environ.get("KVTIERD_SETTINGS"):
-        named = Path(os.environ["KVTIERD_SETTINGS"])
-    return (named, True) if named else (DEFAULT_SETTINGS, False)
+    explicit_file = option or chosen["settings"]
+    if explicit_file is None and os.environ.get("KVTIERD_SETTINGS"):
+        explicit_file = Path(os.environ["KVTIERD_SETTINGS"])
+    return (explicit_file, True) if explicit_file else (DEFAULT_SETTINGS, False)
 
 
 def load(option: Path | None) -> Settings:
@@ -65,8 +65,8 @@ def socket_path(settings: Path | None, socket: Path | None, *, needs_settings: b
         explicit = Path(os.environ["KVTIERD_SOCKET"])
     if explicit is not None:
         return explicit
-    file, named = settings_path(settings)
-    if not named and not file.exists():
+    file, is_explicit = settings_path(settings)
+    if not is_explicit and not file.exists():
         return DEFAULT_SOCKET
     from kvtierd.settings.runtime_dir import find_runtime_dir, validated_runtime_dir
 
@@ -77,7 +77,7 @@ def socket_path(settings: Path | None, socket: Path | None, *, needs_settings: b
     try:
         return Path(load(settings).paths.runtime) / DEFAULT_SOCKET.name
     except InvalidSettingsError as error:
-        runtime = find_runtime_dir(file, os.environ) or (None if named else DEFAULT_SOCKET.parent)
+        runtime = find_runtime_dir(file, os.environ) or (None if is_explicit else DEFAULT_SOCKET.parent)
         if needs_settings or runtime is None or not os.access(runtime / DEFAULT_SOCKET.name, os.F_OK):
             raise
         # A misspelled key is also a missing one; the unknown name shows the typo.

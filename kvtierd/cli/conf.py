@@ -52,18 +52,18 @@ def check(
 
     JSON: ok, kind, problems [{file, line, key, code, message, hint, severity}].
     """
-    which = kind.value if kind else _detect(file)
-    if which == ConfKind.SETTINGS:
+    file_kind = kind.value if kind else _detect(file)
+    if file_kind == ConfKind.SETTINGS:
         problems = _settings(file)
         if kind is None and any(p["code"] == "missing-key" and p["file"] == str(file) for p in problems):
-            which, problems = _incomplete_settings(file, problems)
-    elif which == ConfKind.DROP_IN:
+            file_kind, problems = _incomplete_settings(file, problems)
+    elif file_kind == ConfKind.DROP_IN:
         problems = _drop_in(file)
     else:
-        problems = _memcache(file, which, memcache_version)
+        problems = _memcache(file, file_kind, memcache_version)
     ok = not any(p["severity"] == "error" for p in problems)
     if as_json:
-        print_json({"ok": ok, "kind": which, "problems": problems})
+        print_json({"ok": ok, "kind": file_kind, "problems": problems})
     else:
         for problem in problems:
             place = problem["file"] if problem["line"] is None else f"{problem['file']}:{problem['line']}"
@@ -72,7 +72,7 @@ def check(
             print_text(f"{place}:{word}{key} {problem['message']}")
             if problem["hint"]:
                 print_text(f"    {problem['hint']}")
-        print_text(f"{file}: {'ok' if ok else 'NOT OK'} ({which})")
+        print_text(f"{file}: {'ok' if ok else 'NOT OK'} ({file_kind})")
     if not ok:
         raise typer.Exit(1)
 
@@ -113,11 +113,11 @@ def _drop_in(file: Path) -> list[dict[str, Any]]:
     from kvtierd.settings.load import check_drop_in
 
     main, problems = check_drop_in(file, environment={})
-    found = _errors(problems) if problems or main is None else _settings(main)
+    findings = _errors(problems) if problems or main is None else _settings(main)
     if file.suffix != ".toml" or file.name.startswith("."):
         message = "kvtierd reads only drop-ins whose names end in .toml and do not begin with a dot"
-        found.append(_warning(file, "ignored-drop-in", message, "rename the file"))
-    return found
+        findings.append(_warning(file, "ignored-drop-in", message, "rename the file"))
+    return findings
 
 
 def _settings(file: Path) -> list[dict[str, Any]]:
@@ -125,8 +125,8 @@ def _settings(file: Path) -> list[dict[str, Any]]:
 
     # The file alone: the environment of this shell is not what the daemon will have.
     settings, problems = check_settings(file, environment={})
-    found = _errors(problems)
-    return found if found or settings is None else _engine_arguments(file, settings)
+    findings = _errors(problems)
+    return findings if findings or settings is None else _engine_arguments(file, settings)
 
 
 def _engine_arguments(file: Path, settings: Settings) -> list[dict[str, Any]]:
@@ -136,7 +136,7 @@ def _engine_arguments(file: Path, settings: Settings) -> list[dict[str, Any]]:
     from kvtierd.plan.inventory import Inventory
     from kvtierd.plugins import load_plugins
 
-    found: dict[str, dict[str, Any]] = {}
+    by_message: dict[str, dict[str, Any]] = {}
     plugins = load_plugins()
     nodes: list[str | None] = [peer.name for peer in settings.cluster.peers]
     for node in nodes or [None]:
@@ -145,13 +145,13 @@ def _engine_arguments(file: Path, settings: Settings) -> list[dict[str, Any]]:
             plan = plan_for(settings, nowhere, plugins, node=node)
         except KvtierError:  # this one cannot be planned without its host
             continue
-        said = [(r.code, r.message, r.hint, "error") for r in plan.refusals]
-        said += [(n.code, n.message, "", "warning") for n in plan.notes]
-        for code, message, hint, severity in said:
+        findings = [(r.code, r.message, r.hint, "error") for r in plan.refusals]
+        findings += [(n.code, n.message, "", "warning") for n in plan.notes]
+        for code, message, hint, severity in findings:
             if code == ARGUMENTS:
-                found[message] = {"file": str(file), "line": None, "key": "", "code": code}
-                found[message] |= {"message": message, "hint": hint, "severity": severity}
-    return list(found.values())
+                by_message[message] = {"file": str(file), "line": None, "key": "", "code": code}
+                by_message[message] |= {"message": message, "hint": hint, "severity": severity}
+    return list(by_message.values())
 
 
 def _memcache(file: Path, kind: str, version: str) -> list[dict[str, Any]]:

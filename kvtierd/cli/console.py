@@ -56,7 +56,7 @@ class Console(rich.console.Console):
 def styled(*parts: str | tuple[str, str], style: str = "") -> Text:
     """A line or a cell; a part may have a style of its own."""
     pairs = [(part, "") if isinstance(part, str) else part for part in parts]
-    return Text.assemble(*((for_people(text), own) for text, own in pairs), style=style)
+    return Text.assemble(*((for_people(text), part_style) for text, part_style in pairs), style=style)
 
 
 def state_cell(state: str) -> Text:

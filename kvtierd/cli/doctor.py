@@ -70,11 +70,11 @@ def doctor(
 
     plugins = load_plugins()
     checks = chosen(all_checks(plugins), only or ())
-    file, named = settings_path(settings)
+    file, is_explicit = settings_path(settings)
     context = build_context(
         plugins,
         root=root.absolute(),
-        settings_file=file if named or (root == Path("/") and file.exists()) else None,
+        settings_file=file if is_explicit or (root == Path("/") and file.exists()) else None,
         confs=tuple(conf or ()),
         engine_argv=tuple(engine or ()),
         daemon=_ask_daemon(settings) if root == Path("/") else None,
@@ -149,21 +149,21 @@ def _show(examined: tuple[CheckResult, ...], *, everything: bool, hints: bool) -
     from kvtierd.cli.console import Console, styled
 
     console = Console()
-    for one in examined:
-        if one.severity == "ok" and not everything:
+    for result in examined:
+        if result.severity == "ok" and not everything:
             continue
-        word = f"{_WORDS[one.severity]:<5}"
-        title = f"  {one.check.title}"
-        dim = "dim" if one.severity == "ok" else ""
-        console.print(styled((word, _STYLES[one.severity]), (one.check.id, "bold"), (title, dim)))
-        console.print(Padding(one.outcome.found, (0, 0, 0, 5), expand=False))
-        if hints and one.severity != "ok":
-            about = one.as_dict()
+        word = f"{_WORDS[result.severity]:<5}"
+        title = f"  {result.check.title}"
+        dim = "dim" if result.severity == "ok" else ""
+        console.print(styled((word, _STYLES[result.severity]), (result.check.id, "bold"), (title, dim)))
+        console.print(Padding(result.outcome.found, (0, 0, 0, 5), expand=False))
+        if hints and result.severity != "ok":
+            about = result.as_dict()
             console.print(Padding(f"why: {about['why']}", (0, 0, 0, 5), expand=False))
             console.print(Padding(f"do:  {about['fix']}", (0, 0, 0, 5), expand=False))
-            if not one.from_plugin:
+            if not result.from_plugin:
                 console.print(Padding(f"see: {about['doc']}", (0, 0, 0, 5), expand=False))
-    counts = Counter(one.severity for one in examined)
+    counts = Counter(result.severity for result in examined)
     summary = ", ".join(_count(counts[s], _COUNTED[s]) for s in reversed(SEVERITIES) if counts[s])
     console.print(f"{_count(len(examined), 'check{s}')}: {summary}")
     if not hints and counts.total() > counts["ok"] + counts["note"]:

@@ -88,14 +88,14 @@ def _filtered(
         from kvtierd.plan.units import resolve_unit
 
         # Units that were removed, or run on other nodes, are known from their events.
-        known = sorted({e.unit for e in past if e.unit} | {u.id for u in client.status().units})
-        ids = {resolve_unit(name, known) for name in names}
+        unit_ids = sorted({e.unit for e in past if e.unit} | {u.id for u in client.status().units})
+        ids = {resolve_unit(name, unit_ids) for name in names}
 
     def matches(event: Any) -> bool:
         return event.at >= start_unix_seconds and (not ids or event.unit in ids)
 
     yield from list(filter(matches, past))[-last:]
     if follow:
-        seen = {(e.node, e.id, e.at) for e in past}
+        past_keys = {(e.node, e.id, e.at) for e in past}
         stream = client.events(last=0, follow=True, cluster=cluster)
-        yield from (e for e in stream if matches(e) and (e.node, e.id, e.at) not in seen)
+        yield from (e for e in stream if matches(e) and (e.node, e.id, e.at) not in past_keys)

@@ -82,11 +82,11 @@ def _import(files: Sequence[Path], output: Path, inventory: Path | None) -> Impo
     node: dict[str, Any] = {}
     meta_conf = ""
     if files:
-        found = engines_in_files(files, starts_engine)
+        engines = engines_in_files(files, starts_engine)
     else:
-        found, node, meta_conf = _running(starts_engine)
+        engines, node, meta_conf = _running(starts_engine)
     return convert(
-        found,
+        engines,
         plugins,
         lambda settings: (
             read_inventory(inventory) if inventory else asyncio.run(inventory_of_this_host(settings, plugins))
@@ -110,8 +110,8 @@ def _running(starts_engine: StartsEngine) -> tuple[list[FoundEngine], dict[str, 
     view = HostView()
     ours = owned_pids(Path(PathsSettings().runtime))
     processes = read_processes(view)
-    found, client = running_engines(processes, starts_engine, view, ours)
-    if not found:
+    engines, client = running_engines(processes, starts_engine, view, ours)
+    if not engines:
         raise KvtierError(
             "no engine runs on this host but those of kvtierd",
             hint="name its start script or compose file: kvtierctl import FILE",
@@ -123,7 +123,7 @@ def _running(starts_engine: StartsEngine) -> tuple[list[FoundEngine], dict[str, 
             meta_conf = read_small(conf.path) or ""
             break
     node = {} if client == CLIENTS[0] else {"container_client": client}
-    return found, node, meta_conf
+    return engines, node, meta_conf
 
 
 def _write(output: Path, text: str, result: ImportResult) -> list[str]:
@@ -142,26 +142,26 @@ def _write(output: Path, text: str, result: ImportResult) -> list[str]:
         )
         files[directory / f"{output.stem}_secrets.toml"] = (toml_text({"engine": secrets}), 0o600, "")
     files[output] = (text, 0o644, "")
-    made: list[Path] = []
+    created: list[Path] = []
     try:
         for path, (content, mode, user) in files.items():
             path.parent.mkdir(parents=True, exist_ok=True)
             with os.fdopen(
                 os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8"
             ) as file:
-                made.append(path)
+                created.append(path)
                 file.write(content)
                 if user:
                     os.fchown(file.fileno(), *find_account(user).owner)
     except OSError as error:
-        for own in made:
-            own.unlink()
+        for created_path in created:
+            created_path.unlink()
         raise KvtierError(
             f"{error.filename or output} cannot be written: {error.strerror}",
             hint=f"import overwrites nothing; name a new file, such as {DEFAULT_OUTPUT}, and run it as root",
             code="import.output",
         ) from None
-    return [str(path) for path in reversed(made)]
+    return [str(path) for path in reversed(created)]
 
 
 def _as_json(result: ImportResult, text: str, written: list[str]) -> dict[str, Any]:
@@ -170,18 +170,18 @@ def _as_json(result: ImportResult, text: str, written: list[str]) -> dict[str, A
             "name": name,
             "source": engine.found.where,
             "remarks": engine.remarks,
-            "differences": [d._asdict() for d in found],
+            "differences": [d._asdict() for d in differences],
         }
-        for engine, (name, found) in zip(result.engines, result.differences.items(), strict=True)
+        for engine, (name, differences) in zip(result.engines, result.differences.items(), strict=True)
     ]
     return {"settings": text, "written": written, "remarks": result.remarks, "engines": engines}
 
 
 def _report(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
-    for engine, (name, found) in zip(result.engines, result.differences.items(), strict=True):
+    for engine, (name, differences) in zip(result.engines, result.differences.items(), strict=True):
         yield f"Engine {name} is {engine.found.where}. What kvtierd adds (+), drops (-) or changes (~):"
-        for reason in dict.fromkeys(difference.reason for difference in found):
-            yield from (f"  {line}" for line in _lines([d for d in found if d.reason == reason]))
+        for reason in dict.fromkeys(difference.reason for difference in differences):
+            yield from (f"  {line}" for line in _lines([d for d in differences if d.reason == reason]))
             yield f"      why: {reason}"
         yield from (f"  note: {remark}" for remark in engine.remarks)
         yield ""
@@ -202,13 +202,13 @@ def _report(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
     yield f"  kvtierctl verify {result.engines[0].table['name']} --yes --wait 1800"
 
 
-def _lines(found: Sequence[Difference]) -> Iterator[str]:
+def _lines(differences: Sequence[Difference]) -> Iterator[str]:
     """A line for each difference; many added variables share one."""
-    added = [d.name for d in found if d.kind == "variable" and d.old is None]
+    added = [d.name for d in differences if d.kind == "variable" and d.old is None]
     summed_up = added if len(added) > 3 else []
     if summed_up:
         yield f"+ {', '.join(summed_up)}"
-    for difference in found:
+    for difference in differences:
         if difference.name not in summed_up:
             yield _line(difference)
 

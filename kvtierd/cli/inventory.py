@@ -27,11 +27,11 @@ def inventory(
     """
     import asyncio
 
-    found = asyncio.run(_take(settings, [str(p) for p in python or ()]))
+    host = asyncio.run(_take(settings, [str(p) for p in python or ()]))
     if as_json:
-        print_raw(found.model_dump_json(indent=2))
+        print_raw(host.model_dump_json(indent=2))
         return
-    _print(found)
+    _print(host)
 
 
 async def _take(settings: Path | None, pythons: list[str]) -> Inventory:
@@ -42,36 +42,36 @@ async def _take(settings: Path | None, pythons: list[str]) -> Inventory:
     from kvtierd.node.assembly import inventory_of_this_host
     from kvtierd.plugins import load_plugins
 
-    file, named = settings_path(settings)
-    if pythons or not (named or file.exists()):
+    file, is_explicit = settings_path(settings)
+    if pythons or not (is_explicit or file.exists()):
         return await take_inventory(HostView(), python=pythons or [sys.executable])
     return await inventory_of_this_host(load(settings), load_plugins())
 
 
-def _print(found: Inventory) -> None:
-    print_text(f"host       {found.hostname} ({found.machine}, kernel {found.kernel})")
+def _print(host: Inventory) -> None:
+    print_text(f"host       {host.hostname} ({host.machine}, kernel {host.kernel})")
     print_text(
-        f"memory     {format_size(found.memory_total_bytes)},"
-        f" {format_size(found.memory_available_bytes)} available, {len(found.numa_nodes)} NUMA node(s)"
+        f"memory     {format_size(host.memory_total_bytes)},"
+        f" {format_size(host.memory_available_bytes)} available, {len(host.numa_nodes)} NUMA node(s)"
     )
-    for pool in found.hugepages:
+    for pool in host.hugepages:
         print_text(
             f"hugepages  {format_size(pool.page_size_bytes)}: {pool.total_pages} pages, {pool.free_pages} free"
         )
-    names = sorted({npu.name for npu in found.npus})
+    names = sorted({npu.name for npu in host.npus})
     print_text(
-        f"NPUs       {len(found.npus)} dies {', '.join(names)}" if found.npus else "NPUs       none found"
+        f"NPUs       {len(host.npus)} dies {', '.join(names)}" if host.npus else "NPUs       none found"
     )
-    if found.ascend.driver_version or found.ascend.cann_version:
+    if host.ascend.driver_version or host.ascend.cann_version:
         print_text(
-            f"Ascend     driver {found.ascend.driver_version or '?'}, CANN {found.ascend.cann_version or '?'}"
+            f"Ascend     driver {host.ascend.driver_version or '?'}, CANN {host.ascend.cann_version or '?'}"
         )
-    for install in found.memcache:
+    for install in host.memcache:
         where = install.python if install.runtime == "wheel" else install.home
         version = install.memcache_version or "not found"
         print_text(f"MemCache   {version} ({install.runtime}: {where})")
-    for nic in found.nics:
+    for nic in host.nics:
         if nic.addresses:
             print_text(f"NIC        {nic.name}: {', '.join(nic.addresses)}")
-    for problem in found.problems:
+    for problem in host.problems:
         print_text(f"unknown    {problem}")

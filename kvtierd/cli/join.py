@@ -65,9 +65,9 @@ def join(
     private = {f"{DROP_IN_DIRECTORY}/{name}" if name else target.name for name in bundle.private}
     saved = []
     for name, text in files.items():
-        kept = _replace(target.parent / name, text.encode(), private=name in private)
-        if kept:
-            saved.append(kept)
+        backup = _replace(target.parent / name, text.encode(), private=name in private)
+        if backup:
+            saved.append(backup)
     started = start and target == DEFAULT_SETTINGS
     if started:
         for verb in ("enable", "restart"):
@@ -92,7 +92,7 @@ def join(
         next_step = f"start it: kvtierd --settings {target}"
     print_text(
         f"this host is {bundle.node} of cluster {bundle.cluster}; its settings are in {target}",
-        *(f"what was there is kept in {kept}" for kept in saved),
+        *(f"what was there is kept in {backup}" for backup in saved),
         f"{', '.join(trusted_by)} would accept its certificate"
         if trusted_by
         else "no other node answers yet",
@@ -105,8 +105,8 @@ def _settings_with(target: Path, files: dict[str, str]) -> Settings:
     with tempfile.TemporaryDirectory(prefix="kvtierd-join-") as name:
         directory = Path(name)
         (directory / DROP_IN_DIRECTORY).mkdir()
-        for own in drop_ins(target):
-            (directory / DROP_IN_DIRECTORY / own.name).symlink_to(own)
+        for drop_in in drop_ins(target):
+            (directory / DROP_IN_DIRECTORY / drop_in.name).symlink_to(drop_in)
         for relative, text in files.items():
             write_atomic(directory / relative, text.encode())  # replaces a link, and does not follow it
         return load_settings(directory / target.name)
@@ -129,24 +129,24 @@ def _refuse_to_replace(target: Path, bundle: NodeBundle, wanted: Settings) -> No
 def _replace(path: Path, content: bytes, *, private: bool) -> str:
     """Writes the file, with mode 0600 if ``private``. Returns where its former content is kept, or ""."""
     mode = 0o644
-    kept = ""
+    backup = ""
     if path.is_file():
         if path.read_bytes() == content:
             return ""
         mode = path.stat().st_mode & 0o777
-        kept = f"{path}{SAVED_SUFFIX}"
-        write_atomic(kept, path.read_bytes(), mode=mode)
+        backup = f"{path}{SAVED_SUFFIX}"
+        write_atomic(backup, path.read_bytes(), mode=mode)
     write_atomic(path, content, mode=0o600 if private else mode)
-    return kept
+    return backup
 
 
 def _systemctl(verb: str) -> None:
     argv = ("systemctl", verb, "kvtierd.service")
-    done = asyncio.run(SystemRunner().run(argv, timeout_seconds=SYSTEMCTL_SECONDS))
-    if done.code != 0:
+    result = asyncio.run(SystemRunner().run(argv, timeout_seconds=SYSTEMCTL_SECONDS))
+    if result.code != 0:
         raise HostError(
             f"the bundle is installed, but {' '.join(argv)} failed",
-            why=done.error or done.stderr.strip() or "it did not end in time",
+            why=result.error or result.stderr.strip() or "it did not end in time",
             hint="see journalctl -u kvtierd; then: systemctl enable --now kvtierd",
             code="bundle.not-started",
         )

@@ -60,32 +60,32 @@ def plan(
 
     loaded = load(settings)
     plugins = load_plugins()
-    made = _make(loaded, plugins, inventory, node).shown()
-    waits = _engine_waits(made, loaded, plugins)
+    node_plan = _make(loaded, plugins, inventory, node).shown()
+    waits = _engine_waits(node_plan, loaded, plugins)
     if as_json:
-        print_json(made.model_dump(mode="json") | {"engine_waits": waits})
+        print_json(node_plan.model_dump(mode="json") | {"engine_waits": waits})
     else:
-        print_plan(made, waits, _daemon_ports(made, loaded))
-    if made.refusals:
+        print_plan(node_plan, waits, _daemon_ports(node_plan, loaded))
+    if node_plan.refusals:
         raise typer.Exit(1)
 
 
-def _engine_waits(made: NodePlan, loaded: Settings, plugins: PluginSet) -> list[dict[str, Any]]:
+def _engine_waits(node_plan: NodePlan, loaded: Settings, plugins: PluginSet) -> list[dict[str, Any]]:
     from kvtierd.plan.pool_wait import after_wait, wait_seconds
 
     endpoint = loaded.meta.endpoint == "relay"
     return [
         {
             "unit": unit.id,
-            "seconds": wait_seconds(loaded, made),
+            "seconds": wait_seconds(loaded, node_plan),
             "then": after_wait(unit, loaded, plugins.drivers.get(unit.plugin or ""), endpoint=endpoint),
         }
-        for unit in made.units
+        for unit in node_plan.units
         if unit.kind == "engine" and loaded.has_pool
     ]
 
 
-def _daemon_ports(made: NodePlan, loaded: Settings) -> list[PortUse]:
+def _daemon_ports(node_plan: NodePlan, loaded: Settings) -> list[PortUse]:
     """The ports that the settings fix beside those of the plan: the exporter's and the cluster's."""
     from kvtierd.plan.addresses import node_address
     from kvtierd.plan.model import PortUse
@@ -97,11 +97,11 @@ def _daemon_ports(made: NodePlan, loaded: Settings) -> list[PortUse]:
         host, _, port = loaded.observe.exporter.rpartition(":")
         uses.append(PortUse(port=int(port), address=host, unit="kvtierd", purpose="metrics and status page"))
     if cluster.mode != "standalone":
-        address = node_address(cluster, made.node)
+        address = node_address(cluster, node_plan.node)
         uses.append(
             PortUse(port=cluster.port, address=address, unit="kvtierd", purpose="other nodes' daemons")
         )
-        if made.unit(ENDPOINT_ID) is not None:
+        if node_plan.unit(ENDPOINT_ID) is not None:
             purpose = "other nodes' endpoints"
             uses.append(
                 PortUse(port=cluster.endpoint_port, address=address, unit=ENDPOINT_ID, purpose=purpose)
@@ -118,27 +118,29 @@ def _make(loaded: Settings, plugins: PluginSet, inventory: Path | None, node: st
 
     from kvtierd.node.host_plan import plan_this_host
 
-    made, _ = asyncio.run(plan_this_host(loaded, plugins, node=node))
-    return made
+    node_plan, _ = asyncio.run(plan_this_host(loaded, plugins, node=node))
+    return node_plan
 
 
 def print_plan(
-    made: NodePlan, waits: Sequence[dict[str, Any]] = (), daemon_ports: Sequence[PortUse] = ()
+    node_plan: NodePlan, waits: Sequence[dict[str, Any]] = (), daemon_ports: Sequence[PortUse] = ()
 ) -> None:
-    pool = made.pool
-    print_text(f"node       {made.node} ({made.series}{', EMULATED' if made.emulated else ''})")
-    if made.meta is None:
+    pool = node_plan.pool
+    print_text(
+        f"node       {node_plan.node} ({node_plan.series}{', EMULATED' if node_plan.emulated else ''})"
+    )
+    if node_plan.meta is None:
         print_text("pool       none")
     else:
-        print_text(f"MemCache   {made.memcache_version or 'not found'}")
+        print_text(f"MemCache   {node_plan.memcache_version or 'not found'}")
         print_text(
             f"pool       {format_size(pool.capacity_bytes)} in {pool.providers} x"
             f" {format_size(pool.dram_bytes_per_provider)} ({pool.placement}, {pool.protocol},"
             f" world_size {pool.world_size})"
         )
-    if made.ssd is not None:
-        _print_ssd(made.ssd)
-    pages = made.hugepages
+    if node_plan.ssd is not None:
+        _print_ssd(node_plan.ssd)
+    pages = node_plan.hugepages
     if pages.pages:
         print_text(
             f"hugepages  {pages.pages} x {format_size(pages.page_size_bytes)}"
@@ -149,9 +151,9 @@ def print_plan(
     else:
         print_text("hugepages  none needed")
     lists = {
-        "ports": _port_lines(sorted((*made.ports, *daemon_ports), key=lambda use: use.port)),
-        "files": [f"{f.mode} {f.path}" for f in made.files],
-        "units": [f"{unit_name(u.id)}: {shlex.join(_short(u.argv))}" for u in made.units],
+        "ports": _port_lines(sorted((*node_plan.ports, *daemon_ports), key=lambda use: use.port)),
+        "files": [f"{f.mode} {f.path}" for f in node_plan.files],
+        "units": [f"{unit_name(u.id)}: {shlex.join(_short(u.argv))}" for u in node_plan.units],
         "start": [
             f"{unit_name(w['unit'])} {AFTER_WAIT[w['then']].format(limit=format_duration(w['seconds']))}"
             for w in waits
@@ -160,11 +162,11 @@ def print_plan(
     for name, lines in lists.items():
         for number, line in enumerate(lines):
             print_quoted(f"{'' if number else name:<11}{line}")  # a command line may name a container
-    for client in made.direct.clients if made.direct is not None else ():
+    for client in node_plan.direct.clients if node_plan.direct is not None else ():
         print_text(f"on a change of master {client.unit}: {MEANS[client.means]}, since {client.why}")
-    for note in merged_notes(note.message for note in made.notes):
+    for note in merged_notes(note.message for note in node_plan.notes):
         print_text(f"note       {note}")
-    for refusal in made.refusals:
+    for refusal in node_plan.refusals:
         print_text(f"REFUSED    {refusal.message}")
         if refusal.hint:
             print_text(f"           do: {refusal.hint}")

@@ -24,8 +24,8 @@ def plugins(as_json: JsonOption = False) -> None:
     """
     from kvtierd.plugins import load_plugins
 
-    found = load_plugins()
-    rows = [_row(plugin, found) for plugin in found.plugins]
+    installed = load_plugins()
+    rows = [_row(plugin, installed) for plugin in installed.plugins]
     if as_json:
         print_json(rows)
     elif not rows:
@@ -36,8 +36,8 @@ def plugins(as_json: JsonOption = False) -> None:
         raise typer.Exit(1)
 
 
-def _row(plugin: PluginInfo, found: PluginSet) -> dict[str, Any]:
-    details = [_details(found.drivers[name], found.bounded[name]) for name in plugin.drivers]
+def _row(plugin: PluginInfo, installed: PluginSet) -> dict[str, Any]:
+    details = [_details(installed.drivers[name], installed.bounded[name]) for name in plugin.drivers]
     problems = [f"{d['name']}: {text}" for d in details for text in d["problems"]]
     return {
         "name": plugin.name,

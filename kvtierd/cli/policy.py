@@ -250,12 +250,12 @@ def fitted(lines: list[str]) -> list[str]:
     if piped_width():
         return lines
     width = max(40, shutil.get_terminal_size().columns)
-    found: list[str] = []
+    wrapped: list[str] = []
     for line in lines:
         indent = " " * (len(line) - len(line.lstrip()) + 4)
         pieces = textwrap.wrap(for_people(line), width, subsequent_indent=indent, break_on_hyphens=False)
-        found += pieces or [""]
-    return found
+        wrapped += pieces or [""]
+    return wrapped
 
 
 def _when(unix_seconds: float) -> str:

@@ -33,9 +33,9 @@ def list_disks(settings: SettingsOption = None, as_json: JsonOption = False) -> 
     disks = [asyncio.run(inspect_disk(view, name, state)) for name in loaded.pool.ssd]
     for identity, entry in DiskLedger(state, warn).read().items():
         if all(disk.identity != identity for disk in disks):
-            found = [asyncio.run(inspect_disk(view, path, state)) for path in paths_of(view, identity)]
+            candidates = [asyncio.run(inspect_disk(view, path, state)) for path in paths_of(view, identity)]
             gone = Disk(name=identity, identity=identity, ours=True, problem=f"prepared as {entry['name']}")
-            disks += [disk for disk in found if disk.path] or [gone]
+            disks += [disk for disk in candidates if disk.path] or [gone]
     rows = []
     lines = []
     for disk in disks:

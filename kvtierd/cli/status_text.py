@@ -189,7 +189,7 @@ def _units(reply: pb.StatusReply, summed_up: Collection[str]) -> FittedTable:
     for units in rows.values():
         unit = units[0]
         alone = len(units) == 1
-        since = max((each.since for each in units if each.HasField("since")), default=None)
+        since = max((member.since for member in units if member.HasField("since")), default=None)
         table.add_row(
             unit.id if alone else counted(len(units), _KIND_NOUNS[unit.kind]),
             state_cell("standby" if _is_on_standby(unit) else unit.state),
@@ -220,10 +220,10 @@ def _gateway_line(gateway: pb.Gateway, node: str) -> str:
     routed = Counter[str]()
     engines = Counter[str]()
     local_counts = [(worker.model, worker.role, int(worker.state == "in"), 1) for worker in gateway.workers]
-    for model, role, some, every in counts or local_counts:
+    for model, role, routed_count, engine_count in counts or local_counts:
         name = " ".join(filter(None, (model, role.replace("both", ""))))
-        routed[name] += some
-        engines[name] += every
+        routed[name] += routed_count
+        engines[name] += engine_count
     where = f"on {listed(gateway.nodes)}  {gateway.url}".strip()
     whose = "" if counts or node in gateway.nodes else " of this node"
     line = f"gateway-{gateway.name} {where}  routes to {routed.total()} of {counted(engines.total(), 'engine')}{whose}"

@@ -40,8 +40,8 @@ def support_bundle(
     from kvtierd.plugins import load_plugins
 
     plugins = load_plugins()
-    file, named = settings_path(settings)
-    context = build_context(plugins, settings_file=file if named or file.exists() else None)
+    file, is_explicit = settings_path(settings)
+    context = build_context(plugins, settings_file=file if is_explicit or file.exists() else None)
     where = output or Path(time.strftime("kvtierd-support-%Y%m%d-%H%M%S.tar.gz"))
     with connect(settings, socket) as client:
         bundle = asyncio.run(write_bundle(where, context, all_checks(plugins), client))

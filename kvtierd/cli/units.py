@@ -66,8 +66,8 @@ def start(
         _start_each(client, ids, 0.0)  # at once, since they wait for one another
         units = _start_each(client, ids, wait)
         # One that was ready may have ended, or been stopped by somebody else, while the others were starting.
-        now = {each.id: each for each in client.status().units}
-        units = [each if each.standby else now.get(each.id, each) for each in units]
+        now = {reported.id: reported for reported in client.status().units}
+        units = [reported if reported.standby else now.get(reported.id, reported) for reported in units]
     _show_all(units, as_json, wanted={"ready"} if wait > 0 else set())
 
 
@@ -223,16 +223,16 @@ def _resolve(client: ControlClient, names: list[str], wait_seconds: float) -> li
     """The units' ids, each once. Called before any action, so that a misspelled name changes nothing."""
     from kvtierd.plan.units import resolve_unit
 
-    known = [unit.id for unit in _planned_status(client, wait_seconds).units]
-    return list(dict.fromkeys(resolve_unit(name, known) for name in names))
+    unit_ids = [unit.id for unit in _planned_status(client, wait_seconds).units]
+    return list(dict.fromkeys(resolve_unit(name, unit_ids) for name in names))
 
 
 def _show_all(units: list[pb.Unit], as_json: bool, *, wanted: set[str]) -> None:
     if as_json:
         print_json([message_dict(u) for u in units])
     else:
-        for each in units:
-            _print(each)
+        for unit in units:
+            _print(unit)
     if wanted and any(u.state not in wanted and not u.standby for u in units):
         raise typer.Exit(1)
 

@@ -24,7 +24,7 @@ def version(
             daemon = client.version().version
     except KvtierError:
         daemon = None
-    found = {
+    versions = {
         "kvtierctl": __version__,
         "daemon": daemon,
         "python": platform.python_version(),
@@ -32,9 +32,9 @@ def version(
         "memfabric_hybrid": _installed("memfabric-hybrid"),
     }
     if as_json:
-        print_json(found)
+        print_json(versions)
         return
-    for name, value in found.items():
+    for name, value in versions.items():
         print_text(f"{name:<17} {value or '-'}")
 
 

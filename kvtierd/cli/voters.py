@@ -57,15 +57,15 @@ def accept(
             names = [*(peer.name for peer in cluster.peers), *(removed or ())]
             former = _store(loaded, node, directory).accept_voters(names)
     if node not in cluster.voters:
-        done = _FORGOTTEN.format(node)
+        outcome = _FORGOTTEN.format(node)
     elif not has_voted:
-        done = f"{node} is a new one, and will learn the epoch from the others"
+        outcome = f"{node} is a new one, and will learn the epoch from the others"
     else:
-        done = f"accepted, in place of {', '.join(former)}" if former else "they were accepted before"
+        outcome = f"accepted, in place of {', '.join(former)}" if former else "they were accepted before"
     if as_json:
         print_json({"node": node, "voters": cluster.voters, "former": former})
     else:
-        print_text(f"the voters are {', '.join(cluster.voters)}: {done}", _START)
+        print_text(f"the voters are {', '.join(cluster.voters)}: {outcome}", _START)
 
 
 @voters_app.command()
@@ -91,10 +91,10 @@ def recover(
     cluster = loaded.cluster
     with _all_stopped(loaded, node) as directory:
         store = _store(loaded, node, directory)
-        known = max(store.granted_epoch(), SeenEpochStore(directory / SEEN_FILE, cluster.name).load())
-        if epoch is None or epoch < known:
+        highest_epoch = max(store.granted_epoch(), SeenEpochStore(directory / SEEN_FILE, cluster.name).load())
+        if epoch is None or epoch < highest_epoch:
             raise UsageError(
-                f"recover needs an epoch that is not below any that was used; this node knows of epoch {known}",
+                f"recover needs an epoch that is not below any that was used; this node knows of epoch {highest_epoch}",
                 hint="see what kvtierctl voters recover says on the other nodes, and give the highest plus 1000"
                 " as --epoch on each voter",
             )
@@ -102,9 +102,9 @@ def recover(
     if as_json:
         print_json({"node": node, "voters": cluster.voters, "epoch": epoch, "silent_seconds": silent_seconds})
     else:
-        done = f"{node} goes on from epoch {epoch}" if node in cluster.voters else _FORGOTTEN.format(node)
+        outcome = f"{node} goes on from epoch {epoch}" if node in cluster.voters else _FORGOTTEN.format(node)
         print_text(
-            f"the voters are {', '.join(cluster.voters)}; {done}",
+            f"the voters are {', '.join(cluster.voters)}; {outcome}",
             f"{_START}; they elect a master after {silent_seconds:.0f} s, when every old lease has ended",
         )
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import structlog
 
+from kvtierd.base.tasks import spawn
 from kvtierd.endpoint.relay.pump import ClientConnection, ServerConnection
 
 log = structlog.get_logger(__name__)
@@ -47,7 +48,9 @@ class Proxy:
             connection.cut()
 
     def opened(self, connection: ClientConnection) -> None:
-        self._connections[connection] = asyncio.create_task(self._connect(connection))
+        self._connections[connection] = spawn(
+            "connect a caller of the control socket", self._connect(connection)
+        )
 
     def gone(self, connection: ClientConnection) -> None:
         self._connections.pop(connection).cancel()

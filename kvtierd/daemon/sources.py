@@ -168,12 +168,12 @@ class NodeSources:
     def _gateway_snapshot(self) -> GatewaySnapshot | None:
         if (target := self._gateway()) is None:
             return None
-        seen = self._gateway_scraper.snapshot(target)
+        scraped = self._gateway_scraper.snapshot(target)
         local = self._local_gateway
-        healthy = seen.healthy_workers
+        healthy = scraped.healthy_workers
         if healthy is not None:
             healthy = max(0, healthy - local.placeholders.routed)
-        return dataclasses.replace(seen, healthy_workers=healthy, models=local.by_model())
+        return dataclasses.replace(scraped, healthy_workers=healthy, models=local.by_model())
 
     def _disks(self) -> tuple[SsdDisk, ...]:
         plan = self._node.plan
@@ -259,12 +259,12 @@ class NodeSources:
         if not self._node.membership.is_master:
             return []
         network = self._node.membership.network
-        found = []
+        hosts = []
         for name, link in network.links.items():
             if link.facts is None or link.facts.memory is None or link.facts_at_seconds is None:
                 continue
             memory = link.facts.memory
-            found.append(
+            hosts.append(
                 HostSnapshot(
                     node=name,
                     at_seconds=link.facts_at_seconds,
@@ -276,7 +276,7 @@ class NodeSources:
                     shares=memory.shares,
                 )
             )
-        return found
+        return hosts
 
     def _engines_elsewhere(self) -> list[EngineIdentity]:
         return [

@@ -32,13 +32,13 @@ class StorageWatch:
         """What was wrong at the last check."""
         paths = self._node.settings.paths
         unwritten = self._node.events.unwritten
-        found = [
+        problems = [
             f"the {name} directory {getattr(paths, name)} is full, so {_CONSEQUENCES[name]}; free some space there"
             for name in self._full
         ]
         if unwritten and "state" not in self._full:
-            found.append(f"{counted(unwritten, 'event')} could not be written to {paths.state} yet")
-        return found
+            problems.append(f"{counted(unwritten, 'event')} could not be written to {paths.state} yet")
+        return problems
 
     def _full_directories(self) -> list[str]:
         return [name for name in _CONSEQUENCES if _is_full(getattr(self._node.settings.paths, name))]

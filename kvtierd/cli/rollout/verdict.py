@@ -107,7 +107,7 @@ def sum_traffic(parts: Sequence[WindowTraffic]) -> WindowTraffic:
     return WindowTraffic(
         served=sum(part.served for part in parts),
         failed=sum_known(part.failed for part in parts),
-        ttft_buckets={bound: sum(each[bound] for each in histograms) for bound in bounds},
+        ttft_buckets={bound: sum(histogram[bound] for histogram in histograms) for bound in bounds},
         query_tokens=sum_known(part.query_tokens for part in parts),
         hit_tokens=sum_known(part.hit_tokens for part in parts),
     )

@@ -141,7 +141,7 @@ def _gateway_models(state: ExporterState) -> Items[ModelWorkers]:
 
 def _hugepages(state: ExporterState) -> Items[NumaSnapshot]:
     host = _host(state)
-    return [((str(one.numa),), one) for one in host.hugepages] if host else []
+    return [((str(pages.numa),), pages) for pages in host.hugepages] if host else []
 
 
 def _npus(state: ExporterState) -> Items[NpuSnapshot]:
@@ -176,7 +176,7 @@ def _tier_state(state: ExporterState) -> Value:
 
 
 def _left_out(state: ExporterState) -> int:
-    return sum(max(0, len(one.items(state)) - one.max_items) for one in GROUPS if one.max_items)
+    return sum(max(0, len(group.items(state)) - group.max_items) for group in GROUPS if group.max_items)
 
 
 _NODE: Final[MetricGroup[ExporterState]] = MetricGroup((), _one, (

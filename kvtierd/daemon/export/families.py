@@ -42,10 +42,10 @@ def _series(metric: Metric[Any], items: Items[Any], now_seconds: float) -> dict[
     """The known numbers by their label values. Of two with the same labels the first counts: both would fail a scrape."""
     series: dict[Labels, float] = {}
     for item_labels, item in items:
-        found = metric.value(item)
-        if found is None:
+        reading = metric.value(item)
+        if reading is None:
             continue
-        values = [((), found)] if isinstance(found, int | float) else found.items()
+        values = [((), reading)] if isinstance(reading, int | float) else reading.items()
         for key, value in values:
             if value is not None and math.isfinite(value):
                 number = max(0.0, now_seconds - value) if isinstance(metric, Age) else float(value)

@@ -51,5 +51,5 @@ class ServerTls:
         self.context.load_cert_chain(self._files.cert, self._files.key, password=lambda: b"")
 
     def _stat_files(self) -> list[tuple[int, int, int]]:
-        found = (Path(path).stat() for path in self._files)
-        return [(stat.st_mtime_ns, stat.st_size, stat.st_ino) for stat in found]
+        stats = (Path(path).stat() for path in self._files)
+        return [(stat.st_mtime_ns, stat.st_size, stat.st_ino) for stat in stats]

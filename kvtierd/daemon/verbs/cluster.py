@@ -62,7 +62,7 @@ class ClusterVerbs:
         if not reply.master:
             reply.problems.append(": ".join(filter(None, ("no master is known", leadership.why))))
         reply.problems.extend(filter(None, (node.membership.silent_master, node.membership.outdated)))
-        mine = network.facts()
+        local_facts = network.facts()
         for peer in network.settings.peers:
             reply.peers.append(self._peer(peer.name, peer.address, voter=peer.voter, witness=peer.witness))
             shown = reply.peers[-1]
@@ -76,7 +76,7 @@ class ClusterVerbs:
                 shown.role = "unknown"
             link = network.links[peer.name]
             if link.facts is not None:
-                shown.differences.extend(differences(mine, link.facts))
+                shown.differences.extend(differences(local_facts, link.facts))
             reply.problems.extend(f"{peer.name}: {text}" for text in shown.differences)
             if shown.problem:
                 reply.problems.append(f"{peer.name}: {shown.problem}")
@@ -181,14 +181,14 @@ class ClusterVerbs:
                 f"{to} does not answer: {membership.network.contact(to).problem}", code="cluster.unreachable"
             )
         facts = membership.network.links[to].facts
-        wrong = (
+        mismatches = (
             differences(membership.network.facts(), facts, in_version=False)
             if facts is not None
             else ("it says nothing of itself",)
         )
-        if wrong:
+        if mismatches:
             raise ClusterError(
-                f"{to} is not fit to become the master: {'; '.join(wrong)}", code="cluster.not-fit"
+                f"{to} is not fit to become the master: {'; '.join(mismatches)}", code="cluster.not-fit"
             )
 
     @verb("Promote")

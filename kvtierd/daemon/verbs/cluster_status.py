@@ -55,11 +55,11 @@ class ClusterStatusVerbs:
         membership = self._node.membership
         summaries = await membership.network.heartbeat.ask_summaries(ASK_SECONDS)
         peers = self._peers()
-        own = self.summary()
+        local_summary = self.summary()
         if not peers.peers:
             peers.peers.add(name=membership.name, this_node=True, voter=True, version=__version__)
-            own.problems.extend(peers.problems)
-        self._reply = cluster_message(peers, summaries | {membership.name: own})
+            local_summary.problems.extend(peers.problems)
+        self._reply = cluster_message(peers, summaries | {membership.name: local_summary})
         self._reply.at = time.time()
         self._answered_seconds = time.monotonic()
 
@@ -147,9 +147,11 @@ def _add_pool(reply: pb.ClusterStatusReply, master: NodeSummary) -> None:
 
 def _sum_tiers(summaries: Iterable[NodeSummary]) -> Iterator[pb.ClusterTier]:
     """Sums the tokens of the nodes as a node sums those of its engines, so the rates are weighted by tokens."""
-    known = [t for s in summaries for t in s.tiers if t.HasField("query_tokens") and t.HasField("hit_tokens")]
+    counts = [
+        t for s in summaries for t in s.tiers if t.HasField("query_tokens") and t.HasField("hit_tokens")
+    ]
     for name in TIERS:
-        if total := sum_engines(TierWindow(t.query_tokens, t.hit_tokens) for t in known if t.name == name):
+        if total := sum_engines(TierWindow(t.query_tokens, t.hit_tokens) for t in counts if t.name == name):
             yield pb.ClusterTier(
                 name=name,
                 query_tokens=total.query_tokens,

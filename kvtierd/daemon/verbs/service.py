@@ -6,6 +6,7 @@ Verbs that start or stop units only record the desired state; the daemon's loop 
 from __future__ import annotations
 
 import asyncio
+import enum
 import json
 import time
 from collections.abc import Awaitable, Callable
@@ -30,21 +31,29 @@ from kvtierd.units.views import UnitView
 
 POLL_SECONDS = 0.05
 STOP_WAIT_SECONDS = 60.0
+
+
+class _Action(enum.StrEnum):
+    START = "start"
+    STOP = "stop"
+    RESTART = "restart"
+
+
 _ACTIONS = {
-    pb.ControlUnitRequest.ACTION_START: "start",
-    pb.ControlUnitRequest.ACTION_STOP: "stop",
-    pb.ControlUnitRequest.ACTION_RESTART: "restart",
+    pb.ControlUnitRequest.ACTION_START: _Action.START,
+    pb.ControlUnitRequest.ACTION_STOP: _Action.STOP,
+    pb.ControlUnitRequest.ACTION_RESTART: _Action.RESTART,
 }
 Reload = Callable[[bool], Awaitable[pb.ReloadReply]]
 
 
-def _is_outcome(action: str, before: UnitView | None, view: UnitView) -> bool:
+def _is_outcome(action: _Action, before: UnitView | None, view: UnitView) -> bool:
     """Whether the unit reached its state after the request. An older state says nothing about the outcome."""
-    if before is None or action == "stop":
+    if before is None or action == _Action.STOP:
         return True
     if view.state in {UnitState.FAILED, UnitState.STOPPED}:
         return view.since_unix_seconds != before.since_unix_seconds
-    return action == "start" or view.instance != before.instance
+    return action == _Action.START or view.instance != before.instance
 
 
 class NodeVerbs:
@@ -109,7 +118,9 @@ class NodeVerbs:
         await self._status.settings_watch.refresh()  # an operator may believe that a start reads them
         return pb.ControlUnitReply(unit=answer, note=self._status.settings_watch.note)
 
-    async def _control(self, unit: str, action: str, wait_seconds: float, *, force: bool = False) -> pb.Unit:
+    async def _control(
+        self, unit: str, action: _Action, wait_seconds: float, *, force: bool = False
+    ) -> pb.Unit:
         """Starts, stops or restarts a unit, and waits until it has settled.
 
         Raises:
@@ -119,34 +130,27 @@ class NodeVerbs:
         unit_id = node.resolve(unit)
         before = node.view(unit_id)
         restart = None
-        if action == "start":
+        if action == _Action.START:
             self._operations.start(unit_id)
             if before is not None and before.ready:
                 await node.supervisor.refresh_lines()
-        elif action == "stop":
+        elif action == _Action.STOP:
             await self._operations.stop(unit_id)
         else:
             restart = self._operations.restart(unit_id, force=force)
         deadline = time.monotonic() + wait_seconds
-        # An operator may stop what somebody else has just restarted.
-        wanted = (
-            {UnitState.STOPPED}
-            if action == "stop"
-            else {UnitState.READY, UnitState.FAILED, UnitState.STOPPED}
-        )
-        if restart is not None and before is not None and before.kind == "gateway":
-            wanted.add(UnitState.DEGRADED)  # a restart in place has failed
         while True:
             view = node.view(unit_id)
             if view is None:
                 raise UnitError(f"{unit_id} is gone", code="unit.unknown")
-            no_pool = action != "stop" and view.serving and node.supervisor.has_problem(unit_id, WITHOUT_POOL)
-            settled = (view.state in wanted or no_pool) and _is_outcome(action, before, view)
-            settled &= not self._gateway.is_joining(unit_id)
-            held = view.port_held and action != "stop" and (restart is None or restart.state != "waiting")
-            standby = action == "start" and view.state is UnitState.STOPPED and self._is_standby(unit_id)
+            settled = self._has_settled(action, before, view)
+            is_queued = restart is not None and restart.state == "waiting"
+            held = view.port_held and action != _Action.STOP and not is_queued
+            standby = (
+                action == _Action.START and view.state is UnitState.STOPPED and self._is_standby(unit_id)
+            )
             if settled or held or standby or time.monotonic() >= deadline:
-                if restart is not None and restart.state == "waiting" and restart.detail:
+                if restart is not None and is_queued and restart.detail:
                     raise UnitError(
                         f"{unit_id} has not been restarted yet",
                         why=restart.detail,
@@ -157,6 +161,20 @@ class NodeVerbs:
                 answer.standby = standby
                 return answer
             await asyncio.sleep(POLL_SECONDS)
+
+    def _has_settled(self, action: _Action, before: UnitView | None, view: UnitView) -> bool:
+        """Whether the action has had its outcome, good or bad. ``before`` is the unit at the time of the request."""
+        if not _is_outcome(action, before, view) or self._gateway.is_joining(view.id):
+            return False
+        if action == _Action.STOP:
+            return view.state is UnitState.STOPPED
+        # Stopped counts too: while one operator waits for a start, another may stop the unit.
+        if view.state in {UnitState.READY, UnitState.FAILED, UnitState.STOPPED}:
+            return True
+        restarts_in_place = action == _Action.RESTART and view.kind == "gateway"
+        if restarts_in_place and view.state is UnitState.DEGRADED:
+            return True  # that is how such a restart fails
+        return view.serving and self._node.supervisor.has_problem(view.id, WITHOUT_POOL)
 
     def _is_standby(self, unit_id: str) -> bool:
         """Whether the unit is not to run because another node is the master."""
@@ -172,7 +190,7 @@ class NodeVerbs:
             node.events.add(
                 "info" if outcome.complete else "warning", "engine.drained", outcome.describe(), unit=unit_id
             )
-            stopped = await self._control(unit_id, "stop", STOP_WAIT_SECONDS)
+            stopped = await self._control(unit_id, _Action.STOP, STOP_WAIT_SECONDS)
         return pb.ControlUnitReply(unit=stopped, note=outcome.describe())
 
     @verb("StopAll")

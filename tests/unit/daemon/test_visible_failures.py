@@ -10,6 +10,7 @@ import pytest
 import structlog
 
 from kvtierd.base import tasks
+from kvtierd.control.handlers import shielded
 from kvtierd.daemon import loop
 from kvtierd.daemon.notify import configure_logging
 from kvtierd.daemon.status import MAX_FAILING_TASKS
@@ -112,3 +113,19 @@ async def test_libraries_log_errors_as_one_line_and_no_details(log_lines):
     assert "KeyError" in of_asyncio["exception"]
     assert of_kvtierd["event"] == "error.suppressed"
     assert of_kvtierd["what"] == "ask a peer"
+
+
+async def test_a_verb_that_fails_after_its_caller_has_hung_up_is_logged(daemon, log_lines):
+    outcome = asyncio.Future()
+
+    @shielded
+    async def reload():
+        await outcome
+
+    caller = asyncio.create_task(reload())
+    await asyncio.sleep(0)
+    caller.cancel()
+    await asyncio.wait([caller])
+    outcome.set_exception(ValueError("a bug"))
+    assert await tasks.wait_until(log_lines, 10, 0.01)
+    assert "finish the verb reload" in [line.get("task") for line in log_lines()]
