@@ -73,7 +73,9 @@ class ClusterStatusVerbs:
             more = len(problems) - MAX_PROBLEMS + 1  # the line that counts them takes a place too
             problems[-more:] = [f"{more} more problems; kvtierctl status there lists them"]
         running = {view.id for view in state.views if view.started}
-        running -= {e.unit for e in state.snapshot.engines if e.l3_detached or e.registered is False}
+        running -= {
+            e.unit for e in self._status.observer.current().engines if e.l3_detached or e.registered is False
+        }
         providers = self._providers()
         return NodeSummary(
             engines_ready=len(engines & ready),

@@ -102,6 +102,7 @@ async def test_only_a_round_that_succeeds_pings(manager_socket, monkeypatch, err
     )
     daemon.node.supervisor.wait = mock.AsyncMock(side_effect=lambda _: daemon._stopping.set())
     service = ServiceManager()
+    daemon._try_round = lambda: NodeDaemon._try_round(daemon)
     await NodeDaemon._loop(daemon, service)
     assert (b"WATCHDOG=1" in heard(manager_socket, service)) == (error is None)
     daemon.node.supervisor.wait.assert_called_once_with(7.5)
