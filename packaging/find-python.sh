@@ -29,7 +29,8 @@ print("%d.%d" % sys.version_info[:2] + sys.abiflags + kind, has_venv, path)'
 # Prints the interpreter's path and ends the script if it fits. Otherwise $reason says why it does not.
 take_if_it_fits() {
     local version has_venv path
-    if ! read -r version has_venv path < <(timeout 60 "$1" -I -c "$QUESTION" 2>/dev/null </dev/null); then
+    read -r version has_venv path <<<"$(timeout 60 "$1" -I -c "$QUESTION" 2>/dev/null </dev/null)"
+    if [[ -z $version ]]; then
         reason="does not run as Python 3"
     elif [[ " ${versions[*]} " != *" $version "* ]]; then
         reason="is Python $version"
