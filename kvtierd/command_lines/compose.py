@@ -98,7 +98,8 @@ class _Reader:
             elif key not in {"image", "entrypoint", "command"}:
                 words.append(f"--compose-key={key}")
         line = node.start_mark.line + 1
-        entrypoint, command = (self._words(entries.get(key)) for key in ("entrypoint", "command"))
+        entrypoint = self._words(entries.get("entrypoint"))
+        command = self._words(entries.get("command"))
         words += [f"--entrypoint={program}" for program in entrypoint[:1]]
         image = (
             self._value(entries["image"])
@@ -121,9 +122,13 @@ class _Reader:
         if isinstance(value, dict):
             for name, item in value.items():
                 text = f"{item.get('soft')}:{item.get('hard')}" if isinstance(item, dict) else item
-                yield name if text is None else f"{name}{':' if key == 'extra_hosts' else '='}{text}"
+                separator = ":" if key == "extra_hosts" else "="
+                yield name if text is None else f"{name}{separator}{text}"
             return
-        for item in value if isinstance(value, list) else [value] * (value is not None):
+        if value is None:
+            return
+        items = value if isinstance(value, list) else [value]
+        for item in items:
             if not isinstance(item, dict):
                 yield str(item).lower() if key == "privileged" else str(item)
             elif key == "volumes" and item.get("source"):

@@ -92,9 +92,13 @@ class EngineLine:
             *outer, key = path.split(".")
             table = value
             for name in outer:
-                if not isinstance(table := table.setdefault(name, {}), dict):
+                table = table.setdefault(name, {})
+                if not isinstance(table, dict):
                     raise ValueError(f"its {name} is not a JSON object")
-            table[key] = {"true": True, "false": False}.get(part, int(part) if part.isdecimal() else part)
+            if part in {"true", "false"}:
+                table[key] = part == "true"
+            else:
+                table[key] = int(part) if part.isdecimal() else part
         return value
 
     @property
@@ -182,15 +186,20 @@ def _line(
 def _flags(words: Sequence[str], kind: str) -> tuple[dict[str, str], list[str]]:
     flags: dict[str, str] = {}
     plain: list[str] = []
-    name = None
+    name = None  # the option that waits for its value
     for word in words:
         short = re.fullmatch(r"-(tp|pp|dp)(?:=?(\d+))?", word)
-        if word.startswith("--") or short:
-            text = f"--{_SHORT[short[1]]}{f'={short[2]}' if short[2] else ''}" if short else word
-            written, equals, value = text[2:].partition("=")
+        if short:
+            name = _SHORT[short[1]]
+            flags[name] = short[2] or ""
+            if short[2]:
+                name = None
+        elif word.startswith("--"):
+            written, equals, value = word[2:].partition("=")
             name = _canonical(written, kind)
-            flags[name] = value if equals else ""
-            name = None if equals else name
+            flags[name] = value
+            if equals:
+                name = None
         elif name is not None:
             flags[name] = f"{flags[name]} {word}" if flags[name] else word
             # None of the checked options takes several values, so the next plain word is positional.

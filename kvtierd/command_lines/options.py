@@ -10,6 +10,12 @@ from typing import Any, NamedTuple
 from kvtierd.plan.engine_profile import EngineOption, EngineProfile
 
 
+# "-O2", or "--name.json_key=value", whose key and value are optional.
+_OPTION = re.compile(
+    r"-O=?(?P<level>\d)|(?P<name>--?[A-Za-z][\w-]*)(?P<json_key>\.[^=\s]*)?(?:=(?P<value>.*))?", re.DOTALL
+)
+
+
 class Options(NamedTuple):
     """An engine's options.
 
@@ -25,41 +31,45 @@ class Options(NamedTuple):
 
     def as_args(self) -> dict[str, Any]:
         """As ``[engine.args]``: a number or table wherever that gives the engine the same value again."""
-        return {
-            name: True
-            if not texts
-            else _typed(texts[0])
-            if len(texts) == 1
-            else [_number(text) for text in texts]
-            for name, texts in self.values.items()
-        }
+        return {name: _as_setting(texts) for name, texts in self.values.items()}
+
+
+def _as_setting(texts: list[str]) -> Any:
+    if not texts:
+        return True
+    if len(texts) == 1:
+        return _typed(texts[0])
+    return [_number(text) for text in texts]
 
 
 def split_options(words: Sequence[str], profile: EngineProfile) -> Options:
     """Reads the words after the program. An option that the profile lacks takes all values that follow it."""
     known = {name: option for option in profile.options for name in option.names}
     options = Options({}, [], [])
-    wanted = 0
-    values: list[str] = []
+    values: list[str] = []  # of the latest option
+    values_left = 0  # how many more it may take
     for word in words:
-        found = re.fullmatch(r"(-O)=?(\d)|(--?[A-Za-z][\w-]*)(\.[^=\s]*)?(?:=(.*))?", word, re.DOTALL)
-        if found is None:
-            (values if wanted else options.plain).append(word)
-            wanted -= bool(wanted)
+        match = _OPTION.fullmatch(word)
+        if match is None:
+            if values_left:
+                values.append(word)
+                values_left -= 1
+            else:
+                options.plain.append(word)
             continue
-        name, option = _long_name(found[1] or found[3], known)
-        name = name + (found[4] or "")
-        value = found[2] or found[5]
+        name, option = _long_name(match["name"] or "-O", known)
+        name += match["json_key"] or ""
+        value = match["level"] or match["value"]
         if name in options.values:
             options.repeated.append(name)
-        values = options.values[name] = [] if value is None else [value]
-        wanted = (
-            0
-            if value is not None
-            else 1
-            if found[4] and not name.endswith("+")
-            else _count(option, len(words))
-        )
+        values = [] if value is None else [value]
+        options.values[name] = values
+        if value is not None:
+            values_left = 0
+        elif match["json_key"] and not name.endswith("+"):
+            values_left = 1
+        else:
+            values_left = _count(option, len(words))
     return options
 
 
@@ -67,9 +77,12 @@ def _long_name(written: str, known: dict[str, EngineOption]) -> tuple[str, Engin
     name = written.replace("_", "-")
     if name == "-O" and name not in known:
         return "optimization-level", None
-    if name not in known and len(longer := [other for other in known if other.startswith(name)]) == 1:
-        name = longer[0]
-    if (option := known.get(name)) and not name.startswith("--"):
+    if name not in known:
+        completions = [other for other in known if other.startswith(name)]
+        if len(completions) == 1:  # argparse accepts an abbreviation that fits only one option
+            name = completions[0]
+    option = known.get(name)
+    if option and not name.startswith("--"):
         name = next((other for other in option.names if other.startswith("--")), name)
     return name.lstrip("-"), option
 
@@ -91,7 +104,9 @@ def _typed(text: str) -> Any:
 def _fits_toml(value: Any) -> bool:
     if isinstance(value, dict | list):
         return all(map(_fits_toml, value.values() if isinstance(value, dict) else value))
-    return value is not None and not (isinstance(value, int | float) and not abs(value) < 2**63)
+    if isinstance(value, int | float):
+        return abs(value) < 2**63
+    return value is not None
 
 
 def _number(text: str) -> int | float | str:

@@ -60,7 +60,9 @@ def running_engines(
             continue
         container = None
         image_env = dict[str, str]()
-        if (name := container_id(view, process.pid)) and name != container_id(view, psutil.Process().pid):
+        name = container_id(view, process.pid)
+        in_other_container = name and name != container_id(view, psutil.Process().pid)
+        if in_other_container:
             client, inspected, image_env = _inspect(name, process.shown)
             if OWNER_LABEL in (inspected["Config"].get("Labels") or {}):
                 continue
@@ -73,13 +75,18 @@ def running_engines(
 def _engine(process: Process, container: DockerLine | None, image_env: Mapping[str, str]) -> FoundEngine:
     try:
         live = psutil.Process(process.pid)
-        env, directory, user = live.environ(), live.cwd(), live.username()
+        env = live.environ()
+        directory = live.cwd()
+        user = live.username()
     except psutil.AccessDenied:
         raise unknown_error([f"{process.shown}: its environment cannot be read; run this as root"]) from None
     remarks = () if env else ("it has overwritten its environment, so its variables are not known",)
     env = {k: v for k, v in env.items() if image_env.get(k) != v and not _OF_THE_SESSION.fullmatch(k)}
-    python = f"{prefix}/bin/python3" if (prefix := _prefix(live)) and container is None else ""
-    user = user if container is None and user != "root" else ""
+    prefix = _prefix(live)
+    on_host = container is None
+    python = f"{prefix}/bin/python3" if prefix and on_host else ""
+    if user == "root" or not on_host:
+        user = ""  # root is the default, and a container's user is among its options
     return FoundEngine(
         process.shown, process.argv, env, container, directory, process.pid, python, user, remarks
     )
@@ -121,9 +128,16 @@ def _options(inspected: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield from (
             ("publish", f"{b.get('HostIp', '')}:{b['HostPort']}:{port}".lstrip(":")) for b in bindings or ()
         )
-    yield from [("privileged", "true")] * bool(host.get("Privileged"))
-    yield from [("ipc", "host")] * (host.get("IpcMode") == "host")
-    yield from [("pid", "host")] * (host.get("PidMode") == "host")
-    yield from [("runtime", host.get("Runtime", ""))] * ("ascend" in host.get("Runtime", ""))
-    yield from [("user", config.get("User", ""))] * bool(config.get("User"))
-    yield from [("restart", "")] * ((host.get("RestartPolicy") or {}).get("Name", "") not in {"", "no"})
+    if host.get("Privileged"):
+        yield "privileged", "true"
+    if host.get("IpcMode") == "host":
+        yield "ipc", "host"
+    if host.get("PidMode") == "host":
+        yield "pid", "host"
+    if "ascend" in host.get("Runtime", ""):
+        yield "runtime", host["Runtime"]
+    if config.get("User"):
+        yield "user", config["User"]
+    restart_policy = host.get("RestartPolicy") or {}
+    if restart_policy.get("Name", "") not in {"", "no"}:
+        yield "restart", ""

@@ -76,11 +76,11 @@ def import_engines(
     host = take_inventory(_settings(tables | {"pool": {"dram": 0}}, engines))
     _add_pool(tables, engines, conf_values(meta_conf), host, remarks)
     # The old engines hold their ports, cards and hugepages until they are stopped.
-    free: dict[str, Any] = {
-        "npus": tuple(npu.model_copy(update={"hbm_used_bytes": None, "owner": None}) for npu in host.npus)
-    }
-    free |= {"hugepages": tuple(p.model_copy(update={"free_pages": p.total_pages}) for p in host.hugepages)}
-    host = host.model_copy(update={"ports_in_use": (), "npu_processes": (), **free})
+    npus = tuple(npu.model_copy(update={"hbm_used_bytes": None, "owner": None}) for npu in host.npus)
+    hugepages = tuple(pool.model_copy(update={"free_pages": pool.total_pages}) for pool in host.hugepages)
+    host = host.model_copy(
+        update={"ports_in_use": (), "npu_processes": (), "npus": npus, "hugepages": hugepages}
+    )
     if any(engine.found.pid for engine in engines):
         bare = tables | {"engine": [engine.table | {"env": {}} for engine in engines]}
         _keep_own_variables(engines, _settings(bare, engines), host, plugins)
@@ -136,7 +136,8 @@ def _add_pool(
             dram = f"{sum(ranks for _, ranks in confs)}GiB"
             remarks.append(f"this host can spare no memory now, so the smallest pool is proposed: {dram}")
         pool = {"dram": dram, **pool}
-    tables["pool"], tables["meta"] = pool, tables["meta"] | own_meta
+    tables["pool"] = pool
+    tables["meta"] = tables["meta"] | own_meta
 
 
 def _local_conf(engine: EngineTable) -> dict[str, str]:

@@ -14,8 +14,11 @@ def toml_text(settings: Mapping[str, Any]) -> str:
     """The text of a settings file with these tables."""
     blocks: list[str] = []
     for name, value in settings.items():
-        for table in value if isinstance(value, list) else [value] * bool(value):
-            blocks += _blocks(f"[[{name}]]" if isinstance(value, list) else f"[{name}]", name, table)
+        if isinstance(value, list):
+            for table in value:
+                blocks += _blocks(f"[[{name}]]", name, table)
+        elif value:
+            blocks += _blocks(f"[{name}]", name, value)
     return "\n".join(blocks)
 
 
@@ -25,7 +28,8 @@ def _blocks(header: str, path: str, table: Mapping[str, Any]) -> Iterator[str]:
         f"{line}\n" for line in (header, *(_entry(k, v) for k, v in table.items() if k not in below))
     )
     for key, value in below.items():
-        yield from _blocks(f"[{path}.{key}]", f"{path}.{key}", value) if value else ()
+        if value:
+            yield from _blocks(f"[{path}.{key}]", f"{path}.{key}", value)
 
 
 def _entry(key: str, value: Any) -> str:

@@ -136,17 +136,13 @@ def _render(
 def _line(name: str, value: str) -> str:
     """One entry. A value must not be able to end its line, begin a comment or lose blanks."""
     for what, text in (("key", name), ("value", value)):
-        if (
-            not text.isprintable()
-            or text != text.strip()
-            or "#" in text
-            or (what == "key" and ("=" in text or not text))
-        ):
+        would_be_misread = not text.isprintable() or text != text.strip() or "#" in text
+        is_invalid_key = what == "key" and ("=" in text or not text)
+        if would_be_misread or is_invalid_key:
             shown = printable(name)
             spec = find_key("meta", name) or find_key("local", name)
-            about = (
-                f"{printable(value)!r}" if what == "value" and not (spec and spec.secret) else f"the {what}"
-            )
+            is_secret = spec is not None and spec.secret
+            about = repr(printable(value)) if what == "value" and not is_secret else f"the {what}"
             raise ConfError(
                 f"{shown}: {about} cannot be written to MemCache's files",
                 why="'#', line ends, control characters and blanks at the ends cannot be escaped there",
