@@ -152,16 +152,16 @@ class _Reader:
         if node.tag.endswith(":null"):
             return None
         text = re.sub(r"[\0-\4]", "", node.value)
-        return _VARIABLE.sub(lambda found: self._variable(found, node.start_mark.line + 1), text)
+        return _VARIABLE.sub(lambda reference: self._variable(reference, node.start_mark.line + 1), text)
 
-    def _variable(self, found: re.Match[str], line: int) -> str:
-        name = found[1] or found[2]
-        how = found[3] or ""
+    def _variable(self, reference: re.Match[str], line: int) -> str:
+        name = reference[1] or reference[2]
+        modifier = reference[3] or ""
         if name is None:
             return "$"
-        if self._variables.get(name) and not how.endswith("+"):
+        if self._variables.get(name) and not modifier.endswith("+"):
             return self._variables[name]
-        if how.endswith("-"):
-            self.assumed.append(Unknown(line, found[0], f"{NOT_SET}, so its default is taken"))
-            return found[4]
-        return Unknown(line, found[0], NOT_SET).mark()
+        if modifier.endswith("-"):
+            self.assumed.append(Unknown(line, reference[0], f"{NOT_SET}, so its default is taken"))
+            return reference[4]
+        return Unknown(line, reference[0], NOT_SET).mark()

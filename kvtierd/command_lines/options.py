@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 from kvtierd.plan.engine_profile import EngineOption, EngineProfile
 
-
 # "-O2", or "--name.json_key=value", whose key and value are optional.
 _OPTION = re.compile(
     r"-O=?(?P<level>\d)|(?P<name>--?[A-Za-z][\w-]*)(?P<json_key>\.[^=\s]*)?(?:=(?P<value>.*))?", re.DOTALL
@@ -44,7 +43,7 @@ def _as_setting(texts: list[str]) -> Any:
 
 def split_options(words: Sequence[str], profile: EngineProfile) -> Options:
     """Reads the words after the program. An option that the profile lacks takes all values that follow it."""
-    known = {name: option for option in profile.options for name in option.names}
+    options_by_name = {name: option for option in profile.options for name in option.names}
     options = Options({}, [], [])
     values: list[str] = []  # of the latest option
     values_left = 0  # how many more it may take
@@ -57,7 +56,7 @@ def split_options(words: Sequence[str], profile: EngineProfile) -> Options:
             else:
                 options.plain.append(word)
             continue
-        name, option = _long_name(match["name"] or "-O", known)
+        name, option = _long_name(match["name"] or "-O", options_by_name)
         name += match["json_key"] or ""
         value = match["level"] or match["value"]
         if name in options.values:
@@ -73,15 +72,15 @@ def split_options(words: Sequence[str], profile: EngineProfile) -> Options:
     return options
 
 
-def _long_name(written: str, known: dict[str, EngineOption]) -> tuple[str, EngineOption | None]:
+def _long_name(written: str, options_by_name: dict[str, EngineOption]) -> tuple[str, EngineOption | None]:
     name = written.replace("_", "-")
-    if name == "-O" and name not in known:
+    if name == "-O" and name not in options_by_name:
         return "optimization-level", None
-    if name not in known:
-        completions = [other for other in known if other.startswith(name)]
+    if name not in options_by_name:
+        completions = [other for other in options_by_name if other.startswith(name)]
         if len(completions) == 1:  # argparse accepts an abbreviation that fits only one option
             name = completions[0]
-    option = known.get(name)
+    option = options_by_name.get(name)
     if option and not name.startswith("--"):
         name = next((other for other in option.names if other.startswith("--")), name)
     return name.lstrip("-"), option

@@ -6,18 +6,21 @@ Conditions and loops are not evaluated: a variable that they set is unknown afte
 from __future__ import annotations
 
 import dataclasses
+import enum
 import posixpath
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from kvtierd.command_lines.words import BREAK, QUOTED, Unknown, WordReader, split_words
+from kvtierd.command_lines.words import BREAK, MARK_EDGE, QUOTED, Unknown, WordReader, split_words
 
 MAX_SCRIPT_CHARS: Final = 256 * 1024
 MAX_COMMANDS: Final = 10_000
 MAX_VARIABLES: Final = 1000
 MAX_DEPTH: Final = 20
-_BLANK: Final = re.compile(r"(?:[ \t]|\\\n)+|#[^\n]*|(?<![^\n])```\w*(?=\n|$)")
+_BLANK: Final = re.compile(
+    r"(?:[ \t]|\\\n)+|#[^\n]*|(?<![^\n])```\w*(?=\n|$)"
+)  # also comments, Markdown fences
 _SEPARATOR: Final = re.compile(r";;|&&|\|\||\|&?|&(?!>)|[;\n]|\(\s*\)|[()]")
 _HERE_DOCUMENT: Final = re.compile(r"<<(?!<)-?[ \t]*['\"\\]?(\w+)['\"]?")
 _REDIRECTION: Final = re.compile(r"(?:\d*(?:>>|<<<|[<>][&|]?)|&>>?)[ \t]*(?:\\\n[ \t]*)?")
@@ -26,13 +29,27 @@ _ASSIGNMENT: Final = re.compile(r"([A-Za-z_]\w*)(\+?)=(\(?)")
 _ARRAY_END: Final = re.compile(r"\)")
 _LINE_END: Final = re.compile(r"\n")
 _DECLARES: Final = frozenset({"export", "local", "declare", "readonly", "typeset"})
+_TESTS: Final = frozenset({"[", "[[", "test"})
+_EXPORT_ALL: Final = "-a"  # stands among the exported names after "set -a"
+
+
+class BlockKind(enum.Enum):
+    """A construct that encloses commands."""
+
+    CONDITION = enum.auto()
+    LOOP = enum.auto()
+    GROUP = enum.auto()
+    SUBSHELL = enum.auto()
+    FUNCTION = enum.auto()
+
+
 _OPENS: Final = {
-    "if": "condition",
-    "case": "condition",
-    "for": "loop",
-    "while": "loop",
-    "until": "loop",
-    "{": "",
+    "if": BlockKind.CONDITION,
+    "case": BlockKind.CONDITION,
+    "for": BlockKind.LOOP,
+    "while": BlockKind.LOOP,
+    "until": BlockKind.LOOP,
+    "{": BlockKind.GROUP,
 }
 _KEYWORDS: Final = frozenset({*_OPENS, "then", "elif", "else", "fi", "esac", "do", "done", "}", "!"})
 
@@ -45,7 +62,7 @@ class Command:
         words: They may have marks of what is unknown; see ``words.unknowns``.
         env: The variables that the script has exported to it.
         directory: Where it runs, if the script has changed to an absolute path.
-        within: "condition" or "loop" if it stands in one.
+        within: ``LOOP`` if it stands in one, else ``CONDITION`` if it stands in one.
         assigned: ``NAME=VALUE`` in front of it, or of ``export``.
         piped: It reads the output of the command before it.
     """
@@ -54,7 +71,7 @@ class Command:
     words: tuple[str, ...]
     env: Mapping[str, str] = dataclasses.field(default_factory=dict)
     directory: str = ""
-    within: str = ""
+    within: BlockKind | None = None
     assigned: tuple[str, ...] = ()
     piped: bool = False
 
@@ -67,11 +84,20 @@ class Script(NamedTuple):
 
 
 class _Block(NamedTuple):
-    kind: str
+    """A block that has been opened and not yet closed."""
+
+    kind: BlockKind
     line: int
-    variables: dict[str, str]
-    function: str = ""
-    start: tuple[int, int] = (0, 0)  # of a function: its position in the text, and in the commands
+    variables_before: dict[str, str]
+    # Only for the definition of a function:
+    function_name: str = ""
+    body_start: int = 0  # an index into the text
+    commands_before: int = 0
+
+
+class _Function(NamedTuple):
+    body: str
+    line: int
 
 
 def read_script(text: str, first_line: int = 1, env: Mapping[str, str] = {}) -> Script:
@@ -84,198 +110,267 @@ def read_script(text: str, first_line: int = 1, env: Mapping[str, str] = {}) -> 
 
 
 def shell_script(words: Sequence[str]) -> int | None:
-    """The place of the script in ``... bash -c SCRIPT``."""
-    shell = next(
-        (at for at, word in enumerate(words) if re.search(r"(^|[/=])(ba|da|z)?sh$", word)), len(words)
-    )
-    places = range(shell + 1, len(words) - 1)
-    return next((at + 1 for at in places if re.fullmatch(r"-[eilux]*c[eilux]*", words[at])), None)
+    """Returns the index of the script in ``... bash -c SCRIPT``; ``None`` for any other command."""
+    after_shell = False
+    for at, word in enumerate(words[:-1]):
+        if after_shell and re.fullmatch(r"-[eilux]*c[eilux]*", word):
+            return at + 1
+        if re.search(r"(^|[/=])(ba|da|z)?sh$", word):
+            after_shell = True
+    return None
+
+
+def _array_items(source: WordReader) -> list[str]:
+    """Reads the words of an array and its closing bracket."""
+    items = []
+    line = source.line
+    while not source.take(_ARRAY_END):
+        if source.take(_BLANK) or source.take(_LINE_END):
+            continue
+        start = source.at
+        items.append(source.word())
+        if source.at == start:  # at an operator, or at the end of the text
+            raise ValueError(f"the ( of line {line} is not closed")
+    return items
 
 
 class _Reader:
+    """Follows a script as a shell would, but goes through every branch and every loop exactly once."""
+
     def __init__(self, variables: dict[str, str]) -> None:
         self.commands: list[Command] = []
         self.assumed: list[Unknown] = []
-        self._variables = variables
+        self._variables = variables  # shared with each WordReader, so it is only changed in place
         self._exported = set(variables)
         self._directory = ""
-        self._blocks: list[_Block] = []
-        self._functions: dict[str, tuple[str, int]] = {}
-        self._defined = ""  # the function whose body comes next
-        self._depth = self._count = 0
-        self._piped = False
+        self._blocks: list[_Block] = []  # the innermost is last
+        self._functions: dict[str, _Function] = {}
+        self._pending_function = ""  # the function whose body comes next
+        self._call_depth = 0
+        self._commands_read = 0
+        self._after_pipe = False
 
     def run(self, text: str, first_line: int) -> None:
+        """Reads the script, or the body of a function that it calls."""
         source = WordReader(text, first_line, self._variables)
-        uncertain = False
+        is_conditional = False
         while source.at < len(text):
-            before = len(self.commands)
-            if uncertain:
-                self._open("condition", source.line)
+            commands_before = len(self.commands)
+            if is_conditional:
+                self._open(BlockKind.CONDITION, source.line)
             separator, words = self._command(source)
-            self._piped = separator in {"|", "|&"}
-            if uncertain:
+            self._after_pipe = separator in {"|", "|&"}
+            if is_conditional:
                 self._close(source)
-            if len(self.commands) > before:
-                self._join_lost_options(before)
-            uncertain = separator == "||" or (separator == "&&" and words[:1] in (["["], ["[["], ["test"]))
+            if len(self.commands) > commands_before:
+                self._join_lost_options(commands_before)
+            # Commands other than tests are taken to succeed: what follows "cd /x &&" always runs.
+            was_test = bool(words) and words[0] in _TESTS
+            is_conditional = separator == "||" or (separator == "&&" and was_test)
             if separator == "(":
-                self._open("subshell", source.line)
-            elif separator == ")" and self._blocks and self._blocks[-1].kind == "subshell":
+                self._open(BlockKind.SUBSHELL, source.line)
+            elif separator == ")" and self._directly_in(
+                BlockKind.SUBSHELL
+            ):  # ")" also ends a pattern of "case"
                 self._close(source)
             elif separator == ";;":
                 self._next_branch()
         self.assumed += source.assumed
 
     def _command(self, source: WordReader) -> tuple[str, list[str]]:
-        """Reads and takes one command. Returns what ends it, and its words."""
+        """Reads and records one command. Returns what ends it, and its words."""
         words: list[str] = []
         assigned: dict[str, str] = {}
-        documents = []
+        here_document_ends = []
         separator = ""
         line = source.line
         while source.at < len(source.text):
             if source.take(_BLANK):
                 continue
-            line = line if words or assigned else source.line
-            if found := source.take(_PLACEHOLDER):
-                words.append(Unknown(source.line, found[0], "is a placeholder").mark())
-            elif found := source.take(_HERE_DOCUMENT):
-                documents.append(found[1])
+            if not words and not assigned:
+                line = source.line
+            may_assign = not words or words[0] in _DECLARES
+            if placeholder := source.take(_PLACEHOLDER):
+                words.append(Unknown(source.line, placeholder[0], "is a placeholder").mark())
+            elif here_document := source.take(_HERE_DOCUMENT):
+                here_document_ends.append(here_document[1])
             elif source.take(_REDIRECTION):
-                source.word()
-            elif found := source.take(_SEPARATOR):
-                separator = found[0]
+                source.word()  # skips the file's name
+            elif ending := source.take(_SEPARATOR):
+                separator = ending[0]
                 break
-            elif (not words or words[0] in _DECLARES) and (found := source.take(_ASSIGNMENT)):
-                assigned[found[1]] = self._value(source, found, assigned)
+            elif may_assign and (assignment := source.take(_ASSIGNMENT)):
+                name = assignment[1]
+                assigned[name] = self._assigned_value(source, assignment, assigned)
             else:
                 words += split_words(source.word())
-                if len(words) == 1 and words[0] in _KEYWORDS:
-                    self._keyword(words[0], source)
-                    words = words if words[0] in {"for", "case"} else []
-                elif words[:1] == ["function"] and len(words) == 2:
-                    self._defined = words[1]
-                    words = []
-        if separator.startswith("(") and separator.endswith(")"):
-            self._defined = self._defined or "".join(words[-1:])
-        else:
-            self._take(line, words, assigned)
-        for end in documents:
-            source.take(re.compile(rf"(?sm).*?^\s*{end}$"))
+                words = self._consume_keyword(words, source)
+        defines_function = separator.startswith("(") and separator.endswith(")")  # NAME()
+        if defines_function:
+            if words and not self._pending_function:
+                self._pending_function = words[-1]
+        elif words or assigned:
+            self._commands_read += 1
+            if self._commands_read > MAX_COMMANDS:
+                raise ValueError(f"it runs more than {MAX_COMMANDS:,} commands")
+            self._apply(line, words, assigned)
+            self._record(line, words, assigned)
+        for end in here_document_ends:
+            source.take(re.compile(rf"(?sm).*?^\s*{end}$"))  # skips the document
         return separator, words
 
-    def _value(self, source: WordReader, found: re.Match[str], assigned: dict[str, str]) -> str:
-        name, appends, is_array = found.groups()
+    def _assigned_value(self, source: WordReader, assignment: re.Match[str], assigned: dict[str, str]) -> str:
+        """Reads what follows ``NAME=`` or ``NAME+=``. ``assigned`` has the command's earlier assignments."""
+        name, appends, is_array = assignment.groups()
         if len(self._variables) > MAX_VARIABLES:
             raise ValueError(f"it sets more than {MAX_VARIABLES:,} variables")
-        before = assigned.get(name, self._variables.get(name, "")) if appends else ""
-        if not is_array:
-            source.variables = self._variables | assigned if assigned else self._variables
-            value = source.word(split=False).replace(QUOTED, "").replace(BREAK, " ")
-            source.variables = self._variables
-            return before + value
-        items = [before]
-        line = source.line
-        while not source.take(_ARRAY_END):
-            at = source.at
-            items.append("" if source.take(_BLANK) or source.take(_LINE_END) else source.word())
-            if source.at == at:
-                raise ValueError(f"the ( of line {line} is not closed")
-        return BREAK.join(filter(None, items))
+        old_value = ""
+        if appends:
+            old_value = assigned.get(name, self._variables.get(name, ""))
+        if is_array:
+            items = [old_value, *_array_items(source)]
+            return BREAK.join(item for item in items if item)
+        if assigned:
+            # In "A=1 B=$A program", B sees A, but the rest of the script does not.
+            source.variables = self._variables | assigned
+        value = source.word(split=False)
+        source.variables = self._variables
+        return old_value + value.replace(QUOTED, "").replace(BREAK, " ")
 
-    def _keyword(self, word: str, source: WordReader) -> None:
-        if word == "{" and self._defined:
-            start = (source.at, len(self.commands))
-            self._blocks.append(_Block("function", source.line, dict(self._variables), self._defined, start))
-            self._defined = ""
-        elif word in _OPENS:
-            self._open(_OPENS[word], source.line)
-        elif word in {"elif", "else"}:
+    def _consume_keyword(self, words: list[str], source: WordReader) -> list[str]:
+        """Acts on a keyword, if that is all that the command has so far. Returns the words that remain."""
+        if len(words) == 2 and words[0] == "function":
+            self._pending_function = words[1]
+            return []
+        if len(words) != 1 or words[0] not in _KEYWORDS:
+            return words
+        keyword = words[0]
+        if keyword == "{" and self._pending_function:
+            definition = _Block(
+                BlockKind.FUNCTION,
+                source.line,
+                dict(self._variables),
+                function_name=self._pending_function,
+                body_start=source.at,
+                commands_before=len(self.commands),
+            )
+            self._blocks.append(definition)
+            self._pending_function = ""
+        elif keyword in _OPENS:
+            self._open(_OPENS[keyword], source.line)
+        elif keyword in {"elif", "else"}:
             self._next_branch()
-        elif word in {"fi", "esac", "done", "}"}:
+        elif keyword in {"fi", "esac", "done", "}"}:
             self._close(source)
+        # These two stay, or the word after them would be taken for a program.
+        return words if keyword in {"for", "case"} else []
 
-    def _open(self, kind: str, line: int) -> None:
+    def _directly_in(self, kind: BlockKind) -> bool:
+        return bool(self._blocks) and self._blocks[-1].kind is kind
+
+    def _open(self, kind: BlockKind, line: int) -> None:
         if len(self._blocks) > MAX_DEPTH:
             raise ValueError(f"line {line} is nested more than {MAX_DEPTH} deep")
         self._blocks.append(_Block(kind, line, dict(self._variables)))
 
     def _next_branch(self) -> None:
-        if self._blocks and (block := self._blocks[-1]).kind == "condition":
-            for name, value in self._variables.items():
-                if block.variables.get(name) != value:
-                    unknown = Unknown(block.line, f"${name}", "depends on the condition of this line")
-                    self._variables[name] = block.variables[name] = unknown.mark()
+        if self._directly_in(BlockKind.CONDITION):
+            self._make_changes_unknown(self._blocks[-1])
+
+    def _make_changes_unknown(self, block: _Block) -> None:
+        """Replaces each value that the block has changed by a mark, since the block may not run."""
+        for name, value in self._variables.items():
+            if block.variables_before.get(name) != value:
+                mark = Unknown(block.line, f"${name}", "depends on the condition of this line").mark()
+                self._variables[name] = mark
+                block.variables_before[name] = mark  # a later branch that sets the old value is a change too
 
     def _close(self, source: WordReader) -> None:
         if not self._blocks:
             return
-        if self._blocks[-1].kind == "loop":
-            self._blocks[-1] = self._blocks[-1]._replace(kind="condition")
-        self._next_branch()
         block = self._blocks.pop()
-        if block.kind in {"function", "subshell"}:
+        if block.kind in {BlockKind.CONDITION, BlockKind.LOOP}:
+            self._make_changes_unknown(block)
+        elif block.kind in {BlockKind.FUNCTION, BlockKind.SUBSHELL}:
             self._variables.clear()
-            self._variables |= block.variables
-        if block.function:
-            self._functions[block.function] = (source.text[block.start[0] : source.at - 1], block.line)
-            del self.commands[block.start[1] :]
+            self._variables.update(block.variables_before)
+        if block.kind is BlockKind.FUNCTION:
+            # A definition runs nothing: the body was read to find its end, and each call reads it again.
+            body = source.text[block.body_start : source.at - len("}")]
+            self._functions[block.function_name] = _Function(body, block.line)
+            del self.commands[block.commands_before :]
 
-    def _take(self, line: int, words: list[str], assigned: dict[str, str]) -> None:
-        self._count += bool(words or assigned)
-        if self._count > MAX_COMMANDS:
-            raise ValueError(f"it runs more than {MAX_COMMANDS:,} commands")
-        program, *rest = words or [""]
+    def _apply(self, line: int, words: list[str], assigned: dict[str, str]) -> None:
+        """Does what the command would do to the shell's variables and directory."""
+        program = words[0] if words else ""
+        arguments = words[1:]
         if not words or program in _DECLARES:
-            self._variables |= assigned
-            if program == "export" or "-x" in rest or "-a" in self._exported:
-                self._exported |= {*assigned, *rest}
+            self._variables.update(assigned)
+            if program == "export" or "-x" in arguments or _EXPORT_ALL in self._exported:
+                self._exported.update(assigned, arguments)
         elif program == "unset":
-            self._exported -= set(rest)
-            self._variables |= dict.fromkeys(rest, "")
-        elif program == "set" and {"-a", "allexport"} & set(rest):
-            self._exported.add("-a")
-        elif program in {"for", "read"}:
-            why = "is the variable of a loop" if program == "for" else "is read when the script runs"
-            self._variables |= {
-                name: Unknown(line, f"${name}", why).mark()
-                for name in rest[: 1 if program == "for" else None]
-            }
+            for name in arguments:
+                self._exported.discard(name)
+                self._variables[name] = ""
+        elif program == "set" and ("-a" in arguments or "allexport" in arguments):
+            self._exported.add(_EXPORT_ALL)
+        elif program == "for":
+            self._make_unknown(arguments[:1], line, "is the variable of a loop")
+        elif program == "read":
+            self._make_unknown(arguments, line, "is read when the script runs")
         elif program == "cd":
-            directory = posixpath.join(self._directory, *rest[-1:])
-            self._directory = directory if directory.startswith("/") and "\0" not in directory else ""
+            directory = posixpath.join(self._directory, *arguments[-1:])
+            is_known = directory.startswith("/") and MARK_EDGE not in directory
+            self._directory = directory if is_known else ""
         elif program in self._functions:
-            self._call(program, rest)
-        if words or assigned:
-            kinds = {block.kind for block in self._blocks}
-            env = {
-                name: value for name, value in self._variables.items() if name in self._exported
-            } | assigned
-            within = next((kind for kind in ("loop", "condition") if kind in kinds), "")
-            texts = tuple(f"{name}={value}" for name, value in assigned.items())
-            self.commands.append(
-                Command(line, tuple(words), env, self._directory, within, texts, self._piped)
-            )
+            self._call(program, arguments)
+
+    def _make_unknown(self, names: list[str], line: int, why: str) -> None:
+        for name in names:
+            self._variables[name] = Unknown(line, f"${name}", why).mark()
+
+    def _record(self, line: int, words: list[str], assigned: dict[str, str]) -> None:
+        exported = {name: value for name, value in self._variables.items() if name in self._exported}
+        command = Command(
+            line,
+            tuple(words),
+            env=exported | assigned,
+            directory=self._directory,
+            within=self._loop_or_condition(),
+            assigned=tuple(f"{name}={value}" for name, value in assigned.items()),
+            piped=self._after_pipe,
+        )
+        self.commands.append(command)
+
+    def _loop_or_condition(self) -> BlockKind | None:
+        for kind in (BlockKind.LOOP, BlockKind.CONDITION):
+            if any(block.kind is kind for block in self._blocks):
+                return kind
+        return None
 
     def _call(self, name: str, arguments: list[str]) -> None:
-        if self._depth > MAX_DEPTH:
+        """Reads a function's body with ``$1``, ``$2``, ... and ``$@`` set to the arguments."""
+        if self._call_depth > MAX_DEPTH:
             raise ValueError(f"the function {name} calls itself")
-        outer = {
-            key: self._variables.pop(key) for key in list(self._variables) if key.isdigit() or key == "@"
-        }
-        own = {str(number): value for number, value in enumerate(arguments, 1)}
-        own["@"] = BREAK.join(QUOTED + argument for argument in arguments)
-        self._variables |= own
-        self._depth += 1
-        self.run(*self._functions[name])
-        self._depth -= 1
-        for key in own:
+        caller_parameters = {}
+        for key in list(self._variables):
+            if key.isdigit() or key == "@":
+                caller_parameters[key] = self._variables.pop(key)
+        parameters = {str(number): value for number, value in enumerate(arguments, 1)}
+        parameters["@"] = BREAK.join(QUOTED + argument for argument in arguments)
+        self._variables.update(parameters)
+
+        function = self._functions[name]
+        self._call_depth += 1
+        self.run(function.body, function.line)
+        self._call_depth -= 1
+
+        for key in parameters:
             self._variables.pop(key, None)
-        self._variables |= outer
+        self._variables.update(caller_parameters)
 
     def _join_lost_options(self, at: int) -> None:
-        """Marks the command before one that begins with an option or JSON: it lacks a backslash."""
+        """If the command at this index begins with an option or JSON, turns it into a mark on the previous one."""
         lost = self.commands[at]
         if at and lost.words and re.match(r"--?[A-Za-z]|\{\s*\"", lost.words[0]):
             why = "follows a line without a backslash, so a shell would start the command without it and the rest"

@@ -13,15 +13,15 @@ from kvtierd.command_lines.words import as_written, unknowns
 def command_words(argv: Sequence[str]) -> tuple[str, ...]:
     """Removes the quotes and line continuations that ``$(cat FILE)`` leaves, and splits the script of ``sh -c``."""
     words = [word.removeprefix("\ufeff").removesuffix("\r") for word in argv]
+    has_blanks = any(re.search(r"[ \t\n]", word) for word in words)
+    has_shell_syntax = any(re.match(r"""\\$|([\w.-]+=)?['"]""", word) for word in words)
     if len(words) == 1:
         words = _split(words[0]) or words
-    elif not any(re.search(r"[ \t\n]", word) for word in words) and any(
-        re.match(r"""\\$|([\w.-]+=)?['"]""", word) for word in words
-    ):
+    elif has_shell_syntax and not has_blanks:
         # The line breaks are lost, so the end of a comment is unknown: start at the command.
         start = next((at for at, word in enumerate(words) if _begins_command(word)), 0)
-        kept = words[start:] if words[0].startswith("#") else words
-        words = _split(" ".join(word for word in kept if word != "\\")) or words
+        uncommented = words[start:] if words[0].startswith("#") else words
+        words = _split(" ".join(word for word in uncommented if word != "\\")) or words
     if (at := shell_script(words)) is not None:
         return (*words[:at], *(_split(words[at]) or [words[at]]), *words[at + 1 :])
     return tuple(words)

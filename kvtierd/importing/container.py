@@ -56,16 +56,18 @@ def container_settings(line: DockerLine, remarks: list[str]) -> dict[str, Any]:
 
 def container_dies(line: DockerLine, env: dict[str, str]) -> list[int] | None:
     """The host's numbers of the dies in the container, in the order of their numbers there. ``None``: it has all."""
-    named = [int(number) for number in re.findall(r"\d+", _expanded(env.get("ASCEND_VISIBLE_DEVICES", "")))]
-    dies = {die for value in line.values("device") if (die := _die(value)) is not None} | set(named)
+    visible_dies = [
+        int(number) for number in re.findall(r"\d+", _expanded(env.get("ASCEND_VISIBLE_DEVICES", "")))
+    ]
+    dies = {die for value in line.values("device") if (die := _die(value)) is not None} | set(visible_dies)
     return None if line.value("privileged") == "true" or not dies else sorted(dies)
 
 
 def published(line: DockerLine, port: int) -> tuple[str, int] | None:
     """The host's address and port for a port of a container that has a network of its own."""
     for value in line.values("publish") if line.network != "host" else ():
-        if found := re.fullmatch(rf"(?:\[?(.*?)\]?:)?(\d{{1,5}}):{port}(?:/tcp)?", value):
-            return found[1] or "0.0.0.0", int(found[2])
+        if match := re.fullmatch(rf"(?:\[?(.*?)\]?:)?(\d{{1,5}}):{port}(?:/tcp)?", value):
+            return match[1] or "0.0.0.0", int(match[2])
     return None
 
 
@@ -76,8 +78,8 @@ def _expanded(ranges: str) -> str:
 
 
 def _die(device: str) -> int | None:
-    found = re.match(r"/dev/davinci(\d{1,3})(:|$)", device)
-    return int(found[1]) if found else None
+    match = re.match(r"/dev/davinci(\d{1,3})(:|$)", device)
+    return int(match[1]) if match else None
 
 
 def _add_mount(name: str, value: str, lists: dict[str, list[str]]) -> None:
@@ -88,6 +90,6 @@ def _add_mount(name: str, value: str, lists: dict[str, list[str]]) -> None:
         )
     if not (source.startswith("/") and target):
         lists["docker_args"].append(f"--{name}={value}")
-    elif not any(PurePosixPath(target).is_relative_to(own) for own in _OF_THE_DRIVER):
+    elif not any(PurePosixPath(target).is_relative_to(driver_path) for driver_path in _OF_THE_DRIVER):
         read_only = ":ro" if "ro" in mode.split(",") else ""
         lists["mounts"].append(f"{posixpath.normpath(source)}:{posixpath.normpath(target)}{read_only}")

@@ -36,7 +36,7 @@ class Difference(NamedTuple):
 def planned_env(unit: UnitSpec) -> dict[str, str]:
     """The variables that kvtierd gives to the engine itself, also within a container."""
     inside = (re.fullmatch(r"--env=(\w+)=(.*)", word, re.DOTALL) for word in unit.argv)
-    return unit.env | {found[1]: found[2] for found in inside if found}
+    return unit.env | {match[1]: match[2] for match in inside if match}
 
 
 def differences(
@@ -60,7 +60,11 @@ def differences(
 
 
 def _reason(name: str, reasons: Mapping[str, str]) -> str:
-    return reasons.get(max((start for start in reasons if name.startswith(start)), key=len, default=""), "")
+    """Returns the reason whose key is the longest prefix of the name; "" if there is none."""
+    prefixes = [prefix for prefix in reasons if name.startswith(prefix)]
+    if not prefixes:
+        return ""
+    return reasons[max(prefixes, key=len)]
 
 
 def _flat(options: Mapping[str, list[str]]) -> dict[str, str]:

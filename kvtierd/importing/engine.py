@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import posixpath
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 
 from kvtierd.base.secrets.redact import redact
@@ -43,112 +43,139 @@ class EngineTable:
     remarks: list[str]
 
 
-def read_engine_file(found: FoundEngine, mounts: Collection[str], path: str) -> str | None:
+def read_engine_file(engine: FoundEngine, mounts: Collection[str], path: str) -> str | None:
     """A file as the engine sees it; ``None`` if this host cannot tell."""
-    if not (path := posixpath.join(found.directory, path)).startswith("/"):
+    path = posixpath.join(engine.directory, path)
+    if not path.startswith("/"):
         return None
-    if found.pid:
-        return read_small(f"/proc/{found.pid}/root{path}")
+    if engine.pid:
+        return read_small(f"/proc/{engine.pid}/root{path}")
     on_host = path_on_host(path, tuple(mounts))
-    shared = found.container is None or on_host != path or found.container.binds(path)
+    shared = engine.container is None or on_host != path or engine.container.binds(path)
     return read_small(on_host) if shared else None
 
 
 def engine_table(
-    found: FoundEngine,
+    engine: FoundEngine,
     drivers: Mapping[str, BoundedDriver],
     taken_names: Collection[str],
     secret_directory: str,
 ) -> EngineTable:
     """Asks the drivers to convert the command. Raises ``KvtierError`` (``import.unknown``) if it cannot be understood."""
-    remarks = list(found.remarks)
+    remarks = list(engine.remarks)
     try:
-        container = container_settings(found.container, remarks) if found.container else {}
-        named = {word[word.index("@") :] for word in found.argv if re.match(r"(--[\w-]+=)?@", word)}
-        files = {name: read_engine_file(found, container.get("mounts", ()), name[1:]) for name in named}
-        command = EngineCommand(
-            argv=found.argv, env=dict(found.env), files={k: v for k, v in files.items() if v}
-        )
-        plugin, first = next(
-            (n, made) for n, driver in drivers.items() if (made := driver.import_command(command))
-        )
+        container = container_settings(engine.container, remarks) if engine.container else {}
+        command = _command_with_files(engine, container.get("mounts", ()))
+        # The driver is asked twice: its first answer gives the name, which the files for secrets carry.
+        plugin, first = next(_conversions(command, drivers))
         name = _name(first, taken_names)
         stem = f"{secret_directory}/{name}"
         imported = drivers[plugin].import_command(command.model_copy(update={"secret_stem": stem})) or first
-        own = {key: value for key, value in imported.settings.items() if value is not None}
-        own |= _address(found, own) | {"model": _model(found, str(own["model"]))}
-        devices = _devices(found, imported.workers)
+        settings = {key: value for key, value in imported.settings.items() if value is not None}
+        settings |= _address(engine, settings) | {"model": _model(engine, str(settings["model"]))}
+        devices = _devices(engine, imported.workers)
     except ValueError as error:
-        raise unknown_error([f"{found.where}: {error}"]) from None
-    python = str(own.pop("python", ""))
-    args = own.pop("args", {})
-    python = python if python.startswith("/") else found.python
-    env = {k: v for k, v in found.env.items() if k not in OWN_VARIABLES and k not in imported.moved_variables}
-    parts = {"args": args, "env": env}
-    secrets = {
-        part: {k: v for k, v in values.items() if redact({k: v}) != {k: v}} for part, values in parts.items()
+        raise unknown_error([f"{engine.where}: {error}"]) from None
+    python = str(settings.pop("python", ""))
+    args = settings.pop("args", {})
+    python = python if python.startswith("/") else engine.python
+    env = {
+        k: v for k, v in engine.env.items() if k not in OWN_VARIABLES and k not in imported.moved_variables
     }
-    secrets = {part: values for part, values in secrets.items() if values}
-    secret_files = imported.secret_files | ({f"{stem}.key": imported.api_key} if imported.api_key else {})
-    optional = {"python": python, "user": found.user, "api_key_file": imported.api_key and f"{stem}.key"}
-    table = {"name": name, "plugin": plugin, **own, "devices": devices, **container}
-    table |= {key: value for key, value in optional.items() if value}
-    table |= {
-        part: {k: v for k, v in values.items() if k not in secrets.get(part, ())}
-        for part, values in parts.items()
-    }
-    if names := [name for values in secrets.values() for name in values]:
-        remarks.append(
-            f"{', '.join(names)}: kept in a file of mode 0600, but systemctl show gives it to every user"
-        )
-    if wrapper := next(
-        (word for word in found.argv if posixpath.basename(word) in {"numactl", "taskset"}), None
-    ):
-        remarks.append(f"{wrapper} is left out; write cpus in [[engine]] for the same effect")
-    return EngineTable(found, imported, table, secrets, secret_files, [*remarks, *imported.remarks])
+    secret_files = dict(imported.secret_files)
+    table = {"name": name, "plugin": plugin, **settings, "devices": devices, **container}
+    if python:
+        table["python"] = python
+    if engine.user:
+        table["user"] = engine.user
+    if imported.api_key:
+        table["api_key_file"] = f"{stem}.key"
+        secret_files[f"{stem}.key"] = imported.api_key
+
+    secrets = {}
+    for part, values in (("args", args), ("env", env)):
+        secret_values = {key: value for key, value in values.items() if _has_secret({key: value})}
+        table[part] = {key: value for key, value in values.items() if key not in secret_values}
+        if secret_values:
+            secrets[part] = secret_values
+    if secrets:
+        names = ", ".join(key for values in secrets.values() for key in values)
+        remarks.append(f"{names}: kept in a file of mode 0600, but systemctl show gives it to every user")
+
+    wrappers = [word for word in engine.argv if posixpath.basename(word) in {"numactl", "taskset"}]
+    if wrappers:
+        remarks.append(f"{wrappers[0]} is left out; write cpus in [[engine]] for the same effect")
+    return EngineTable(engine, imported, table, secrets, secret_files, [*remarks, *imported.remarks])
+
+
+def _command_with_files(engine: FoundEngine, mounts: Collection[str]) -> EngineCommand:
+    """The command, with the text of each readable ``@FILE`` that it names."""
+    references = {word[word.index("@") :] for word in engine.argv if re.match(r"(--[\w-]+=)?@", word)}
+    files = {}
+    for reference in references:
+        if text := read_engine_file(engine, mounts, reference.removeprefix("@")):
+            files[reference] = text
+    return EngineCommand(argv=engine.argv, env=dict(engine.env), files=files)
+
+
+def _conversions(
+    command: EngineCommand, drivers: Mapping[str, BoundedDriver]
+) -> Iterator[tuple[str, ImportedEngine]]:
+    """Yields the name and the answer of each driver that recognises the command."""
+    for plugin, driver in drivers.items():
+        if imported := driver.import_command(command):
+            yield plugin, imported
+
+
+def _has_secret(values: dict[str, Any]) -> bool:
+    return bool(redact(values) != values)
 
 
 def _name(imported: ImportedEngine, taken: Collection[str]) -> str:
+    """Names the engine after its model, with a number if that name is taken."""
     served = imported.options.get("served-model-name") or [str(imported.settings["model"])]
-    base = (
-        re.sub(r"[^a-z0-9._-]+", "-", posixpath.basename(served[0].rstrip("/")).lower()).strip("-._")[:40]
-        or "engine"
-    )
-    return next(
-        name
-        for number in range(1, len(taken) + 2)
-        if (name := f"{base}-{number}" if number > 1 else base) not in taken
-    )
+    model_name = posixpath.basename(served[0].rstrip("/")).lower()
+    base = re.sub(r"[^a-z0-9._-]+", "-", model_name).strip("-._")[:40] or "engine"
+    name = base
+    number = 1
+    while name in taken:
+        number += 1
+        name = f"{base}-{number}"
+    return name
 
 
-def _address(found: FoundEngine, own: Mapping[str, Any]) -> dict[str, Any]:
+def _address(engine: FoundEngine, settings: Mapping[str, Any]) -> dict[str, Any]:
     """Where clients reach the engine."""
-    if not isinstance(own.get("port"), int):
-        raise ValueError(f"{own.get('port')!r} is not a port")
-    host, port = (found.container and published(found.container, own["port"])) or (own["host"], own["port"])
+    if not isinstance(settings.get("port"), int):
+        raise ValueError(f"{settings.get('port')!r} is not a port")
+    published_address = published(engine.container, settings["port"]) if engine.container else None
+    host, port = published_address or (settings["host"], settings["port"])
     return {"host": "127.0.0.1" if host == "localhost" else host, "port": port}
 
 
-def _model(found: FoundEngine, model: str) -> str:
+def _model(engine: FoundEngine, model: str) -> str:
     """An absolute path for a relative one; a hub's name stays."""
-    path = posixpath.normpath(posixpath.join(found.directory, model))
-    is_directory = found.directory and read_engine_file(found, (), f"{path}/config.json") is not None
+    path = posixpath.normpath(posixpath.join(engine.directory, model))
+    is_directory = engine.directory and read_engine_file(engine, (), f"{path}/config.json") is not None
     if model.startswith("/") or not (model.startswith(".") or is_directory):
         return model
-    if not found.directory:
+    if not engine.directory:
         raise ValueError(
             f"the model {model} is relative to a directory that is not known; write its absolute path"
         )
     return path
 
 
-def _devices(found: FoundEngine, workers: int | None) -> list[int]:
+def _devices(engine: FoundEngine, workers: int | None) -> list[int]:
     """The host's numbers of the dies that the engine uses: the first that it sees, one for each worker."""
-    dies = container_dies(found.container, dict(found.env)) if found.container else None
-    if not (visible := found.env.get(VISIBLE_DEVICES, "")):
+    dies = container_dies(engine.container, dict(engine.env)) if engine.container else None
+    visible = engine.env.get(VISIBLE_DEVICES, "")
+    if not visible:
         if dies is None and workers is None:
             raise ValueError(f"the command does not tell how many devices it uses; set {VISIBLE_DEVICES}")
-        return (dies or list(range(min(workers or 1, 64))))[: workers or None]
+        if not dies:
+            dies = list(range(min(workers or 1, 64)))
+        return dies[: workers or None]
     if not re.fullmatch(r" *[0-9]{1,2}( *, *[0-9]{1,2})*,? *", visible):
         raise ValueError(f"{VISIBLE_DEVICES} is {visible!r}, not a list of numbers")
     numbers = [int(number) for number in re.findall(r"[0-9]+", visible)]

@@ -37,24 +37,25 @@ def old_pool(
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """``[pool]`` and ``[meta]`` for the keys of mmc-local.conf and mmc-meta.conf, and the memory of all ranks."""
     pool: dict[str, Any] = {"dram": size_setting(dram_bytes)} if dram_bytes else {}
-    pool |= {"protocol": local[PROTOCOL].lower()} if PROTOCOL in local else {}
-    pool |= {
-        name: int(meta[key])
-        for name, key in (("evict_high", HIGH), ("evict_low", LOW))
-        if meta.get(key, "").isdecimal()
-    }
-    tables: dict[str, Any] = (
-        {"lease_ttl": f"{meta[LEASE_TTL]}ms"} if meta.get(LEASE_TTL, "").isdecimal() else {}
-    )
+    if PROTOCOL in local:
+        pool["protocol"] = local[PROTOCOL].lower()
+    for name, key in (("evict_high", HIGH), ("evict_low", LOW)):
+        if meta.get(key, "").isdecimal():
+            pool[name] = int(meta[key])
+    meta_table: dict[str, Any] = {}
+    if meta.get(LEASE_TTL, "").isdecimal():
+        meta_table["lease_ttl"] = f"{meta[LEASE_TTL]}ms"
     for key, (name, default) in _PORTS.items():
-        if found := re.fullmatch(r"tcp://\[?(.*?)\]?:(\d{1,5})/?", local.get(key, "")):
-            tables |= {name: int(found[2])} if int(found[2]) != default else {}
-            if key == META_URL and not is_loopback(found[1]):
+        if url := re.fullmatch(r"tcp://\[?(.*?)\]?:(\d{1,5})/?", local.get(key, "")):
+            host, port = url.groups()
+            if int(port) != default:
+                meta_table[name] = int(port)
+            if key == META_URL and not is_loopback(host):
                 remarks.append(
-                    f"the old MetaService is at {found[1]}; to share the pool with other hosts again, add [cluster]"
+                    f"the old MetaService is at {host}; to share the pool with other hosts again, add [cluster]"
                 )
     further = {"local_conf": _further("local", local, remarks), "conf": _further("meta", meta, remarks)}
-    return pool, tables | {name: keys for name, keys in further.items() if keys}
+    return pool, meta_table | {name: keys for name, keys in further.items() if keys}
 
 
 def rank_bytes(local: Mapping[str, str]) -> int:
@@ -80,7 +81,7 @@ def proposed_dram(inventory: Inventory, ranks: int, l2_bytes: int) -> str:
 
 def _further(kind: FileKind, values: Mapping[str, str], remarks: list[str]) -> dict[str, str]:
     """The known keys that differ from MemCache's defaults and have no setting of their own."""
-    kept = {}
+    extra_keys = {}
     for key, value in values.items():
         spec = find_key(kind, key)
         if (
@@ -90,9 +91,9 @@ def _further(kind: FileKind, values: Mapping[str, str], remarks: list[str]) -> d
         ):
             continue
         if not _NOT_TAKEN.fullmatch(key) and not spec.secret:
-            kept[key] = value
+            extra_keys[key] = value
         elif value.lower() not in {"0", "false"} and not value.startswith("/"):
             remarks.append(
                 f"{key} of mmc-{kind}.conf is not taken over: kvtierd has settings of its own for that"
             )
-    return kept
+    return extra_keys

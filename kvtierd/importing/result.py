@@ -62,9 +62,9 @@ def import_engines(
         KvtierError: ``import.unknown``.
     """
     engines: list[EngineTable] = []
-    for one in found:
+    for found_engine in found:
         engines.append(
-            engine_table(one, plugins.bounded, [e.table["name"] for e in engines], secret_directory)
+            engine_table(found_engine, plugins.bounded, [e.table["name"] for e in engines], secret_directory)
         )
     tables = {
         "node": dict(node),
@@ -125,7 +125,7 @@ def _add_pool(
 ) -> None:
     confs = [(_local_conf(engine), len(engine.table["devices"])) for engine in engines]
     local = next((conf for conf, _ in confs if conf), {})
-    pool, own_meta = old_pool(local, meta, sum(rank_bytes(conf) * ranks for conf, ranks in confs), remarks)
+    pool, meta_table = old_pool(local, meta, sum(rank_bytes(conf) * ranks for conf, ranks in confs), remarks)
     if "dram" not in pool:
         l2_bytes = sum(engine.l2 or 0 for engine in _settings(tables, engines).engine)
         if dram := proposed_dram(host, sum(ranks for _, ranks in confs), l2_bytes):
@@ -137,7 +137,7 @@ def _add_pool(
             remarks.append(f"this host can spare no memory now, so the smallest pool is proposed: {dram}")
         pool = {"dram": dram, **pool}
     tables["pool"] = pool
-    tables["meta"] = tables["meta"] | own_meta
+    tables["meta"] = tables["meta"] | meta_table
 
 
 def _local_conf(engine: EngineTable) -> dict[str, str]:
@@ -166,15 +166,15 @@ def _keep_own_variables(
 
 def _without(env: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
     """The variables, and the entries of search paths, that are not given anyway."""
-    own = {}
+    remaining = {}
     for name, value in env.items():
         if is_search_path(name) and name in given:
-            known = {"", f"${name}", *(entry.rstrip("/") for entry in given[name].split(":"))}
-            if entries := [entry for entry in value.split(":") if entry.rstrip("/") not in known]:
-                own[name] = ":".join((*dict.fromkeys(entries), f"${name}"))
+            given_entries = {"", f"${name}", *(entry.rstrip("/") for entry in given[name].split(":"))}
+            if entries := [entry for entry in value.split(":") if entry.rstrip("/") not in given_entries]:
+                remaining[name] = ":".join((*dict.fromkeys(entries), f"${name}"))
         elif given.get(name) != value:
-            own[name] = value
-    return own
+            remaining[name] = value
+    return remaining
 
 
 def _compare(engine: EngineTable, plan: NodePlan, plugins: PluginSet) -> list[Difference]:

@@ -12,7 +12,7 @@ from typing import Final
 from kvtierd.base.text_files import read_text
 from kvtierd.command_lines.compose import is_compose, read_compose
 from kvtierd.command_lines.docker import DockerLine, read_docker_line
-from kvtierd.command_lines.script import Command, read_script, shell_script
+from kvtierd.command_lines.script import BlockKind, Command, read_script, shell_script
 from kvtierd.command_lines.words import NOT_SET, PASTE_MARK, as_written, unknowns
 from kvtierd.errors import KvtierError
 from kvtierd.importing.found import MAX_FILE_BYTES, FoundEngine, StartsEngine, read_small, unknown_error
@@ -75,8 +75,10 @@ class _Search:
         text = read_text(file, max_bytes=MAX_FILE_BYTES)
         self._file = file
         self._text = text
-        if found := re.search(r"[\0-\4]", text):
-            raise unknown_error([f"{file}:{text.count(chr(10), 0, found.start()) + 1}: this is not text"])
+        if control_character := re.search(r"[\0-\4]", text):
+            raise unknown_error(
+                [f"{file}:{text.count(chr(10), 0, control_character.start()) + 1}: this is not text"]
+            )
         try:
             variables = _variables((read_small(file.parent / ".env") or "").splitlines())
             unquoted = {name: value.strip("'\"") for name, value in variables.items()}
@@ -93,69 +95,70 @@ class _Search:
     def check(self, where: str, words: Iterable[str], env: Mapping[str, str]) -> None:
         """Notes what is not known in these words and variables."""
         file = where.rpartition(":")[0]
-        for name, word in (*(("", word) for word in words), *env.items()):
+        nameless_words = [("", word) for word in words]
+        for name, word in (*nameless_words, *env.items()):
             for unknown in unknowns(word):
-                if not (
-                    is_search_path(name)
-                    and unknown.why == NOT_SET
-                    and _KNOWN_AT_START.fullmatch(unknown.text)
-                ):
+                is_unset_in_path = is_search_path(name) and unknown.why == NOT_SET
+                is_expanded_at_start = is_unset_in_path and _KNOWN_AT_START.fullmatch(unknown.text)
+                if not is_expanded_at_start:
                     self.faults.append(f"{file}:{unknown.line}: {unknown.text} {unknown.why}")
             if _PLACEHOLDER.search(word) and not unknowns(word) and len(word) < 200:
-                before, found, _ = self._text.partition(word)
-                place = f"{self._file}:{len(before.splitlines()) or 1}" if found else where
+                before, occurrence, _ = self._text.partition(word)
+                place = f"{self._file}:{len(before.splitlines()) or 1}" if occurrence else where
                 self.faults.append(f"{place}: {word} is a placeholder")
             if odd := PASTE_MARK.search(word):
                 self.faults.append(
                     f"{where}: the command has the character U+{ord(odd[0]):04X}; retype that word"
                 )
 
-    def _read(self, commands: Sequence[Command], around: FoundEngine, depth: int) -> None:
+    def _read(self, commands: Sequence[Command], surroundings: FoundEngine, depth: int) -> None:
         for command in commands:
             where = f"{self._file}:{command.line}"
             program, *rest = command.words or ("",)
-            if program in {"source", "."} or rest[:1] == ["activate"]:
-                around = _after_source(
-                    around, where, " ".join(rest if rest[:1] != ["activate"] else command.words)
-                )
+            if rest[:1] == ["activate"]:
+                surroundings = _after_source(surroundings, where, " ".join(command.words))
+            elif program in {"source", "."}:
+                surroundings = _after_source(surroundings, where, " ".join(rest))
             elif program not in _ONLY_MENTIONS and depth < MAX_NESTING:
-                directory = command.directory or around.directory
-                found = dataclasses.replace(
-                    around, where=where, argv=command.words, env=command.env, directory=directory
+                directory = command.directory or surroundings.directory
+                candidate = dataclasses.replace(
+                    surroundings, where=where, argv=command.words, env=command.env, directory=directory
                 )
-                self._take(self._in_container(found), command, depth)
+                self._take(self._in_container(candidate), command, depth)
 
-    def _in_container(self, found: FoundEngine) -> FoundEngine:
+    def _in_container(self, candidate: FoundEngine) -> FoundEngine:
         """The command within ``docker run`` or ``docker exec``; any other as it is."""
-        if (container := read_docker_line(found.argv)) is not None:
-            container = self._with_env_files(container, found.where)
+        if (container := read_docker_line(candidate.argv)) is not None:
+            container = self._with_env_files(container, candidate.where)
             env = _variables(
-                e if "=" in e or e not in found.env else f"{e}={found.env[e]}"
-                for e in container.values("env")
+                entry if "=" in entry or entry not in candidate.env else f"{entry}={candidate.env[entry]}"
+                for entry in container.values("env")
             )
             self.faults += [
-                f"{found.where}: {e} {NOT_SET}"
-                for e in container.values("env")
-                if e.partition("=")[0] not in env
+                f"{candidate.where}: {entry} {NOT_SET}"
+                for entry in container.values("env")
+                if entry.partition("=")[0] not in env
             ]
             argv = (*container.values("entrypoint")[-1:], *container.command)
-            remarks = tuple(remark for remark in found.remarks if NOT_SET in remark)
-            return FoundEngine(found.where, argv, env, container, container.value("workdir"), remarks=remarks)
-        if (entered := read_docker_line(found.argv, verbs={"exec"})) is None:
-            return found
+            remarks = tuple(remark for remark in candidate.remarks if NOT_SET in remark)
+            return FoundEngine(
+                candidate.where, argv, env, container, container.value("workdir"), remarks=remarks
+            )
+        if (entered := read_docker_line(candidate.argv, verbs={"exec"})) is None:
+            return candidate
         env = _variables(entered.values("env"))
         for started in self.idle:
-            where, container, own = started
+            where, container, container_env = started
             if container.value("name") == entered.image:
-                self.check(where, _words_of(container), own)
+                self.check(where, _words_of(container), container_env)
                 return FoundEngine(
-                    found.where, entered.command, own | env, container, entered.value("workdir")
+                    candidate.where, entered.command, container_env | env, container, entered.value("workdir")
                 )
         if self._starts_engine(tuple(" ".join(entered.command).split())):
             self.faults.append(
-                f"{found.where}: how the container {as_written(entered.image)} was made is not in the files"
+                f"{candidate.where}: how the container {as_written(entered.image)} was made is not in the files"
             )
-        return dataclasses.replace(found, argv=())
+        return dataclasses.replace(candidate, argv=())
 
     def _with_env_files(self, container: DockerLine, where: str) -> DockerLine:
         options = []
@@ -167,47 +170,53 @@ class _Search:
             ]
         return dataclasses.replace(container, options=(*options, *container.options))
 
-    def _take(self, found: FoundEngine, command: Command, depth: int) -> None:
-        words = found.argv
-        before = len(self.engines)
+    def _take(self, candidate: FoundEngine, command: Command, depth: int) -> None:
+        """Records the command as an engine, as an idle container or as a fault, if it is one of these."""
+        words = candidate.argv
+        engines_before = len(self.engines)
+        may_be_engine = any(posixpath.basename(word) in {"vllm", "python", "python3"} for word in words[:2])
         if (at := shell_script(words)) is not None:
-            self._read(read_script(words[at], command.line, found.env).commands, found, depth + 1)
+            self._read(read_script(words[at], command.line, candidate.env).commands, candidate, depth + 1)
         elif words and words[0] in _ELSEWHERE and self._starts_engine(tuple(" ".join(words).split())):
-            self.faults.append(f"{found.where}: the engine is started through {words[0]}, which is not read")
+            self.faults.append(
+                f"{candidate.where}: the engine is started through {words[0]}, which is not read"
+            )
         elif self._starts_engine(tuple(PASTE_MARK.sub(" ", " ".join(words)).split())):
-            program = next(
+            program_index = next(
                 at
                 for at, word in enumerate(words)
                 if not re.fullmatch(r"\w+=.*|env|sudo|exec|nohup|-\w|\$", word)
             )
-            found = dataclasses.replace(found, env={**found.env, **_variables(words[:program])})
-            self.check(found.where, (*words, *_words_of(found.container)), found.env)
-            self.engines.append(found)
-        elif found.container is not None or any(
-            word.rpartition("/")[2] in {"vllm", "python", "python3"} for word in words[:2]
-        ):
-            self.check(found.where, (w for w in command.words if any(u.cuts_short for u in unknowns(w))), {})
-        if len(self.engines) == before:
-            if read_docker_line(command.words) and found.container and found.container.has_npus:
-                self.idle.append((found.where, found.container, dict(found.env)))
-        elif command.within == "loop":
-            self.faults.append(f"{found.where}: the engine is started in a loop")
-        elif command.within:
-            self._conditional.append(found.where)
+            candidate = dataclasses.replace(
+                candidate, env={**candidate.env, **_variables(words[:program_index])}
+            )
+            self.check(candidate.where, (*words, *_words_of(candidate.container)), candidate.env)
+            self.engines.append(candidate)
+        elif candidate.container is not None or may_be_engine:
+            # A broken line continuation may be the reason why no engine was recognised.
+            broken_words = [word for word in command.words if any(part.cuts_short for part in unknowns(word))]
+            self.check(candidate.where, broken_words, {})
+        if len(self.engines) == engines_before:
+            if read_docker_line(command.words) and candidate.container and candidate.container.has_npus:
+                self.idle.append((candidate.where, candidate.container, dict(candidate.env)))
+        elif command.within is BlockKind.LOOP:
+            self.faults.append(f"{candidate.where}: the engine is started in a loop")
+        elif command.within is BlockKind.CONDITION:
+            self._conditional.append(candidate.where)
 
 
-def _after_source(around: FoundEngine, where: str, what: str) -> FoundEngine:
+def _after_source(surroundings: FoundEngine, where: str, what: str) -> FoundEngine:
     """The surroundings after ``source FILE`` or ``conda activate``."""
     if what.startswith("/") and what.endswith("/bin/activate") and not unknowns(what):
-        return dataclasses.replace(around, python=f"{posixpath.dirname(what)}/python3")
+        return dataclasses.replace(surroundings, python=f"{posixpath.dirname(what)}/python3")
     if re.search(
         r"(ascend-toolkit|cann[^/]*|atb|memcache_hybrid|memfabric_hybrid)/(latest/)?set_env\.sh", what
     ):
-        return around  # kvtierd gives every engine what these set
+        return surroundings  # kvtierd gives every engine what these set
     remark = (
         f"{where}: what {as_written(what)} sets is not read; write what the engine needs under [engine.env]"
     )
-    return dataclasses.replace(around, remarks=(*around.remarks, remark))
+    return dataclasses.replace(surroundings, remarks=(*surroundings.remarks, remark))
 
 
 def _words_of(container: DockerLine | None) -> list[str]:
@@ -218,7 +227,7 @@ def _words_of(container: DockerLine | None) -> list[str]:
 
 
 def _variables(entries: Iterable[str]) -> dict[str, str]:
-    return {found[1]: found[2] for entry in entries if (found := _VARIABLE.fullmatch(entry.strip()))}
+    return {match[1]: match[2] for entry in entries if (match := _VARIABLE.fullmatch(entry.strip()))}
 
 
 def _with_references(env: Mapping[str, str]) -> dict[str, str]:

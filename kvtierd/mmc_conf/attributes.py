@@ -173,7 +173,7 @@ def json_type_of(value: Any) -> str:
 
 def fits(value: Any, types: tuple[JsonType, ...]) -> bool:
     """Whether a decoded value has one of the types. An integer is a number too, and 0 and 1 are booleans."""
-    found = json_type_of(value)
-    if found == "integer" and "boolean" in types:
+    json_type = json_type_of(value)
+    if json_type == "integer" and "boolean" in types:
         return value in {0, 1}
-    return found in types or (found == "integer" and "number" in types)
+    return json_type in types or (json_type == "integer" and "number" in types)

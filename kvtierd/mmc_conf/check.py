@@ -86,22 +86,24 @@ def _read(
     problems = list(parsed.problems)
     if not parsed.readable:
         return None, problems
-    seen: dict[str, ConfEntry] = {}
+    first_entries: dict[str, ConfEntry] = {}
     for entry in parsed.entries:
         if len(problems) >= MAX_PROBLEMS:
             problems.append(_too_many(entry))
             break
         spec = _check_key(entry, kind, version, problems)
-        if entry.key in seen:
-            problems.append(_duplicate(seen[entry.key], entry))
+        if entry.key in first_entries:
+            problems.append(_duplicate(first_entries[entry.key], entry))
             continue
-        seen[entry.key] = entry
+        first_entries[entry.key] = entry
         if spec is not None:
             problems += check_value(spec, entry, kind, version, path_info)
-    known = {
-        key: entry for key, entry in seen.items() if (spec := find_key(kind, key)) and spec.known_in(version)
+    supported_entries = {
+        key: entry
+        for key, entry in first_entries.items()
+        if (spec := find_key(kind, key)) and spec.known_in(version)
     }
-    return ConfView(kind, version, known, path_info=path_info), problems
+    return ConfView(kind, version, supported_entries, path_info=path_info), problems
 
 
 def _too_many(entry: ConfEntry) -> ConfProblem:

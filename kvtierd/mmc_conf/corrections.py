@@ -100,22 +100,25 @@ def _attach(
     def remaining() -> set[tuple[int | None, str]]:
         return _errors(check(_encode("\n".join(changes.get(n, line) for n, line in enumerate(old, 1)))))
 
-    while changes and (failed := {line for line, _ in remaining()} & changes.keys()):
+    while changes:
+        failed = {line for line, _ in remaining()} & changes.keys()
+        if not failed:
+            break
         changes = {number: line for number, line in changes.items() if number not in failed}
     if not changes or remaining() - _errors(problems):
         return problems
     # JSON is read only as far as its first syntax error.
     unreported = changes.keys() - {line for line, _ in _errors(problems)}
-    found = [
+    all_problems = [
         *problems,
         *(ConfProblem(n, None, "json", "this line has a mistake too", "") for n in unreported),
     ]
-    for index, problem in enumerate(found):
+    for index, problem in enumerate(all_problems):
         if problem.line in changes and _errors((problem,)):
             line = changes[problem.line]
             hint = f"write the line as: {line}" if line else "remove the line"
-            found[index] = replace(problem, hint=hint, replacement=line)
-    return in_order(found)
+            all_problems[index] = replace(problem, hint=hint, replacement=line)
+    return in_order(all_problems)
 
 
 def _ascii(text: str) -> str:

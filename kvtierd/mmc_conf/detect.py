@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Container
 
 from kvtierd.mmc_conf.attributes import META_ATTRIBUTES, STORAGE_ATTRIBUTES
 from kvtierd.mmc_conf.keys import KEYS
@@ -24,16 +23,23 @@ SETTINGS_TABLES = (
 )
 
 _TABLES = "|".join(SETTINGS_TABLES)
+# The patterns read the result of _normalised_text. They accept mistakes such as [engines] and curly quotes.
 _TABLE = re.compile(
-    rf"^(?:[\[【]+ *(?:{_TABLES})s? *[.\]】]|(?:{_TABLES})(?:\.\w+ *=| *= *[\[{{]))", re.MULTILINE
+    rf"^[\[【]+ *(?:{_TABLES})s? *[.\]】]"  # a header: [pool], [[engine]], [engine.args]
+    rf"|^(?:{_TABLES})\.\w+ *="  # a dotted key
+    rf"|^(?:{_TABLES}) *= *[\[{{]",  # an inline table or array
+    re.MULTILINE,
 )
 _CONF_KEY = re.compile(r"^(?:export )?((?:ock|mmc|ubsio)\.[\w.]+)", re.MULTILINE)
 _LINE_KEY = re.compile(r"^(?:export )?[\"']?([\w.]+)[\"']? *[=:]", re.MULTILINE)
 _JSON_KEY = re.compile(
     r"(?:^|[{,]) *[\"'\u201c\u201d\u2018]?([\w.]+)[\"'\u201c\u201d\u2019]? *:", re.MULTILINE
 )
-_CONF_KEYS = {kind: {s.name for s in (*KEYS, *UBSIO_KEYS) if kind in s.kinds} for kind in ("meta", "local")}
-# LMCache's files and vLLM's argument may embed the keys of those after them.
+_META_KEYS = {spec.name for spec in (*KEYS, *UBSIO_KEYS) if "meta" in spec.kinds}
+_LOCAL_KEYS = {spec.name for spec in (*KEYS, *UBSIO_KEYS) if "local" in spec.kinds}
+# A file with one of these is meant for MemCache, even if it also has another program's keys.
+_MEMCACHE_JSON_KEYS = frozenset({"meta_service_url", "config_store_url", "dram_size"})
+# The first match wins: vLLM's argument may embed LMCache's keys, and both may embed Mooncake's.
 _FOREIGN_KEYS = {
     "kv-transfer": "kv_connector|kv_role",
     "lmcache": r"lmcache_\w+|chunk_size|local_(cpu|disk|device)|max_local_\w+_size|remote_(url|serde)|enable_(nixl|pd|p2p)",
@@ -43,12 +49,17 @@ _FOREIGN_KEYS = {
 
 
 def kind_by_name(name: str) -> str | None:
+    """Guesses the kind from the file's name alone; ``None`` for a .conf whose name does not tell."""
     name = name.lower()
     if name.endswith(".json"):
         return "sglang-meta"
     if not name.endswith(".conf"):
         return "settings"
-    return "meta" if "meta" in name else "local" if "local" in name else None
+    if "meta" in name:
+        return "meta"
+    if "local" in name:
+        return "local"
+    return None
 
 
 def detect_kind(data: bytes, name: str) -> str | None:
@@ -57,35 +68,63 @@ def detect_kind(data: bytes, name: str) -> str | None:
     Kinds: settings, meta, local, sglang-meta, sglang-storage, and of other programs mooncake, lmcache, kv-transfer
     and other.
     """
-    named = kind_by_name(name)
-    text = unicodedata.normalize("NFKC", data.replace(b"\0", b"").decode("utf-8-sig", "ignore")).lower()
-    lines = (" ".join(line.split()) for line in text.splitlines())
-    text = "\n".join(line for line in lines if not line.startswith(("#", "//", ";")))
+    name = name.lower()
+    text = _normalised_text(data)
     conf_keys = set(_CONF_KEY.findall(text))
-    keys = set(_LINE_KEY.findall(text))
-    # Settings may hold MemCache's keys as extras, and a conf file may have a stray [meta].
-    tables = len(_TABLE.findall(text))
-    is_toml = name.lower().endswith(".toml")
-    if tables and (is_toml or tables + len(keys - conf_keys) > len(conf_keys)):
+    line_keys = set(_LINE_KEY.findall(text))
+
+    # Settings may hold MemCache's keys as extras, and a conf file may have a stray [meta], so the majority decides.
+    table_count = len(_TABLE.findall(text))
+    is_mostly_settings = table_count + len(line_keys - conf_keys) > len(conf_keys)
+    if table_count and (name.endswith(".toml") or is_mostly_settings):
         return "settings"
     if conf_keys:
-        lead = _lead(conf_keys, _CONF_KEYS["local"], _CONF_KEYS["meta"])
-        return "local" if lead > 0 or (lead == 0 and named == "local") else "meta"
+        return _conf_kind(conf_keys, name)
+
     is_json = re.search(r"^['\[]?\{", text, re.MULTILINE) is not None
+    keys = set(_JSON_KEY.findall(text)) if is_json else line_keys
+    if foreign_kind := _foreign_kind(keys):
+        return foreign_kind
     if is_json:
-        keys = set(_JSON_KEY.findall(text))
-    if not keys & {"meta_service_url", "config_store_url", "dram_size"}:
-        for kind, pattern in _FOREIGN_KEYS.items():
-            if any(re.fullmatch(pattern, key) for key in keys):
-                return kind
-    if not is_json:
-        return "other" if keys and name.lower().endswith((".yaml", ".yml")) else named
-    if len(keys) > 2 and not any(
-        k in META_ATTRIBUTES or k in STORAGE_ATTRIBUTES or "mmc." in k for k in keys
-    ):
+        return _json_kind(keys)
+    if keys and name.endswith((".yaml", ".yml")):
         return "other"
-    return "sglang-storage" if _lead(keys, STORAGE_ATTRIBUTES, META_ATTRIBUTES) > 0 else "sglang-meta"
+    return kind_by_name(name)
 
 
-def _lead(keys: set[str], first: Container[str], second: Container[str]) -> int:
-    return sum((key in first) - (key in second) for key in keys)
+def _normalised_text(data: bytes) -> str:
+    """Returns the text in lower case, without comment lines, full-width signs, indentation and repeated blanks."""
+    data = data.replace(b"\0", b"")  # makes the ASCII in a UTF-16 file readable
+    text = data.decode("utf-8-sig", "ignore")
+    text = unicodedata.normalize("NFKC", text).lower()
+    lines = (" ".join(line.split()) for line in text.splitlines())
+    return "\n".join(line for line in lines if not line.startswith(("#", "//", ";")))
+
+
+def _conf_kind(keys: set[str], name: str) -> str:
+    """Chooses the conf file that knows more of the keys. The name breaks a tie."""
+    local_count = len(keys & _LOCAL_KEYS)
+    meta_count = len(keys & _META_KEYS)
+    if local_count == meta_count and kind_by_name(name) == "local":
+        return "local"
+    return "local" if local_count > meta_count else "meta"
+
+
+def _foreign_kind(keys: set[str]) -> str | None:
+    """Names the other program to which the keys belong, if any."""
+    if keys & _MEMCACHE_JSON_KEYS:
+        return None
+    for kind, pattern in _FOREIGN_KEYS.items():
+        if any(re.fullmatch(pattern, key) for key in keys):
+            return kind
+    return None
+
+
+def _json_kind(keys: set[str]) -> str:
+    """Chooses the file of SGLang that knows more of the keys."""
+    storage_count = len(keys & STORAGE_ATTRIBUTES.keys())
+    meta_count = len(keys & META_ATTRIBUTES.keys())
+    has_memcache_key = storage_count > 0 or meta_count > 0 or any("mmc." in key for key in keys)
+    if not has_memcache_key and len(keys) > 2:  # one or two keys may just be misspelt
+        return "other"
+    return "sglang-storage" if storage_count > meta_count else "sglang-meta"

@@ -39,21 +39,21 @@ def check_content(
     """The problems of a file, with corrected lines and commands as hints. ``path`` is not opened."""
     if kind in _FOREIGN:
         return (ConfProblem(None, None, "foreign-file", *_FOREIGN[kind]),)
-    known = resolve_version(version)
+    release = resolve_version(version)
     check: Check
     match kind:
         case "meta":
-            check = partial(check_meta, version=known, path_info=path_info)
-            problems = correct_conf(data, check, "meta", known)
+            check = partial(check_meta, version=release, path_info=path_info)
+            problems = correct_conf(data, check, "meta", release)
         case "local":
-            check = partial(check_local, version=known, path_info=path_info, a3=a3)
-            problems = correct_conf(data, check, "local", known)
+            check = partial(check_local, version=release, path_info=path_info, a3=a3)
+            problems = correct_conf(data, check, "local", release)
         case "sglang-meta":
-            check = partial(check_sglang_meta, version=known, path_info=path_info)
-            problems = correct_json(data, check, "meta", known, META_ATTRIBUTES)
+            check = partial(check_sglang_meta, version=release, path_info=path_info)
+            problems = correct_json(data, check, "meta", release, META_ATTRIBUTES)
         case _:
-            check = partial(check_sglang_storage, version=known, path_info=path_info, a3=a3)
-            problems = correct_json(data, check, "local", known, STORAGE_ATTRIBUTES)
+            check = partial(check_sglang_storage, version=release, path_info=path_info, a3=a3)
+            problems = correct_json(data, check, "local", release, STORAGE_ATTRIBUTES)
     return (*(_with_command(problem, path) for problem in problems), *_misleading_name(path, kind))
 
 

@@ -53,11 +53,11 @@ def read_object(data: bytes) -> tuple[tuple[Member, ...], tuple[ConfProblem, ...
         return line, position - starts[line - 1] + 1
 
     try:
-        found = _members(text)
+        members = _members(text)
     except _JsonError as error:
         line, column = place(error.position)
         return (), (ConfProblem(line, None, error.code, error.message, error.hint, column=column),)
-    return tuple(Member(name, value, *place(position)) for name, value, position in found), ()
+    return tuple(Member(name, value, *place(position)) for name, value, position in members), ()
 
 
 def _decode(data: bytes) -> tuple[str | None, ConfProblem | None]:
@@ -95,14 +95,14 @@ def _skip(text: str, position: int) -> int:
 
 
 def _members(text: str) -> list[tuple[str, Any, int]]:
-    found: list[tuple[str, Any, int]] = []
+    members: list[tuple[str, Any, int]] = []
     position = _skip(text, 0)
     if text[position : position + 1] != "{":
         raise _unexpected(text, position, "an object: the file must begin with {")
     position = _skip(text, position + 1)
     if text[position : position + 1] == "}":
         _expect_end(text, position + 1)
-        return found
+        return members
     while True:
         key_position = position
         if text[position : position + 1] != '"':
@@ -119,8 +119,8 @@ def _members(text: str) -> list[tuple[str, Any, int]]:
         if text[position : position + 1] != ":":
             raise _unexpected(text, position, "a colon after the key")
         value, position = _value(text, _skip(text, position + 1))
-        found.append((name, value, key_position))
-        if len(found) > _MAX_MEMBERS:
+        members.append((name, value, key_position))
+        if len(members) > _MAX_MEMBERS:
             raise _JsonError(
                 position,
                 "too-many",
@@ -133,7 +133,7 @@ def _members(text: str) -> list[tuple[str, Any, int]]:
                 position = _skip(text, position + 1)
             case "}":
                 _expect_end(text, position + 1)
-                return found
+                return members
             case _:
                 raise _unexpected(text, position, "a comma or }")
 

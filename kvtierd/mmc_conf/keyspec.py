@@ -109,8 +109,8 @@ class KeySpec:
 
 
 def _at(steps: tuple[tuple[MmcVersion, _T], ...], version: MmcVersion, otherwise: _T) -> _T:
-    found = otherwise
+    latest = otherwise
     for since, value in steps:
         if since <= version:
-            found = value
-    return found
+            latest = value
+    return latest

@@ -222,13 +222,13 @@ def _no_equals(number: int, text: str) -> ConfProblem:
             "begin comments with #; the format has no sections",
             "warning",
         )
-    found = " (only a full-width one, U+FF1D)" if "\uff1d" in text else ""
+    lookalike_note = " (only a full-width one, U+FF1D)" if "\uff1d" in text else ""
     shown = "the line" if "private_key" in text else repr(printable(text))
     return ConfProblem(
         number,
         None,
         "no-equals",
-        f"{shown} has no '='{found}; MemCache silently drops the line",
+        f"{shown} has no '='{lookalike_note}; MemCache silently drops the line",
         "put = between key and value, or begin the line with # to make it a comment",
     )
 

@@ -62,9 +62,9 @@ def render_meta(
         ConfError: ``conf.<code>`` with the checker's code: the version is unknown, a value is wrong, or a key of
             ``extra`` is unknown, of another release, of the other file, or one that ``conf`` sets itself.
     """
-    known = resolve_version(version, assume=assume_version)
+    release = resolve_version(version, assume=assume_version)
     metrics_url = conf.metrics_url
-    if known <= BARE_METRICS_VERSION:
+    if release <= BARE_METRICS_VERSION:
         metrics_url = metrics_url.removeprefix(_HTTP)
     elif not metrics_url.startswith((_HTTP, "https://")):
         metrics_url = _HTTP + metrics_url
@@ -78,8 +78,8 @@ def render_meta(
         LOW: str(conf.evict_threshold_low),
         LEASE_TTL: None if conf.lease_ttl_ms is None else str(conf.lease_ttl_ms),
     }
-    text = _render("meta", known, settings, conf.extra)
-    _refuse("meta", check_meta(text.encode(), known, allow_exposed=allow_exposed))
+    text = _render("meta", release, settings, conf.extra)
+    _refuse("meta", check_meta(text.encode(), release, allow_exposed=allow_exposed))
     return text
 
 
@@ -91,10 +91,10 @@ def render_local(
     Raises:
         ConfError: as for ``render_meta``; also for a size that is not aligned, since MemCache would take more.
     """
-    known = resolve_version(version, assume=assume_version)
+    release = resolve_version(version, assume=assume_version)
     limit_bytes = conf.dram_size_bytes if conf.max_dram_size_bytes is None else conf.max_dram_size_bytes
     hbm = find_key("local", HBM)
-    hbm_is_wanted = conf.hbm_size_bytes != 0 or (hbm is not None and hbm.required_in(known))
+    hbm_is_wanted = conf.hbm_size_bytes != 0 or (hbm is not None and hbm.required_in(release))
     settings = {
         META_URL: conf.meta_service_url,
         LOCAL_STORE_URL: conf.config_store_url,
@@ -106,8 +106,8 @@ def render_local(
         MAX_OF[DRAM]: _size(MAX_OF[DRAM], limit_bytes),
         HBM: _size(HBM, conf.hbm_size_bytes) if hbm_is_wanted else None,
     }
-    text = _render("local", known, settings, conf.extra)
-    _refuse("local", check_local(text.encode(), known, a3=a3))
+    text = _render("local", release, settings, conf.extra)
+    _refuse("local", check_local(text.encode(), release, a3=a3))
     return text
 
 

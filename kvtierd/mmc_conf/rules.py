@@ -172,11 +172,11 @@ def _check_thresholds(view: ConfView) -> None:
     if high is None or low is None or low < high or not (1 <= high <= 99 and 1 <= low <= 98):
         return
     default = next((name for name in (HIGH, LOW) if name not in view.entries), None)
-    said = f" ({default.removeprefix('ock.mmc.')} is the default)" if default else ""
+    default_note = f" ({default.removeprefix('ock.mmc.')} is the default)" if default else ""
     view.report(
         view.last_set(HIGH, LOW),
         "thresholds",
-        f"evict_threshold_low {low} is not below evict_threshold_high {high}{said}; the MetaService does not start",
+        f"evict_threshold_low {low} is not below evict_threshold_high {high}{default_note}; the MetaService does not start",
         f"set {LOW} below {high}" if high > 1 else f"set {HIGH} to 2 or more and {LOW} below it",
     )
 

@@ -30,15 +30,15 @@ class _Json(BaseModel):
 
     def values(self) -> dict[str, JsonValue]:
         """What is set, by attribute name, ``extra`` last."""
-        own: dict[str, Any] = self.model_dump(exclude_none=True, exclude={"extra"})
-        overlap = sorted(own.keys() & self.extra.keys())
+        fields: dict[str, Any] = self.model_dump(exclude_none=True, exclude={"extra"})
+        overlap = sorted(fields.keys() & self.extra.keys())
         if overlap:
             raise ConfError(
                 f"{overlap[0]} is set by kvtierd and cannot be set again as an extra key",
                 hint="use kvtierd's own setting for it",
                 code="conf.extra-conflict",
             )
-        return {**own, **self.extra}
+        return {**fields, **self.extra}
 
 
 class SglangMetaConf(_Json):
@@ -107,14 +107,14 @@ def render_sglang_meta(
     Raises:
         ConfError: ``conf.<code>`` with the checker's code.
     """
-    known = resolve_version(version)
+    release = resolve_version(version)
     values = {
         name: value
         for name, value in conf.values().items()
-        if name in conf.extra or META_ATTRIBUTES[name].known_in(known)
+        if name in conf.extra or META_ATTRIBUTES[name].known_in(release)
     }
     text = json.dumps(values, indent=4) + "\n"
-    _refuse("metaservice_config.json", check_sglang_meta(text.encode(), known, allow_exposed=allow_exposed))
+    _refuse("metaservice_config.json", check_sglang_meta(text.encode(), release, allow_exposed=allow_exposed))
     return text
 
 
@@ -124,9 +124,9 @@ def render_sglang_storage(conf: SglangStorageConf, version: str | MmcVersion, *,
     Raises:
         ConfError: ``conf.<code>`` with the checker's code; also for a size that is not aligned.
     """
-    known = resolve_version(version)
+    release = resolve_version(version)
     text = json.dumps(conf.values())
-    _refuse("SGLang's storage configuration", check_sglang_storage(text.encode(), known, a3=a3))
+    _refuse("SGLang's storage configuration", check_sglang_storage(text.encode(), release, a3=a3))
     return text
 
 

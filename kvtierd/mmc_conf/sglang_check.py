@@ -34,8 +34,8 @@ def check_sglang_meta(
 
     Unknown keys are errors: SGLang only warns of them and goes on with the default.
     """
-    known = resolve_version(version, assume=assume_version)
-    view, problems = _read(data, "meta", META_ATTRIBUTES, known, path_info)
+    release = resolve_version(version, assume=assume_version)
+    view, problems = _read(data, "meta", META_ATTRIBUTES, release, path_info)
     if view is not None:
         if not view.entries and all(problem.severity == "warning" for problem in problems):
             problems.append(all_defaults(view))
@@ -53,8 +53,8 @@ def check_sglang_storage(
     assume_version: str | None = None,
 ) -> tuple[ConfProblem, ...]:
     """What is wrong with the JSON of ``--hicache-storage-backend-extra-config``. Arguments as for ``check_local``."""
-    known = resolve_version(version, assume=assume_version)
-    view, problems = _read(data, "local", STORAGE_ATTRIBUTES, known, path_info)
+    release = resolve_version(version, assume=assume_version)
+    view, problems = _read(data, "local", STORAGE_ATTRIBUTES, release, path_info)
     if view is not None:
         check_local_rules(view, a3=a3)
         for name in (PROTOCOL, DRAM):
@@ -73,8 +73,8 @@ def _read(
     version: MmcVersion,
     path_info: PathLookup | None,
 ) -> tuple[ConfView | None, list[ConfProblem]]:
-    members, found = read_object(data)
-    problems = list(found)
+    members, syntax_problems = read_object(data)
+    problems = list(syntax_problems)
     if problems:
         return None, problems
     if version < V1_1:
@@ -83,10 +83,10 @@ def _read(
         )
         return None, [ConfProblem(None, None, "too-old", text, "use MemCache 1.1 or later")]
     entries: dict[str, ConfEntry] = {}
-    seen: dict[str, Member] = {}
+    earlier_members: dict[str, Member] = {}
     for member in members:
-        if member.name in seen:
-            first = seen[member.name].line
+        if member.name in earlier_members:
+            first = earlier_members[member.name].line
             problems.append(
                 _problem(
                     member,
@@ -95,7 +95,7 @@ def _read(
                     f"remove line {first} or line {member.line}",
                 )
             )
-        seen[member.name] = member
+        earlier_members[member.name] = member
         attribute = attributes.get(member.name)
         if attribute is None or not attribute.known_in(version):
             problems.append(_unknown(member, attribute, attributes, version))
@@ -144,9 +144,9 @@ def _unknown(
         return _problem(
             member, "key-removed", f"{name} does not exist in MemCache {version} any more", "remove it"
         )
-    known = [a for a in attributes.values() if a.known_in(version)]
-    by_key = {a.spec.name: a.name for a in known if a.spec is not None}
-    guess = by_key.get(member.name) or nearest(member.name, (a.name for a in known))
+    supported = [a for a in attributes.values() if a.known_in(version)]
+    by_key = {a.spec.name: a.name for a in supported if a.spec is not None}
+    guess = by_key.get(member.name) or nearest(member.name, (a.name for a in supported))
     return _problem(
         member,
         "unknown-key",
@@ -156,13 +156,13 @@ def _unknown(
 
 
 def _wrong_type(member: Member, attribute: Attribute) -> ConfProblem:
-    found = json_type_of(member.value)
+    json_type = json_type_of(member.value)
     wanted = " or ".join(attribute.types)
     text = printable(str(member.value), 60)
     match attribute.types[0]:
-        case "string" if found in {"integer", "number", "boolean"}:
+        case "string" if json_type in {"integer", "number", "boolean"}:
             hint = f'write "{text}" in double quotes'
-        case "integer" if found == "string" and text.lstrip("+-").isdecimal():
+        case "integer" if json_type == "string" and text.lstrip("+-").isdecimal():
             hint = f"write {text} without quotes"
         case "boolean" if text.lower() in {"true", "false", "1", "0"}:
             hint = f"write {'true' if text.lower() in {'true', '1'} else 'false'} without quotes"
@@ -173,7 +173,7 @@ def _wrong_type(member: Member, attribute: Attribute) -> ConfProblem:
     return _problem(
         member,
         "wrong-type",
-        f"{_shown(member)} is a JSON {found}, but must be {_article(wanted)}",
+        f"{_shown(member)} is a JSON {json_type}, but must be {_article(wanted)}",
         hint,
     )
 

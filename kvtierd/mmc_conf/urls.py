@@ -76,8 +76,8 @@ def parse_url(text: str, schemes: tuple[str, ...], *, min_port: int = MIN_PORT) 
         scheme = ""
         rest = text
     if scheme not in schemes:
-        said = f"has the scheme {scheme!r}" if scheme else "has no scheme"
-        raise UrlError("url-scheme", f"{text!r} {said}; expected {example}", f"write {example}")
+        fault = f"has the scheme {scheme!r}" if scheme else "has no scheme"
+        raise UrlError("url-scheme", f"{text!r} {fault}; expected {example}", f"write {example}")
     match = _ADDRESS.match(rest)
     if not match:
         raise UrlError("url", f"{text!r} is not an address of the form {example}", f"write {example}")
