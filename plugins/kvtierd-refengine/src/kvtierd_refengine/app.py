@@ -182,12 +182,17 @@ class EngineServer:
 
     async def _health(self, _request: web.Request) -> web.Response:
         tier = self._tier
+        l3_state = "off"
+        if tier:
+            l3_state = tier.state
+        elif self._store:
+            l3_state = "attaching"
         body = {
             "status": self._status,
             "engine": "kvtierd reference engine",
             "l3": {
                 "enabled": self._store is not None,
-                "state": tier.state if tier else ("attaching" if self._store else "off"),
+                "state": l3_state,
                 "skipping": bool(tier and tier.skipping),
                 "problem": tier.problem if tier else "",
             },
@@ -385,14 +390,17 @@ async def _openai_errors(request: web.Request, handler: Handler) -> web.StreamRe
     try:
         return await handler(request)
     except ApiError as error:
-        status, body = error.status, error.body()
+        status = error.status
+        body = error.body()
         if status in {429, 503}:
             headers["Retry-After"] = "1"
     except web.HTTPException as error:
-        status, body = error.status, error_body(error.status, error.text or error.reason)
+        status = error.status
+        body = error_body(status, error.text or error.reason)
         if allow := error.headers.get("Allow"):
             headers["Allow"] = allow
     except Exception:  # noqa: BLE001 - the client gets an answer, the log the traceback
         _log.exception("%s %s failed", request.method, request.path)
-        status, body = 500, error_body(500, "Internal error; the engine's log says more.")
+        status = 500
+        body = error_body(status, "Internal error; the engine's log says more.")
     return web.json_response(body, status=status, headers=headers)

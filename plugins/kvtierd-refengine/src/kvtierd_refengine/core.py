@@ -201,7 +201,8 @@ class EngineCore:
                 self._drop_cancelled()
                 self._take_loaded()
                 started = self._admit()
-                sequence = self._stepping = self._running.popleft() if self._running else None
+                sequence = self._running.popleft() if self._running else None
+                self._stepping = sequence
                 if sequence is None and not started:
                     self._changed.wait(_NO_ROOM_SECONDS if self._waiting else _IDLE_SECONDS)
             for each in started:

@@ -83,7 +83,8 @@ class Attachment:
         """Leaves the pool. True if the client closed within the timeout or never joined."""
         self._closing.set()
         with self._lock:
-            was, self._state = self._state, "closed"
+            was = self._state
+            self._state = "closed"
         if was != "attached":
             return True
         thread = self._in_thread(self._close_store, "l3-close")
@@ -102,11 +103,17 @@ class Attachment:
             with self._lock:
                 if self._closing.is_set():
                     return
-                self._state, self._since = "attaching", self._clock()
+                self._since = self._clock()
+                self._state = "attaching"
             problem, may_retry = self._attempt()
             with self._lock:
                 left = self._closing.is_set()
-                self._state = "closed" if left else "failed" if problem else "attached"
+                if left:
+                    self._state = "closed"
+                elif problem:
+                    self._state = "failed"
+                else:
+                    self._state = "attached"
                 self.problem = problem
                 took = self._clock() - self._since
             if left:  # close() was called during the attempt

@@ -377,7 +377,8 @@ class L3Tier:
                 job.release(index)
             spans = self._spans(lane, len(missing))
             missing_keys = [keys[i] for i in missing]
-            used, lane = lane, None
+            used = lane
+            lane = None  # a put that hangs still reads the lane, so the finally block must not free it
             codes = self._call_with_lane("put", used, lambda: self._store.put(missing_keys, spans))
             self._free_lanes.put(used)
             stored = sum(code == 0 for code in codes)

@@ -211,7 +211,9 @@ def arguments_from(args: Mapping[str, Any]) -> tuple[list[str], list[ArgProblem]
                     )
                 )
             else:
-                text = ("on" if value else "off") if isinstance(value, bool) else str(value)
+                text = str(value)
+                if isinstance(value, bool):
+                    text = "on" if value else "off"
                 argv += [f"--{option.name}", text]
         seen[field] = written
     return argv, problems

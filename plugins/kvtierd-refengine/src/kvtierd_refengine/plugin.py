@@ -189,10 +189,15 @@ class RefengineDriver:
     def tokens(self, body: bytes) -> TierTokens:
         """From the engine's own field in ``usage``."""
         answer = json.loads(body)
-        usage = answer.get("usage") or {} if isinstance(answer, dict) else None
-        own = usage.get("kvtier") or {} if isinstance(usage, dict) else None
-        if not isinstance(usage, dict) or not isinstance(own, dict):
-            raise ValueError(f"not a completion with its usage: {body[:80]!r}")
+        problem = f"not a completion with its usage: {body[:80]!r}"
+        if not isinstance(answer, dict):
+            raise ValueError(problem)
+        usage = answer.get("usage") or {}
+        if not isinstance(usage, dict):
+            raise ValueError(problem)
+        own = usage.get("kvtier") or {}
+        if not isinstance(own, dict):
+            raise ValueError(problem)
         return TierTokens(
             prompt=usage.get("prompt_tokens"),
             l1=own.get("l1_tokens"),

@@ -53,7 +53,8 @@ def transfer_kv_per_layer_direct_pf_lf(
     page_size: int,
 ) -> None:
     """Copy the keys and values of one layer from the host to the device."""
-    (pages, offsets), tokens = _in_pages(src_indices, page_size), dst_indices.long()
+    pages, offsets = _in_pages(src_indices, page_size)
+    tokens = dst_indices.long()
     for source, target in zip(src_ptrs, dst_ptrs, strict=True):
         target[tokens] = source[pages, layer_id, offsets]
 

@@ -119,14 +119,9 @@ def read_line(line: str) -> EngineObservation | None:
         if len(pools) != 1:
             return None
         return EngineObservation(kv_memory_bytes=pools[0].size_bytes, kv_pool_tokens=pools[0].tokens)
-    if (  # unrolled for speed: this runs on every log line
-        "rror" in line
-        or "Errno 98" in line
-        or "nough host mem" in line
-        or "MemCache " in line
-        or "hit an exception" in line
-        or "sigquit" in line
-    ):
+    # Each text of FATAL must contain one of these. They are written out for speed: this runs on every log line.
+    names_error = "rror" in line or "Errno 98" in line or "hit an exception" in line
+    if names_error or "nough host mem" in line or "MemCache " in line or "sigquit" in line:
         return _fatal(plain(line))
     return None
 
@@ -177,7 +172,10 @@ def _usage(record: str) -> float | None:
 
 
 def _fatal(text: str) -> EngineObservation | None:
-    at, sign = min(((i, s) for s in FATAL if (i := text.find(s)) >= 0), default=(-1, ""))
-    if not sign or _CLIENT_TEXT.search(text, 0, at):
+    positions = [text.index(sign) for sign in FATAL if sign in text]
+    if not positions:
+        return None
+    at = min(positions)
+    if _CLIENT_TEXT.search(text, 0, at):
         return None
     return EngineObservation(fatal=text[at : at + _MAX_FATAL_CHARS].strip())

@@ -114,17 +114,11 @@ def may_match(line: str) -> bool:
     It runs on every line and is most of what a log costs. Single characters come first: finding one takes half the time
     of a word. "K" stands for all that says KV, "%" for the rates, "#" for V0's blocks.
     """
-    return (
-        "%" in line
-        or "K" in line
-        or "#" in line
-        or "ERROR" in line
-        or "Error: " in line
-        or "oncurrency for " in line
-        or "vailable memory" in line
-        or "kv_cache_size=" in line
-        or "Failed to get " in line
-    )
+    if "%" in line or "K" in line or "#" in line:
+        return True
+    if "ERROR" in line or "Error: " in line or "Failed to get " in line:
+        return True
+    return "oncurrency for " in line or "vailable memory" in line or "kv_cache_size=" in line
 
 
 def kv_size(text: str) -> KvSize | None:
@@ -155,9 +149,8 @@ def kv_memory_bytes(text: str) -> int | None:
 def stats(text: str) -> Stats | None:
     """The last readable statistics record on the line."""
     starts = list(_ENGINE.finditer(text))
-    if (
-        " Engines Aggregated: " in text
-    ):  # tried only then: as one alternative of two it would cost half of the time
+    # A separate pattern: as an alternative within _ENGINE it would cost half of the time.
+    if " Engines Aggregated: " in text:
         starts = sorted((*starts, *_AGGREGATED.finditer(text)), key=lambda found: found.start())
     if not starts:
         record = _stats_record(text, None)

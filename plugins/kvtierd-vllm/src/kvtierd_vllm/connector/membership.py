@@ -71,7 +71,8 @@ class Membership:
         self._leaving.set()
         self._settled.set()
         with self._lock:
-            was, self._state = self._state, "left"
+            was = self._state
+            self._state = "left"
         if was != "joined":
             return True
         thread = threading.Thread(target=self._close, name=f"kvtierd-{self._name}-leave", daemon=True)

@@ -52,9 +52,8 @@ class ScheduledRequest:
 class _RequestState:
     hashes: Sequence[bytes]  # the request's own list: it grows while the request generates
     block_ids: list[int] = dataclasses.field(default_factory=list)
-    stored: set[int] = dataclasses.field(
-        default_factory=set
-    )  # block numbers in the pool, or on their way there
+    # The numbers of the blocks that are in the pool, or on their way there.
+    stored: set[int] = dataclasses.field(default_factory=set)
     saved_up_to: int = 0  # every number below it is in `stored`
     may_load: bool = True
     offered_from: int = 0  # number of the first block that was offered
@@ -99,7 +98,9 @@ class Planner:
         track = self._tracks[request_id]
         track.stored = {number for number, there in enumerate(present) if there}
         track.saved_up_to = 0
-        first = end = track.offered_from = computed_tokens // self._block_tokens
+        first = computed_tokens // self._block_tokens
+        track.offered_from = first
+        end = first
         while end < len(present) and present[end]:
             end += 1
         return end - first if end > first else 0

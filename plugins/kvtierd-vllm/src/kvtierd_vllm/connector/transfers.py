@@ -124,7 +124,8 @@ class Transfers:
                 good, why = self._load(job, deadline)
             except Exception as error:  # noqa: BLE001 - a fault here must cost a cache hit, not the engine
                 _log.exception("kvtierd: a load failed unexpectedly")
-                good, why = 0, str(error)
+                good = 0
+                why = str(error)
             failed = frozenset(block.block_id for block in job.blocks[good:])
             if failed:
                 _log.warning(

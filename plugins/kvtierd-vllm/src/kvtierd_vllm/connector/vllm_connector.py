@@ -224,10 +224,10 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
                 self._transfers.submit_load(job)
 
     def wait_for_layer_load(self, layer_name: str) -> None:
-        """No-op:a request runs when its load has ended."""
+        """No-op: a request runs when its load has ended."""
 
     def save_kv_layer(self, layer_name: str, kv_layer: Any, attn_metadata: Any, **kwargs: Any) -> None:
-        """No-op:blocks are saved whole, after the step."""
+        """No-op: blocks are saved whole, after the step."""
 
     def wait_for_save(self) -> None:
         """Copies what the step has completed; the pool gets it in the background."""
@@ -248,7 +248,8 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
 
     def get_block_ids_with_load_errors(self) -> set[int]:
         """The failed blocks of the loads that ``get_finished`` named last."""
-        invalid, self._invalid = self._invalid, set()
+        invalid = self._invalid
+        self._invalid = set()
         return invalid
 
 
