@@ -62,8 +62,8 @@ class Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> Any:
         """See importlib."""
-        known = name.partition(".")[0] in NAMES
-        return importlib.machinery.ModuleSpec(name, self, is_package=True) if known else None
+        is_stand_in = name.partition(".")[0] in NAMES
+        return importlib.machinery.ModuleSpec(name, self, is_package=True) if is_stand_in else None
 
     def create_module(self, spec: importlib.machinery.ModuleSpec) -> types.ModuleType:
         """See importlib."""

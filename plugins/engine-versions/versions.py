@@ -194,24 +194,23 @@ def gap(old: EngineProfile, new: EngineProfile) -> Iterator[str]:
     """What changed from one version to another, option by option."""
     before, after = ({name: o for o in p.options for name in o.names} for p in (old, new))
     for option in new.options:
-        was = next((before[name] for name in option.names if name in before), None)
+        old_option = next((before[name] for name in option.names if name in before), None)
         name = option.names[0]
-        if option.removed and not (was and was.removed):
+        if option.removed and not (old_option and old_option.removed):
             yield f"gone     {name}: {option.removed}"
-        elif was is None:
+        elif old_option is None:
             yield f"new      {', '.join(option.names)}"
-        elif option.deprecated is not None and was.deprecated is None:
+        elif option.deprecated is not None and old_option.deprecated is None:
             yield f"old      {name}{f': {option.deprecated}' if option.deprecated else ''}"
-        elif option.choices != was.choices:
-            more, less = (
-                sorted({*a} - {*b}) for a, b in ((option.choices, was.choices), (was.choices, option.choices))
-            )
-            yield f"choices  {name}: {' '.join([*(f'+{c}' for c in more), *(f'-{c}' for c in less)])}"
+        elif option.choices != old_option.choices:
+            added = [f"+{choice}" for choice in sorted(set(option.choices) - set(old_option.choices))]
+            removed = [f"-{choice}" for choice in sorted(set(old_option.choices) - set(option.choices))]
+            yield f"choices  {name}: {' '.join(added + removed)}"
     yield from (f"gone     {o.names[0]}" for o in old.options if not {*o.names} & after.keys())
     for table, keys in new.tables.items():
-        known = old.tables[table].keys if table in old.tables else frozenset()
+        old_keys = old.tables[table].keys if table in old.tables else frozenset()
         yield from (f"refused  {table}: {key}: {why}" for key, why in keys.refused.items())
-        yield from (f"key gone {table}: {key}" for key in sorted(known - keys.keys - keys.refused.keys()))
+        yield from (f"key gone {table}: {key}" for key in sorted(old_keys - keys.keys - keys.refused.keys()))
 
 
 def met(profile: EngineProfile) -> Iterator[str]:
@@ -225,8 +224,8 @@ def met(profile: EngineProfile) -> Iterator[str]:
                 words = driver.launch(context).argv
                 first = next(at for at, word in enumerate(words) if word.startswith("--"))
                 yield from (
-                    f"{driver.name} on {series}: {found.text}"
-                    for found in argument_problems(words[first:], profile)
+                    f"{driver.name} on {series}: {problem.text}"
+                    for problem in argument_problems(words[first:], profile)
                 )
 
 
@@ -235,19 +234,19 @@ def main() -> None:
     python, *wanted = sys.argv[1:]
     missing: list[str] = []
     for package in PACKAGES if wanted in ([], ["missing"]) else ():
-        known = recorded(package)
-        there = in_index(package)
-        newer = [version for version in there if known and version > max(known)]
+        profiles = recorded(package)
+        available = in_index(package)
+        newer = [version for version in available if profiles and version > max(profiles)]
         missing += [f"{package}=={version}" for version in newer]
-        print(f"{package}: {', '.join(map(str, there[-12:]))}")
+        print(f"{package}: {', '.join(map(str, available[-12:]))}")
         print(
-            f"    on record: {', '.join(map(str, known)) or 'none'}; newer: {', '.join(map(str, newer)) or 'none'}"
+            f"    on record: {', '.join(map(str, profiles)) or 'none'}; newer: {', '.join(map(str, newer)) or 'none'}"
         )
     for word in missing if wanted == ["missing"] else wanted:
         package, _, version = word.partition("==")
         answer = record(python, package, Version(version))
         answer["options"].sort(key=lambda option: option["names"])
-        earlier = [file for known, file in recorded(package).items() if known < Version(version)]
+        earlier = [file for release, file in recorded(package).items() if release < Version(version)]
         file = ENGINES[package].profiles / f"{package}-{version}.json"
         file.write_text(json.dumps(answer, sort_keys=True, separators=(",", ":")) + "\n", encoding="utf-8")
         new = profile_in(file)

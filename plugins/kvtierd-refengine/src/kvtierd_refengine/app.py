@@ -175,8 +175,11 @@ class EngineServer:
     async def _report(self, stats: EngineStats) -> None:
         while True:
             await asyncio.sleep(self._options.stats_interval)
-            if line := stats.log_line(self._options.stats_interval):
-                _log.info("%s", line)
+            try:
+                if line := stats.log_line(self._options.stats_interval):
+                    _log.info("%s", line)
+            except Exception:  # noqa: BLE001 - nobody awaits this task, so it would end unnoticed
+                _log.exception("the statistics could not be logged; trying again after the next interval")
 
     # --- routes ------------------------------------------------------------------------------------------------------
 

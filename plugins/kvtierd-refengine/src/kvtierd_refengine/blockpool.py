@@ -25,8 +25,8 @@ def block_hashes(model_identity: bytes, tokens: Sequence[int], block_size: int) 
     hashes: list[bytes] = []
     parent = model_identity
     for start in range(0, len(tokens) - block_size + 1, block_size):
-        own = np.asarray(tokens[start : start + block_size], dtype="<u2").tobytes()
-        parent = hashlib.sha256(parent + own).digest()
+        token_bytes = np.asarray(tokens[start : start + block_size], dtype="<u2").tobytes()
+        parent = hashlib.sha256(parent + token_bytes).digest()
         hashes.append(parent)
     return hashes
 
@@ -60,7 +60,7 @@ class BlockPool:
 
     def match(self, hashes: Iterable[bytes]) -> list[int]:
         """The slots of the longest known prefix, each with a new reference."""
-        found: list[int] = []
+        slots: list[int] = []
         with self._lock:
             for block_hash in hashes:
                 slot = self._slot_of.get(block_hash)
@@ -68,8 +68,8 @@ class BlockPool:
                     break
                 self._references[slot] += 1
                 self._cached.pop(slot, None)
-                found.append(slot)
-        return found
+                slots.append(slot)
+        return slots
 
     def allocate(self, count: int) -> list[int] | None:
         """Slots with one reference each and no hash, evicting the oldest cached ones. All or nothing."""
@@ -121,12 +121,12 @@ class BlockPool:
     def reset(self) -> int:
         """Clears all hashes; blocks in use stay valid for their owners. Returns the number of hashes cleared."""
         with self._lock:
-            known = len(self._slot_of)
+            hash_count = len(self._slot_of)
             self._slot_of.clear()
             self._hash_of = [None] * self.total
             self._blank.extend(self._cached)
             self._cached.clear()
-            return known
+            return hash_count
 
     @property
     def owned(self) -> int:

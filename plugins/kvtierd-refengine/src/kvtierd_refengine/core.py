@@ -205,8 +205,8 @@ class EngineCore:
                 self._stepping = sequence
                 if sequence is None and not started:
                     self._changed.wait(_NO_ROOM_SECONDS if self._waiting else _IDLE_SECONDS)
-            for each in started:
-                self._begin(each)
+            for admitted in started:
+                self._begin(admitted)
             # Round-robin: a long prefill slows the others' tokens down, but does not stop them.
             goes_on = sequence is not None and self._step(sequence)
             with self._changed:
@@ -218,8 +218,8 @@ class EngineCore:
             self._waiting.clear()
             self._running.clear()
             self._loading.clear()
-        for each in rest:
-            self._finish(each, "abort", keep_blocks=True)
+        for unfinished in rest:
+            self._finish(unfinished, "abort", keep_blocks=True)
 
     def _drop_cancelled(self) -> None:
         """A loading sequence is left until the tier is done with its blocks."""

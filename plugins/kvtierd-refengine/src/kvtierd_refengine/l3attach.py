@@ -83,9 +83,9 @@ class Attachment:
         """Leaves the pool. True if the client closed within the timeout or never joined."""
         self._closing.set()
         with self._lock:
-            was = self._state
+            previous_state = self._state
             self._state = "closed"
-        if was != "attached":
+        if previous_state != "attached":
             return True
         thread = self._in_thread(self._close_store, "l3-close")
         thread.join(timeout_seconds)
@@ -98,39 +98,41 @@ class Attachment:
             _log.warning("MemCache close failed: %s", error)
 
     def _run(self) -> None:
-        delay = self._first_retry_seconds
+        delay_seconds = self._first_retry_seconds
         while not self._closing.is_set():
             with self._lock:
+                # close() may have run since the loop's test; its "closed" must not be overwritten.
                 if self._closing.is_set():
                     return
                 self._since = self._clock()
                 self._state = "attaching"
             problem, may_retry = self._attempt()
             with self._lock:
-                left = self._closing.is_set()
-                if left:
+                closed_meanwhile = self._closing.is_set()
+                if closed_meanwhile:
                     self._state = "closed"
                 elif problem:
                     self._state = "failed"
                 else:
                     self._state = "attached"
                 self.problem = problem
-                took = self._clock() - self._since
-            if left:  # close() was called during the attempt
+                took_seconds = self._clock() - self._since
+            if closed_meanwhile:
+                # close() ran during the attempt, saw no attached client and closed nothing, so that is done here.
                 if not problem:
                     self._close_store()
                 return
             self._settled.set()
             if not problem:
-                _log.info("L3 attached in %.2f s", took)
+                _log.info("L3 attached in %.2f s", took_seconds)
                 self._on_change("attached")
                 return
-            retry = f"trying again in {delay:.0f} s" if may_retry else "not trying again"
+            retry = f"trying again in {delay_seconds:.0f} s" if may_retry else "not trying again"
             _log.warning("L3 not attached: %s. Serving from L1 only; %s.", problem, retry)
             self._on_change("failed")
-            if not may_retry or self._closing.wait(delay):
+            if not may_retry or self._closing.wait(delay_seconds):
                 return
-            delay = min(2 * delay, _MAX_RETRY_SECONDS)
+            delay_seconds = min(2 * delay_seconds, _MAX_RETRY_SECONDS)
 
     def _attempt(self) -> tuple[str, bool]:
         """Tries to join once. Returns the error ("" on success) and whether a retry can help."""

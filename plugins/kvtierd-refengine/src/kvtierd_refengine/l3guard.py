@@ -105,40 +105,42 @@ class CallGuard:
             if self._is_skipping():
                 raise TierUnavailableError("skipped", f"{what}: the tier is being skipped")
             self._in_flight += 1
-        box: _CallResult[_Result] = _CallResult()
+        outcome: _CallResult[_Result] = _CallResult()
         try:
             threading.Thread(
-                target=self._run, args=(function, box, on_late), name=f"l3-{what}", daemon=True
+                target=self._run, args=(function, outcome, on_late), name=f"l3-{what}", daemon=True
             ).start()
         except RuntimeError as error:  # the system gives no more threads
             with self._lock:
                 self._in_flight -= 1
             raise TierUnavailableError("error", f"{what}: {error}") from error
-        if not box.done.wait(self.limit_seconds):
+        if not outcome.done.wait(self.limit_seconds):
             with self._lock:
-                box.abandoned = not box.done.is_set()
-                self._stuck += box.abandoned
-            if box.abandoned:
+                # The call may have returned between the timeout and this lock. Then _run does not call on_late,
+                # so its result is used after all.
+                outcome.abandoned = not outcome.done.is_set()
+                self._stuck += outcome.abandoned
+            if outcome.abandoned:
                 message = f"{what} did not return within {self.limit_seconds:g} s"
                 self.trip(message)
                 raise TierUnavailableError("timeout", message)
-        if box.error is not None:
-            self.trip(f"{what}: {box.error}")
-            raise TierUnavailableError("error", f"{what}: {box.error}") from box.error
-        return cast("_Result", box.result)
+        if outcome.error is not None:
+            self.trip(f"{what}: {outcome.error}")
+            raise TierUnavailableError("error", f"{what}: {outcome.error}") from outcome.error
+        return cast("_Result", outcome.result)
 
     def _run(
-        self, function: Callable[[], _Result], box: _CallResult[_Result], on_late: Callable[[], None]
+        self, function: Callable[[], _Result], outcome: _CallResult[_Result], on_late: Callable[[], None]
     ) -> None:
         try:
-            box.result = function()
+            outcome.result = function()
         except Exception as error:  # noqa: BLE001 - whatever the native client raises is a failed call
-            box.error = error
+            outcome.error = error
         with self._lock:
-            box.done.set()
+            outcome.done.set()
             self._in_flight -= 1
-            self._stuck -= box.abandoned
-        if box.abandoned:
+            self._stuck -= outcome.abandoned
+        if outcome.abandoned:
             on_late()
 
     def _is_skipping(self) -> bool:

@@ -222,16 +222,16 @@ class L3Tier:
         taken: list[int] = []
         dropped: list[int] = []
         with self._pending_lock:
-            known = {i for i, h in enumerate(job.hashes) if h in self._pending_saves}
+            already_pending = {i for i, h in enumerate(job.hashes) if h in self._pending_saves}
             for index, block_hash in enumerate(job.hashes):
-                if index in known:
+                if index in already_pending:
                     continue
                 if len(self._pending_saves) < room:
                     self._pending_saves.add(block_hash)
                     taken.append(index)
                 else:
                     dropped.append(index)
-        for index in (*known, *dropped):
+        for index in (*already_pending, *dropped):
             job.release(index)
         if dropped:
             self._events.not_saved(len(dropped))
@@ -377,10 +377,10 @@ class L3Tier:
                 job.release(index)
             spans = self._spans(lane, len(missing))
             missing_keys = [keys[i] for i in missing]
-            used = lane
+            put_lane = lane
             lane = None  # a put that hangs still reads the lane, so the finally block must not free it
-            codes = self._call_with_lane("put", used, lambda: self._store.put(missing_keys, spans))
-            self._free_lanes.put(used)
+            codes = self._call_with_lane("put", put_lane, lambda: self._store.put(missing_keys, spans))
+            self._free_lanes.put(put_lane)
             stored = sum(code == 0 for code in codes)
             self._events.saved(stored)
             if stored == 0:

@@ -137,8 +137,8 @@ class Model:
 
     def load(self, tensors: Mapping[str, FloatArray]) -> None:
         """Replaces the weights that have these names; others stay as the seed made them."""
-        for name, own in self.tensors().items():
-            own[...] = tensors.get(name, own)
+        for name, weights in self.tensors().items():
+            weights[...] = tensors.get(name, weights)
 
     def forward(self, tokens: Sequence[int], start: int, blocks: Sequence[FloatArray]) -> FloatArray:
         """Runs tokens at positions ``start ...`` and returns the logits of the last one.
@@ -165,9 +165,9 @@ class Model:
             queries = _rotate(qkv[:, : config.width].reshape(count, config.heads, -1), cos, sin)
             keys = _rotate(qkv[:, config.width : -kv_width].reshape(count, config.kv_heads, -1), cos, sin)
             values = qkv[:, -kv_width:].reshape(count, config.kv_heads, -1)
-            own = blocks[last][index]
-            own[0, :, offset : offset + count] = keys.transpose(1, 0, 2)
-            own[1, :, offset : offset + count] = values.transpose(1, 0, 2)
+            layer_kv = blocks[last][index]
+            layer_kv[0, :, offset : offset + count] = keys.transpose(1, 0, 2)
+            layer_kv[1, :, offset : offset + count] = values.transpose(1, 0, 2)
             x = x + self._attend(queries, index, blocks, offset) @ layer.out
             gate_up = _rms_norm(x) @ layer.gate_up
             gate = gate_up[:, : config.mlp_width]

@@ -182,16 +182,16 @@ def arguments_from(args: Mapping[str, Any]) -> tuple[list[str], list[ArgProblem]
     """Command-line arguments from ``[[engine]] args``, and what is wrong with them. Dashes and underscores are alike."""
     argv: list[str] = []
     problems: list[ArgProblem] = []
-    seen: dict[str, str] = {}
+    spellings: dict[str, str] = {}
     for written, value in args.items():
         field = written.replace("-", "_")
         option = _BY_FIELD.get(field)
         if option is None:
             problems.append(_unknown(written))
-        elif field in seen:
+        elif field in spellings:
             problems.append(
                 ArgProblem(
-                    "engine.arg-twice", f"args name {written!r} and {seen[field]!r}", "keep one of them"
+                    "engine.arg-twice", f"args name {written!r} and {spellings[field]!r}", "keep one of them"
                 )
             )
         elif option.managed:
@@ -215,14 +215,14 @@ def arguments_from(args: Mapping[str, Any]) -> tuple[list[str], list[ArgProblem]
                 if isinstance(value, bool):
                     text = "on" if value else "off"
                 argv += [f"--{option.name}", text]
-        seen[field] = written
+        spellings[field] = written
     return argv, problems
 
 
 def _unknown(written: str) -> ArgProblem:
-    known = [option.name for option in OPTIONS if not option.managed]
-    nearest = difflib.get_close_matches(written.replace("_", "-"), known, n=1, cutoff=0.5)
-    hint = f"did you mean {nearest[0]!r}?" if nearest else f"known: {', '.join(known)}"
+    names = [option.name for option in OPTIONS if not option.managed]
+    nearest = difflib.get_close_matches(written.replace("_", "-"), names, n=1, cutoff=0.5)
+    hint = f"did you mean {nearest[0]!r}?" if nearest else f"known: {', '.join(names)}"
     return ArgProblem("engine.arg-unknown", f"refengine has no argument {written!r}", hint)
 
 

@@ -195,14 +195,14 @@ class RefengineDriver:
         usage = answer.get("usage") or {}
         if not isinstance(usage, dict):
             raise ValueError(problem)
-        own = usage.get("kvtier") or {}
-        if not isinstance(own, dict):
+        by_tier = usage.get("kvtier") or {}
+        if not isinstance(by_tier, dict):
             raise ValueError(problem)
         return TierTokens(
             prompt=usage.get("prompt_tokens"),
-            l1=own.get("l1_tokens"),
-            l3=own.get("l3_tokens"),
-            computed=own.get("computed_tokens"),
+            l1=by_tier.get("l1_tokens"),
+            l3=by_tier.get("l3_tokens"),
+            computed=by_tier.get("computed_tokens"),
         )
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
@@ -279,7 +279,7 @@ def _read(text: str) -> tuple[dict[str, float], int | None, int | None]:
     for name in _READ:  # read_samples leaves out NaN and infinities, which this engine never exports
         if name not in samples and (f"\n{name} " in f"\n{text}" or f"\n{name}{{" in f"\n{text}"):
             raise ValueError(f"{name} is not a finite number")
-    sums = {name: sum(sample.value for sample in found) for name, found in samples.items()}
+    sums = {name: sum(sample.value for sample in series) for name, series in samples.items()}
     info = samples.get("vllm:cache_config_info", ())
     capacities = _whole_numbers(sample.labels.get("kv_cache_size_tokens", "") for sample in info)
     blocks = _whole_numbers(sample.labels.get("block_size", "") for sample in info)

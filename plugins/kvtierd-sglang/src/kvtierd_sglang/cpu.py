@@ -50,11 +50,11 @@ class SglangCpuDriver(SglangDriver):
         return Rendered(json.dumps(dict(options.storage)) if options.storage else None)
 
     def _env(self, context: EngineContext, tiers: Tiers, remarks: Remarks) -> dict[str, str]:
-        own = {"CUDA_VISIBLE_DEVICES": "", "SGLANG_USE_CPU_ENGINE": "1"}
+        cpu_env = {"CUDA_VISIBLE_DEVICES": "", "SGLANG_USE_CPU_ENGINE": "1"}
         if tiers.l3:
-            own["SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR"] = f"{context.work_dir}/hicache/{IDENTITY_MARK}"
+            cpu_env["SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR"] = f"{context.work_dir}/hicache/{IDENTITY_MARK}"
         plain = context.model_copy(update={"memcache_env": {}, "devices": ()})
-        return own | super()._env(plain, Tiers(l2=tiers.l2, l3=False), remarks)
+        return cpu_env | super()._env(plain, Tiers(l2=tiers.l2, l3=False), remarks)
 
     def _add_notes(self, context: EngineContext, options: Options, tiers: Tiers, remarks: Remarks) -> None:
         super()._add_notes(context, options, Tiers(l2=tiers.l2, l3=False), remarks)

@@ -202,7 +202,8 @@ class SglangDriver:
                 "with log-level, log-level-http or enable-http2 as they are, SGLang does not log that it listens:"
                 " if another engine has its port, this one looks ready",
             )
-        return (health,) if quiet else (*(LogProbe(contains=c) for c in (lines.LISTENS, lines.READY)), health)
+            return (health,)
+        return (LogProbe(contains=lines.LISTENS), LogProbe(contains=lines.READY), health)
 
     def _tiers(self, context: EngineContext, options: Options, remarks: Remarks | None = None) -> Tiers:
         """The engine's tiers. A decode engine receives its KV from prefill, so it has L1 only."""
@@ -259,10 +260,8 @@ class SglangDriver:
         if hosts == 1:
             return []
         rank = [] if "node-rank" in options.flags else ["--node-rank", str(context.node_index)]
-        if options.flags.keys() & {
-            "dist-init-addr",
-            "nccl-init-addr",
-        }:  # the other hosts may be in other settings
+        names_head = "dist-init-addr" in options.flags or "nccl-init-addr" in options.flags
+        if names_head:  # the other hosts may be in other settings
             return rank
         if hosts != len(context.nodes):
             remarks.refuse(
@@ -291,7 +290,8 @@ class SglangDriver:
             given = "disaggregation-bootstrap-port" in options.flags
             port = options.number("disaggregation-bootstrap-port", default=_BOOTSTRAP_PORT + context.index)
             ports[_BOOTSTRAP_PURPOSE] = port
-            argv += [] if given else ["--disaggregation-bootstrap-port", str(port)]
+            if not given:
+                argv += ["--disaggregation-bootstrap-port", str(port)]
         return argv
 
     def _l2(self, context: EngineContext, options: Options, ranks_here: int, remarks: Remarks) -> list[str]:
@@ -452,11 +452,10 @@ class SglangDriver:
 
     def served_names(self, model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
         """SGLang has one name for its model."""
-        name = next(
-            (value for key, value in args.items() if key.strip("-").replace("_", "-") == "served-model-name"),
-            "",
-        )
-        return (str(name or model),)
+        for key, name in args.items():
+            if key.strip("-").replace("_", "-") == "served-model-name":
+                return (str(name or model),)
+        return (model,)
 
     def generation(self, context: EngineContext) -> HttpCall:
         return http_api.generation(context)

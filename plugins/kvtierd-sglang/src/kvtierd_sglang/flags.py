@@ -47,11 +47,10 @@ MANAGED_FLAGS: Final[Mapping[str, str]] = {
 
 L1_OFF: Final = "disable-radix-cache"
 EXTRA_CONFIG: Final = "hicache-storage-backend-extra-config"
-RANK_FLAGS: Final = (
-    *("tp-size", "tensor-parallel-size", "tp"),
-    *("pp-size", "pipeline-parallel-size", "pp"),
-    *("dp-size", "data-parallel-size", "dp"),
-)
+TENSOR_FLAGS: Final = ("tp-size", "tensor-parallel-size", "tp")
+PIPELINE_FLAGS: Final = ("pp-size", "pipeline-parallel-size", "pp")
+DATA_FLAGS: Final = ("dp-size", "data-parallel-size", "dp")
+RANK_FLAGS: Final = (*TENSOR_FLAGS, *PIPELINE_FLAGS, *DATA_FLAGS)
 _DP_ATTENTION: Final = "enable-dp-attention"
 _SAME_MEANING: Final[Mapping[str, tuple[str, ...]]] = {
     "disable-cuda-graph": ("disable-decode-cuda-graph", "disable-prefill-cuda-graph"),
@@ -111,8 +110,8 @@ class Options:
                 instead = dict.fromkeys(_SAME_MEANING.get(name, ()), True)
                 if name == _DP_ATTENTION and self.number("attn-dp-size") == 1:
                     # Replicas and groups of the attention were one number; the switch said which.
-                    instead = {"attn-dp-size": self.number(*RANK_FLAGS[6:])}
-                    flags = {key: value for key, value in flags.items() if key not in RANK_FLAGS[6:]}
+                    instead = {"attn-dp-size": self.number(*DATA_FLAGS)}
+                    flags = {key: value for key, value in flags.items() if key not in DATA_FLAGS}
             flags |= instead
             written = " ".join(text for key, value in instead.items() for text in arguments_of(key, value))
             text = f"args: this SGLang has no {name}: {written or 'nothing'} stands in its place"
@@ -153,15 +152,15 @@ class _Reader:
         self.refusals.append(Refusal(code=code, message=message, hint=hint))
 
     def read(self, args: Mapping[str, Any]) -> None:
-        seen: dict[str, str] = {}
+        spellings: dict[str, str] = {}
         for written, value in args.items():
             name = written.strip().replace("_", "-")
-            if name in seen:
+            if name in spellings:
                 self.refuse(
-                    "engine.arg-twice", f"args: {seen[name]} and {written} are the same flag", "keep one"
+                    "engine.arg-twice", f"args: {spellings[name]} and {written} are the same flag", "keep one"
                 )
                 continue
-            seen[name] = written
+            spellings[name] = written
             if not _NAME.fullmatch(name):
                 self.refuse(
                     "engine.arg-unknown",
@@ -175,7 +174,7 @@ class _Reader:
             elif not self._is_managed(name):
                 self._flag(name, value)
         uses_l1 = self.switches.get("l2", True) or self.switches.get("l3", True)
-        for name in seen:
+        for name in spellings:
             if uses_l1 and (name == L1_OFF or _abbreviates(name, L1_OFF)):
                 self.refuse(
                     "engine.l1-off",
@@ -184,9 +183,7 @@ class _Reader:
                 )
 
     def _is_managed(self, name: str) -> bool:
-        full = (
-            name if name in MANAGED_FLAGS else next((o for o in MANAGED_FLAGS if _abbreviates(name, o)), None)
-        )
+        full = _managed_flag(name)
         if full is None and _abbreviates(name, EXTRA_CONFIG):
             self.refuse("engine.arg-ours", f"args: {name} is short for {EXTRA_CONFIG}", "write it in full")
             return True
@@ -230,6 +227,16 @@ class _Reader:
             self.refuse("engine.arg-value", f"args: {name} holds a NUL character", "remove it")
         else:
             self.flags[name] = value
+
+
+def _managed_flag(name: str) -> str | None:
+    """The flag of ``MANAGED_FLAGS`` that this name is, or abbreviates."""
+    if name in MANAGED_FLAGS:
+        return name
+    for flag in MANAGED_FLAGS:
+        if _abbreviates(name, flag):
+            return flag
+    return None
 
 
 def _abbreviates(name: str, flag: str) -> bool:

@@ -89,11 +89,13 @@ def flush(
     Raises:
         ValueError: L1 and L2 are emptied by one call; or there is no L3 to empty.
     """
-    near = tiers & {"L1", "L2"}
-    if has_l2 and len(near) == 1:
-        (asked,) = near
-        other = "L2" if asked == "L1" else "L1"
-        raise ValueError(f"SGLang empties L1 and L2 together: it cannot flush {asked} without {other}")
+    local_tiers = tiers & {"L1", "L2"}
+    if has_l2 and len(local_tiers) == 1:
+        (requested_tier,) = local_tiers
+        other = "L2" if requested_tier == "L1" else "L1"
+        raise ValueError(
+            f"SGLang empties L1 and L2 together: it cannot flush {requested_tier} without {other}"
+        )
     if "L3" in tiers and not has_l3:
         raise ValueError("this engine has no L3 to flush")
     flushes = "L1" in tiers  # with an L2, both are asked for here

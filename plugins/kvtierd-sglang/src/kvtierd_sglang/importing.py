@@ -63,20 +63,24 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         "host": args.pop("host", "127.0.0.1"),
         "port": args.pop("port", 30000),
     }
-    if (role := args.pop("disaggregation-mode", "null")) != "null":
+    role = args.pop("disaggregation-mode", "null")
+    if role != "null":
         settings["role"] = role
         args.setdefault("disaggregation-transfer-backend", "mooncake")  # SGLang's default, and not kvtierd's
     storage = _storage(args.pop(EXTRA_CONFIG, {}), command, remarks)
-    if (backend := args.pop("hicache-storage-backend", None)) and not line.uses_memcache:
+    backend = args.pop("hicache-storage-backend", None)
+    if backend and not line.uses_memcache:
         storage = {}
         remarks.append(f"its L3 is {backend}; it gets MemCache instead")
     memcache = {name: str(storage.pop(key)) for key, name in _POOL_KEYS.items() if key in storage}
     checked = read_options(args, ready_deadline_seconds=1, drain_seconds=1)
     workers = max(1, ranks_of(checked) // checked.number("nnodes"))
-    args = {k: v for k, v in args.items() if k not in _L2_SWITCHES} | (
-        {EXTRA_CONFIG: storage} if storage else {}
-    )
-    if (size_gb := args.pop("hicache-size", 0)) and role != "decode":
+    for switch in _L2_SWITCHES:
+        args.pop(switch, None)
+    if storage:
+        args[EXTRA_CONFIG] = storage
+    size_gb = args.pop("hicache-size", 0)
+    if size_gb and role != "decode":
         settings["l2"] = f"{int(size_gb) * workers}GB"
         args.pop("hicache-ratio", None)  # SGLang ignores it beside a size
     if not checked.sets_ranks():
@@ -87,7 +91,11 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
             "it cannot use the pool with disable-radix-cache; remove that, l2 and l3 from its args"
         )
     files = {}
-    if secrets := {name: "".join(given[name]) for name in _SECRETS if args.pop(name, None) is not None}:
+    secrets = {}
+    for name in _SECRETS:
+        if args.pop(name, None) is not None:
+            secrets[name] = "".join(given[name])
+    if secrets:
         if "config" in args:
             raise ValueError(f"--{next(iter(secrets))} is a secret; move it into {args['config']}")
         args["config"] = f"{command.secret_stem}.yaml"

@@ -30,18 +30,21 @@ _SIZES: Final = (
 
 def kv_inputs(context: EngineContext, options: Options) -> KvInputs:
     """The model, its adapters, the release and the flags above, also where they are abbreviated."""
-    found = {
+    kv_options = {
         name: value
         for name, value in options.flags.items()
         if any(flag.startswith(name) for flag in _FLAGS) and value not in ("auto", False)
     }
-    found |= {names[0]: options.number(*names) for names in _SIZES}
+    kv_options |= {names[0]: options.number(*names) for names in _SIZES}
     if options.on("enable-dp-attention"):  # replicas are then groups of the attention
-        found["dp-size"] = options.number("dp-size", "data-parallel-size", "dp")
+        kv_options["dp-size"] = options.number("dp-size", "data-parallel-size", "dp")
     given = options.flags.get("lora-paths", [])
     adapters = sorted(map(_adapter, given if isinstance(given, list) else [given]))
-    found |= {"adapters": [name for name, _ in adapters], "release": (context.version or "").split(".")[:2]}
-    return KvInputs(weights=(context.model, *(path for _, path in adapters)), options=found)
+    kv_options |= {
+        "adapters": [name for name, _ in adapters],
+        "release": (context.version or "").split(".")[:2],
+    }
+    return KvInputs(weights=(context.model, *(path for _, path in adapters)), options=kv_options)
 
 
 def _adapter(given: Any) -> tuple[str, str]:

@@ -127,7 +127,7 @@ def read_line(line: str) -> EngineObservation | None:
 
 
 def _capacity(text: str) -> EngineObservation | None:
-    tokens = [int(found) for found in _MAX_TOKENS.findall(text)]
+    tokens = [int(digits) for digits in _MAX_TOKENS.findall(text)]
     return EngineObservation(kv_tokens=min(tokens), l1_capacity_tokens=min(tokens)) if tokens else None
 
 

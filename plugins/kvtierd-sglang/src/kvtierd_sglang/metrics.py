@@ -149,8 +149,8 @@ def _hits(samples: Mapping[str, list[Sample]]) -> dict[str, int]:
                 return {}
             hits[source] += int(sample.value)
         return hits
-    found = {source: _scheduled(samples, f"{source}_hit") for source in hits}
-    return {source: count for source, count in found.items() if count is not None}
+    hit_tokens = {source: _scheduled(samples, f"{source}_hit") for source in hits}
+    return {source: count for source, count in hit_tokens.items() if count is not None}
 
 
 def _scheduled(samples: Mapping[str, list[Sample]], mode: str) -> int | None:
@@ -162,8 +162,8 @@ def _total(samples: Mapping[str, list[Sample]], name: str) -> int | None:
 
 
 def _smallest(samples: Mapping[str, list[Sample]], name: str) -> int | None:
-    found = [int(s.value) for s in samples.get(name, ()) if s.value > 0]
-    return min(found) if found else None
+    values = [int(s.value) for s in samples.get(name, ()) if s.value > 0]
+    return min(values) if values else None
 
 
 def _over_replicas(samples: Iterable[Sample]) -> int | None:
@@ -175,6 +175,6 @@ def _over_replicas(samples: Iterable[Sample]) -> int | None:
     return int(sum(largest.values())) if largest else None
 
 
-def _missed(prompt: int | None, *found: int | None) -> int | None:
+def _missed(prompt: int | None, *hit_tokens: int | None) -> int | None:
     """The tokens that the upper tiers missed. Clamped at 0, since a prompt may be counted after its hits."""
-    return None if prompt is None else max(0, prompt - sum(f or 0 for f in found))
+    return None if prompt is None else max(0, prompt - sum(f or 0 for f in hit_tokens))

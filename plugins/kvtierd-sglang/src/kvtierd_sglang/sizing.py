@@ -13,7 +13,7 @@ from typing import Final
 
 from kvtierd.plugin_api import EngineContext, Note, Refusal, version_of
 from kvtierd.quantities import GIB, format_size
-from kvtierd_sglang.flags import RANK_FLAGS, Options
+from kvtierd_sglang.flags import DATA_FLAGS, PIPELINE_FLAGS, TENSOR_FLAGS, Options
 
 GB: Final = 1000**3
 RESERVE_BYTES: Final = 10 * GIB  # HICACHE_HOST_MEMORY_RESERVE_BYTES
@@ -47,11 +47,8 @@ def ranks_of(options: Options) -> int:
 
     Data parallelism of the attention lies inside the tensor-parallel ranks; plain data parallelism multiplies them.
     """
-    tensor = RANK_FLAGS[:3]
-    pipeline = RANK_FLAGS[3:6]
-    data = RANK_FLAGS[6:]
-    ranks = options.number(*tensor) * options.number(*pipeline)
-    return ranks if options.on("enable-dp-attention") else ranks * options.number(*data)
+    ranks = options.number(*TENSOR_FLAGS) * options.number(*PIPELINE_FLAGS)
+    return ranks if options.on("enable-dp-attention") else ranks * options.number(*DATA_FLAGS)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -65,11 +62,11 @@ class L2Size:
 
 def size_l2(context: EngineContext, options: Options, ranks_here: int) -> L2Size:
     """Divides the engine's L2 budget among its ranks on this host."""
-    budget = context.l2_bytes
-    ratio = "hicache-ratio" in options.flags
-    if budget is None:
-        return L2Size(None, notes=() if ratio else (_unbounded(context),))
-    if ratio:
+    budget_bytes = context.l2_bytes
+    has_ratio = "hicache-ratio" in options.flags
+    if budget_bytes is None:
+        return L2Size(None, notes=() if has_ratio else (_unbounded(context),))
+    if has_ratio:
         return L2Size(
             None,
             refusals=(
@@ -93,7 +90,7 @@ def size_l2(context: EngineContext, options: Options, ranks_here: int) -> L2Size
         )
     copies = l2_copies(context.version, hybrid=is_hybrid(context.model))
     doubled = copies == 2
-    per_rank_gb = budget // (ranks_here * copies * GB)
+    per_rank_gb = budget_bytes // (ranks_here * copies * GB)
     ranks = f"{ranks_here} rank{'' if ranks_here == 1 else 's'}"
     twice = " x 2 pools of a hybrid model" if doubled else ""
     if per_rank_gb == 0:
@@ -102,28 +99,28 @@ def size_l2(context: EngineContext, options: Options, ranks_here: int) -> L2Size
             refusals=(
                 Refusal(
                     code="engine.l2-too-small",
-                    message=f"l2 = {format_size(budget)} over {ranks}{twice} is less than 1 GB each,"
+                    message=f"l2 = {format_size(budget_bytes)} over {ranks}{twice} is less than 1 GB each,"
                     " SGLang's smallest --hicache-size",
                     hint=f'write at least l2 = "{ranks_here * copies}GB", or leave l2 out',
                 ),
             ),
         )
-    taken = per_rank_gb * copies * ranks_here * GB
+    taken_bytes = per_rank_gb * copies * ranks_here * GB
     notes = [
         Note(
             code="engine.l2-size",
-            message=f"l2: {format_size(budget)} / {ranks}{' / 2' if doubled else ''} = --hicache-size {per_rank_gb}"
-            f" (GB of 10^9 bytes, for each rank): {per_rank_gb} GB x {ranks}{twice} = {format_size(taken)}",
+            message=f"l2: {format_size(budget_bytes)} / {ranks}{' / 2' if doubled else ''} = --hicache-size {per_rank_gb}"
+            f" (GB of 10^9 bytes, for each rank): {per_rank_gb} GB x {ranks}{twice} = {format_size(taken_bytes)}",
         )
     ]
     refusals: list[Refusal] = []
-    needed = taken + context.pool.capacity_bytes + RESERVE_BYTES
+    needed_bytes = taken_bytes + context.pool.capacity_bytes + RESERVE_BYTES
     inventory = context.inventory
     sum_text = (
-        f"L2 {format_size(taken)} + pool {format_size(context.pool.capacity_bytes)} + {format_size(RESERVE_BYTES)}"
-        f" that SGLang keeps back = {format_size(needed)}"
+        f"L2 {format_size(taken_bytes)} + pool {format_size(context.pool.capacity_bytes)} + {format_size(RESERVE_BYTES)}"
+        f" that SGLang keeps back = {format_size(needed_bytes)}"
     )
-    if needed > inventory.memory_total_bytes:
+    if needed_bytes > inventory.memory_total_bytes:
         refusals.append(
             Refusal(
                 code="engine.l2-too-big",
@@ -131,7 +128,7 @@ def size_l2(context: EngineContext, options: Options, ranks_here: int) -> L2Size
                 hint="lower l2, or [pool] dram",
             )
         )
-    elif needed > inventory.memory_available_bytes:
+    elif needed_bytes > inventory.memory_available_bytes:
         text = f"{sum_text}, but {format_size(inventory.memory_available_bytes)} are available now"
         notes.append(Note(code="engine.l2-memory-now", message=f"l2: {text} (less what runs of this plan)"))
     return L2Size(per_rank_gb, notes=tuple(notes), refusals=tuple(refusals))

@@ -34,5 +34,5 @@ def read_start(text: str) -> StartFacts | None:
 
 
 def _setting(text: str, name: str) -> int | None:
-    found = re.search(rf"\b{name}(?:=|': )([1-9]\d{{0,5}})[,)}}]", text)
-    return int(found[1]) if found else None
+    match = re.search(rf"\b{name}(?:=|': )([1-9]\d{{0,5}})[,)}}]", text)
+    return int(match[1]) if match else None

@@ -44,8 +44,8 @@ class Rendered:
 
 def memcache_version(context: EngineContext) -> tuple[MmcVersion, tuple[Note, ...]]:
     """The MemCache release in the engine's interpreter; the newest known one, and a note, when that is unknown."""
-    found = context.inventory.install_in(context.python)
-    installed = found.memcache_version if found else None
+    install = context.inventory.install_in(context.python)
+    installed = install.memcache_version if install else None
     newest = KNOWN_VERSIONS[-1]
     if installed is None:
         where = "in the image" if context.runner == "docker" else f"in {context.python}"
@@ -69,10 +69,10 @@ def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> Rendered:
         extra: The operator's own keys: SGLang's (prefetch_threshold, ...) or further ones of LocalConfig.
     """
     version, notes = memcache_version(context)
-    own = dict(extra)
-    threshold = own.pop("prefetch_threshold", PREFETCH_THRESHOLD_TOKENS)
+    extra_keys = dict(extra)
+    threshold = extra_keys.pop("prefetch_threshold", PREFETCH_THRESHOLD_TOKENS)
     # Every key begins with the tag, and has no model besides. The operator's own tag still keeps engines apart.
-    own["extra_backend_tag"] = f"{own.get('extra_backend_tag', '')}{IDENTITY_MARK}"
+    extra_keys["extra_backend_tag"] = f"{extra_keys.get('extra_backend_tag', '')}{IDENTITY_MARK}"
     if context.local_conf.extra.get("ock.mmc.tls.enable") == "true":
         return Rendered(
             None,
@@ -90,14 +90,16 @@ def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> Rendered:
         fields = base.model_dump(exclude={"extra"})
         if not uses_hcom(context.local_conf.protocol):
             fields["hcom_url"] = None
-        conf = SglangStorageConf(**(fields | {"prefetch_threshold": threshold, "extra": own}))
+        conf = SglangStorageConf(**(fields | {"prefetch_threshold": threshold, "extra": extra_keys}))
         return Rendered(render_sglang_storage(conf, version, a3=context.series == "A3"), notes)
     except ConfError as error:
         return Rendered(None, notes, (_refusal(error.stable_code, error.message, error.hint),))
     except ValueError as error:  # pydantic: a value of the wrong type
-        first = str(error).splitlines()
+        error_lines = str(error).splitlines()
         hint = "numbers without quotes, sizes as text"
-        return Rendered(None, notes, (_refusal("conf.wrong-type", "; ".join(first[1:3]).strip(), hint),))
+        return Rendered(
+            None, notes, (_refusal("conf.wrong-type", "; ".join(error_lines[1:3]).strip(), hint),)
+        )
 
 
 def _refusal(code: str, message: str, hint: str) -> Refusal:

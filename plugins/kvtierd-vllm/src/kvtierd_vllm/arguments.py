@@ -38,10 +38,10 @@ def by_name(args: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def count_of(
-    named: Mapping[str, Any], name: str, remarks: Remarks, default: int = 1, *, minimum: int = 1
+    args_by_name: Mapping[str, Any], name: str, remarks: Remarks, default: int = 1, *, minimum: int = 1
 ) -> int:
     """A whole number from the arguments; a wrong one is refused and counts as the default."""
-    value = named.get(name, default)
+    value = args_by_name.get(name, default)
     if isinstance(value, str) and value.isascii() and value.isdigit():
         value = int(value)
     if isinstance(value, bool) or not isinstance(value, int) or value < minimum:
@@ -63,13 +63,15 @@ def command_line(
         handled: options (with dashes) that the driver has dealt with itself.
     """
     argv: list[str] = []
-    seen: dict[str, str] = {}
+    spellings: dict[str, str] = {}
     for key, value in args.items():
         name = canonical(key)
-        if name in seen:
-            remarks.refuse("engine.argument-twice", f"args.{key} and args.{seen[name]} are the same option")
+        if name in spellings:
+            remarks.refuse(
+                "engine.argument-twice", f"args.{key} and args.{spellings[name]} are the same option"
+            )
             continue
-        seen[name] = key
+        spellings[name] = key
         if name in handled:
             continue
         if name in OWNED:

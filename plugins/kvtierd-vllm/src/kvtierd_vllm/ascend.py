@@ -100,28 +100,28 @@ class VllmAscendDriver(VllmServer):
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         remarks = Remarks()
-        named = by_name(context.args)
+        args_by_name = by_name(context.args)
         form = form_of(context.version, remarks)
-        options = with_identity(read_options(named.get(OPTIONS_KEY), context, remarks))
-        options = with_safe_loads(context, named, options, remarks)
-        uses_pool = wants_l3(named, remarks, has_pool=bool(context.local_conf_path))
+        options = with_identity(read_options(args_by_name.get(OPTIONS_KEY), context, remarks))
+        options = with_safe_loads(context, args_by_name, options, remarks)
+        uses_pool = wants_l3(args_by_name, remarks, has_pool=bool(context.local_conf_path))
         transfer = ascend_transfer(context, form, options, remarks, with_pool=uses_pool)
-        placement = place(context, named, remarks)
+        placement = place(context, args_by_name, remarks)
         uses_pool_itself = uses_pool and pool_in_decode(context, form)
         workers = _check_devices(context, placement, remarks)
         if uses_pool_itself:
-            _check_pool(context, named, form, remarks)
-            note_faults(context, named, options, remarks)
+            _check_pool(context, args_by_name, form, remarks)
+            note_faults(context, args_by_name, options, remarks)
         conf = own_conf(context, options) if uses_pool_itself else None
-        _check_graphs(named, options, remarks)
+        _check_graphs(args_by_name, options, remarks)
         check_env(context, remarks)
         args = _args_for(context.args, form, context.profile, remarks)
-        if uses_pool_itself and _wants_hybrid_cache(context, named, form):
+        if uses_pool_itself and _wants_hybrid_cache(context, args_by_name, form):
             args[_HYBRID_CACHE] = False
         stop_argv, stop = graceful_stop(context, remarks, default_seconds=_STOP_SECONDS)
         # The connector's keys have the last part of the model's path and nothing else that could name the weights.
         linked = uses_pool_itself and context.model.startswith("/")
-        if linked and _SERVED_NAME not in named:
+        if linked and _SERVED_NAME not in args_by_name:
             args[_SERVED_NAME] = context.model
         argv = (
             *_program(context, context.model_link if linked else context.model, form, placement),
@@ -178,7 +178,7 @@ def _args_for(
     args: Mapping[str, Any], form: Form, profile: EngineProfile, remarks: Remarks
 ) -> dict[str, Any]:
     """Drops disabled options that this version does not know. The planner checks the enabled ones."""
-    kept = dict(args)
+    supported_args = dict(args)
     for key, value in args.items():
         if form.old or by_name({key: None}).keys() != {_ADDITIONAL_CONFIG} or not isinstance(value, Mapping):
             continue
@@ -188,25 +188,35 @@ def _args_for(
                 "engine.option-dropped",
                 f"{_ADDITIONAL_CONFIG}.{name} is left out: vllm-ascend has no such option any more, and it was off",
             )
-        kept[key] = {k: v for k, v in value.items() if k not in gone}
-        if gone and not kept[key]:
-            del kept[key]
-    return kept
+        supported_args[key] = {k: v for k, v in value.items() if k not in gone}
+        if gone and not supported_args[key]:
+            del supported_args[key]
+    return supported_args
 
 
 def _is_off(value: object) -> bool:
     return value is False or (isinstance(value, Mapping) and value.get("enabled") is False)
 
 
-def _wants_hybrid_cache(context: EngineContext, named: Mapping[str, Any], form: Form) -> bool:
+def _wants_hybrid_cache(context: EngineContext, args_by_name: Mapping[str, Any], form: Form) -> bool:
     """DeepSeek-V4 over the pool runs out of memory at its start without vLLM's hybrid KV cache manager."""
-    said = {_HYBRID_CACHE, f"no-{_HYBRID_CACHE}", "enable-hybrid-kv-cache-manager"} & named.keys()
-    return form.new and not said and re.search(r"deepseek[-_]?v4", context.model, re.IGNORECASE) is not None
+    explicit_switches = {
+        _HYBRID_CACHE,
+        f"no-{_HYBRID_CACHE}",
+        "enable-hybrid-kv-cache-manager",
+    } & args_by_name.keys()
+    return (
+        form.new
+        and not explicit_switches
+        and re.search(r"deepseek[-_]?v4", context.model, re.IGNORECASE) is not None
+    )
 
 
-def _check_pool(context: EngineContext, named: Mapping[str, Any], form: Form, remarks: Remarks) -> None:
+def _check_pool(
+    context: EngineContext, args_by_name: Mapping[str, Any], form: Form, remarks: Remarks
+) -> None:
     """Refuses settings that this version cannot combine with the pool."""
-    pipeline = count_of(named, _PIPELINE, Remarks())
+    pipeline = count_of(args_by_name, _PIPELINE, Remarks())
     if pipeline > 1 and not form.new:
         remarks.refuse(
             "engine.pipeline-parallel",
@@ -241,13 +251,13 @@ def _check_devices(context: EngineContext, placement: Placement, remarks: Remark
     return workers
 
 
-def _check_graphs(named: Mapping[str, Any], options: TransferOptions, remarks: Remarks) -> None:
+def _check_graphs(args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks) -> None:
     """Requires piecewise graphs for layer-wise transfer, which runs between layers."""
-    if not options.use_layerwise or named.get("enforce-eager") is True:
+    if not options.use_layerwise or args_by_name.get("enforce-eager") is True:
         return
-    compilation = named.get("compilation-config")
+    compilation = args_by_name.get("compilation-config")
     mode = compilation.get("cudagraph_mode") if isinstance(compilation, Mapping) else None
-    mode = named.get("compilation-config.cudagraph_mode", mode)
+    mode = args_by_name.get("compilation-config.cudagraph_mode", mode)
     if mode != LAYERWISE_GRAPHS:
         remarks.refuse(
             "engine.layerwise-graphs",
@@ -257,7 +267,7 @@ def _check_graphs(named: Mapping[str, Any], options: TransferOptions, remarks: R
 
 
 def _env(context: EngineContext, form: Form, placement: Placement, conf_path: str) -> dict[str, str]:
-    own = {
+    driver_env = {
         "MMC_LOCAL_CONFIG_PATH": conf_path,
         "ASCEND_RT_VISIBLE_DEVICES": ",".join(map(str, context.devices)),
         "ACL_OP_INIT_MODE": "1",
@@ -269,4 +279,4 @@ def _env(context: EngineContext, form: Form, placement: Placement, conf_path: st
         **(card_links(context) if form.new else {}),
         **placement.env,
     }
-    return complete_env(context, context.memcache_env, own)
+    return complete_env(context, context.memcache_env, driver_env)

@@ -115,8 +115,8 @@ async def pipeline(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterato
     if stages <= 1:
         yield ok(f"one stage ({line.who})")
         return
-    found = f"{line.who}: {stages} pipeline stages with vllm-ascend {version or 'of unknown version'}"
-    yield ok(found) if form_of(version, Remarks()).new else fail(found)
+    detail = f"{line.who}: {stages} pipeline stages with vllm-ascend {version or 'of unknown version'}"
+    yield ok(detail) if form_of(version, Remarks()).new else fail(detail)
 
 
 async def failure_policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
@@ -149,11 +149,11 @@ async def lookup_port(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIter
         number = str(store.get("lookup_rpc_port", store.get("mooncake_rpc_port", "0")))
         for side in ("plan", "running") if line.source == "given" else (line.source,):
             users.setdefault((side, line.container, number), []).append(line.who)
-    for text in dict.fromkeys(
-        f"{' and '.join(who)} share {number}" for (*_, number), who in users.items() if len(who) > 1
-    ):
+    clashes = [f"{' and '.join(who)} share {number}" for (*_, number), who in users.items() if len(who) > 1]
+    for text in dict.fromkeys(clashes):
         yield fail(text)
-    yield ok(", ".join(dict.fromkeys(f"{who[0]}: {number}" for (*_, number), who in sorted(users.items()))))
+    ports = [f"{who[0]}: {number}" for (*_, number), who in sorted(users.items())]
+    yield ok(", ".join(dict.fromkeys(ports)))
 
 
 async def reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:

@@ -65,15 +65,15 @@ class VllmCpuDriver(VllmServer):
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         remarks = Remarks()
-        named = by_name(context.args)
+        args_by_name = by_name(context.args)
         self._check_version(context.version, remarks)
         check_env(context, remarks)
-        uses_pool = wants_l3(named, remarks, has_pool=bool(context.local_conf_path))
-        transfer = _transfer(named.get(OPTIONS_KEY), remarks)
-        placement = place(context, named, remarks)
+        uses_pool = wants_l3(args_by_name, remarks, has_pool=bool(context.local_conf_path))
+        transfer = _transfer(args_by_name.get(OPTIONS_KEY), remarks)
+        placement = place(context, args_by_name, remarks)
         readiness = self.readiness(context)
         python_path, files = _connector_path(context)
-        own = {
+        driver_env = {
             "PYTHONPATH": python_path,
             "MMC_LOCAL_CONFIG_PATH": context.local_conf_path,
             "PYTHONHASHSEED": DEFAULT_HASH_SEED,
@@ -101,10 +101,10 @@ class VllmCpuDriver(VllmServer):
                 *command_line(context.args, remarks, handled={OPTIONS_KEY, L3_KEY, *placement.handled}),
                 *quiet_access_log(context),
                 *stop_argv,
-                *(() if _DETAILS_OPTION in named else (f"--{_DETAILS_OPTION}",)),
+                *(() if _DETAILS_OPTION in args_by_name else (f"--{_DETAILS_OPTION}",)),
                 *(("--kv-transfer-config", transfer.rendered()) if uses_pool else ()),
             ),
-            env=complete_env(context, context.memcache_env, own),
+            env=complete_env(context, context.memcache_env, driver_env),
             files=files,
             clients=1 if uses_pool else 0,
             kv_inputs=kv_inputs(context),
@@ -121,9 +121,11 @@ class VllmCpuDriver(VllmServer):
 
     def readiness(self, context: EngineContext) -> Readiness:
         """Extends the deadline for a model that may have to be downloaded."""
-        made = super().readiness(context)
-        more = _DOWNLOAD_SECONDS if _is_from_hub(context.model) else 0.0
-        return made.model_copy(update={"deadline_seconds": made.deadline_seconds + more})
+        readiness = super().readiness(context)
+        download_seconds = _DOWNLOAD_SECONDS if _is_from_hub(context.model) else 0.0
+        return readiness.model_copy(
+            update={"deadline_seconds": readiness.deadline_seconds + download_seconds}
+        )
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
         """L1, or L1 and L3 together; see :func:`kvtierd_vllm.serving.flush_calls`."""

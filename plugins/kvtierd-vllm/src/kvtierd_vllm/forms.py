@@ -63,10 +63,10 @@ def form_of(version: str | None, remarks: Remarks) -> Form:
                 return form
     assumed = NEWEST if parsed is not None and parsed >= NEWEST.before else ASSUMED
     what = f"version {version}" if version else "the version"
-    known = ", ".join(form.name for form in FORMS)
+    form_names = ", ".join(form.name for form in FORMS)
     remarks.note(
         "engine.version-unknown",
-        f"{what} of vllm-ascend is not known to this driver (it knows {known});"
+        f"{what} of vllm-ascend is not known to this driver (it knows {form_names});"
         f" its options are written as for {assumed.name}. Check --kv-transfer-config, and say the engine's"
         ' version with version = "..." if it is one of these',
     )

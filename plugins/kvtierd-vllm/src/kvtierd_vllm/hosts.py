@@ -47,37 +47,44 @@ class Placement:
     handled: frozenset[str] = frozenset()
 
 
-def count_workers(named: Mapping[str, Any], remarks: Remarks) -> int | None:
+def count_workers(args_by_name: Mapping[str, Any], remarks: Remarks) -> int | None:
     """The worker processes on each host, which need a device each; ``None`` if the options do not tell."""
-    per_rank = math.prod(count_of(named, name, remarks) for name in WORKER_OPTIONS)
-    size = count_of(named, "data-parallel-size", remarks)
-    hosts = count_of(named, "nnodes", remarks)
-    in_file = "config" in named and named.keys().isdisjoint({*WORKER_OPTIONS, "data-parallel-size"})
-    if in_file or "ray" in (named.get("distributed-executor-backend"), named.get("data-parallel-backend")):
+    per_rank = math.prod(count_of(args_by_name, name, remarks) for name in WORKER_OPTIONS)
+    size = count_of(args_by_name, "data-parallel-size", remarks)
+    hosts = count_of(args_by_name, "nnodes", remarks)
+    in_file = "config" in args_by_name and args_by_name.keys().isdisjoint(
+        {*WORKER_OPTIONS, "data-parallel-size"}
+    )
+    if in_file or "ray" in (
+        args_by_name.get("distributed-executor-backend"),
+        args_by_name.get("data-parallel-backend"),
+    ):
         return None
     if hosts > 1:
         return max(1, per_rank * size // hosts)
-    return per_rank * local_ranks(named, size, remarks)
+    return per_rank * local_ranks(args_by_name, size, remarks)
 
 
-def place(context: EngineContext, named: Mapping[str, Any], remarks: Remarks) -> Placement:
+def place(context: EngineContext, args_by_name: Mapping[str, Any], remarks: Remarks) -> Placement:
     """This node's part of the engine.
 
     An engine spans its nodes with ``nnodes``, or when ``data-parallel-size`` is more than the ranks of one node;
     otherwise each node runs one of its own.
     """
-    workers = count_workers(named, remarks)
-    size = count_of(named, "data-parallel-size", Remarks())
-    local = local_ranks(named, size, Remarks())
-    if count_of(named, "nnodes", Remarks()) > 1:
-        placement = _by_nodes(context, named, size, remarks)
-    elif size > local and named.get("data-parallel-backend") != "ray":
-        placement = _by_data_parallelism(context, named, size, local, remarks)
+    workers = count_workers(args_by_name, remarks)
+    size = count_of(args_by_name, "data-parallel-size", Remarks())
+    local = local_ranks(args_by_name, size, Remarks())
+    if count_of(args_by_name, "nnodes", Remarks()) > 1:
+        placement = _by_nodes(context, args_by_name, size, remarks)
+    elif size > local and args_by_name.get("data-parallel-backend") != "ray":
+        placement = _by_data_parallelism(context, args_by_name, size, local, remarks)
     else:
         # Prefill and decode send KV to each other, over the nodes' links where they are on several.
         links = _links(context, remarks) if context.role != "both" and len(context.addresses) > 1 else {}
         # As words of their own, these two options would tell kvtierd that the engine spans hosts.
-        joined = {name: f"--{name}={named[name]}" for name in (_ADDRESS, "node-rank") if name in named}
+        joined = {
+            name: f"--{name}={args_by_name[name]}" for name in (_ADDRESS, "node-rank") if name in args_by_name
+        }
         return Placement(workers, env=links, argv=tuple(joined.values()), handled=frozenset(joined))
     # A headless node has no API servers to count: vLLM refuses the option there.
     handled = placement.handled | ({API_SERVERS_OPTION} if placement.headless else set())
@@ -90,45 +97,47 @@ def follower_readiness(placement: Placement, deadline_seconds: float) -> Readine
     return Readiness(probes=(LogProbe(contains=placement.ready_line),), deadline_seconds=deadline_seconds)
 
 
-def _has_one_server_per_rank(named: Mapping[str, Any]) -> bool:
-    return _RANK in named or named.get("data-parallel-external-lb") is True
+def _has_one_server_per_rank(args_by_name: Mapping[str, Any]) -> bool:
+    return _RANK in args_by_name or args_by_name.get("data-parallel-external-lb") is True
 
 
-def _has_own_server(named: Mapping[str, Any]) -> bool:
+def _has_own_server(args_by_name: Mapping[str, Any]) -> bool:
     """Whether a load balancer in front of the engine wants an API server on each host."""
     switches = ("data-parallel-hybrid-lb", "data-parallel-multi-port-external-lb")
     # vLLM takes a start rank without --headless for the hybrid mode.
     return (
-        _has_one_server_per_rank(named) or _START_RANK in named or any(named.get(s) is True for s in switches)
+        _has_one_server_per_rank(args_by_name)
+        or _START_RANK in args_by_name
+        or any(args_by_name.get(s) is True for s in switches)
     )
 
 
-def local_ranks(named: Mapping[str, Any], size: int, remarks: Remarks) -> int:
+def local_ranks(args_by_name: Mapping[str, Any], size: int, remarks: Remarks) -> int:
     """The data-parallel ranks on each host."""
-    default = 1 if _has_one_server_per_rank(named) else size
-    return count_of(named, "data-parallel-size-local", remarks, default=default, minimum=0)
+    default = 1 if _has_one_server_per_rank(args_by_name) else size
+    return count_of(args_by_name, "data-parallel-size-local", remarks, default=default, minimum=0)
 
 
 def _by_data_parallelism(
-    context: EngineContext, named: Mapping[str, Any], size: int, local: int, remarks: Remarks
+    context: EngineContext, args_by_name: Mapping[str, Any], size: int, local: int, remarks: Remarks
 ) -> Placement:
     nodes = len(context.nodes) or 1
-    per_rank = _has_one_server_per_rank(named)
+    per_rank = _has_one_server_per_rank(args_by_name)
     rank_option = _RANK if per_rank else _START_RANK
     # With a rank or the head's address written, the other parts may be in other settings.
-    if local * nodes != size and rank_option not in named and _ADDRESS not in named:
+    if local * nodes != size and rank_option not in args_by_name and _ADDRESS not in args_by_name:
         remarks.refuse(
             "engine.data-parallel",
             f"data-parallel-size is {size}, but {nodes} node(s) with data-parallel-size-local {local} are {local * nodes}",
             f"make data-parallel-size the sum over the engine's nodes, or write {_ADDRESS} and {rank_option}",
         )
-    rank = count_of(named, rank_option, remarks, default=context.node_index * local, minimum=0)
-    derived = _headless(named, follows=context.node_index > 0)
-    if rank_option not in named and (rank or _has_own_server(named)):
+    rank = count_of(args_by_name, rank_option, remarks, default=context.node_index * local, minimum=0)
+    derived = _headless(args_by_name, follows=context.node_index > 0)
+    if rank_option not in args_by_name and (rank or _has_own_server(args_by_name)):
         derived += [f"--{rank_option}", str(rank)]
-    if _ADDRESS not in named:
+    if _ADDRESS not in args_by_name:
         derived += [f"--{_ADDRESS}", _head_address(context, _ADDRESS, remarks)]
-    port = _port(named, RPC_PORT_OPTION, DEFAULT_RPC_PORT, remarks)
+    port = _port(args_by_name, RPC_PORT_OPTION, DEFAULT_RPC_PORT, remarks)
     headless = "--headless" in derived
     return Placement(
         headless=headless,
@@ -138,22 +147,28 @@ def _by_data_parallelism(
     )
 
 
-def _by_nodes(context: EngineContext, named: Mapping[str, Any], size: int, remarks: Remarks) -> Placement:
-    hosts = count_of(named, "nnodes", Remarks())
-    rank = count_of(named, "node-rank", remarks, default=context.node_index, minimum=0)
-    if hosts != max(1, len(context.nodes)) and "node-rank" not in named and "master-addr" not in named:
+def _by_nodes(
+    context: EngineContext, args_by_name: Mapping[str, Any], size: int, remarks: Remarks
+) -> Placement:
+    hosts = count_of(args_by_name, "nnodes", Remarks())
+    rank = count_of(args_by_name, "node-rank", remarks, default=context.node_index, minimum=0)
+    if (
+        hosts != max(1, len(context.nodes))
+        and "node-rank" not in args_by_name
+        and "master-addr" not in args_by_name
+    ):
         remarks.refuse(
             "engine.nodes",
             f"nnodes is {hosts}, but the engine runs on {max(1, len(context.nodes))} node(s)",
             "name its nodes in [[engine]] nodes, or write master-addr and node-rank",
         )
     only_workers = rank % max(1, hosts // size) > 0  # of a data-parallel rank that begins on another host
-    derived = _headless(named, follows=rank > 0, only_workers=only_workers)
-    if "node-rank" not in named:
+    derived = _headless(args_by_name, follows=rank > 0, only_workers=only_workers)
+    if "node-rank" not in args_by_name:
         derived += ["--node-rank", str(rank)]
-    if "master-addr" not in named:
+    if "master-addr" not in args_by_name:
         derived += ["--master-addr", _head_address(context, "master-addr", remarks)]
-    port = _port(named, "master-port", DEFAULT_MASTER_PORT, remarks)
+    port = _port(args_by_name, "master-port", DEFAULT_MASTER_PORT, remarks)
     return Placement(
         headless="--headless" in derived,
         ready_line=_WORKERS_LAUNCHED if only_workers else _CORE_READY,
@@ -163,9 +178,9 @@ def _by_nodes(context: EngineContext, named: Mapping[str, Any], size: int, remar
     )
 
 
-def _headless(named: Mapping[str, Any], *, follows: bool, only_workers: bool = False) -> list[str]:
-    derived = only_workers or (follows and not _has_own_server(named))
-    return ["--headless"] if named.get("headless", derived) is True else []
+def _headless(args_by_name: Mapping[str, Any], *, follows: bool, only_workers: bool = False) -> list[str]:
+    derived = only_workers or (follows and not _has_own_server(args_by_name))
+    return ["--headless"] if args_by_name.get("headless", derived) is True else []
 
 
 def _head_address(context: EngineContext, option: str, remarks: Remarks) -> str:
@@ -197,8 +212,8 @@ def _links(context: EngineContext, remarks: Remarks) -> dict[str, str]:
     return env | dict.fromkeys(("GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME", "HCCL_SOCKET_IFNAME"), context.nic)
 
 
-def _port(named: Mapping[str, Any], option: str, default: int, remarks: Remarks) -> int:
-    port = count_of(named, option, remarks, default=default)
+def _port(args_by_name: Mapping[str, Any], option: str, default: int, remarks: Remarks) -> int:
+    port = count_of(args_by_name, option, remarks, default=default)
     if port > 65535:
         remarks.refuse("engine.bad-argument", f"args.{option} is {port}, not a port")
         return default

@@ -80,17 +80,19 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     secrets = {
         name: [command.env[variable]] for name, variable in _SECRETS.items() if command.env.get(variable)
     }
-    secrets |= {name: given[name] for name in _SECRETS if args.pop(name, None) is not None}
+    for name in _SECRETS:
+        if args.pop(name, None) is not None:
+            secrets[name] = given[name]
     if secrets:
         if "config" in args:
             raise ValueError(f"move the secret {next(iter(secrets))} into {args['config']}")
         args["config"] = f"{command.secret_stem}.yaml"
-        files[args["config"]] = json.dumps(
-            {name: (v[0] if len(v) == 1 else v) or True for name, v in secrets.items()}
-        )
+        files[args["config"]] = json.dumps({name: _config_value(words) for name, words in secrets.items()})
     remarks += _keep_placement(args)
+    if role != "both":
+        settings["role"] = role
     return ImportedEngine(
-        settings=settings | ({"role": role} if role != "both" else {}) | {"args": args | table},
+        settings=settings | {"args": args | table},
         options=given,
         workers=workers,
         uses_pool=line.uses_memcache,
@@ -100,6 +102,13 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         reasons=REASONS,
         remarks=tuple(remarks),
     )
+
+
+def _config_value(words: list[str]) -> str | list[str] | bool:
+    """An option's values as a ``--config`` file has them. Without a value it is a switch."""
+    if words in ([], [""]):
+        return True
+    return words[0] if len(words) == 1 else words
 
 
 def _keep_placement(args: dict[str, Any]) -> list[str]:
@@ -127,17 +136,24 @@ def _transfer_options(outer: Any, connectors: Any, stores: Any) -> tuple[str, di
         raise ValueError("kvtierd runs one connector beside the pool's, and this has more")
     table: dict[str, Any] = {}
     for store in stores:
-        own = ("backend", "lookup_rpc_port", "mooncake_rpc_port")
-        table |= {k: v for k, v in (store.get("kv_connector_extra_config") or {}).items() if k not in own}
+        managed_keys = ("backend", "lookup_rpc_port", "mooncake_rpc_port")
+        table |= {
+            k: v for k, v in (store.get("kv_connector_extra_config") or {}).items() if k not in managed_keys
+        }
     role = next((name for name, kv_role in ROLES.items() if kv_role == outer.get("kv_role")), "both")
     for other in others:
         extra = dict(other.get("kv_connector_extra_config") or {})
         table |= {side: extra.pop(side) for side in SIDES if side in extra}
-        table |= {"kv_port": int(other["kv_port"])} if other.get("kv_port") else {}
-        table |= {"kv_connector_extra_config": extra} if extra else {}
+        if other.get("kv_port"):
+            table["kv_port"] = int(other["kv_port"])
+        if extra:
+            table["kv_connector_extra_config"] = extra
         if role == "both" or other["kv_connector"] != DEFAULT_CONNECTOR:
             table["kv_connector"] = other["kv_connector"]
     for connector in (*others, outer):
         table |= {k: connector[k] for k in (*DIRECT_FIELDS, "kv_load_failure_policy") if k in connector}
     table = {key: value for key, value in table.items() if value is not None}
-    return role if others else "both", {OPTIONS_KEY: table} if table else {}
+    if not others:
+        role = "both"  # prefill and decode need a connector between them
+    args = {OPTIONS_KEY: table} if table else {}
+    return role, args

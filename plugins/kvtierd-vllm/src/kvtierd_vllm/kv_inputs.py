@@ -41,14 +41,14 @@ _SHORT: Final = {
 
 def kv_inputs(context: EngineContext) -> KvInputs:
     """The model, its adapters and the options above. vLLM's block hash has an adapter's name, not its weights."""
-    named = _flat(context.args)
+    flat_args = _flat(context.args)
     options = {
         name: value
-        for name, value in named.items()
+        for name, value in flat_args.items()
         if name.partition(".")[0] in _OPTIONS or name in _OPTIONS
         if value != "auto"
     }
-    given = named.get("lora-modules", [])
+    given = flat_args.get("lora-modules", [])
     adapters = sorted(map(_adapter, given if isinstance(given, list) else [given]))
     return KvInputs(
         weights=(context.model, *(path for _, path in adapters)),
@@ -59,8 +59,8 @@ def kv_inputs(context: EngineContext) -> KvInputs:
 def ascend_kv_inputs(context: EngineContext, transfer: TransferOptions) -> KvInputs:
     """Adds the release and how blocks are split, in a form that is equal on prefill and decode engines."""
     inputs = kv_inputs(context)
-    named = _flat(context.args)
-    split = {name: str(named.get(name, 1)) for name in _SPLIT}
+    flat_args = _flat(context.args)
+    split = {name: str(flat_args.get(name, 1)) for name in _SPLIT}
     if context.role != "both" and transfer.prefill and transfer.decode:
         # A decode engine reads and writes blocks in the form of the prefill engines.
         split["tensor-parallel-size"] = str(transfer.prefill.tp_size)

@@ -139,11 +139,11 @@ def kv_size(text: str) -> KvSize | None:
 
 def kv_memory_bytes(text: str) -> int | None:
     """Memory for the cache in bytes. Zero and below are real answers: nothing is left for it."""
-    found = [int(m) for m in _MEMORY_BYTES.findall(text)]
+    sizes_bytes = [int(m) for m in _MEMORY_BYTES.findall(text)]
     for pattern in _MEMORY:
-        found += [_bytes(number, unit) for number, unit in pattern.findall(text)]
-    found += [_bytes(number, unit) for number, _, unit in _MEMORY_CPU.findall(text)]
-    return min(found, default=None)
+        sizes_bytes += [_bytes(number, unit) for number, unit in pattern.findall(text)]
+    sizes_bytes += [_bytes(number, unit) for number, _, unit in _MEMORY_CPU.findall(text)]
+    return min(sizes_bytes, default=None)
 
 
 def stats(text: str) -> Stats | None:
@@ -151,7 +151,7 @@ def stats(text: str) -> Stats | None:
     starts = list(_ENGINE.finditer(text))
     # A separate pattern: as an alternative within _ENGINE it would cost half of the time.
     if " Engines Aggregated: " in text:
-        starts = sorted((*starts, *_AGGREGATED.finditer(text)), key=lambda found: found.start())
+        starts = sorted((*starts, *_AGGREGATED.finditer(text)), key=lambda match: match.start())
     if not starts:
         record = _stats_record(text, None)
         return record if record.has_values() else None
@@ -166,8 +166,8 @@ def stats(text: str) -> Stats | None:
 
 def failed_loads(text: str) -> int | None:
     """How many loads from the pool this line says have failed. A rank's line is one load, however many keys it has."""
-    found = _FAILED_LOADS.search(text)
-    return None if found is None else int(found[1] or found[2] or 1)
+    match = _FAILED_LOADS.search(text)
+    return None if match is None else int(match[1] or match[2] or 1)
 
 
 def fatal_message(text: str) -> str | None:
@@ -191,12 +191,12 @@ def _stats_record(text: str, engine: str | None) -> Stats:
     )
 
 
-def _requests(found: re.Match[str] | None) -> int | None:
-    return int(found[1]) if found else None
+def _requests(match: re.Match[str] | None) -> int | None:
+    return int(match[1]) if match else None
 
 
-def _share(found: re.Match[str] | None) -> float | None:
-    percent = float(found[1]) if found else None
+def _share(match: re.Match[str] | None) -> float | None:
+    percent = float(match[1]) if match else None
     return percent / 100 if percent is not None and percent <= 100 else None
 
 

@@ -55,7 +55,7 @@ def read_metrics(text: str) -> EngineObservation:
         raise ValueError("no vllm: metrics in the answer: is this the engine's /metrics?")
     samples = read_samples(text, _NAMES)
     capacities = [_capacity_tokens(sample.labels) for sample in samples.get(_INFO, ())]
-    known = [c for c in capacities if c is not None]
+    known_capacities = [c for c in capacities if c is not None]
     progress: dict[str, int] = {}
     for sample in (sample for name in _PROGRESS for sample in samples.get(name, ())):
         rank = sample.labels.get("engine", "")
@@ -66,7 +66,9 @@ def read_metrics(text: str) -> EngineObservation:
         l1_hit_tokens=_total(samples, _L1_HITS),
         l3_query_tokens=_total(samples, _L3_QUERIES),
         l3_hit_tokens=_total(samples, _L3_HITS),
-        l1_capacity_tokens=sum(known) if known and len(known) == len(capacities) else None,
+        l1_capacity_tokens=sum(known_capacities)
+        if known_capacities and len(known_capacities) == len(capacities)
+        else None,
         l1_used_ratio=max((s.value for s in samples.get(_USED, ())), default=None),
         running=_total(samples, _RUNNING),
         waiting=_total(samples, _WAITING),

@@ -24,10 +24,8 @@ RECONNECT_KEYS: Final = {"ock.mmc.client.retry_milliseconds": "30000"}
 """Makes a call wait for a restarted endpoint, usually 2 to 4 s. Its error would end the engine, which costs minutes."""
 
 _REPORTS_FAILED_LOADS: Final = (0, 23)  # asynchronous ones too
-_SURVIVES_MORE: Final = (
-    0,
-    31,
-)  # reports hybrid loads too, saves nothing after a failed load, survives a failed copy
+# From this version on it reports hybrid loads too, saves nothing after a failed load, and survives a failed copy.
+_SURVIVES_MORE: Final = (0, 31)
 _SAVES_AFTER_LOADS: Final = (0, 30)  # and no longer in the step that loads
 _LAYERWISE_RAISES: Final = (0, 24)
 # vllm-ascend's guide names the first two, and Qwen3-Next mixes linear and full attention as well.
@@ -35,7 +33,7 @@ _HYBRID_NAMES: Final = re.compile(r"deepseek[-_]?v4|qwen[-_]?3[._]5|qwen[-_]?3[-
 
 
 def with_safe_loads(
-    context: EngineContext, named: Mapping[str, Any], options: TransferOptions, remarks: Remarks
+    context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks
 ) -> TransferOptions:
     """Adds ``load_async`` and ``kv_load_failure_policy`` where the operator has left them open."""
     form = form_of(context.version, Remarks())
@@ -64,14 +62,14 @@ def with_safe_loads(
     # Options that this driver does not know may need synchronous loads.
     if can_recompute and options.load_async is None and not (options.use_layerwise or options.model_extra):
         options = options.model_copy(update={"load_async": True})
-    recomputes = can_recompute and _repeats_correctly(context, named, options)
+    recomputes = can_recompute and _repeats_correctly(context, args_by_name, options)
     return options.model_copy(
         update={"kv_load_failure_policy": wanted or ("recompute" if recomputes else "fail")}
     )
 
 
 def note_faults(
-    context: EngineContext, named: Mapping[str, Any], options: TransferOptions, remarks: Remarks
+    context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks
 ) -> None:
     """Says what a fault costs this engine beyond a miss. ``options`` are those from ``with_safe_loads``."""
     who = f"vllm-ascend {context.version}" if context.version else "vllm-ascend"
@@ -84,7 +82,9 @@ def note_faults(
             f"with use_layerwise, {who} ends the engine when a process with the pool's memory or the endpoint dies"
             " during a save or load, and in rare cases when the endpoint is restarted; kvtierd then starts it again",
         )
-    if (0, 0) < version < _REPORTS_FAILED_LOADS or (hybrid and version < _SURVIVES_MORE):
+    misses_failed_loads = (0, 0) < version < _REPORTS_FAILED_LOADS  # zeros are an unknown version
+    misses_failed_hybrid_loads = hybrid and version < _SURVIVES_MORE
+    if misses_failed_loads or misses_failed_hybrid_loads:
         what = " of a model with hybrid attention" if hybrid else ""
         result = "ends the engine" if hybrid and options.use_layerwise else "may give a wrong answer"
         remarks.note(
@@ -96,14 +96,14 @@ def note_faults(
         remarks.note(
             "engine.load-faults", f"a request fails {when}{f'; to recompute it, {remedy}' if remedy else ''}"
         )
-    elif not _repeats_correctly(context, named, options):
+    elif not _repeats_correctly(context, args_by_name, options):
         remarks.note(
             "engine.recompute-risk",
             "vLLM garbles the text when it recomputes a synchronous load under asynchronous scheduling or with the V2"
             f" model runner (vLLM issue 49250); write {OPTIONS_KEY}.load_async = true or async-scheduling = false",
         )
     saves_with_load = version < _SAVES_AFTER_LOADS and not _loads_asynchronously(options)
-    saves_next_chunk = version < _SURVIVES_MORE and not _repeats_correctly(context, named, options)
+    saves_next_chunk = version < _SURVIVES_MORE and not _repeats_correctly(context, args_by_name, options)
     if (saves_with_load or saves_next_chunk) and context.role != "decode":
         remarks.note(
             "engine.saves-after-failed-load",
@@ -132,16 +132,16 @@ def _remedy(context: EngineContext, options: TransferOptions) -> str:
     hybrid = _is_hybrid(context, options)
     if hybrid or context.role == "decode":
         return ""
-    steps = {
-        "write the engine's version": not context.version,
-        f"write {OPTIONS_KEY}.hybrid = false if all layers of the model have full attention": hybrid is None,
-        "write async-scheduling = false and keep the V1 model runner": bool(options.use_layerwise),
-        f"write {OPTIONS_KEY}.load_async = true": not options.use_layerwise
-        and (options.load_async is False or bool(options.model_extra)),
-    }
-    return (
-        " and ".join(step for step, needed in steps.items() if needed) or "leave kv_load_failure_policy out"
-    )
+    steps = []
+    if not context.version:
+        steps.append("write the engine's version")
+    if hybrid is None:
+        steps.append(f"write {OPTIONS_KEY}.hybrid = false if all layers of the model have full attention")
+    if options.use_layerwise:
+        steps.append("write async-scheduling = false and keep the V1 model runner")
+    elif options.load_async is False or options.model_extra:
+        steps.append(f"write {OPTIONS_KEY}.load_async = true")
+    return " and ".join(steps) or "leave kv_load_failure_policy out"
 
 
 def _version(context: EngineContext) -> tuple[int, int]:
@@ -164,9 +164,12 @@ def _loads_asynchronously(options: TransferOptions) -> bool:
     return bool(options.load_async and not options.use_layerwise)
 
 
-def _repeats_correctly(context: EngineContext, named: Mapping[str, Any], options: TransferOptions) -> bool:
+def _repeats_correctly(
+    context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
+) -> bool:
     """Whether vLLM computes the right answer after a failed load."""
-    in_order = named.get("async-scheduling") is False or named.get("no-async-scheduling") is True
-    return _loads_asynchronously(options) or (
-        in_order and context.env.get("VLLM_USE_V2_MODEL_RUNNER", "0") == "0"
+    in_order = (
+        args_by_name.get("async-scheduling") is False or args_by_name.get("no-async-scheduling") is True
     )
+    has_v1_runner = context.env.get("VLLM_USE_V2_MODEL_RUNNER", "0") == "0"
+    return _loads_asynchronously(options) or (in_order and has_v1_runner)

@@ -246,21 +246,23 @@ def graceful_stop(
         remarks: where a refusal goes.
         default_seconds: from SIGTERM to SIGKILL, unless the operator has set shutdown-timeout.
     """
-    named = by_name(context.args)
-    if _SHUTDOWN_OPTION in named:
-        seconds = count_of(named, _SHUTDOWN_OPTION, remarks, minimum=0)
+    args_by_name = by_name(context.args)
+    if _SHUTDOWN_OPTION in args_by_name:
+        seconds = count_of(args_by_name, _SHUTDOWN_OPTION, remarks, minimum=0)
         return (), StopPolicy(timeout_seconds=seconds + _EXIT_SECONDS)
-    option = (f"--{_SHUTDOWN_OPTION}", str(default_seconds - _EXIT_SECONDS))
-    return option if _has_option(context, _SHUTDOWN_OPTION) else (), StopPolicy(
-        timeout_seconds=default_seconds
-    )
+    policy = StopPolicy(timeout_seconds=default_seconds)
+    if not _has_option(context, _SHUTDOWN_OPTION):
+        return (), policy
+    return (f"--{_SHUTDOWN_OPTION}", str(default_seconds - _EXIT_SECONDS)), policy
 
 
 def _has_option(context: EngineContext, name: str) -> bool:
     """A recorded profile counts only for its own version: an engine exits on an option that it does not know."""
     profile = context.profile
-    known = not profile.recorded or profile.version.split(".")[:2] == (context.version or "").split(".")[:2]
-    return known and bool(profile.has(name))
+    profile_applies = (
+        not profile.recorded or profile.version.split(".")[:2] == (context.version or "").split(".")[:2]
+    )
+    return profile_applies and bool(profile.has(name))
 
 
 def _served_names(model: str, args: Mapping[str, Any]) -> tuple[str, ...]:

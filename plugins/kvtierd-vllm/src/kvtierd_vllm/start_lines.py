@@ -41,27 +41,27 @@ _OFFLOADED: Final = (
 
 def read_start(text: str) -> StartFacts | None:
     """What a line without colour codes says about the engine's configuration."""
-    found = _model(text)
-    server = "non-default args: " in text or "args: Namespace(" in text
-    if server or ("LLM engine " in text and "with config: " in text):
+    facts = _model(text)
+    is_server = "non-default args: " in text or "args: Namespace(" in text
+    if is_server or ("LLM engine " in text and "with config: " in text):
         tensor = _setting(text, "tensor_parallel_size")
         stages = _setting(text, "pipeline_parallel_size")
         context = _setting(text, "prefill_context_parallel_size") or 1
-        return found.updated(
+        return facts.updated(
             StartFacts(
-                begins="server" if server else "engine",
+                begins="server" if is_server else "engine",
                 cards=(tensor or 1) * (stages or 1) * context if tensor or stages else None,
                 stages=stages or (1 if tensor else None),
                 replicas=_setting(text, "data_parallel_size"),
-                block_tokens=_setting(text, "block_size") if server else None,
-                max_request_tokens=_setting(text, "max_model_len" if server else "max_seq_len"),
+                block_tokens=_setting(text, "block_size") if is_server else None,
+                max_request_tokens=_setting(text, "max_model_len" if is_server else "max_seq_len"),
             )
         )
     block = _BLOCK.search(text)
     length = _LENGTH.search(text)
     override = _OVERRIDE.search(text)
     offloaded = "logical KV budget" in text or "Sparse KV offload" in text or "+ host KV cache size" in text
-    found = found.updated(
+    facts = facts.updated(
         StartFacts(
             block_tokens=int(block[1]) if block else None,
             max_request_tokens=int(length[1].replace(",", "")) if length else None,
@@ -70,11 +70,12 @@ def read_start(text: str) -> StartFacts | None:
             condition=_OFFLOADED if offloaded else None,
         )
     )
-    return None if found == StartFacts() else found
+    return None if facts == StartFacts() else facts
 
 
 def _model(text: str) -> StartFacts:
-    name = found[1] if (found := _MODEL.search(text)) else ""
+    match = _MODEL.search(text)
+    name = match[1] if match else ""
     hybrid = _HYBRID_MODEL.search(name)
     return StartFacts(
         hybrid=hybrid[0] if hybrid else None, condition=_INDEXERS if _INDEXER_MODEL.search(name) else None
@@ -83,7 +84,9 @@ def _model(text: str) -> StartFacts:
 
 def _setting(text: str, name: str) -> int | None:
     """A number at the top level of the logged arguments; nested configurations use the same names."""
-    for found in re.finditer(rf"\b{name}(?:=|': )([1-9]\d{{0,9}})(?=[,)}}]|\s*$)", text):
-        if text.count("{", 0, found.start()) - text.count("}", 0, found.start()) <= ("args: {" in text):
-            return int(found[1])
+    top_depth = 1 if "args: {" in text else 0
+    for match in re.finditer(rf"\b{name}(?:=|': )([1-9]\d{{0,9}})(?=[,)}}]|\s*$)", text):
+        depth = text.count("{", 0, match.start()) - text.count("}", 0, match.start())
+        if depth <= top_depth:
+            return int(match[1])
     return None

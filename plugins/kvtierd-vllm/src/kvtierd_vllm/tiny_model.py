@@ -128,14 +128,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     shape = dataclasses.replace(SHAPES[options.size], seed=options.seed)
     try:
-        made = make(options.directory.absolute(), shape)
+        is_new = make(options.directory.absolute(), shape)
     except ImportError as error:
         print(f"kvtierd: {sys.executable} lacks {error.name}: use the engine's interpreter", file=sys.stderr)
         return 1
     except OSError as error:
         print(f"kvtierd: cannot make the model: {error}", file=sys.stderr)
         return 1
-    print(f"{options.directory}: {'made' if made else 'already there'}")
+    print(f"{options.directory}: {'made' if is_new else 'already there'}")
     return 0
 
 

@@ -82,9 +82,8 @@ class TransferOptions(BaseModel):
     model_config = ConfigDict(frozen=True, extra="allow", strict=True)
 
     kv_load_failure_policy: Policy | None = None
-    hybrid: bool | None = (
-        None  # kvtierd's own: the model has hybrid attention; default: as its config.json says
-    )
+    # kvtierd's own option: whether the model has hybrid attention. By default its config.json tells.
+    hybrid: bool | None = None
     kv_connector: str | None = None  # between prefill and decode, or another one beside the pool's
     kv_connector_module_path: str | None = None
     kv_connector_extra_config: dict[str, Any] | None = None
@@ -125,12 +124,12 @@ def read_options(table: object, context: EngineContext, remarks: Remarks) -> Tra
         return TransferOptions()
     for name in options.model_extra or {}:
         if not context.profile.has_key(STORE_OPTIONS, name):
-            known = context.profile.tables.get(STORE_OPTIONS)
+            store_table = context.profile.tables.get(STORE_OPTIONS)
             near = difflib.get_close_matches(
-                name, [*TransferOptions.model_fields, *(known.keys if known else ())], n=1
+                name, [*TransferOptions.model_fields, *(store_table.keys if store_table else ())], n=1
             )
             text = f"args.{OPTIONS_KEY}.{name} is not an option of the KV connector"
-            if known is not None and context.profile.applies_to(context.version):
+            if store_table is not None and context.profile.applies_to(context.version):
                 remarks.refuse("engine.kv-transfer", text, f"did you mean {near[0]}?" if near else "")
             else:
                 remarks.note(
@@ -143,14 +142,14 @@ def _for_the_store(
     context: EngineContext, options: TransferOptions, profile: EngineProfile, remarks: Remarks
 ) -> dict[str, Any]:
     """The store's options under the names of this version."""
-    found = options.for_the_store()
-    known = profile.tables.get(STORE_OPTIONS)
+    store_options = options.for_the_store()
+    store_table = profile.tables.get(STORE_OPTIONS)
     for old, new in _RENAMED.items():
-        if known is None or old not in known.refused or old not in found:
+        if store_table is None or old not in store_table.refused or old not in store_options:
             continue
-        value = found.pop(old)
+        value = store_options.pop(old)
         if context.role == "decode":
-            found.setdefault(new, value)
+            store_options.setdefault(new, value)
         remarks.note(
             "engine.option-renamed",
             f"args.{OPTIONS_KEY}.{old} is called {new} in vllm-ascend {context.version}: "
@@ -160,7 +159,7 @@ def _for_the_store(
                 else "left out, since only decode engines read it"
             ),
         )
-    return found
+    return store_options
 
 
 def pool_in_decode(context: EngineContext, form: Form) -> bool:
@@ -264,9 +263,9 @@ def kv_port(context: EngineContext, options: TransferOptions) -> int:
     return options.kv_port or DEFAULT_KV_PORT + _KV_PORTS_PER_ENGINE * context.index
 
 
-def wants_l3(named: Mapping[str, Any], remarks: Remarks, *, has_pool: bool) -> bool:
+def wants_l3(args_by_name: Mapping[str, Any], remarks: Remarks, *, has_pool: bool) -> bool:
     """Whether the engine is to use the pool: if the node has one, unless ``args.l3`` is "off"."""
-    value = named.get(L3_KEY, has_pool)
+    value = args_by_name.get(L3_KEY, has_pool)
     if value not in {"on", "off", True, False}:
         remarks.refuse("engine.bad-argument", f"args.{L3_KEY} is {value!r}", 'write "on" or "off"')
     return value not in {"off", False}

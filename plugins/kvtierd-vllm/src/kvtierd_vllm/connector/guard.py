@@ -172,6 +172,11 @@ class TierGuard:
         return pending
 
     def _abandon(self, pending: PendingCall[_Result]) -> bool:
+        """Gives up on a call; False if it has returned after all.
+
+        The call may return between the caller's timeout and this lock. ``_run`` finishes under the same lock, so
+        either the caller keeps the buffers or ``on_late`` is called, never both.
+        """
         with self._lock:
             if pending.finished.is_set():
                 return False

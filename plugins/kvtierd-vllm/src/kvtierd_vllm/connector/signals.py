@@ -48,11 +48,11 @@ def kept_handlers() -> Iterator[None]:
     """Preserves the current signal handlers during and after the block. Works in any thread."""
     handlers = _Handlers()
     over = threading.Event()
-    seen: set[str] = set()
+    restored_signals: set[str] = set()
 
     def watch() -> None:
         while not over.wait(_PERIOD_SECONDS):
-            seen.update(handlers.restore())
+            restored_signals.update(handlers.restore())
 
     watcher = threading.Thread(target=watch, name="kvtierd-signals", daemon=True)
     watcher.start()
@@ -61,6 +61,9 @@ def kept_handlers() -> Iterator[None]:
     finally:
         over.set()
         watcher.join()
-        seen.update(handlers.restore())
-        if seen:
-            _log.info("kvtierd: put back handlers that MemCache had replaced: %s", ", ".join(sorted(seen)))
+        restored_signals.update(handlers.restore())
+        if restored_signals:
+            _log.info(
+                "kvtierd: put back handlers that MemCache had replaced: %s",
+                ", ".join(sorted(restored_signals)),
+            )
