@@ -415,3 +415,16 @@ async def test_a_pool_that_cannot_be_joined_again_is_said() -> None:
         assert (status, body["error"]["code"]) == (503, "l3_not_attached")
         assert "-3000" in body["error"]["message"]
         assert (await lab.post("/v1/completions", COMPLETION))[0] == 200
+
+
+async def test_the_statistics_line_goes_on_after_an_exception(monkeypatch, caplog) -> None:
+    calls = []
+
+    def failing_line(interval_seconds):
+        calls.append(interval_seconds)
+        raise RuntimeError("no line today")
+
+    async with running(stats_interval=0.01) as lab:
+        monkeypatch.setattr(lab.server._stats, "log_line", failing_line)
+        await until(lambda: len(calls) >= 2)
+    assert "no line today" in caplog.text
