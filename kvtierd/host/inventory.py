@@ -184,12 +184,14 @@ async def read_npus(view: HostView, *, timeout_seconds: float = NPU_SMI_TIMEOUT_
 
 def accelerators(view: HostView) -> dict[str, str]:
     """Huawei's accelerators on the PCI bus: address -> device id."""
-    return {
-        name.lower(): view.text(f"{_PCI}/{name}/device") or ""
-        for name in view.names(_PCI)
-        if view.text(f"{_PCI}/{name}/vendor") == _HUAWEI
-        and (view.text(f"{_PCI}/{name}/class") or "").startswith(_ACCELERATOR_CLASS)
-    }
+    device_ids = {}
+    for address in view.names(_PCI):
+        if view.text(f"{_PCI}/{address}/vendor") != _HUAWEI:
+            continue
+        device_class = view.text(f"{_PCI}/{address}/class") or ""
+        if device_class.startswith(_ACCELERATOR_CLASS):
+            device_ids[address.lower()] = view.text(f"{_PCI}/{address}/device") or ""
+    return device_ids
 
 
 def _device_numbers(view: HostView) -> list[int]:

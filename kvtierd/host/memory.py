@@ -105,11 +105,16 @@ def read_pools(view: HostView) -> tuple[HugepagePool, ...]:
 
 def _hugetlb_limits(view: HostView, size_bytes: int) -> list[tuple[int, str]]:
     """(bytes, file) of each limit on the units' slice, on this process's cgroup and above them; cgroup 1 and 2."""
-    unit_bytes, unit = (GIB, "GB") if size_bytes >= GIB else (MIB, "MB") if size_bytes >= MIB else (KIB, "KB")
+    if size_bytes >= GIB:
+        size_name = f"{size_bytes // GIB}GB"
+    elif size_bytes >= MIB:
+        size_name = f"{size_bytes // MIB}MB"
+    else:
+        size_name = f"{size_bytes // KIB}KB"
     own = re.findall(r"(?m)^\d+:(?:hugetlb)?:(/.*)$", view.text("/proc/self/cgroup") or "")
     groups = {group for path in map(PurePosixPath, (_UNITS_CGROUP, *own)) for group in (path, *path.parents)}
     files = (
-        str(PurePosixPath(mount, *group.parts[1:], f"hugetlb.{size_bytes // unit_bytes}{unit}.{kind}{name}"))
+        str(PurePosixPath(mount, *group.parts[1:], f"hugetlb.{size_name}.{kind}{name}"))
         for mount, name in (("/sys/fs/cgroup", "max"), ("/sys/fs/cgroup/hugetlb", "limit_in_bytes"))
         for group in groups
         for kind in ("", "rsvd.")

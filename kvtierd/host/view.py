@@ -56,7 +56,11 @@ class CommandResult:
     @property
     def fault(self) -> CommandFault | None:
         """The kind of failure; ``None`` when it is ok."""
-        return None if self.ok else "missing" if self.missing else "timeout" if self.timed_out else "failed"
+        if self.ok:
+            return None
+        if self.missing:
+            return "missing"
+        return "timeout" if self.timed_out else "failed"
 
     @property
     def ok(self) -> bool:

@@ -216,7 +216,13 @@ def plan_direct(
     for unit in units:
         if unit.kind != "pool" and unit.id not in follow:
             continue
-        kind: ClientKind = "pool" if unit.kind == "pool" else "full" if follow[unit.id] else "any"
+        kind: ClientKind
+        if unit.kind == "pool":
+            kind = "pool"
+        elif follow[unit.id]:
+            kind = "full"
+        else:
+            kind = "any"
         method = failover_method(version, kind, alias=settings.meta.host_alias)
         clients.append(DirectClient(unit=unit.id, means=method.means, why=method.why))
         if method.means == "restart":

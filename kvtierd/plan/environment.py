@@ -47,9 +47,8 @@ def is_same_version(written: str, installed: str) -> bool:
 
 def find_install(meta: MetaSettings, inventory: Inventory) -> MemcacheInstall | None:
     """The MemCache this node will run: the settings' interpreter or run package, else the first that works."""
-    in_container = (
-        meta.runner == "docker"
-    )  # then the settings name what is in the image: the host's is for engines alone
+    # For a container the settings name what is in the image. The host's MemCache is then only for engines.
+    in_container = meta.runner == "docker"
     runtime = "wheel" if in_container else meta.runtime
     wanted = [i for i in inventory.memcache if i.runtime == runtime]
     if runtime == "binary":
@@ -57,7 +56,9 @@ def find_install(meta: MetaSettings, inventory: Inventory) -> MemcacheInstall | 
     if meta.python and not in_container:
         return next((i for i in wanted if i.python == meta.python), None)
     usable = [i for i in wanted if i.problem is None]
-    return usable[0] if usable else (wanted[0] if wanted else None)
+    if usable:
+        return usable[0]
+    return wanted[0] if wanted else None
 
 
 def start_environment(

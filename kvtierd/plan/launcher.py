@@ -139,8 +139,10 @@ def memcache_launcher(
     ascend = ascend_env(start, inventory)
     if meta.runner == "host":
         env = memcache_env(toolchain, series, protocol, ascend, install)
-        binary = meta.runtime == "binary"
-        program = ((install.executable if install else None) or home_program) if binary else None
+        program = None
+        if meta.runtime == "binary":
+            installed_program = install.executable if install else None
+            program = installed_program or home_program
         return MemcacheLauncher(python, program, env, env, start, homes, user=meta.user)
     conf_dir, log_dir = directories
     libraries = tuple(f"{home}/{inventory.machine}-linux/lib64" for home in (meta.home, meta.fabric_home))

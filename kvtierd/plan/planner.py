@@ -305,8 +305,15 @@ def _memcache_conf(
 
 def _engine_ports(node: NodeContext) -> set[int]:
     """Each engine's configured port, or its driver's default."""
-    wanted = ((e.port, node.drivers.get(e.plugin)) for e in node.engines)
-    return {port for named, driver in wanted if (port := named or (driver.default_port if driver else None))}
+    ports = set()
+    for engine in node.engines:
+        port = engine.port
+        driver = node.drivers.get(engine.plugin)
+        if not port and driver:
+            port = driver.default_port
+        if port:
+            ports.add(port)
+    return ports
 
 
 def _gateway_ports(node: NodeContext) -> set[int]:

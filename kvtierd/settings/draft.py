@@ -77,7 +77,8 @@ class Draft:
             return False
         after = self.parse()
         if isinstance(after, SyntaxFault) and (was_valid or after.line <= number):
-            self._lines[number - 1], self.rewrites[number] = before, Rewrite(None, "")
+            self._lines[number - 1] = before
+            self.rewrites[number] = Rewrite(None, "")
             return False
         return True
 

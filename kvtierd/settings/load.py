@@ -141,7 +141,9 @@ def _check(
             problems.append(dataclasses.replace(problem, hint=hint))
         else:
             problems.append(problem)
-    return None if problems else settings, tuple(dict.fromkeys(problems))
+    if problems:
+        return None, tuple(dict.fromkeys(problems))
+    return settings, ()
 
 
 def _is_about_its_line(problem: SettingsProblem) -> bool:
@@ -287,7 +289,9 @@ def _read(file: Path) -> tuple[Draft | None, list[SettingsProblem]]:
     try:
         text = read_text(file, max_bytes=MAX_FILE_BYTES)
     except TextFileError as error:
-        code, message, hint = _FILE_CODES.get(error.kind, "unreadable-file"), error.problem, error.hint
+        code = _FILE_CODES.get(error.kind, "unreadable-file")
+        message = error.problem
+        hint = error.hint
         if error.kind == "missing":
             message = "the file does not exist"
             hint = "examples are in examples/ and in kvtierd.toml(5)"
@@ -301,7 +305,9 @@ def _read(file: Path) -> tuple[Draft | None, list[SettingsProblem]]:
     for line, table in draft.correct_headers().items():
         hint = _rewrite_hint(draft.rewrites[line])
         problems.append(SettingsProblem(name, line, table, "invalid-value", "wrong brackets", hint))
-    return None if problems and isinstance(draft.parse(), SyntaxFault) else draft, problems
+    if problems and isinstance(draft.parse(), SyntaxFault):
+        return None, problems
+    return draft, problems
 
 
 def _rewrite_hint(rewrite: Rewrite) -> str:

@@ -31,7 +31,9 @@ def type_at(path: KeyPath) -> type:
             return object
     if get_origin(found) is dict or hasattr(found, "model_fields"):
         return dict
-    return list if get_origin(found) is tuple else object if found is Any else found
+    if get_origin(found) is tuple:
+        return list
+    return object if found is Any else found
 
 
 def _plain_type(annotation: Any) -> Any:
