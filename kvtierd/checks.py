@@ -84,11 +84,11 @@ def absent(reason: str) -> Outcome:
 
 def worst(outcomes: Iterable[Outcome], good: str) -> Outcome:
     """Combines the outcomes of the worst severity into one; ``ok(good)`` if all passed."""
-    found = [o for o in outcomes if o.severity != "ok"]
-    if not found:
+    not_ok = [o for o in outcomes if o.severity != "ok"]
+    if not not_ok:
         return ok(good)
-    severity = max((o.severity for o in found), key=SEVERITIES.index)
-    chosen = [o for o in found if o.severity == severity]
+    severity = max((o.severity for o in not_ok), key=SEVERITIES.index)
+    chosen = [o for o in not_ok if o.severity == severity]
     combined = Outcome(
         severity, "; ".join(o.found for o in chosen), next((o.fix for o in chosen if o.fix), "")
     )
@@ -287,8 +287,8 @@ class Group:
             raise ValueError(f"{name!r} is no name for a check of {self.name}")
 
         def add(examine: Examine) -> Examine:
-            made = Check(f"{self.name}.{name}", title, why, fix, examine, frozenset(blocks), unless)
-            self.checks.append(made)
+            new_check = Check(f"{self.name}.{name}", title, why, fix, examine, frozenset(blocks), unless)
+            self.checks.append(new_check)
             return examine
 
         return add

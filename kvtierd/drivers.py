@@ -46,25 +46,29 @@ def recorded_profile(files: str, package: str, version: str | None) -> EnginePro
         package: The engine's distribution.
         version: The one that is installed.
     """
-    found = {
-        Version(named[1]): file
+    files_by_version = {
+        Version(match[1]): file
         for file in resources.files(files).iterdir()
-        if (named := re.fullmatch(rf"{re.escape(package)}-(\d.*)\.json", file.name))
+        if (match := re.fullmatch(rf"{re.escape(package)}-(\d.*)\.json", file.name))
     }
-    if not found:
+    if not files_by_version:
         return EngineProfile()
     try:
         wanted = Version(version or "9999")
     except InvalidVersion:
-        wanted = max(found)
+        wanted = max(files_by_version)
     # Options change between minor versions: 0.23.0 is nearer to 0.23.0.post1 than to any earlier one.
-    same_minor = [known for known in found if (known.major, known.minor) == (wanted.major, wanted.minor)]
-    candidates = same_minor or list(found)
-    nearest = max((known for known in candidates if known <= wanted), default=min(candidates))
-    content = json.loads(found[nearest].read_text(encoding="utf-8"))
-    known = [str(one) for one in sorted(found)]
+    same_minor = [
+        recorded
+        for recorded in files_by_version
+        if (recorded.major, recorded.minor) == (wanted.major, wanted.minor)
+    ]
+    candidates = same_minor or list(files_by_version)
+    nearest = max((recorded for recorded in candidates if recorded <= wanted), default=min(candidates))
+    content = json.loads(files_by_version[nearest].read_text(encoding="utf-8"))
+    recorded = [str(release) for release in sorted(files_by_version)]
     return EngineProfile.from_stored(
-        content | {"package": package, "version": str(nearest), "recorded": True, "known": known}
+        content | {"package": package, "version": str(nearest), "recorded": True, "known": recorded}
     )
 
 

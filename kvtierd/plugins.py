@@ -82,9 +82,9 @@ class PluginSet:
         if name in self.drivers:
             return self.drivers[name]
         near = difflib.get_close_matches(name, self.drivers, n=1)
-        known = ", ".join(sorted(self.drivers)) or "none"
+        installed = ", ".join(sorted(self.drivers)) or "none"
         raise PluginError(
-            f"no installed plugin brings an engine driver named {name!r} (installed drivers: {known})",
+            f"no installed plugin brings an engine driver named {name!r} (installed drivers: {installed})",
             hint=f"did you mean {near[0]!r}?"
             if near
             else f"install the plugin that brings it, e.g. kvtierd-{name}",
@@ -108,12 +108,12 @@ def load_plugins(entry_points: Iterable[importlib.metadata.EntryPoint] | None = 
             entry.dist.version if entry.dist else "",
         )
         try:
-            found, plugin_checks, plugin_gateways = _CALLS.call(
+            plugin_drivers, plugin_checks, plugin_gateways = _CALLS.call(
                 f"loading the plugin {entry.name!r}",
                 functools.partial(_load_plugin, entry),
                 seconds=LOAD_SECONDS,
             )
-            duplicates = [name for name in found if name in drivers]
+            duplicates = [name for name in plugin_drivers if name in drivers]
             duplicates += [name for name in plugin_gateways if name in gateways]
             if duplicates:
                 raise PluginError(f"the driver {duplicates[0]!r} is already brought by another plugin")
@@ -124,10 +124,10 @@ def load_plugins(entry_points: Iterable[importlib.metadata.EntryPoint] | None = 
             continue
         checks += plugin_checks
         gateways.update(plugin_gateways)
-        drivers.update({name: driver for name, (driver, _) in found.items()})
-        bounded.update({name: guarded for name, (_, guarded) in found.items()})
-        warnings = tuple(text for driver, _ in found.values() for text in warnings_about(driver))
-        plugins.append(dataclasses.replace(info, drivers=tuple(found), warnings=warnings))
+        drivers.update({name: driver for name, (driver, _) in plugin_drivers.items()})
+        bounded.update({name: guarded for name, (_, guarded) in plugin_drivers.items()})
+        warnings = tuple(text for driver, _ in plugin_drivers.values() for text in warnings_about(driver))
+        plugins.append(dataclasses.replace(info, drivers=tuple(plugin_drivers), warnings=warnings))
     return PluginSet(drivers, tuple(plugins), bounded, tuple(checks), gateways)
 
 
@@ -168,10 +168,10 @@ def _load_plugin(
     manager.add_hookspecs(hookspecs)
     manager.register(entry.load(), name=entry.name)
     manager.check_pending()
-    found = [driver for drivers in manager.hook.kvtierd_engine_drivers() for driver in drivers]
+    engine_drivers = [driver for drivers in manager.hook.kvtierd_engine_drivers() for driver in drivers]
     checks = [check for plugin_checks in manager.hook.kvtierd_doctor_checks() for check in plugin_checks]
     gateways = [driver for drivers in manager.hook.kvtierd_gateway_drivers() for driver in drivers]
-    if not found and not checks and not gateways:
+    if not engine_drivers and not checks and not gateways:
         raise PluginError(
             "the plugin brings no engine driver (hook kvtierd_engine_drivers), no gateway driver"
             " (kvtierd_gateway_drivers) and no check (kvtierd_doctor_checks)"
@@ -179,11 +179,11 @@ def _load_plugin(
     for check in checks:
         if not re.fullmatch(r"[a-z0-9-]+\.[a-z0-9-]+", str(getattr(check, "id", ""))):
             raise PluginError(f"the check {getattr(check, 'id', check)!r} has no id of the form group.name")
-    for driver in found:
+    for driver in engine_drivers:
         _check_driver(driver)
     for gateway in gateways:
         _check_driver(gateway, GATEWAY_MEMBERS)
-    engines = {driver.name: (driver, BoundedDriver(driver, _CALLS)) for driver in found}
+    engines = {driver.name: (driver, BoundedDriver(driver, _CALLS)) for driver in engine_drivers}
     return engines, checks, {gateway.name: BoundedGateway(gateway, _CALLS) for gateway in gateways}
 
 
@@ -198,11 +198,11 @@ def _check_driver(driver: EngineDriver | GatewayDriver, members: tuple[str, ...]
     if missing:
         raise PluginError(f"the driver {getattr(driver, 'name', driver)!r} lacks {', '.join(missing)}")
     if not OLDEST_API_VERSION <= version <= API_VERSION:
-        known = str(API_VERSION)
+        supported = str(API_VERSION)
         if OLDEST_API_VERSION < API_VERSION:
-            known = f"{OLDEST_API_VERSION} to {API_VERSION}"
+            supported = f"{OLDEST_API_VERSION} to {API_VERSION}"
         raise PluginError(
-            f"the driver {driver.name!r} is written for plugin API {version}, this kvtierd has {known}"
+            f"the driver {driver.name!r} is written for plugin API {version}, this kvtierd has {supported}"
         )
 
 

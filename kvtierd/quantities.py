@@ -117,7 +117,7 @@ def parse_cpu_list(text: str) -> tuple[int, ...]:
     Raises:
         ValueError: it is malformed or empty, or names a CPU beyond 8191 (the most that Linux can have).
     """
-    found: set[int] = set()
+    cpus: set[int] = set()
     for part in text.split(","):
         match = _CPU_RANGE.fullmatch(part.strip())
         if match is None:
@@ -126,8 +126,8 @@ def parse_cpu_list(text: str) -> tuple[int, ...]:
         last = int(match[2] or match[1])
         if last < first or last > _LAST_CPU:
             raise ValueError(f"{part.strip()!r} is not a range of CPUs")
-        found.update(range(first, last + 1))
-    return tuple(sorted(found))
+        cpus.update(range(first, last + 1))
+    return tuple(sorted(cpus))
 
 
 def format_cpu_list(cpus: Iterable[int]) -> str:

@@ -82,7 +82,7 @@ def _driver(view: HostView, problems: list[str]) -> tuple[str | None, dict[str, 
 
 def _cann(view: HostView, driver_home: str | None, problems: list[str]) -> tuple[str | None, str | None]:
     machine = view.machine
-    found: list[tuple[tuple[int, ...], int, str, str | None]] = []
+    toolkits: list[tuple[tuple[int, ...], int, str, str | None]] = []
     foreign: list[str] = []
     for rank, home in enumerate(_cann_candidates(view, driver_home)):
         text = view.text(f"{home}/{machine}-linux/{_TOOLKIT_INFO}")
@@ -95,8 +95,8 @@ def _cann(view: HostView, driver_home: str | None, problems: list[str]) -> tuple
             continue
         info = parse_info(text)
         version = info.get("version") or _version_in(info.get("path", "")) or _version_in(home)
-        found.append((_version_key(version), -rank, home, version))
-    if not found:
+        toolkits.append((_version_key(version), -rank, home, version))
+    if not toolkits:
         if foreign:
             problems.append(f"CANN is for another machine type: {foreign[0]}, but this host is {machine}")
         elif driver_home is not None:
@@ -105,7 +105,7 @@ def _cann(view: HostView, driver_home: str | None, problems: list[str]) -> tuple
                 "ascend-toolkit/latest has one"
             )
         return None, None
-    _, _, home, version = max(found)
+    _, _, home, version = max(toolkits)
     if version is None:
         problems.append(f"the version of CANN in {home} is unknown: its {_TOOLKIT_INFO} has an empty version")
     return home, version

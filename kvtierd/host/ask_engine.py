@@ -31,14 +31,14 @@ def accepted_by(action: argparse.Action) -> list[str]:
     kind: Any = action.type
     if kind is None or action.choices is not None:
         return ["word"]
-    found = []
+    forms = []
     for form, text in SAMPLES.items():
         try:
             kind(text)
         except BaseException:
             continue
-        found.append(form)
-    return found or ["word"]
+        forms.append(form)
+    return forms or ["word"]
 
 
 def describe_option(action: argparse.Action, names: list[str], deprecated: bool) -> dict[str, Any]:
@@ -71,7 +71,7 @@ def parser_of(parser: argparse.ArgumentParser, words: list[str]) -> argparse.Arg
 
 def options_of(start: list[str]) -> list[dict[str, Any]]:
     """Runs the program up to its argument parsing and returns its options."""
-    found: list[dict[str, Any]] = []
+    options: list[dict[str, Any]] = []
 
     class ReachedError(BaseException):
         pass
@@ -84,7 +84,7 @@ def options_of(start: list[str]) -> list[dict[str, Any]]:
         old = getattr(parser, "_deprecated", ())
         for action in {id(a): a for a in parser._option_string_actions.values()}.values():
             is_old = action in old or bool(getattr(action, "deprecated", False))
-            found.append(describe_option(action, names[id(action)], is_old))
+            options.append(describe_option(action, names[id(action)], is_old))
         raise ReachedError
 
     setattr(argparse.ArgumentParser, "parse_known_args", caught)  # noqa: B010 - mypy refuses the plain way
@@ -97,7 +97,7 @@ def options_of(start: list[str]) -> list[dict[str, Any]]:
             runpy.run_path(start[0], run_name="__main__")
     except ReachedError:
         pass
-    return found
+    return options
 
 
 def files_of(path: str) -> Iterator[str]:
@@ -149,26 +149,30 @@ def forbids_others(node: ast.AST) -> bool:
 
 def lookup_keys(node: ast.AST) -> list[Any]:
     """The constants in this AST node that are, or may later be, used as dictionary keys."""
-    found: list[ast.AST] = []
+    candidates: list[ast.AST] = []
     if isinstance(node, ast.Call) and getattr(node.func, "attr", "").startswith(("get", "pop")):
-        found = list(node.args[:1])
+        candidates = list(node.args[:1])
     elif isinstance(node, ast.Subscript):
-        found = [node.slice]
+        candidates = [node.slice]
     elif isinstance(node, ast.Compare) and isinstance(node.ops[0], (ast.In, ast.NotIn)):
-        found = [node.left]
+        candidates = [node.left]
     elif isinstance(node, ast.Assign):
-        found = [node.value]
+        candidates = [node.value]
     elif isinstance(node, (ast.Set, ast.Tuple, ast.List)):
-        found = list(node.elts)
-    return [getattr(one, "value", None) for one in found if isinstance(one, ast.Constant)]
+        candidates = list(node.elts)
+    return [
+        getattr(candidate, "value", None) for candidate in candidates if isinstance(candidate, ast.Constant)
+    ]
 
 
 def raise_message(statement: ast.stmt) -> str:
     """The message of a ``raise``; "" for any other statement."""
     if not isinstance(statement, ast.Raise):
         return ""
-    found = (getattr(node, "value", None) for node in ast.walk(statement) if isinstance(node, ast.Constant))
-    return " ".join(text for text in found if isinstance(text, str))
+    constants = (
+        getattr(node, "value", None) for node in ast.walk(statement) if isinstance(node, ast.Constant)
+    )
+    return " ".join(text for text in constants if isinstance(text, str))
 
 
 def main() -> None:

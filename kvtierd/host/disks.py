@@ -30,23 +30,23 @@ async def inspect_disk(view: HostView, name: str, state_dir: str) -> Disk:
     disk = describe(view, name)
     if disk.path is None:
         return disk
-    found: dict[str, object] = {}
+    fields: dict[str, object] = {}
     try:
-        found["ours"] = disk.identity in DiskLedger(state_dir).read()
+        fields["ours"] = disk.identity in DiskLedger(state_dir).read()
         async with asyncio.timeout(INSPECT_SECONDS):
             if view.live and not disk.used_by and await asyncio.to_thread(_is_claimed, disk.path):
-                found["used_by"] = ("opened exclusively, or mounted in a container",)
+                fields["used_by"] = ("opened exclusively, or mounted in a container",)
             holds = await _signatures(view, disk.path)
             for part in partitions(view, disk.path):
                 inside = await _signatures(view, part) if view.exists(part) else []
                 holds.append(f"partition {part}" + (f" with {' and '.join(inside)}" if inside else ""))
-            found["holds"] = tuple(holds)
+            fields["holds"] = tuple(holds)
     except TimeoutError:
-        found["problem"] = f"no answer within {INSPECT_SECONDS:.0f} s"
+        fields["problem"] = f"no answer within {INSPECT_SECONDS:.0f} s"
     except (OSError, StateError) as error:
-        found["problem"] = error.message_with_reason() if isinstance(error, StateError) else str(error)
-        found["needs_root"] = os.geteuid() != 0
-    return disk.model_copy(update=found)
+        fields["problem"] = error.message_with_reason() if isinstance(error, StateError) else str(error)
+        fields["needs_root"] = os.geteuid() != 0
+    return disk.model_copy(update=fields)
 
 
 def describe(view: HostView, name: str) -> Disk:
@@ -113,15 +113,15 @@ def openers(view: HostView, path: str) -> list[str]:
         return []
     related = (sysfs, _whole(view, sysfs), *(f"{sysfs}/{name}" for name in _partition_names(view, sysfs)))
     numbers = {view.text(f"{device}/dev") for device in related}
-    found = set()
+    descriptions = set()
     for pid in filter(str.isdecimal, view.names("/proc")):
         for descriptor in view.names(f"/proc/{pid}/fd"):
             link = Path(f"/proc/{pid}/fd/{descriptor}")
             with contextlib.suppress(OSError):
                 # Other files are not looked at: they may be on a dead mount.
                 if "dev" in link.readlink().parts and _device_number(link) in numbers:
-                    found.add(f"opened by {view.text(f'/proc/{pid}/comm')} (pid {pid})")
-    return sorted(found)
+                    descriptions.add(f"opened by {view.text(f'/proc/{pid}/comm')} (pid {pid})")
+    return sorted(descriptions)
 
 
 def system_program(view: HostView, name: str) -> str:
@@ -224,11 +224,11 @@ async def _signatures(view: HostView, path: str) -> list[str]:
     if not result.ok:
         raise OSError(result.describe())
     try:
-        found = json.loads(result.stdout)["signatures"] if result.stdout.strip() else []
+        signatures = json.loads(result.stdout)["signatures"] if result.stdout.strip() else []
         kinds = {"filesystem": "file system", "partition-table": "partition table"}
         texts = (
             f"{s['type']} {kinds.get(s['usage'], 'signature')}" + (f" {s['label']!r}" if s["label"] else "")
-            for s in found
+            for s in signatures
         )
         return list(dict.fromkeys(texts))
     except (ValueError, KeyError, TypeError):

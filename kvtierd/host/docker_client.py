@@ -116,29 +116,29 @@ class DockerClient:
     def container(self, name: str) -> ContainerState | None:
         """The container with this name or id; ``None`` if there is none."""
         try:
-            found = self.inspect("container", name)
+            details = self.inspect("container", name)
         except HostError as error:
             if error.stable_code == "docker.no-container":
                 return None
             raise
-        state = found["State"]
+        state = details["State"]
         return ContainerState(
-            id=found["Id"],
+            id=details["Id"],
             pid=state["Pid"] if state["Running"] else 0,
             status=state["Status"],
             exit_code=state["ExitCode"],
             error=state.get("Error", ""),
             out_of_memory=state.get("OOMKilled", False),
-            owner=(found["Config"].get("Labels") or {}).get(OWNER_LABEL),
-            hosts_file=found.get("HostsPath", ""),
-            host_config=found["HostConfig"],
+            owner=(details["Config"].get("Labels") or {}).get(OWNER_LABEL),
+            hosts_file=details.get("HostsPath", ""),
+            host_config=details["HostConfig"],
         )
 
     def image(self, name: str) -> tuple[str, dict[str, str]]:
         """The id and the environment of an image that is on this host."""
-        found = self.inspect("image", name)
-        entries = (entry.partition("=") for entry in (found.get("Config") or {}).get("Env") or ())
-        return found["Id"], {variable: value for variable, _, value in entries}
+        details = self.inspect("image", name)
+        entries = (entry.partition("=") for entry in (details.get("Config") or {}).get("Env") or ())
+        return details["Id"], {variable: value for variable, _, value in entries}
 
     def remove(self, container_id: str) -> None:
         """Kills and removes a container with its anonymous volumes. It is gone afterwards."""
@@ -152,21 +152,23 @@ class DockerClient:
         """All that docker says of a container or image."""
         output = self.call(kind, "inspect", name).stdout
         try:
-            found: dict[str, Any] = json.loads(output)[0]
+            details: dict[str, Any] = json.loads(output)[0]
         except (ValueError, LookupError):
             raise HostError(
                 f"{self.program} {kind} inspect does not answer as docker does",
                 hint="Name docker or podman in [node] container_client.",
                 code="docker.failed",
             ) from None
-        return found
+        return details
 
     def _error(self, arguments: Sequence[str], result: subprocess.CompletedProcess[str]) -> HostError:
         lines = [line for line in result.stderr.splitlines() if line.strip() and "--help'" not in line]
-        said = lines[-1][:500] if lines else f"exit {result.returncode}"
-        own_words = f"{self.program} {arguments[0]} failed: {said}"
+        last_line = lines[-1][:500] if lines else f"exit {result.returncode}"
+        default_message = f"{self.program} {arguments[0]} failed: {last_line}"
         names = {"who": self._who, "client": self.program, "last": arguments[-1]}
         for pattern, code, message, hint in _COMPLAINTS:
             if re.search(pattern, result.stderr, re.IGNORECASE):
-                return HostError(message.format(**names) or own_words, hint=hint.format(**names), code=code)
-        return HostError(own_words, code="docker.failed")
+                return HostError(
+                    message.format(**names) or default_message, hint=hint.format(**names), code=code
+                )
+        return HostError(default_message, code="docker.failed")

@@ -60,27 +60,31 @@ async def ask_engines(
     A frequent caller passes the same ``failed`` each time, so that failed queries are not retried at once.
     """
     failed = {} if failed is None else failed
-    file, known = earlier_answers(cache, ENGINE_PROFILES)
-    keys = [await asyncio.to_thread(_key, one) for one in installations]
+    file, cached = earlier_answers(cache, ENGINE_PROFILES)
+    keys = [await asyncio.to_thread(_key, installation) for installation in installations]
     now = time.monotonic()
-    found = {key: answer for key, (at, answer) in failed.items() if now - at < ASK_AGAIN_SECONDS}
-    asked = {
-        key: one
-        for key, one in zip(keys, installations, strict=True)
-        if key not in known and key not in found and not one.unreachable
+    uncached = {key: answer for key, (at, answer) in failed.items() if now - at < ASK_AGAIN_SECONDS}
+    to_ask = {
+        key: installation
+        for key, installation in zip(keys, installations, strict=True)
+        if key not in cached and key not in uncached and not installation.unreachable
     }
-    answers = await asyncio.gather(*(_ask(one, seconds) for one in asked.values()))
-    found |= dict(zip(asked, answers, strict=True))
-    failed |= {key: (time.monotonic(), found[key]) for key in asked if "problem" in found[key]}
-    if new := {key: answer for key, answer in found.items() if "problem" not in answer}:
+    answers = await asyncio.gather(*(_ask(installation, seconds) for installation in to_ask.values()))
+    uncached |= dict(zip(to_ask, answers, strict=True))
+    failed |= {key: (time.monotonic(), uncached[key]) for key in to_ask if "problem" in uncached[key]}
+    if new := {key: answer for key, answer in uncached.items() if "problem" not in answer}:
         with contextlib.suppress(KvtierError):  # disk full: queried again next time
-            await asyncio.to_thread(file.write, dict([*known.items(), *new.items()][-MAX_CACHED:]))
+            await asyncio.to_thread(file.write, dict([*cached.items(), *new.items()][-MAX_CACHED:]))
     return tuple(
         EngineProfile.from_stored(
-            (known.get(key) or found.get(key) or {"problem": "its image cannot be run"})
-            | {"package": one.package, "version": one.version, "place": one.image or one.python}
+            (cached.get(key) or uncached.get(key) or {"problem": "its image cannot be run"})
+            | {
+                "package": installation.package,
+                "version": installation.version,
+                "place": installation.image or installation.python,
+            }
         )
-        for key, one in zip(keys, installations, strict=True)
+        for key, installation in zip(keys, installations, strict=True)
     )
 
 

@@ -95,20 +95,20 @@ class Asker:
         units += self.settings.engine
         starts = [(start_environment(self.settings, u, None), u) for u in units]
         places = {json.dumps(start.key): (start, unit) for start, unit in starts}
-        own, known = earlier_answers(cache, ENVIRONMENTS)
+        cache_file, cached = earlier_answers(cache, ENVIRONMENTS)
 
         new: dict[str, Any] = {}
 
         async def ask(key: str, start: StartEnvironment, unit: UnitSettings) -> StartEnvironment:
-            stamp, last = _last_answer(known.get(key))
+            stamp, last = _last_answer(cached.get(key))
             try:
                 if not start.image:
                     start = await asyncio.to_thread(self._on_host, start)
                     start = await self._with_host_cann(start, unit, seconds)
                 else:
                     docker = self.toolchain.docker or "docker"
-                    found = await asyncio.to_thread(image_id, start.image, docker, unit.user)
-                    start = start.model_copy(update={"image_id": found})
+                    current_image_id = await asyncio.to_thread(image_id, start.image, docker, unit.user)
+                    start = start.model_copy(update={"image_id": current_image_id})
                     earlier, stamp = stamp, await asyncio.to_thread(_stamp, start, packages)
                     if last is not None and earlier == stamp:
                         return last
@@ -116,15 +116,15 @@ class Asker:
             except HostError as error:
                 return (last or start).model_copy(update={"problem": error.message})
             entry = {"stamp": stamp, "answer": start.model_dump(mode="json")}
-            if entry != known.get(key) and (start.image or start.cann_env):
+            if entry != cached.get(key) and (start.image or start.cann_env):
                 new[key] = entry
             return start
 
         answers = await asyncio.gather(*(ask(key, *place) for key, place in places.items()))
         if new:
-            kept = sorted((known | new).items(), key=lambda item: item[0] in places)[-MAX_CACHED:]
+            to_store = sorted((cached | new).items(), key=lambda item: item[0] in places)[-MAX_CACHED:]
             with contextlib.suppress(KvtierError):  # disk full: asked again next time
-                await asyncio.to_thread(own.write, dict(kept))
+                await asyncio.to_thread(cache_file.write, dict(to_store))
         return tuple(answers)
 
     def _on_host(self, start: StartEnvironment) -> StartEnvironment:
@@ -144,11 +144,11 @@ class Asker:
         # Root does not run what another user can change.
         owner = next(filter(None, map(runs_as, scripts)), None)
         run = self.runner(unit, start.env, user=str(owner.owner[0]) if owner else None)
-        found = await read_scripts(run, scripts, seconds)
-        if CANN_VARIABLE not in found:
+        cann_env = await read_scripts(run, scripts, seconds)
+        if CANN_VARIABLE not in cann_env:
             who = f" for the user {unit.user}" if unit.user else ""
             raise HostError(f"{scripts[0]} does not set {CANN_VARIABLE}{who}", code="host.cann-scripts")
-        return start.model_copy(update={"cann_env": found})
+        return start.model_copy(update={"cann_env": cann_env})
 
     async def _in_image(
         self, start: StartEnvironment, unit: UnitSettings, packages: Sequence[str], seconds: float
@@ -184,10 +184,10 @@ class Asker:
 
 def earlier_answers(cache: Path, kind: StateFormat) -> tuple[StateFile, dict[str, Any]]:
     """The caller's file of answers, and the answers in it and in the daemon's."""
-    own = StateFile(cache / kind.name, kind)
-    known: dict[str, Any] = StateFile(SERVICE_CACHE / kind.name, kind).load(as_stored, {})
-    known.update(own.load(as_stored, known))
-    return own, known
+    cache_file = StateFile(cache / kind.name, kind)
+    answers: dict[str, Any] = StateFile(SERVICE_CACHE / kind.name, kind).load(as_stored, {})
+    answers.update(cache_file.load(as_stored, answers))
+    return cache_file, answers
 
 
 def cann_scripts(cann_home: str, env: Mapping[str, str]) -> list[str]:
@@ -213,16 +213,16 @@ async def read_scripts(run: Run, scripts: Sequence[str], seconds: float) -> dict
         code = "host.no-bash" if result.code == 127 and not parts else "host.cann-scripts"
         raise HostError(f"CANN's set_env.sh cannot be read: {failure_of(result)}", code=code)
     before, after = (dict(e.split("=", 1) for e in part.split("\0") if "=" in e) for part in parts)
-    found = {}
+    variables = {}
     for name, value in after.items():
-        had = before.get(name, "")
+        old_value = before.get(name, "")
         # kvtierd joins these with what was there, and replaces any other variable.
-        there = had.split(":") if name in SEARCH_PATHS else ()
-        entries = dict.fromkeys(entry for entry in value.split(":") if entry and entry not in there)
+        old_entries = old_value.split(":") if name in SEARCH_PATHS else ()
+        entries = dict.fromkeys(entry for entry in value.split(":") if entry and entry not in old_entries)
         new = ":".join(entries) if name.endswith("PATH") else value
-        if new and value != had and name not in _OF_THE_SHELL:
-            found[name] = new
-    return found
+        if new and value != old_value and name not in _OF_THE_SHELL:
+            variables[name] = new
+    return variables
 
 
 def failure_of(result: CommandResult) -> str:

@@ -36,11 +36,11 @@ def with_alias(data: bytes, name: str, address: str | None) -> bytes:
     """
     if not _NAME.fullmatch(name) or (address is not None and not is_ip_address(address)):
         raise HostError(f"{name!r} at {address!r} cannot be a line of a hosts file", code="hosts.name")
-    kept: list[bytes] = []
+    other_lines: list[bytes] = []
     place: int | None = None
     for line in _lines(data):
         if not _has_name(line, name):
-            kept.append(line)
+            other_lines.append(line)
         elif MARK not in line:
             raise HostError(
                 f"a line of the hosts file that is not kvtierd's has the name {name}",
@@ -49,15 +49,15 @@ def with_alias(data: bytes, name: str, address: str | None) -> bytes:
                 code="hosts.foreign-line",
             )
         elif place is None:
-            place = len(kept)
+            place = len(other_lines)
     if address is None:
-        return b"".join(kept)
-    ours = f"{address}\t{name}\t".encode() + MARK + b"\n"
+        return b"".join(other_lines)
+    our_line = f"{address}\t{name}\t".encode() + MARK + b"\n"
     if place is None:
-        place = len(kept)
-    if place == len(kept) and kept and not kept[-1].endswith(b"\n"):
-        kept[-1] += b"\n"
-    return b"".join((*kept[:place], ours, *kept[place:]))
+        place = len(other_lines)
+    if place == len(other_lines) and other_lines and not other_lines[-1].endswith(b"\n"):
+        other_lines[-1] += b"\n"
+    return b"".join((*other_lines[:place], our_line, *other_lines[place:]))
 
 
 def _lines(data: bytes) -> list[bytes]:
@@ -144,11 +144,11 @@ def _replace(path: Path, before: bytes, after: bytes) -> None:
 
 def _attributes(path: Path) -> dict[str, bytes]:
     """The extended attributes, which include the SELinux label."""
-    found = {}
+    attributes = {}
     for name in os.listxattr(path):
         with contextlib.suppress(OSError):
-            found[name] = os.getxattr(path, name)
-    return found
+            attributes[name] = os.getxattr(path, name)
+    return attributes
 
 
 def _write_in_place(path: Path, before: bytes, after: bytes) -> None:

@@ -99,8 +99,8 @@ class Hugepages:
                 if entry.key not in wanted:
                     self._release_pool(entry)
             for (size, node), pages in wanted.items():
-                own = None if own_use_pages is None else own_use_pages.get(node, 0)
-                reports.append(self._reserve_pool(size, node, pages, own, deadline))
+                own_use = None if own_use_pages is None else own_use_pages.get(node, 0)
+                reports.append(self._reserve_pool(size, node, pages, own_use, deadline))
         return ReserveReport(
             page_size_bytes=plan.page_size_bytes, pools=tuple(reports), seconds=self._clock() - started
         )
@@ -113,13 +113,13 @@ class Hugepages:
         Raises:
             HugepageError, StateError: as ``reserve``.
         """
-        given = kept = 0
+        released_bytes = in_use_bytes = 0
         with self._ledger.locked():
             for entry in self._ledger.entries():
-                pool_given, pool_kept = self._release_pool(entry)
-                given += pool_given * entry.page_size_bytes
-                kept += pool_kept * entry.page_size_bytes
-        return ReleaseReport(given_back_bytes=given, still_in_use_bytes=kept)
+                released_pages, in_use_pages = self._release_pool(entry)
+                released_bytes += released_pages * entry.page_size_bytes
+                in_use_bytes += in_use_pages * entry.page_size_bytes
+        return ReleaseReport(given_back_bytes=released_bytes, still_in_use_bytes=in_use_bytes)
 
     def raised(self) -> tuple[LedgerEntry, ...]:
         """The ledger's entries, reconciled with the kernel's counts. Changes nothing.
@@ -138,15 +138,15 @@ class Hugepages:
         Raises:
             HugepageError, StateError: as ``reserve``.
         """
-        own = 0
+        pages = 0
         with self._ledger.locked():
             for entry in self._ledger.entries():
                 if entry.page_size_bytes == page_size_bytes:
                     counts = self._files.read(*entry.key)
                     settled = settle(entry, counts.persistent)
                     in_use = max(0, counts.committed - settled.others_pages)
-                    own += max(settled.raised_pages, min(settled.asked_pages, in_use))
-        return own
+                    pages += max(settled.raised_pages, min(settled.asked_pages, in_use))
+        return pages
 
     def _reserve_pool(
         self, size: int, node: int | None, pages: int, own_use: int | None, deadline: float
@@ -167,18 +167,18 @@ class Hugepages:
         others = _others(entry, counts, own_use)
         # A smaller plan: the difference to the last plan goes back, as far as it is ours and not in use. What cannot
         # go back yet stays in asked_pages, so that the next call tries again.
-        excess = min(entry.raised_pages, max(0, entry.asked_pages - pages))
-        floor = max(counts.committed, others + pages, counts.persistent - excess)
-        kept = max(0, excess - max(0, counts.persistent - floor))
+        excess_pages = min(entry.raised_pages, max(0, entry.asked_pages - pages))
+        floor_pages = max(counts.committed, others + pages, counts.persistent - excess_pages)
+        unreleased_pages = max(0, excess_pages - max(0, counts.persistent - floor_pages))
         entry = entry.model_copy(
             update={
-                "asked_pages": pages + kept,
+                "asked_pages": pages + unreleased_pages,
                 "others_pages": entry.others_pages if own_use is None else others,
             }
         )
         reason = ""
-        if floor < counts.persistent:
-            entry = self._change(entry, counts.persistent, floor)
+        if floor_pages < counts.persistent:
+            entry = self._change(entry, counts.persistent, floor_pages)
         elif others + pages > counts.total:
             entry, reason = self._grow(entry, others + pages, deadline)
         if entry != self._ledger.get(size, node):

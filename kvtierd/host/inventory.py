@@ -234,8 +234,8 @@ async def _inspect_disk(view: HostView, name: str, state_dir: str) -> Disk:
 
 
 def _run_packages(view: HostView, homes: Sequence[str]) -> tuple[MemcacheInstall, ...]:
-    found = (probe_run_package(view, home) for home in dict.fromkeys(homes))
-    return tuple(install for install in found if install is not None)
+    installs = (probe_run_package(view, home) for home in dict.fromkeys(homes))
+    return tuple(install for install in installs if install is not None)
 
 
 async def _read(what: str, read: Callable[[], T], default: T, problems: list[str]) -> T:

@@ -20,7 +20,7 @@ def connections_to(pid: int, targets: Iterable[Address]) -> frozenset[Address] |
         family = [process, *process.children(recursive=True)]
     except psutil.NoSuchProcess:
         return frozenset()
-    found: set[Address] = set()
+    remote_addresses: set[Address] = set()
     hidden = False
     for member in family:
         try:
@@ -30,10 +30,10 @@ def connections_to(pid: int, targets: Iterable[Address]) -> frozenset[Address] |
         except psutil.AccessDenied:
             hidden = True
             continue
-        found |= {
+        remote_addresses |= {
             (c.raddr.ip.removeprefix("::ffff:"), c.raddr.port)
             for c in connections
             if c.status == psutil.CONN_ESTABLISHED
         }
-    seen = frozenset(found & wanted)
-    return None if hidden and seen != wanted else seen
+    connected = frozenset(remote_addresses & wanted)
+    return None if hidden and connected != wanted else connected

@@ -39,7 +39,7 @@ def prepare_tls(
     """
     directory = Path(tls.directory)
     libraries = directory / OPENSSL
-    found = find_openssl((tls.openssl,) if tls.openssl else (directories or _system_directories()))
+    openssl_files = find_openssl((tls.openssl,) if tls.openssl else (directories or _system_directories()))
     mode = 0o700 if owner is None else 0o755
     make_directory(str(directory), mode=mode)
     if libraries.is_symlink():
@@ -47,7 +47,9 @@ def prepare_tls(
     make_directory(str(libraries), mode=mode)
     # In this order: the key comes last, so that a certificate without its key is seen for the shortest time.
     copies = [(Path(tls.ca), directory / CA, 0o400), (Path(tls.cert), directory / CERT, 0o400)]
-    copies += [(source, libraries / name, 0o500) for name, source in zip(LIBRARIES, found, strict=True)]
+    copies += [
+        (source, libraries / name, 0o500) for name, source in zip(LIBRARIES, openssl_files, strict=True)
+    ]
     copies.append((Path(tls.key), directory / KEY, 0o400))
     return [str(target) for source, target, mode in copies if _copy(source, target, mode, owner)]
 

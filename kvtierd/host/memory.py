@@ -111,8 +111,12 @@ def _hugetlb_limits(view: HostView, size_bytes: int) -> list[tuple[int, str]]:
         size_name = f"{size_bytes // MIB}MB"
     else:
         size_name = f"{size_bytes // KIB}KB"
-    own = re.findall(r"(?m)^\d+:(?:hugetlb)?:(/.*)$", view.text("/proc/self/cgroup") or "")
-    groups = {group for path in map(PurePosixPath, (_UNITS_CGROUP, *own)) for group in (path, *path.parents)}
+    process_cgroups = re.findall(r"(?m)^\d+:(?:hugetlb)?:(/.*)$", view.text("/proc/self/cgroup") or "")
+    groups = {
+        group
+        for path in map(PurePosixPath, (_UNITS_CGROUP, *process_cgroups))
+        for group in (path, *path.parents)
+    }
     files = (
         str(PurePosixPath(mount, *group.parts[1:], f"hugetlb.{size_name}.{kind}{name}"))
         for mount, name in (("/sys/fs/cgroup", "max"), ("/sys/fs/cgroup/hugetlb", "limit_in_bytes"))

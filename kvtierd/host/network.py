@@ -61,7 +61,7 @@ def read_ports(view: HostView) -> tuple[PortOwner, ...]:
             for address, port in sorted(sockets, key=lambda item: (item[1], item[0]))
         )
     # Not psutil.net_connections: it makes objects for every connection of the host, and that memory stays resident.
-    listeners = {one.inode: (one.port, one.address) for one in listeners_on(ALL_PORTS)}
+    listeners = {listener.inode: (listener.port, listener.address) for listener in listeners_on(ALL_PORTS)}
     owners: dict[tuple[int, str], int | None] = dict.fromkeys(listeners.values())
     # Forked servers share a socket; the lowest pid is the one that opened it.
     for pid in sorted(psutil.pids(), reverse=True):
@@ -74,7 +74,7 @@ def read_ports(view: HostView) -> tuple[PortOwner, ...]:
 
 def still_listening(owners: Iterable[PortOwner]) -> tuple[PortOwner, ...]:
     """Those of an earlier ``read_ports`` of this host whose socket and process still exist."""
-    listening = {(one.port, one.address) for one in listeners_on(ALL_PORTS)}
+    listening = {(listener.port, listener.address) for listener in listeners_on(ALL_PORTS)}
     return tuple(
         owner
         for owner in owners

@@ -77,13 +77,13 @@ def parse_info(text: str) -> NpuReport:
             version = match[1]
             continue
         names = [_header_names(cell) for cell in cells]
-        known = {name for cell in names for name in cell if name in _HEADER_WORDS}
-        if known >= {"npu", "health"} or known >= {"npuid", "health"}:
+        header_words = {name for cell in names for name in cell if name in _HEADER_WORDS}
+        if header_words >= {"npu", "health"} or header_words >= {"npuid", "health"}:
             table = "npu"
             headers = [names]
             in_header = True
             position = 0
-        elif "processid" in known:
+        elif "processid" in header_words:
             table = "process"
             headers = [names]
             in_header = True
@@ -136,8 +136,8 @@ def parse_mapping(text: str) -> tuple[ChipMapping, ...]:
 
 def parse_list(text: str) -> tuple[int, ...]:
     """``npu-smi info -l``: the card numbers, in the order printed. The last resort: it has nothing else."""
-    found = re.findall(r"^\s*NPU ID\s*:\s*(\d{1,6})\s*$", text, flags=re.MULTILINE)
-    return tuple(dict.fromkeys(int(card) for card in found[:MAX_NPUS]))
+    cards = re.findall(r"^\s*NPU ID\s*:\s*(\d{1,6})\s*$", text, flags=re.MULTILINE)
+    return tuple(dict.fromkeys(int(card) for card in cards[:MAX_NPUS]))
 
 
 def apply_mapping(npus: Iterable[Npu], mapping: Iterable[ChipMapping]) -> tuple[Npu, ...]:

@@ -76,7 +76,7 @@ async def run_outside(
         *((f"User={account.owner[0]}", f"Group={account.owner[1]}") if account else ()),
         *properties,
     ]
-    options = ["--quiet", "--pipe", "--wait", "--collect", *(f"--property={one}" for one in settings)]
+    options = ["--quiet", "--pipe", "--wait", "--collect", *(f"--property={setting}" for setting in settings)]
     # Every user can read a service's Environment=, so systemd takes the variables from a file that only root can open.
     with os.fdopen(memory_file("environment"), "w", encoding="utf-8", errors="surrogateescape") as file:
         if env is None:

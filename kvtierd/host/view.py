@@ -180,9 +180,9 @@ class _Collector(asyncio.SubprocessProtocol):
         self.finished = asyncio.Event()
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
-        kept = self._data[fd]
-        free_bytes = OUTPUT_LIMIT_BYTES - len(kept)
-        kept += data[:free_bytes]
+        buffer = self._data[fd]
+        free_bytes = OUTPUT_LIMIT_BYTES - len(buffer)
+        buffer += data[:free_bytes]
         if len(data) > free_bytes:
             self.full = True
             self.finished.set()

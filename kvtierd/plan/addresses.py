@@ -160,16 +160,18 @@ def canonical_host(host: str) -> str:
 def engine_hosts(settings: Settings) -> dict[str, set[str]]:
     """For each node but the witnesses, the addresses at which the settings allow its engines."""
     further = settings.gateway.engine_addresses if settings.gateway else {}
-    found = {}
+    hosts_by_node = {}
     for peer in settings.cluster.nodes:
-        named = {engine.host for engine in settings.engine if peer.name in engine.nodes}
+        configured_hosts = {engine.host for engine in settings.engine if peer.name in engine.nodes}
         # Another host's loopback or wildcard would be this host's.
-        named = {host for host in named if not is_loopback(host) and host not in WILDCARDS}
+        configured_hosts = {
+            host for host in configured_hosts if not is_loopback(host) and host not in WILDCARDS
+        }
         same_host = {LOOPBACK} if is_loopback(peer.address) else set()
-        found[peer.name] = set(
-            map(canonical_host, {peer.address, *named, *same_host, *further.get(peer.name, ())})
+        hosts_by_node[peer.name] = set(
+            map(canonical_host, {peer.address, *configured_hosts, *same_host, *further.get(peer.name, ())})
         )
-    return found
+    return hosts_by_node
 
 
 def node_address(cluster: ClusterSettings, node: str) -> str:

@@ -124,21 +124,23 @@ def check_holders(
         devices: Dies of this node; ``None``: any number, as in emulation.
         remarks: Where the notes go.
     """
-    kept = []
+    fitting_holders = []
     for holder in holders:
         why = ""
-        fits = align_down(min(holder.dram_bytes, pool.ceilings.rank_bytes), pool.alignment_bytes or 1)
+        fitting_bytes = align_down(
+            min(holder.dram_bytes, pool.ceilings.rank_bytes), pool.alignment_bytes or 1
+        )
         if pool.placement != "standalone":
             why = "the engines hold the pool here"
         elif devices is not None and added_die(pool, holder) >= devices:
             why = f"it needs a die of its own, and this node has {devices}"
-        elif fits == 0:
+        elif fitting_bytes == 0:
             why = f"{format_size(holder.dram_bytes)} is less than one alignment unit"
         if why:
             remarks.note("pool.added-left-out", f"the added pool holder {holder.name} is left out: {why}")
             continue
-        kept.append(holder.model_copy(update={"dram_bytes": fits}))
-    return tuple(kept)
+        fitting_holders.append(holder.model_copy(update={"dram_bytes": fitting_bytes}))
+    return tuple(fitting_holders)
 
 
 def engine_shares(

@@ -35,14 +35,14 @@ def check_devices(
     if duplicates:
         users = ", ".join(e.name for e in engines if duplicates[0] in e.devices)
         remarks.refuse("engine.device-shared", f"device {duplicates[0]} is given to several engines: {users}")
-    known = {npu.device for npu in inventory.npus}
-    absent = sorted(set(devices) - known)
+    present = {npu.device for npu in inventory.npus}
+    absent = sorted(set(devices) - present)
     if absent and not emulated:
         remarks.refuse(
             "engine.no-device",
-            f"device {absent[0]} does not exist on this host (it has {_span(known)})",
+            f"device {absent[0]} does not exist on this host (it has {_span(present)})",
             "correct the engine's devices"
-            if known
+            if present
             else "run npu-smi info and kvtierctl doctor --only ascend",
         )
 
@@ -78,9 +78,15 @@ def with_card_remarks(
 
 def accept_known_collisions(plan: NodePlan, in_force: NodePlan | None, npus: Sequence[Npu]) -> NodePlan:
     """Only notes a collision that the plan in force has too: a refusal would keep that node from every other change."""
-    known = [one for one in _collisions(in_force.units if in_force else (), npus) if one in plan.refusals]
-    notes = (Note(code=one.code, message=f"{one.message}; {one.hint}") for one in known)
-    refusals = tuple(one for one in plan.refusals if one not in known)
+    old_collisions = [
+        refusal
+        for refusal in _collisions(in_force.units if in_force else (), npus)
+        if refusal in plan.refusals
+    ]
+    notes = (
+        Note(code=refusal.code, message=f"{refusal.message}; {refusal.hint}") for refusal in old_collisions
+    )
+    refusals = tuple(refusal for refusal in plan.refusals if refusal not in old_collisions)
     return plan.model_copy(update={"notes": (*plan.notes, *notes), "refusals": refusals})
 
 

@@ -35,11 +35,11 @@ def _without_peers(text: str) -> str:
 
 def _without_hot_keys(text: str, version: str) -> str:
     """Keys that a running MetaService reloads are no reason to restart it."""
-    known = resolve_version(version)
+    release = resolve_version(version)
     return "".join(
         line
         for line in text.splitlines(keepends=True)
-        if not ((key := find_key("meta", line.partition("=")[0].strip())) and key.hot_in("meta", known))
+        if not ((key := find_key("meta", line.partition("=")[0].strip())) and key.hot_in("meta", release))
     )
 
 

@@ -51,31 +51,33 @@ def failover_method(version: str, kind: ClientKind, *, alias: bool) -> FailoverM
         kind: The kind of client.
         alias: Whether a line in /etc/hosts is allowed.
     """
-    known = _known_version(version)
-    if known is None:
+    release = _known_version(version)
+    if release is None:
         return FailoverMethod(
             means="restart",
             why=f"MemCache {version or 'of an unknown version'} is not known to follow a change",
         )
-    rewritten = f"MemCache {known} takes new addresses from its file while it runs"
+    rewritten = f"MemCache {release} takes new addresses from its file while it runs"
     if kind == "pool":
         # A holder has its own conf file, so /etc/hosts is not needed.
-        if known >= CONF_SINCE:
+        if release >= CONF_SINCE:
             return FailoverMethod(means="conf", why=f"{rewritten}, and a pool holder is a full client")
-        return FailoverMethod(means="restart", why=f"MemCache {known} reads its file once, at the start")
-    if alias and known >= NAMES_SINCE:
+        return FailoverMethod(means="restart", why=f"MemCache {release} reads its file once, at the start")
+    if alias and release >= NAMES_SINCE:
         return FailoverMethod(
             means="alias",
-            why=f"MemCache {known} looks the name up again when it reconnects, whatever the client",
+            why=f"MemCache {release} looks the name up again when it reconnects, whatever the client",
         )
-    no_name = f"MemCache {known} looks a name up once" if known < NAMES_SINCE else "[meta] host_alias is off"
-    if kind == "full" and known >= CONF_SINCE:
+    no_name = (
+        f"MemCache {release} looks a name up once" if release < NAMES_SINCE else "[meta] host_alias is off"
+    )
+    if kind == "full" and release >= CONF_SINCE:
         return FailoverMethod(
             means="conf", why=f"{rewritten}, and all clients of this engine are full ones; {no_name}"
         )
-    if known < CONF_SINCE:
+    if release < CONF_SINCE:
         return FailoverMethod(
-            means="restart", why=f"MemCache {known} reads its file once, at the start; {no_name}"
+            means="restart", why=f"MemCache {release} reads its file once, at the start; {no_name}"
         )
     return FailoverMethod(
         means="restart",
@@ -86,8 +88,8 @@ def failover_method(version: str, kind: ClientKind, *, alias: bool) -> FailoverM
 
 def resolves_names_again(version: str) -> bool:
     """Whether clients of this release look a host name up again when they reconnect."""
-    known = _known_version(version)
-    return known is not None and known >= NAMES_SINCE
+    release = _known_version(version)
+    return release is not None and release >= NAMES_SINCE
 
 
 def _known_version(version: str) -> MmcVersion | None:

@@ -99,17 +99,17 @@ def docker_argv(
     optional += [f"{path}:{path}:ro" for path in paths if paths.keys().isdisjoint(path.parents)]
     if workdir:
         optional.append(f"{workdir}.memfabric:{MEMFABRIC_LOGS}")
-    theirs = {option for option, _ in _by_option(operator_options(settings))}
-    own = ["--name", name, "--stop-seconds", f"{stop_seconds:g}"]
+    set_by_operator = {option for option, _ in _by_option(operator_options(settings))}
+    wrapper_args = ["--name", name, "--stop-seconds", f"{stop_seconds:g}"]
     if cards and isinstance(settings, EngineSettings) and "LD_PRELOAD" not in env:
-        own += ["--preload-of", "bash"]
+        wrapper_args += ["--preload-of", "bash"]
     # As process 1 a program ignores SIGTERM until it has a handler. The timeout is for a stop by docker's daemon.
     options = ["--name", name, "--init", f"--stop-timeout={int(stop_seconds)}"]
     if shm_size and settings.ipc != "host":  # podman refuses a size for the host's /dev/shm
         options.append(f"--shm-size={shm_size}")
-    if theirs.isdisjoint({"--net", "--network"}):
+    if set_by_operator.isdisjoint({"--net", "--network"}):
         options.append("--net=host")
-    if "--log-driver" not in theirs:
+    if "--log-driver" not in set_by_operator:
         options += ["--log-driver=json-file", "--log-opt=max-size=10m", "--log-opt=max-file=2"]
     if stop_signal != "SIGTERM":
         options.append(f"--stop-signal={stop_signal}")
@@ -126,7 +126,7 @@ def docker_argv(
     if resources.memory_max_bytes is not None:
         options.append(f"--memory={resources.memory_max_bytes}b")
     last = (*_env_options(env), *operator_options(settings), "--", settings.image or "", *command)
-    return (*_wrapped(toolchain, own, options, volumes, optional), *last)
+    return (*_wrapped(toolchain, wrapper_args, options, volumes, optional), *last)
 
 
 def query_argv(
@@ -142,7 +142,7 @@ def query_argv(
 
     The container has no network and no cards, and is killed after ``deadline_seconds``. Run it with ``client_env``.
     """
-    own = ["--stop-seconds", "0", "--deadline-seconds", f"{deadline_seconds:g}"]
+    wrapper_args = ["--stop-seconds", "0", "--deadline-seconds", f"{deadline_seconds:g}"]
     options = ["--rm", "--init", "--net=none", *_env_options(env)]
     options += [
         word
@@ -151,20 +151,22 @@ def query_argv(
         for word in words
     ]
     options.append("--env=ASCEND_VISIBLE_DEVICES=")  # Ascend's container runtime would hand out these cards
-    wrapped = _wrapped(toolchain, own, options, _overridden((), settings.mounts), driver_mounts(ascend))
+    wrapped = _wrapped(
+        toolchain, wrapper_args, options, _overridden((), settings.mounts), driver_mounts(ascend)
+    )
     return (*wrapped, "--", settings.image or "", *command)
 
 
 def _wrapped(
     toolchain: Toolchain,
-    own: Sequence[str],
+    wrapper_args: Sequence[str],
     options: Sequence[str],
     volumes: Sequence[str],
     optional: Sequence[str],
 ) -> list[str]:
     """The wrapper with its ``own`` options, then ``run``. A volume replaces the optional mounts below it."""
     uncovered = [m for m in optional if not any(_target(m).is_relative_to(_target(v)) for v in volumes)]
-    argv = [toolchain.python, "-P", "-m", _WRAPPER, *own, "--owner", toolchain.runtime_dir]
+    argv = [toolchain.python, "-P", "-m", _WRAPPER, *wrapper_args, "--owner", toolchain.runtime_dir]
     argv += ["--docker", toolchain.docker] if toolchain.docker else []
     argv += [word for mount in uncovered for word in ("--if-present", mount.partition(":")[0])]
     return [
@@ -215,10 +217,10 @@ def _by_option(words: Sequence[str]) -> list[tuple[str, Sequence[str]]]:
 
 def operator_options(settings: RunnerSettings) -> tuple[str, ...]:
     """The options of ``docker run`` that the operator asks for. They come last, so that they win."""
-    named = {"--ipc": settings.ipc, "--runtime": settings.container_runtime}
+    values = {"--ipc": settings.ipc, "--runtime": settings.container_runtime}
     return (
         *(["--privileged"] if settings.privileged else []),
-        *(f"{option}={value}" for option, value in named.items() if value),
+        *(f"{option}={value}" for option, value in values.items() if value),
         *settings.docker_args,
     )
 

@@ -107,13 +107,13 @@ def _profile(
 ) -> EngineProfile:
     """The options that the engine reported, else the plugin's recorded profile of the nearest version."""
     place = engine.image if engine.runner == "docker" else _engine_python(node, engine)
-    asked = node.inventory.profile_in(place or "", driver.package)
-    if asked is not None and asked.options:
-        return asked
-    if asked is not None and asked.problem:
+    reported = node.inventory.profile_in(place or "", driver.package)
+    if reported is not None and reported.options:
+        return reported
+    if reported is not None and reported.problem:
         node.remarks.note(
             "engine.not-asked",
-            f"engine {engine.name}: its options are not checked against the installed engine: {asked.problem}",
+            f"engine {engine.name}: its options are not checked against the installed engine: {reported.problem}",
         )
     source = getattr(driver, "profile", None)
     return source(version).recorded if source is not None else EngineProfile()

@@ -123,12 +123,12 @@ def argument_problems(
     """Validates ``words``, the command line from its first option on. Values that are not known are not judged."""
     if not profile.options:
         return
-    known = {name: option for option in profile.options for name in option.names}
+    options_by_name = {name: option for option in profile.options for name in option.names}
     engine = f"{profile.package} {profile.version}".strip()
-    for name, values in _parse_options(words, known):
-        option = known.get(name)
+    for name, values in _parse_options(words, options_by_name):
+        option = options_by_name.get(name)
         if option is None:
-            near = difflib.get_close_matches(name, known, n=1)
+            near = difflib.get_close_matches(name, options_by_name, n=1)
             yield ArgumentProblem(
                 f"{engine} has no option {name}", f"did you mean {near[0]}?" if near else "remove it"
             )
@@ -196,10 +196,10 @@ def _forms(value: str) -> Iterator[Form]:
         yield "size"
     elif re.fullmatch(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", value):
         yield "number"
-    found = _json(value)
-    if isinstance(found, dict):
+    parsed = _json(value)
+    if isinstance(parsed, dict):
         yield "object"
-    elif isinstance(found, list):
+    elif isinstance(parsed, list):
         yield "list"
 
 
@@ -212,12 +212,12 @@ def _json(text: str) -> Any:
 
 def _wrong_keys(table: str, value: str, profile: EngineProfile) -> Iterator[ArgumentProblem]:
     """Keys of an option that holds JSON, and of the objects within it that have a table of their own."""
-    found = _json(value)
+    parsed = _json(value)
     for place, keys in profile.tables.items():
         outer, _, inner = place.partition(".")
         if outer != table:
             continue
-        for given in _objects(found, inner):
+        for given in _objects(parsed, inner):
             for key in given:
                 if key in keys.refused:
                     yield ArgumentProblem(

@@ -33,5 +33,5 @@ class StartFacts:
     condition: str | None = None
 
     def updated(self, later: StartFacts) -> StartFacts:
-        known = {name: value for name in self.__slots__ if (value := getattr(later, name)) is not None}
-        return dataclasses.replace(self, **known)
+        new_values = {name: value for name in self.__slots__ if (value := getattr(later, name)) is not None}
+        return dataclasses.replace(self, **new_values)

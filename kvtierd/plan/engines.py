@@ -122,9 +122,9 @@ def plan_engine(
             "remove l3_switch from this engine",
         )
     # The engine's user owns its private files, so that it can read them, and everything in its work directory.
-    own = f"{context.work_dir}/"
+    work_dir_prefix = f"{context.work_dir}/"
     files = tuple(
-        f.model_copy(update={"user": engine.user}) if f.private or f.path.startswith(own) else f
+        f.model_copy(update={"user": engine.user}) if f.private or f.path.startswith(work_dir_prefix) else f
         for f in launch.files
     )
     env = container_env(launch.env, engine.devices) if renumbers_dies(engine) else launch.env
@@ -137,13 +137,14 @@ def _check_arguments(
     name: str, argv: tuple[str, ...], profile: EngineProfile, version: str | None, remarks: Remarks
 ) -> None:
     """Refuses arguments that the engine would reject; only adds a note if the profile is of another version."""
-    first = next((at for at, word in enumerate(argv) if word.startswith("--")), len(argv))
-    same = profile.applies_to(version)
-    for found in argument_problems(argv[first:], profile):
-        if found.fatal and same:
-            remarks.refuse(ARGUMENTS, f"engine {name}: {found.text}", found.hint)
+    first_option = next((at for at, word in enumerate(argv) if word.startswith("--")), len(argv))
+    same_version = profile.applies_to(version)
+    for problem in argument_problems(argv[first_option:], profile):
+        message = f"engine {name}: {problem.text}"
+        if problem.fatal and same_version:
+            remarks.refuse(ARGUMENTS, message, problem.hint)
         else:
-            remarks.note(ARGUMENTS, f"engine {name}: {found.text}{f'; {found.hint}' if found.hint else ''}")
+            remarks.note(ARGUMENTS, f"{message}; {problem.hint}" if problem.hint else message)
 
 
 def _http_calls(driver: EngineDriver, context: EngineContext, *, serves_http: bool) -> EngineTalk:
@@ -203,11 +204,11 @@ def find_driver(
     """The engine's driver, or ``None`` with a note if its plugin is missing."""
     driver = drivers.get(engine.plugin)
     if driver is None:
-        known = ", ".join(sorted(drivers)) or "none"
+        installed = ", ".join(sorted(drivers)) or "none"
         remarks.note(
             PLUGIN_MISSING,
             f"engine {engine.name!r} is left out: no installed plugin brings the driver {engine.plugin!r}"
-            f" (installed: {known})",
+            f" (installed: {installed})",
         )
     return driver
 

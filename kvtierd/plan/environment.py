@@ -93,8 +93,8 @@ def ascend_env(start: StartEnvironment, inventory: Inventory) -> dict[str, str]:
     ascend = IMAGE_ASCEND if start.image else inventory.ascend
     base = f"{ascend.driver_home}/driver/lib64"
     driver = {"LD_LIBRARY_PATH": f"{base}:{base}/common:{base}/driver"} if ascend.driver_home else {}
-    asked = start.install is not None or start.cann_env
-    if asked or ascend.cann_home is None:
+    has_answered = start.install is not None or start.cann_env
+    if has_answered or ascend.cann_home is None:
         return merge_env(driver, start.cann_env)
     return merge_env(driver, usual_cann_env(ascend.cann_home, inventory.machine))
 
@@ -162,7 +162,7 @@ def expand_references(
         values = merge_env(start.env, result)
         entries = []
         for entry in re.findall(r"(?:\$\{[^}]*\}|[^:])+", text):
-            if all(values.get(found[1] or found[2]) for found in _REFERENCE.finditer(entry)):
+            if all(values.get(reference[1] or reference[2]) for reference in _REFERENCE.finditer(entry)):
                 entries += _expanded(entry, values).split(":")
             else:
                 unknown.append(f"{entry} in {name}")

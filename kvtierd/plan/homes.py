@@ -46,14 +46,20 @@ class Home:
         ]
         if "" in entries:  # it means the working directory
             result["PYTHONPATH"] = ":".join(dict.fromkeys(filter(None, entries)))
-        real = start.env.get("HOME") or ("/root" if start.image or not start.user else f"/home/{start.user}")
-        if "HOME" in env or not start.as_root or any(_configures(mount, real) for mount in start.mounts):
+        real_home = start.env.get("HOME") or (
+            "/root" if start.image or not start.user else f"/home/{start.user}"
+        )
+        if "HOME" in env or not start.as_root or any(_configures(mount, real_home) for mount in start.mounts):
             return result
         given = start.env | result
-        kept = _USER_PACKAGES | (_WEIGHTS if weights else {})
+        in_real_home = _USER_PACKAGES | (_WEIGHTS if weights else {})
         if "XDG_CACHE_HOME" in given:  # Hugging Face's default is below that one
-            kept.pop("HF_HOME", None)
-        return result | {"HOME": self.directory} | {n: f"{real}/{kept[n]}" for n in kept if n not in given}
+            in_real_home.pop("HF_HOME", None)
+        return (
+            result
+            | {"HOME": self.directory}
+            | {n: f"{real_home}/{in_real_home[n]}" for n in in_real_home if n not in given}
+        )
 
     def working_directory(self, words: Sequence[str] = ()) -> str | None:
         """The home, or ``None`` if the unit cannot write there or one of its arguments is a relative path."""

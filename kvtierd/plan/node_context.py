@@ -104,10 +104,10 @@ class NodeContext:
         return name
 
     def _by_address(self) -> str | None:
-        mine = {address for nic in self.inventory.nics for address in nic.addresses}
+        local_addresses = {address for nic in self.inventory.nics for address in nic.addresses}
         if self.settings.node.address:
-            mine.add(self.settings.node.address)
-        return next((p.name for p in self.settings.cluster.peers if p.address in mine), None)
+            local_addresses.add(self.settings.node.address)
+        return next((p.name for p in self.settings.cluster.peers if p.address in local_addresses), None)
 
     def _series(self) -> Series:
         if self.settings.node.series != "auto":
@@ -130,19 +130,19 @@ class NodeContext:
         install = self.install
         if self.meta_in_container:
             install = start.install if meta.runtime == "wheel" else None
-        found = install.memcache_version if install else None
+        installed_version = install.memcache_version if install else None
         if meta.version:
-            if found and not is_same_version(meta.version, found):
+            if installed_version and not is_same_version(meta.version, installed_version):
                 self.remarks.note(
                     "memcache.version-differs",
-                    f"[meta] version is {meta.version}, but {meta.image or 'this host'} has MemCache {found};"
+                    f"[meta] version is {meta.version}, but {meta.image or 'this host'} has MemCache {installed_version};"
                     " the plan is for the written one. Leave version out to use the installed one",
                 )
             return meta.version
-        if install is not None and found:
+        if install is not None and installed_version:
             if install.problem:
                 self.remarks.note("memcache.problem", install.problem)
-            return found
+            return installed_version
         problem = (install.problem if install else None) or (start.problem if start.image else "")
         self._refuse_unknown_version(f": {problem}" if problem else "", install)
         return ""

@@ -33,5 +33,5 @@ def _paths(value: Any) -> Iterator[str]:
             yield from _paths(json.loads(value))
         except (ValueError, RecursionError):
             return
-    elif isinstance(value, str) and (found := re.fullmatch(r"(?:[^=/]+=|@)?(/[^\x00-\x1f]+)", value)):
-        yield found[1]
+    elif isinstance(value, str) and (match := re.fullmatch(r"(?:[^=/]+=|@)?(/[^\x00-\x1f]+)", value)):
+        yield match[1]

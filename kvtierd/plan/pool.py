@@ -59,7 +59,7 @@ def plan_pool(
             f'write protocol = "auto" or one of: {", ".join(defaults.protocols)}',
         )
     placement = defaults.placement if pool.placement == "auto" else pool.placement
-    step = alignment_bytes(protocol, a3=series == "A3")
+    step_bytes = alignment_bytes(protocol, a3=series == "A3")
     providers = pool.holders if placement == "standalone" else engine_ranks
     if providers == 0:
         remarks.refuse(
@@ -68,27 +68,27 @@ def plan_pool(
             'add an [[engine]] with devices, or write [pool] placement = "standalone"',
         )
         providers = 1
-    dram = align_down(pool.dram // providers, step)
-    if dram == 0:
+    rank_bytes = align_down(pool.dram // providers, step_bytes)
+    if rank_bytes == 0:
         remarks.refuse(
             "pool.too-small",
             f"{format_size(pool.dram)} over {_ranks(providers)} is less than one alignment unit"
-            f" of {format_size(step)} each",
-            f'give at least dram = "{format_size(step * providers).replace(" ", "")}"',
+            f" of {format_size(step_bytes)} each",
+            f'give at least dram = "{format_size(step_bytes * providers).replace(" ", "")}"',
         )
-    if dram > MAX_SIZE_BYTES:
+    if rank_bytes > MAX_SIZE_BYTES:
         remarks.refuse(
             "pool.rank-too-big",
-            f"{format_size(dram)} for one rank is more than MemCache takes ({format_size(MAX_SIZE_BYTES)})",
+            f"{format_size(rank_bytes)} for one rank is more than MemCache takes ({format_size(MAX_SIZE_BYTES)})",
             f"raise [pool] holders to {-(-pool.dram // MAX_SIZE_BYTES)}",
         )
-    capacity = dram * providers
-    if dram and capacity != pool.dram:
+    capacity_bytes = rank_bytes * providers
+    if rank_bytes and capacity_bytes != pool.dram:
         remarks.note(
             "pool.aligned-down",
-            f"{format_size(pool.dram)} over {_ranks(providers)} is aligned down to {format_size(dram)} each"
-            f" ({protocol} needs multiples of {format_size(step)}): the pool has {format_size(capacity)},"
-            f" {format_size(pool.dram - capacity)} stay unused",
+            f"{format_size(pool.dram)} over {_ranks(providers)} is aligned down to {format_size(rank_bytes)} each"
+            f" ({protocol} needs multiples of {format_size(step_bytes)}): the pool has {format_size(capacity_bytes)},"
+            f" {format_size(pool.dram - capacity_bytes)} stay unused",
         )
     clients = engine_ranks if placement == "standalone" else 0
     if clients and protocol.startswith("device_") and protocol != FABRIC_PROTOCOL:
@@ -101,11 +101,11 @@ def plan_pool(
     world_size = _world_size(
         pool, providers + clients, spare_ranks, growth if placement == "standalone" else 0, nodes, remarks
     )
-    max_rank_bytes = align_down(pool.max_rank_dram or (0 if tight else MAX_SIZE_BYTES), step)
-    if pool.max_rank_dram and not dram <= max_rank_bytes <= MAX_SIZE_BYTES:
+    max_rank_bytes = align_down(pool.max_rank_dram or (0 if tight else MAX_SIZE_BYTES), step_bytes)
+    if pool.max_rank_dram and not rank_bytes <= max_rank_bytes <= MAX_SIZE_BYTES:
         remarks.refuse(
             "pool.max-rank-dram",
-            f"max_rank_dram must be between the {format_size(dram)} of one rank and MemCache's limit of"
+            f"max_rank_dram must be between the {format_size(rank_bytes)} of one rank and MemCache's limit of"
             f" {format_size(MAX_SIZE_BYTES)}, and is {format_size(pool.max_rank_dram)}",
             "change [pool] max_rank_dram, or leave it out",
         )
@@ -113,11 +113,11 @@ def plan_pool(
         placement=placement,
         protocol=protocol,
         budget_bytes=pool.dram,
-        capacity_bytes=capacity,
+        capacity_bytes=capacity_bytes,
         providers=providers,
         clients=clients,
-        dram_bytes_per_provider=dram,
-        alignment_bytes=step,
+        dram_bytes_per_provider=rank_bytes,
+        alignment_bytes=step_bytes,
         world_size=world_size if tight or pool.world_size else max(WORLD_SIZE, world_size),
         max_rank_bytes=max_rank_bytes,
     )
@@ -186,8 +186,8 @@ def plan_hugepages(
     pool: PoolSettings, series: Series, planned: PoolPlan, inventory: Inventory, remarks: Remarks
 ) -> HugepagePlan:
     """Pages to reserve for this node's part of the pool, headroom included."""
-    available = {p.page_size_bytes for p in inventory.hugepages}
-    size = pool.hugepage_size or inventory.default_hugepage_size_bytes or 2 * MIB
+    kernel_sizes = {p.page_size_bytes for p in inventory.hugepages}
+    page_bytes = pool.hugepage_size or inventory.default_hugepage_size_bytes or 2 * MIB
     needed = needs_hugepages(series, planned.protocol)
     if pool.hugepages == "off":
         if needed:
@@ -196,43 +196,43 @@ def plan_hugepages(
                 f"{planned.protocol} on {series} needs hugepages for the pool, but hugepages are off",
                 'write [pool] hugepages = "auto"',
             )
-        return HugepagePlan(page_size_bytes=size)
+        return HugepagePlan(page_size_bytes=page_bytes)
     if pool.hugepages == "auto" and not needed:
-        return HugepagePlan(page_size_bytes=size)
-    if size not in available:
-        have = ", ".join(format_size(s) for s in sorted(available)) or "none"
+        return HugepagePlan(page_size_bytes=page_bytes)
+    if page_bytes not in kernel_sizes:
+        have = ", ".join(format_size(s) for s in sorted(kernel_sizes)) or "none"
         remarks.refuse(
             "hugepages.size",
-            f"this kernel has no hugepages of {format_size(size)} (it has: {have})",
-            "choose another hugepage_size" if available else "boot a kernel with hugetlbfs",
+            f"this kernel has no hugepages of {format_size(page_bytes)} (it has: {have})",
+            "choose another hugepage_size" if kernel_sizes else "boot a kernel with hugetlbfs",
         )
     if pool.hugepages == "auto":
-        pages = -(-(total_bytes(planned) + pool.headroom) // size)
+        pages = -(-(total_bytes(planned) + pool.headroom) // page_bytes)
     else:
         pages = pool.hugepages
-        if pages * size < total_bytes(planned):
+        if pages * page_bytes < total_bytes(planned):
             remarks.refuse(
                 "hugepages.too-few",
-                f"{pages} pages of {format_size(size)} are {format_size(pages * size)},"
+                f"{pages} pages of {format_size(page_bytes)} are {format_size(pages * page_bytes)},"
                 f" less than the pool's {format_size(total_bytes(planned))}",
                 'write hugepages = "auto"',
             )
-    default = inventory.default_hugepage_size_bytes
-    if default and size not in {default, GIB}:
+    default_bytes = inventory.default_hugepage_size_bytes
+    if default_bytes and page_bytes not in {default_bytes, GIB}:
         remarks.note(
             UNUSED_PAGES,
-            f"MemFabric takes hugepages of 1 GiB or of the kernel's default size ({format_size(default)}): pages of"
-            f" {format_size(size)} stay idle, and the pool fails or takes other memory. Remove [pool] hugepage_size",
+            f"MemFabric takes hugepages of 1 GiB or of the kernel's default size ({format_size(default_bytes)}): pages of"
+            f" {format_size(page_bytes)} stay idle, and the pool fails or takes other memory. Remove [pool] hugepage_size",
         )
-    elif 2 * MIB < size < GIB:
+    elif 2 * MIB < page_bytes < GIB:
         remarks.note(
             "hugepages.large",
-            f"this kernel's default hugepage is {format_size(size)}, and a host that has run for long may grant few"
+            f"this kernel's default hugepage is {format_size(page_bytes)}, and a host that has run for long may grant few"
             " of them. kvtierd-hugepages.service reserves them early at the next boot",
         )
-    _check_hugetlb_limit(total_bytes(planned), size, inventory, remarks)
+    _check_hugetlb_limit(total_bytes(planned), page_bytes, inventory, remarks)
     return HugepagePlan(
-        page_size_bytes=size,
+        page_size_bytes=page_bytes,
         pages=pages,
         per_numa_node=_spread(pages, inventory) if pool.numa == "spread" else {},
     )
@@ -276,58 +276,60 @@ def check_memory(
     are kvtierd's own from an earlier start: they are not somebody else's even when they are in use.
     ``ssd_bytes`` is the memory of the SSD tier.
     """
-    shm = inventory.shm_total_bytes
+    shm_bytes = inventory.shm_total_bytes
     in_shm = planned.protocol == SHARED_MEMORY_PROTOCOL and not hugepages.pages
-    if in_shm and shm is not None and shm < total_bytes(planned):
+    if in_shm and shm_bytes is not None and shm_bytes < total_bytes(planned):
         # Else the kernel kills the first process that writes beyond what fits, long after the start.
         remarks.refuse(
             "memory.shm",
-            f"the pool's {format_size(total_bytes(planned))} do not fit into /dev/shm, which has {format_size(shm)}",
+            f"the pool's {format_size(total_bytes(planned))} do not fit into /dev/shm, which has {format_size(shm_bytes)}",
             f"mount -o remount,size={total_bytes(planned)} /dev/shm; in a container: docker run --shm-size",
         )
-    total = inventory.memory_total_bytes
-    reserve = host_reserve_bytes(pool, inventory.memory_total_bytes)
-    named = "[pool] host_reserve" if pool.host_reserve is not None else "max(16 GiB, 10 % of memory)"
-    already = sum(p.total_pages * p.page_size_bytes for p in inventory.hugepages)
-    planned_pages = hugepages.pages * hugepages.page_size_bytes
-    same = next((p for p in inventory.hugepages if p.page_size_bytes == hugepages.page_size_bytes), None)
-    reusable = 0  # pages that are there and not in the use of others
-    if planned_pages and same is not None:
-        others = max(0, same.total_pages - same.free_pages - owned_pages)
-        reusable = (same.total_pages - others) * same.page_size_bytes
-    bound = already + (max(0, planned_pages - reusable) if planned_pages else total_bytes(planned))
-    bound += ssd_bytes
-    left = total - bound
+    host_bytes = inventory.memory_total_bytes
+    reserve_bytes = host_reserve_bytes(pool, inventory.memory_total_bytes)
+    reserve_source = "[pool] host_reserve" if pool.host_reserve is not None else "max(16 GiB, 10 % of memory)"
+    existing_huge_bytes = sum(p.total_pages * p.page_size_bytes for p in inventory.hugepages)
+    planned_huge_bytes = hugepages.pages * hugepages.page_size_bytes
+    same_size = next((p for p in inventory.hugepages if p.page_size_bytes == hugepages.page_size_bytes), None)
+    reusable_bytes = 0  # pages that are there and not in the use of others
+    if planned_huge_bytes and same_size is not None:
+        others_pages = max(0, same_size.total_pages - same_size.free_pages - owned_pages)
+        reusable_bytes = (same_size.total_pages - others_pages) * same_size.page_size_bytes
+    bound_bytes = existing_huge_bytes + (
+        max(0, planned_huge_bytes - reusable_bytes) if planned_huge_bytes else total_bytes(planned)
+    )
+    bound_bytes += ssd_bytes
+    left_bytes = host_bytes - bound_bytes
     lower = "lower [pool] dram or ssd_memory" if ssd_bytes else "lower [pool] dram"
     buffers = f", SSD buffers ({format_size(ssd_bytes)})" if ssd_bytes else ""
     advice = (
-        f'{lower}, or state what this host can spare: host_reserve = "{max(1, left // GIB)}GiB"'
-        if left >= GIB
+        f'{lower}, or state what this host can spare: host_reserve = "{max(1, left_bytes // GIB)}GiB"'
+        if left_bytes >= GIB
         else lower
     )
-    if left < reserve:
+    if left_bytes < reserve_bytes:
         remarks.refuse(
             "memory.host-starves",
-            f"pool{buffers} and hugepages would take {format_size(bound)} of {format_size(total)} and leave the host"
-            f" {format_size(max(left, 0))}, less than {format_size(reserve)} ({named})",
+            f"pool{buffers} and hugepages would take {format_size(bound_bytes)} of {format_size(host_bytes)} and leave the host"
+            f" {format_size(max(left_bytes, 0))}, less than {format_size(reserve_bytes)} ({reserve_source})",
             advice,
         )
         return
-    if pool.dram_max is not None and pool.dram_max - total_bytes(planned) > left - reserve:
-        most_bytes = total_bytes(planned) + left - reserve
+    if pool.dram_max is not None and pool.dram_max - total_bytes(planned) > left_bytes - reserve_bytes:
+        most_bytes = total_bytes(planned) + left_bytes - reserve_bytes
         remarks.refuse(
             "memory.dram-max",
             f"dram_max is {format_size(pool.dram_max)}, and this host can give the pool {format_size(most_bytes)}:"
-            f" {format_size(reserve)} stay for the host ({named})",
+            f" {format_size(reserve_bytes)} stay for the host ({reserve_source})",
             "lower [pool] dram_max",
         )
-    new_pages = max(0, planned_pages - reusable)
-    left_now = inventory.memory_available_bytes - new_pages
-    if new_pages and left_now < min(reserve, total // 2):
+    new_huge_bytes = max(0, planned_huge_bytes - reusable_bytes)
+    left_now_bytes = inventory.memory_available_bytes - new_huge_bytes
+    if new_huge_bytes and left_now_bytes < min(reserve_bytes, host_bytes // 2):
         remarks.refuse(
             "memory.busy-now",
-            f"of {format_size(inventory.memory_available_bytes)} available now, {format_size(new_pages)} of new"
-            f" hugepages would leave {format_size(max(left_now, 0))}, less than {format_size(reserve)} ({named})",
+            f"of {format_size(inventory.memory_available_bytes)} available now, {format_size(new_huge_bytes)} of new"
+            f" hugepages would leave {format_size(max(left_now_bytes, 0))}, less than {format_size(reserve_bytes)} ({reserve_source})",
             "end what uses the memory, or lower [pool] dram",
         )
 
@@ -336,14 +338,14 @@ def check_available_memory(
     pool: PoolSettings, planned: PoolPlan, inventory: Inventory, remarks: Remarks, *, ssd_bytes: int
 ) -> None:
     """Warns if a pool without hugepages does not fit now. It is no refusal: the memory may be free by the start."""
-    needed = total_bytes(planned) + ssd_bytes
-    available = inventory.memory_available_bytes
-    if available - needed < min(
+    needed_bytes = total_bytes(planned) + ssd_bytes
+    available_bytes = inventory.memory_available_bytes
+    if available_bytes - needed_bytes < min(
         host_reserve_bytes(pool, inventory.memory_total_bytes), inventory.memory_total_bytes // 2
     ):
         remarks.note(
             "memory.busy-now",
-            f"the pool needs {format_size(needed)} and {format_size(available)} are available now, which leaves the host"
+            f"the pool needs {format_size(needed_bytes)} and {format_size(available_bytes)} are available now, which leaves the host"
             " too little: end what uses the memory, or lower [pool] dram",
         )
     if planned.protocol == FABRIC_PROTOCOL:

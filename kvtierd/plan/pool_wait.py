@@ -57,8 +57,8 @@ def spanned_nodes(spec: UnitSpec, settings: Settings, driver: EngineDriver | Non
     """The known nodes of a multi-host engine, its head first; none for any other engine."""
     if _options(driver, "multi_host_options").isdisjoint(spec.argv):
         return ()
-    named = next((engine.nodes for engine in settings.engine if engine.name == spec.name), ())
-    return named or tuple(peer.name for peer in settings.cluster.nodes) or ("",)
+    engine_nodes = next((engine.nodes for engine in settings.engine if engine.name == spec.name), ())
+    return engine_nodes or tuple(peer.name for peer in settings.cluster.nodes) or ("",)
 
 
 def without_pool(spec: UnitSpec, driver: EngineDriver | None, files: Sequence[FileSpec] = ()) -> UnitSpec:
@@ -79,18 +79,18 @@ def _rewrite(
     argv: tuple[str, ...], options: frozenset[str], rest: Callable[[str], str | None] | None
 ) -> tuple[str, ...]:
     """Drops these options, except what ``rest`` keeps of their values. If that fails, nothing is dropped."""
-    kept: list[str] = []
+    new_argv: list[str] = []
     words = iter(argv)
     for word in words:
         if word not in options:
-            kept.append(word)
+            new_argv.append(word)
         elif (value := next(words, "")) and rest:
             try:
-                left = _CALLS.call(word, functools.partial(rest, value), seconds=CALL_SECONDS)
+                remaining_value = _CALLS.call(word, functools.partial(rest, value), seconds=CALL_SECONDS)
             except Exception:  # noqa: BLE001 - a plugin may raise anything
                 return argv
-            kept += (word, str(left)) if left else ()
-    return tuple(kept)
+            new_argv += (word, str(remaining_value)) if remaining_value else ()
+    return tuple(new_argv)
 
 
 def _options(driver: EngineDriver | None, member: str) -> frozenset[str]:

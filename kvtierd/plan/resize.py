@@ -56,12 +56,14 @@ def _sized(wanted: PoolPlan, running: PoolPlan | None, rank_bytes: int, *, resiz
     """``wanted`` with the sizes that its providers can have now."""
     fits = wanted.dram_bytes_per_provider <= rank_bytes
     if running is not None and _has_same_providers(running, wanted):
-        kept = running.model_copy(update={"budget_bytes": wanted.budget_bytes, "clients": wanted.clients})
+        with_running_sizes = running.model_copy(
+            update={"budget_bytes": wanted.budget_bytes, "clients": wanted.clients}
+        )
         same_size = running.dram_bytes_per_provider == wanted.dram_bytes_per_provider
         if not resize and (running.extra_holders or not same_size):
-            return kept
+            return with_running_sizes
         if not fits and running.providers == wanted.providers:
-            return _with_extra_holders_that_fit(kept, wanted.capacity_bytes)
+            return _with_extra_holders_that_fit(with_running_sizes, wanted.capacity_bytes)
     if fits:
         return wanted
     size_bytes = align_down(rank_bytes, wanted.alignment_bytes or 1)
@@ -78,13 +80,13 @@ def _has_same_providers(running: PoolPlan, wanted: PoolPlan) -> bool:
 
 def _with_extra_holders_that_fit(pool: PoolPlan, budget_bytes: int) -> PoolPlan:
     capacity_bytes = pool.providers * pool.dram_bytes_per_provider
-    kept: list[ExtraHolder] = []
+    fitting_holders: list[ExtraHolder] = []
     for holder in pool.extra_holders:
         if capacity_bytes + holder.dram_bytes > budget_bytes:
             break
-        kept.append(holder)
+        fitting_holders.append(holder)
         capacity_bytes += holder.dram_bytes
-    return pool.model_copy(update={"extra_holders": tuple(kept), "capacity_bytes": capacity_bytes})
+    return pool.model_copy(update={"extra_holders": tuple(fitting_holders), "capacity_bytes": capacity_bytes})
 
 
 def pending_notes(pool: PoolPlan, *, older_peers: bool = False) -> list[str]:

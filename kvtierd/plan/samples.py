@@ -44,12 +44,12 @@ def read_samples(metrics_text: str, names: Collection[str]) -> dict[str, list[Sa
         while (at := text.find(start, at)) >= 0:
             after = at + len(start)
             if text[after : after + 1] in {"{", " ", "\t", "\n", ""}:  # else it is a longer name
-                found = _REST.match(text, after)
-                if found is None:
+                match = _REST.match(text, after)
+                if match is None:
                     raise ValueError(f"not a Prometheus sample: {text[at + 1 : at + 200].splitlines()[0]!r}")
-                value = _number(name, found["value"])
+                value = _number(name, match["value"])
                 if math.isfinite(value):
-                    labels = found["labels"] or ""
+                    labels = match["labels"] or ""
                     read = _cached_labels if len(labels) <= _MAX_CACHED_LABELS_CHARS else _labels
                     samples.setdefault(name, []).append(Sample(read(labels), value))
             at = after
@@ -59,10 +59,10 @@ def read_samples(metrics_text: str, names: Collection[str]) -> dict[str, list[Sa
 def parse_sample(line: str) -> tuple[str, Mapping[str, str], float]:
     """One line's name, labels and value, which may be NaN or infinite. Raises ``ValueError``."""
     name = line.partition("{")[0].partition(" ")[0]
-    found = _REST.match(line, len(name))
-    if found is None:
+    match = _REST.match(line, len(name))
+    if match is None:
         raise ValueError(f"not a Prometheus sample: {line[:200]!r}")
-    return name, _labels(found["labels"] or ""), _number(name, found["value"])
+    return name, _labels(match["labels"] or ""), _number(name, match["value"])
 
 
 def read_buckets(samples: Mapping[str, list[Sample]], name: str) -> dict[float, int] | None:
@@ -94,8 +94,8 @@ def only_samples(metrics_text: str, names: Collection[str]) -> str:
     Parsing only those costs a tenth of the time. Comment lines go too, so a parser sees the samples as untyped, under
     their full names.
     """
-    kept = _sample_lines(frozenset(names)).findall(metrics_text)
-    return "\n".join(kept) + "\n" if kept else ""
+    lines = _sample_lines(frozenset(names)).findall(metrics_text)
+    return "\n".join(lines) + "\n" if lines else ""
 
 
 @functools.lru_cache(maxsize=32)

@@ -35,10 +35,10 @@ def accept_earlier_forms(
 
     digests = {unit.id: earlier_digest(unit) for unit in plan.units}
 
-    def marked(one: NodePlan) -> NodePlan:
-        units = tuple(u.model_copy(update={"earlier_digest": digests.get(u.id, "")}) for u in one.units)
-        failover = {master: marked(other) for master, other in one.failover_plans.items()}
-        return one.model_copy(update={"units": units, "failover_plans": failover})
+    def marked(variant: NodePlan) -> NodePlan:
+        units = tuple(u.model_copy(update={"earlier_digest": digests.get(u.id, "")}) for u in variant.units)
+        failover = {master: marked(other) for master, other in variant.failover_plans.items()}
+        return variant.model_copy(update={"units": units, "failover_plans": failover})
 
     return marked(plan)
 

@@ -150,7 +150,7 @@ class ClusterSettings(Section):
         if self.mode in {"lease", "etcd"} and self.master is not None:
             raise ValueError(f"mode {self.mode} elects its master; leave master out")
         if self.mode == "lease" and len(self.voters) not in {3, 5}:
-            raise ValueError(_why_not_voters(self.voters))
+            raise ValueError(_invalid_voters_message(self.voters))
         if self.mode == "etcd" and not self.etcd.endpoints:
             raise ValueError('mode etcd needs etcd = { endpoints = ["10.0.0.9:2379"] }, with your addresses')
         if self.mode != "lease" and any(p.witness for p in self.peers):
@@ -158,7 +158,7 @@ class ClusterSettings(Section):
         return self
 
 
-def _why_not_voters(voters: tuple[str, ...]) -> str:
+def _invalid_voters_message(voters: tuple[str, ...]) -> str:
     listed = ", ".join(voters) or "none"
     if len(voters) < 3:
         return (

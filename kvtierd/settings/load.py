@@ -116,8 +116,8 @@ def _check(
     drafts: dict[str, Draft] = {}
     problems: list[SettingsProblem] = []
     for path in (file, *later_files):
-        draft, found = _read(path)
-        problems += found
+        draft, file_problems = _read(path)
+        problems += file_problems
         if draft is not None:
             drafts[str(path)] = draft
         elif path == file:
@@ -128,10 +128,10 @@ def _check(
 
     settings, invalid = _check_values(drafts, environment, partial=partial)
     # A line that is still wrong after its correction gets the advice for its value instead.
-    wrong = {(p.file, p.line) for p in invalid if _is_about_its_line(p)}
-    problems = [p for p in problems if (p.file, p.line) not in wrong]
+    wrong_lines = {(p.file, p.line) for p in invalid if _is_about_its_line(p)}
+    problems = [p for p in problems if (p.file, p.line) not in wrong_lines]
     corrected = {
-        (name, line) for name, line in wrong if name in drafts and line and drafts[name].correct(line)
+        (name, line) for name, line in wrong_lines if name in drafts and line and drafts[name].correct(line)
     }
     if corrected:
         corrected -= {(p.file, p.line) for p in _check_values(drafts, environment, partial=partial)[1]}
@@ -343,12 +343,12 @@ def _unknown_environment(environment: Mapping[str, str]) -> list[SettingsProblem
 
 def _deduplicate(errors: list[ErrorDetails]) -> list[ErrorDetails]:
     """Keeps the first error of each key, since a union reports one per member."""
-    seen: dict[tuple[str | int, ...], ErrorDetails] = {}
+    first_errors: dict[tuple[str | int, ...], ErrorDetails] = {}
     for detail in errors:
         path = _entry_path(detail["loc"])
-        if path not in seen:
-            seen[path] = detail
-    return list(seen.values())
+        if path not in first_errors:
+            first_errors[path] = detail
+    return list(first_errors.values())
 
 
 def _entry_path(loc: tuple[str | int, ...]) -> KeyPath:
@@ -426,8 +426,8 @@ def _hint_for(field: FieldInfo | None, path: KeyPath) -> str:
 
 
 def _unknown_hint(key: str, parent: type[BaseModel] | None) -> str:
-    known = set(parent.model_fields) if parent else set()
-    near = _nearest(key, known)
+    valid_keys = set(parent.model_fields) if parent else set()
+    near = _nearest(key, valid_keys)
     if near:
         return near
     sections = [
@@ -437,7 +437,7 @@ def _unknown_hint(key: str, parent: type[BaseModel] | None) -> str:
     ]
     if sections:
         return f"{key!r} belongs into {' or '.join(sections)}"
-    return f"known keys here: {', '.join(sorted(known))}"
+    return f"known keys here: {', '.join(sorted(valid_keys))}"
 
 
 def _nearest(key: str, known: frozenset[str] | set[str]) -> str:

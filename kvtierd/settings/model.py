@@ -370,9 +370,9 @@ class Settings(Section):
         duplicates = sorted({n for n in names if names.count(n) > 1})
         if duplicates:
             raise ValueError(f"two engines are named {duplicates[0]!r}")
-        known = {p.name for p in self.cluster.peers}
+        peer_names = {p.name for p in self.cluster.peers}
         for engine in self.engine:
-            unknown = [n for n in engine.nodes if known and n not in known]
+            unknown = [n for n in engine.nodes if peer_names and n not in peer_names]
             if unknown:
                 raise ValueError(
                     f"engine {engine.name!r} names node {unknown[0]!r}, which is not among the peers"
@@ -381,8 +381,12 @@ class Settings(Section):
 
     @model_validator(mode="after")
     def _gateway_nodes(self) -> Self:
-        known = [p.name for p in self.cluster.nodes]
-        for name in (*self.gateway.nodes, *self.gateway.engine_addresses) if self.gateway and known else ():
-            if name not in known:
-                raise ValueError(f"[gateway] names node {name!r}; the cluster's nodes are {', '.join(known)}")
+        node_names = [p.name for p in self.cluster.nodes]
+        for name in (
+            (*self.gateway.nodes, *self.gateway.engine_addresses) if self.gateway and node_names else ()
+        ):
+            if name not in node_names:
+                raise ValueError(
+                    f"[gateway] names node {name!r}; the cluster's nodes are {', '.join(node_names)}"
+                )
         return self

@@ -152,8 +152,8 @@ class _Parser:
         return f"[[{name}]]" if kind is list or (kind is object and "[[" in self._ascii) else f"[{name}]"
 
     def _key(self, table: KeyPath) -> tuple[str, KeyPath]:
-        found = re.compile(_KEY_PART).finditer(self._ascii, *self._need(_KEY).span(1))
-        parts = [self._written[m.start() + 1 : m.end() - 1] if m[0][0] in "\"'" else m[0] for m in found]
+        matches = re.compile(_KEY_PART).finditer(self._ascii, *self._need(_KEY).span(1))
+        parts = [self._written[m.start() + 1 : m.end() - 1] if m[0][0] in "\"'" else m[0] for m in matches]
         if len(parts) > 1 and type_at((*table, "*")) is str:
             self.reasons.append("a key with dots needs quotes")
             parts = [".".join(parts)]

@@ -26,7 +26,7 @@ def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
     Reads line by line and accepts misspelled names. Falling back to the default because of a typo in this very key,
     or for a file that holds no settings at all, could send ``stop`` to another daemon.
     """
-    found = ""
+    directory = ""
     for path in (file, *drop_ins(file)):
         try:
             with path.open(encoding="utf-8-sig", errors="replace") as stream:
@@ -40,17 +40,17 @@ def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
             if header := _HEADER.match(line):
                 section = header[1] or header[2]
                 if _resembles(section, "pool"):  # the one section that all settings have
-                    found = found or DEFAULT_RUNTIME_DIRECTORY
+                    directory = directory or DEFAULT_RUNTIME_DIRECTORY
             elif not line.lstrip().startswith("#") and not section.startswith("engine"):
                 for key, *forms in _PAIR.findall(line.partition(" #")[0]):
                     value = "".join(forms)
                     if _resembles(key, "runtime") and (value.startswith("/") or _resembles(section, "paths")):
-                        found = value or "."
+                        directory = value or "."
                 key = line.partition("=")[0].partition("#")[0]
                 if not key.isascii() and "runtime" in key and section != "meta":
-                    found = "."  # a full-width sign or an invisible character hides the value
-    found = environment.get("KVTIERD_PATHS__RUNTIME") or found
-    return Path(found) if found.startswith("/") else None
+                    directory = "."  # a full-width sign or an invisible character hides the value
+    directory = environment.get("KVTIERD_PATHS__RUNTIME") or directory
+    return Path(directory) if directory.startswith("/") else None
 
 
 def record_validated(file: Path, runtime: Path) -> None:

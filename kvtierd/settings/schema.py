@@ -17,23 +17,23 @@ def type_at(path: KeyPath) -> type:
 
     The index of a list of tables may be left out, as in a table header.
     """
-    found: Any = Settings
+    annotation: Any = Settings
     for part in path:
-        if get_origin(found) is tuple:
-            found = _plain_type(get_args(found)[0])
+        if get_origin(annotation) is tuple:
+            annotation = _plain_type(get_args(annotation)[0])
             if isinstance(part, int):
                 continue
-        if get_origin(found) is dict:
-            found = _plain_type(get_args(found)[1])
-        elif part in getattr(found, "model_fields", {}):
-            found = _plain_type(found.model_fields[part].annotation)
+        if get_origin(annotation) is dict:
+            annotation = _plain_type(get_args(annotation)[1])
+        elif part in getattr(annotation, "model_fields", {}):
+            annotation = _plain_type(annotation.model_fields[part].annotation)
         else:
             return object
-    if get_origin(found) is dict or hasattr(found, "model_fields"):
+    if get_origin(annotation) is dict or hasattr(annotation, "model_fields"):
         return dict
-    if get_origin(found) is tuple:
+    if get_origin(annotation) is tuple:
         return list
-    return object if found is Any else found
+    return object if annotation is Any else annotation
 
 
 def _plain_type(annotation: Any) -> Any:
