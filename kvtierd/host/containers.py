@@ -12,6 +12,7 @@ from pathlib import Path
 
 import psutil
 
+from kvtierd.base.tasks import suppressed
 from kvtierd.errors import HostError
 from kvtierd.host.docker_client import ContainerState, DockerClient
 from kvtierd.host.outside import run_outside
@@ -92,8 +93,9 @@ def container_hosts_file(name: str, docker: str = "docker") -> Path | None:
     Docker copies the host's when it makes the container, also with the host's network; later changes of the host's do not
     reach it. It is mounted as a file: whoever changes it must write in place.
     """
-    with contextlib.suppress(HostError):
-        if (state := inspect_container(name, docker)) is not None and state.hosts_file.startswith("/"):
+    with suppressed(f"finding the hosts file of the container {name}", HostError):
+        state = inspect_container(name, docker)
+        if state is not None and state.hosts_file.startswith("/"):
             return Path(state.hosts_file)
     return None
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import hashlib
 import json
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from kvtierd.base.state_formats import ENGINE_PROFILES
+from kvtierd.base.tasks import suppressed
 from kvtierd.errors import KvtierError
 from kvtierd.host.ask_engine import MARK
 from kvtierd.host.environments import Run, earlier_answers, failure_of
@@ -73,19 +73,16 @@ async def ask_engines(
     uncached |= dict(zip(to_ask, answers, strict=True))
     failed |= {key: (time.monotonic(), uncached[key]) for key in to_ask if "problem" in uncached[key]}
     if new := {key: answer for key, answer in uncached.items() if "problem" not in answer}:
-        with contextlib.suppress(KvtierError):  # disk full: queried again next time
-            await asyncio.to_thread(file.write, dict([*cached.items(), *new.items()][-MAX_CACHED:]))
-    return tuple(
-        EngineProfile.from_stored(
-            (cached.get(key) or uncached.get(key) or {"problem": "its image cannot be run"})
-            | {
-                "package": installation.package,
-                "version": installation.version,
-                "place": installation.image or installation.python,
-            }
-        )
-        for key, installation in zip(keys, installations, strict=True)
-    )
+        latest = [*cached.items(), *new.items()][-MAX_CACHED:]
+        with suppressed("caching the engines' options", KvtierError):  # they are asked again next time
+            await asyncio.to_thread(file.write, dict(latest))
+    profiles = []
+    for key, installation in zip(keys, installations, strict=True):
+        answer = cached.get(key) or uncached.get(key) or {"problem": "its image cannot be run"}
+        place = installation.image or installation.python
+        origin = {"package": installation.package, "version": installation.version, "place": place}
+        profiles.append(EngineProfile.from_stored(answer | origin))
+    return tuple(profiles)
 
 
 def _key(one: Installation) -> str:

@@ -6,7 +6,6 @@ Answers are kept, and the last one stands in when asking fails: a hung dockerd m
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import hashlib
 import json
@@ -20,6 +19,7 @@ from kvtierd.base.accounts import find_account, runs_as
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.state_file import StateFile, StateFormat, as_stored
 from kvtierd.base.state_formats import ENVIRONMENTS
+from kvtierd.base.tasks import suppressed
 from kvtierd.errors import HostError, KvtierError
 from kvtierd.host.containers import image_id
 from kvtierd.host.interpreters import PROBE, parse_probe
@@ -109,8 +109,9 @@ class Asker:
                     docker = self.toolchain.docker or "docker"
                     current_image_id = await asyncio.to_thread(image_id, start.image, docker, unit.user)
                     start = start.model_copy(update={"image_id": current_image_id})
-                    earlier, stamp = stamp, await asyncio.to_thread(_stamp, start, packages)
-                    if last is not None and earlier == stamp:
+                    cached_stamp = stamp
+                    stamp = await asyncio.to_thread(_stamp, start, packages)
+                    if last is not None and cached_stamp == stamp:
                         return last
                     start = await self._in_image(start, unit, packages, seconds)
             except HostError as error:
@@ -122,14 +123,16 @@ class Asker:
 
         answers = await asyncio.gather(*(ask(key, *place) for key, place in places.items()))
         if new:
+            # The places in use sort last, so a full cache drops the others first.
             to_store = sorted((cached | new).items(), key=lambda item: item[0] in places)[-MAX_CACHED:]
-            with contextlib.suppress(KvtierError):  # disk full: asked again next time
+            with suppressed("caching the units' environments", KvtierError):  # they are asked again next time
                 await asyncio.to_thread(cache_file.write, dict(to_store))
         return tuple(answers)
 
     def _on_host(self, start: StartEnvironment) -> StartEnvironment:
         env = {}
-        with contextlib.suppress(HostError, KeyError):  # the start says that there is no such user
+        # A missing user is reported when the unit starts.
+        with suppressed("looking up a unit's user", HostError, KeyError):
             uid = find_account(start.user).owner[0] if start.user else os.geteuid()
             env["HOME"] = pwd.getpwuid(uid).pw_dir
         return start.model_copy(update={"env": env, "names": tuple(self.view.names("/"))})

@@ -29,7 +29,7 @@ def is_sandboxed(view: HostView) -> bool:
     if not (view.live and os.geteuid() == 0 and view.exists("/run/systemd/system")):
         return False
     bounding = re.search(r"^CapBnd:\s*(\w+)", view.text("/proc/self/status") or "", re.MULTILINE)
-    if bounding is not None and not int(bounding[1], 16) >> _CAP_SYS_ADMIN & 1:
+    if bounding is not None and not int(bounding[1], 16) & (1 << _CAP_SYS_ADMIN):
         return True
     try:
         return not Path("/proc/self/ns/mnt").samefile("/proc/1/ns/mnt")
@@ -46,7 +46,7 @@ async def run_outside(
     user: str | None = None,
     properties: Sequence[str] = (),
 ) -> CommandResult:
-    """Like ``view.runner.run``, which it is where there is no sandbox. Never raises.
+    """Runs a command through systemd-run, or directly with ``view.runner`` if there is no sandbox. Never raises.
 
     Args:
         view: The host.
@@ -73,9 +73,11 @@ async def run_outside(
         "LogLevelMax=err",  # or the journal gets two lines for each command
         f"RuntimeMaxSec={timeout_seconds + 1:.3f}",  # after our own deadline, which says what happened
         "TimeoutStopSec=1",
-        *((f"User={account.owner[0]}", f"Group={account.owner[1]}") if account else ()),
-        *properties,
     ]
+    if account:
+        uid, gid = account.owner
+        settings += [f"User={uid}", f"Group={gid}"]
+    settings += properties
     options = ["--quiet", "--pipe", "--wait", "--collect", *(f"--property={setting}" for setting in settings)]
     # Every user can read a service's Environment=, so systemd takes the variables from a file that only root can open.
     with os.fdopen(memory_file("environment"), "w", encoding="utf-8", errors="surrogateescape") as file:
@@ -89,7 +91,7 @@ async def run_outside(
         result = await view.runner.run(
             ["systemd-run", *options, "--", program, *arguments], timeout_seconds=timeout_seconds
         )
-    problem = result.error and f"needs systemd-run, which {result.error}"
+    problem = f"needs systemd-run, which {result.error}" if result.error else ""
     return dataclasses.replace(result, argv=words, error=problem)
 
 

@@ -36,11 +36,14 @@ def _without_peers(text: str) -> str:
 def _without_hot_keys(text: str, version: str) -> str:
     """Keys that a running MetaService reloads are no reason to restart it."""
     release = resolve_version(version)
-    return "".join(
-        line
-        for line in text.splitlines(keepends=True)
-        if not ((key := find_key("meta", line.partition("=")[0].strip())) and key.hot_in("meta", release))
-    )
+    lines = []
+    for line in text.splitlines(keepends=True):
+        name, _, _ = line.partition("=")
+        key = find_key("meta", name.strip())
+        is_reloaded = key is not None and key.hot_in("meta", release)
+        if not is_reloaded:
+            lines.append(line)
+    return "".join(lines)
 
 
 def _without_master(text: str, direct: DirectPlan | None) -> str:

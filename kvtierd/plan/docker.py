@@ -90,13 +90,13 @@ def docker_argv(
         resources: CPU and memory limits; docker cannot set a priority.
     """
     cards = () if toolchain.emulation else die_devices(devices, npus)
-    volumes = [*(f"{path}:{path}" for path in directories), *(f"{path}:{path}:ro" for path in read_only)]
-    volumes = _overridden(
-        [*volumes, *(toolchain.emulation.mounts if toolchain.emulation else ())], settings.mounts
-    )
+    volumes = [f"{path}:{path}" for path in directories]
+    volumes += [f"{path}:{path}:ro" for path in read_only]
+    if toolchain.emulation:
+        volumes += toolchain.emulation.mounts
+    volumes = _overridden(volumes, settings.mounts)
     optional = driver_mounts(ascend, series) if cards else []
-    paths = dict.fromkeys(PurePosixPath(path) for named in (model, *inputs) for path in _model_paths(named))
-    optional += [f"{path}:{path}:ro" for path in paths if paths.keys().isdisjoint(path.parents)]
+    optional += _input_mounts((model, *inputs))
     if workdir:
         optional.append(f"{workdir}.memfabric:{MEMFABRIC_LOGS}")
     set_by_operator = {option for option, _ in _by_option(operator_options(settings))}
@@ -118,15 +118,25 @@ def docker_argv(
     if cards:
         # Memory that is registered with a card is locked, and docker's daemon passes on a limit of 8 MiB.
         options += ["--ulimit", "memlock=-1"]
-    files = [f"/dev/{file}" for file in (*cards, *(shared_devices(series) if cards else ()))]
+    device_names = (*cards, *shared_devices(series)) if cards else ()
+    files = [f"/dev/{device_name}" for device_name in device_names]
     for device in _overridden(files, (*settings.extra_devices, *disks)):
         options += ["--device", device]
     if resources.cpus:
         options.append(f"--cpuset-cpus={resources.cpus}")
     if resources.memory_max_bytes is not None:
         options.append(f"--memory={resources.memory_max_bytes}b")
-    last = (*_env_options(env), *operator_options(settings), "--", settings.image or "", *command)
-    return (*_wrapped(toolchain, wrapper_args, options, volumes, optional), *last)
+    argv = _wrapped(toolchain, wrapper_args, options, volumes, optional)
+    argv += _env_options(env)
+    argv += operator_options(settings)
+    return (*argv, "--", settings.image or "", *command)
+
+
+def _input_mounts(inputs: Iterable[str]) -> list[str]:
+    """Read-only mounts for the paths that a unit reads. A path below another of them needs none."""
+    paths = dict.fromkeys(PurePosixPath(path) for source in inputs for path in _model_paths(source))
+    outermost = [path for path in paths if paths.keys().isdisjoint(path.parents)]
+    return [f"{path}:{path}:ro" for path in outermost]
 
 
 def query_argv(
@@ -144,12 +154,9 @@ def query_argv(
     """
     wrapper_args = ["--stop-seconds", "0", "--deadline-seconds", f"{deadline_seconds:g}"]
     options = ["--rm", "--init", "--net=none", *_env_options(env)]
-    options += [
-        word
-        for option, words in _by_option(settings.docker_args)
-        if option in _QUERY_OPTIONS
-        for word in words
-    ]
+    for option, words in _by_option(settings.docker_args):
+        if option in _QUERY_OPTIONS:
+            options += words
     options.append("--env=ASCEND_VISIBLE_DEVICES=")  # Ascend's container runtime would hand out these cards
     wrapped = _wrapped(
         toolchain, wrapper_args, options, _overridden((), settings.mounts), driver_mounts(ascend)
@@ -164,18 +171,21 @@ def _wrapped(
     volumes: Sequence[str],
     optional: Sequence[str],
 ) -> list[str]:
-    """The wrapper with its ``own`` options, then ``run``. A volume replaces the optional mounts below it."""
+    """The wrapper with its arguments, then docker's ``run`` with options and mounts.
+
+    An ``optional`` mount is made only if the host has its source, and not if it is below one of the ``volumes``.
+    """
     uncovered = [m for m in optional if not any(_target(m).is_relative_to(_target(v)) for v in volumes)]
     argv = [toolchain.python, "-P", "-m", _WRAPPER, *wrapper_args, "--owner", toolchain.runtime_dir]
-    argv += ["--docker", toolchain.docker] if toolchain.docker else []
-    argv += [word for mount in uncovered for word in ("--if-present", mount.partition(":")[0])]
-    return [
-        *argv,
-        "--",
-        "run",
-        *options,
-        *(word for mount in (*uncovered, *volumes) for word in ("-v", mount)),
-    ]
+    if toolchain.docker:
+        argv += ["--docker", toolchain.docker]
+    for mount in uncovered:
+        source, _, _ = mount.partition(":")
+        argv += ["--if-present", source]
+    argv += ["--", "run", *options]
+    for mount in (*uncovered, *volumes):
+        argv += ["-v", mount]
+    return argv
 
 
 def driver_mounts(ascend: AscendInstall, series: str | None = None) -> list[str]:
@@ -185,8 +195,11 @@ def driver_mounts(ascend: AscendInstall, series: str | None = None) -> list[str]
     /etc/ascend_install.info names the other.
     """
     home = ascend.driver_home or IMAGE_DRIVER_HOME
-    parts = (*DRIVER_PARTS, *(["driver/topo"] if series == "A5" else []))
-    files = (*DRIVER_MOUNTS, *NETWORK_FILES, *(A5_NETWORK_FILES if series == "A5" else ()))
+    parts = list(DRIVER_PARTS)
+    files = [*DRIVER_MOUNTS, *NETWORK_FILES]
+    if series == "A5":
+        parts.append("driver/topo")
+        files += A5_NETWORK_FILES
     homes = dict.fromkeys((home, IMAGE_DRIVER_HOME))
     mounts = [f"{home}/{part}:{inside}/{part}:ro" for inside in homes for part in parts]
     return [*mounts, *(f"{path}:{path}:ro" for path in files)]
@@ -198,14 +211,18 @@ def client_env(toolchain: Toolchain, env: Mapping[str, str]) -> dict[str, str]:
 
 
 def _env_options(env: Mapping[str, str]) -> list[str]:
-    """The wrapper adds the image's search paths behind ours, so the system's directories must not hide its python."""
+    """The options that give the container these variables, most of them by name only."""
     options = []
     for name, value in sorted(env.items()):
         if name == "PATH":
-            own = ":".join(entry for entry in value.split(":") if entry not in UNIT_PATH.split(":"))
-            options += [f"--env=PATH={own}"] if own else []
+            # The wrapper adds the image's PATH behind ours, so the system's directories would hide the image's python.
+            path = ":".join(entry for entry in value.split(":") if entry not in UNIT_PATH.split(":"))
+            if path:
+                options.append(f"--env=PATH={path}")
+        elif _CONTAINER_ONLY.fullmatch(name):
+            options.append(f"--env={name}={value}")
         else:
-            options += [f"--env={name}={value}"] if _CONTAINER_ONLY.fullmatch(name) else ["-e", name]
+            options += ["-e", name]
     return options
 
 
@@ -259,7 +276,9 @@ def container_env(env: Mapping[str, str], devices: Sequence[int]) -> dict[str, s
     result = dict(env)
     ordered = sorted(devices)
     inside = [ordered.index(device) for device in devices]
-    if inside != list(devices) and env.get(_VISIBLE_DEVICES) == ",".join(map(str, devices)):
+    numbers_change = inside != list(devices)
+    has_host_numbers = env.get(_VISIBLE_DEVICES) == ",".join(map(str, devices))
+    if numbers_change and has_host_numbers:
         del result[_VISIBLE_DEVICES]
         if ordered != list(devices):
             result[_VISIBLE_DEVICES] = ",".join(map(str, inside))
@@ -278,10 +297,13 @@ def exec_argv(
 
 def wrapper_options(argv: Sequence[str]) -> dict[str, str]:
     """The options of the wrapper in a unit's command, also in one of an older release; empty if it has none."""
-    words = list(argv)
-    own = words[words.index(_WRAPPER) + 1 :] if _WRAPPER in words else []
-    own = own[: own.index("--")] if "--" in own else own
-    return dict(zip(own[::2], own[1::2], strict=False))
+    if _WRAPPER not in argv:
+        return {}
+    words = argv[argv.index(_WRAPPER) + 1 :]
+    if "--" in words:
+        words = words[: words.index("--")]
+    # Every option of the wrapper takes one value.
+    return dict(zip(words[::2], words[1::2], strict=False))
 
 
 def container_of(argv: Sequence[str]) -> tuple[str, str] | None:

@@ -6,16 +6,12 @@ from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 
 from kvtierd.plan.adjustments import Adjustments
-from kvtierd.plan.direct import (
-    is_direct_cluster,
-)
+from kvtierd.plan.direct import is_direct_cluster
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.environment import UnitSettings, find_install, is_same_version, start_environment
 from kvtierd.plan.gateway import GatewayDriver
 from kvtierd.plan.inventory import Inventory, MemcacheInstall, StartEnvironment
-from kvtierd.plan.model import (
-    Series,
-)
+from kvtierd.plan.model import Series
 from kvtierd.plan.ports import PortPlan
 from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.series import detect_series
@@ -48,6 +44,7 @@ class NodeContext:
         self.owned_pages = owned_pages
         self.owned_pids = owned_pids
         self.remarks = Remarks()
+        # The order matters from here on: each method reads attributes that are set above its call.
         self.name = self._node_name(node)
         self.series = self._series()
         self.emulated = self.series == "emulated"
@@ -55,14 +52,10 @@ class NodeContext:
         self.max_holders = None if self.emulated else len(inventory.npus)  # one per die
         self.ports = PortPlan(inventory, self.remarks, owned_pids=owned_pids)
         self.standalone = settings.cluster.mode == "standalone"
-        self.master = self.name if self.standalone else master or settings.cluster.master or ""
+        self.master = self._master_name(master)
         self.install = find_install(settings.meta, inventory)
         self.meta_in_container = settings.meta.runner == "docker"
-        self.python = (
-            (None if self.meta_in_container else settings.meta.python)
-            or (self.install.python if self.install else None)
-            or toolchain.python
-        )
+        self.python = self._host_python()
         self._named_problems: set[str] = set()
         self.version = self._memcache_version() if settings.has_pool else ""
         self.conf_dir = f"{settings.paths.state}/conf"
@@ -77,7 +70,7 @@ class NodeContext:
         return self.master
 
     def start_of(self, unit: UnitSettings) -> StartEnvironment:
-        """What this engine or MemCache's processes find where they start. A failed query is named once."""
+        """The environment in which an engine or MemCache starts. If asking for it failed, that is noted once."""
         start = start_environment(self.settings, unit, self.inventory)
         if start.problem and start.problem not in self._named_problems:
             self._named_problems.add(start.problem)
@@ -92,6 +85,20 @@ class NodeContext:
             )
         return start
 
+    def _master_name(self, current_master: str | None) -> str:
+        """The node that runs the MetaService; "" while none is known."""
+        if self.standalone:
+            return self.name
+        return current_master or self.settings.cluster.master or ""
+
+    def _host_python(self) -> str:
+        """MemCache's interpreter on the host. For a container, [meta] python names one in the image instead."""
+        if self.settings.meta.python and not self.meta_in_container:
+            return self.settings.meta.python
+        if self.install and self.install.python:
+            return self.install.python
+        return self.toolchain.python
+
     def _node_name(self, wanted: str | None) -> str:
         peers = self.settings.cluster.peers
         name = wanted or self.settings.node.name or self._by_address() or self.inventory.hostname
@@ -104,6 +111,7 @@ class NodeContext:
         return name
 
     def _by_address(self) -> str | None:
+        """The name of the first peer that has an address of this host."""
         local_addresses = {address for nic in self.inventory.nics for address in nic.addresses}
         if self.settings.node.address:
             local_addresses.add(self.settings.node.address)
@@ -125,6 +133,7 @@ class NodeContext:
         return guess.series
 
     def _memcache_version(self) -> str:
+        """The version in the settings, else the installed one. Without either it refuses the plan and returns ""."""
         meta = self.settings.meta
         start = self.start_of(self.settings.meta)
         install = self.install
@@ -143,7 +152,9 @@ class NodeContext:
             if install.problem:
                 self.remarks.note("memcache.problem", install.problem)
             return installed_version
-        problem = (install.problem if install else None) or (start.problem if start.image else "")
+        problem = install.problem if install else None
+        if not problem and start.image:
+            problem = start.problem
         self._refuse_unknown_version(f": {problem}" if problem else "", install)
         return ""
 

@@ -60,6 +60,7 @@ def plan_pool(
         )
     placement = defaults.placement if pool.placement == "auto" else pool.placement
     step_bytes = alignment_bytes(protocol, a3=series == "A3")
+    # A provider is a rank that gives memory to the pool. A client only uses the pool.
     providers = pool.holders if placement == "standalone" else engine_ranks
     if providers == 0:
         remarks.refuse(
@@ -80,7 +81,7 @@ def plan_pool(
         remarks.refuse(
             "pool.rank-too-big",
             f"{format_size(rank_bytes)} for one rank is more than MemCache takes ({format_size(MAX_SIZE_BYTES)})",
-            f"raise [pool] holders to {-(-pool.dram // MAX_SIZE_BYTES)}",
+            f"raise [pool] holders to {_divide_up(pool.dram, MAX_SIZE_BYTES)}",
         )
     capacity_bytes = rank_bytes * providers
     if rank_bytes and capacity_bytes != pool.dram:
@@ -91,17 +92,20 @@ def plan_pool(
             f" {format_size(pool.dram - capacity_bytes)} stay unused",
         )
     clients = engine_ranks if placement == "standalone" else 0
-    if clients and protocol.startswith("device_") and protocol != FABRIC_PROTOCOL:
+    uses_card_network = protocol.startswith("device_") and protocol != FABRIC_PROTOCOL
+    if clients and uses_card_network:
         remarks.note(
             "pool.holder-unsupported",
             f"vllm-ascend supports a separate pool holder only on A3 over HCCS; with {protocol} the holder and an"
             " engine may compete for one card's network port. If either fails to join, write [pool] placement ="
             ' "engine"',
         )
-    world_size = _world_size(
-        pool, providers + clients, spare_ranks, growth if placement == "standalone" else 0, nodes, remarks
-    )
-    max_rank_bytes = align_down(pool.max_rank_dram or (0 if tight else MAX_SIZE_BYTES), step_bytes)
+    future_holders = growth if placement == "standalone" else 0
+    world_size = _world_size(pool, providers + clients, spare_ranks, future_holders, nodes, remarks)
+    if not tight and not pool.world_size:
+        world_size = max(WORLD_SIZE, world_size)
+    default_max_rank_bytes = 0 if tight else MAX_SIZE_BYTES
+    max_rank_bytes = align_down(pool.max_rank_dram or default_max_rank_bytes, step_bytes)
     if pool.max_rank_dram and not rank_bytes <= max_rank_bytes <= MAX_SIZE_BYTES:
         remarks.refuse(
             "pool.max-rank-dram",
@@ -118,7 +122,7 @@ def plan_pool(
         clients=clients,
         dram_bytes_per_provider=rank_bytes,
         alignment_bytes=step_bytes,
-        world_size=world_size if tight or pool.world_size else max(WORLD_SIZE, world_size),
+        world_size=world_size,
         max_rank_bytes=max_rank_bytes,
     )
 
@@ -137,27 +141,28 @@ def pool_holders(pool: PoolPlan, adjustments: Adjustments, ssd: SsdPlan | None =
     if pool.placement != "standalone":
         return []
     full_bytes = pool.dram_bytes_per_provider
-    sizes = dict.fromkeys(range(pool.providers), full_bytes) | {
-        h.die: h.dram_bytes for h in pool.extra_holders
-    }
-    shared = {
-        die for die, size in sizes.items() if size == full_bytes and not (ssd and ssd.owned_by(pool_id(die)))
-    }
-    holders = [
-        PlannedHolder(
-            str(die), die, size, "mmc-local-pool.conf" if die in shared else f"mmc-local-pool-{die}.conf"
-        )
-        for die, size in sizes.items()
-    ]
-    return holders + [
-        PlannedHolder(h.name, added_die(pool, h), h.dram_bytes, f"mmc-local-{h.name}.conf")
-        for h in adjustments.holders
-    ]
+    bytes_by_die = dict.fromkeys(range(pool.providers), full_bytes)
+    for extra in pool.extra_holders:
+        bytes_by_die[extra.die] = extra.dram_bytes
+    holders = []
+    for die, dram_bytes in bytes_by_die.items():
+        has_disks = ssd is not None and ssd.owned_by(pool_id(die))
+        needs_own_file = dram_bytes != full_bytes or has_disks
+        file = f"mmc-local-pool-{die}.conf" if needs_own_file else "mmc-local-pool.conf"
+        holders.append(PlannedHolder(str(die), die, dram_bytes, file))
+    for added in adjustments.holders:
+        file = f"mmc-local-{added.name}.conf"
+        holders.append(PlannedHolder(added.name, added_die(pool, added), added.dram_bytes, file))
+    return holders
 
 
 def total_bytes(pool: PoolPlan) -> int:
     """The pool's memory on this host, including what the policy added."""
     return pool.capacity_bytes + pool.added_bytes
+
+
+def _divide_up(size_bytes: int, piece_bytes: int) -> int:
+    return (size_bytes + piece_bytes - 1) // piece_bytes
 
 
 def _ranks(count: int) -> str:
@@ -179,7 +184,8 @@ def _world_size(
     # A change needs a MetaService restart, so leave headroom: twice the ranks and whatever may be added, a power of two. The
     # same on every host as long as the hosts are alike.
     max_ranks = max(2 * (ranks + spare_ranks), ranks + spare_ranks + growth) * nodes
-    return max(MIN_WORLD_SIZE, 1 << (max_ranks - 1).bit_length())
+    next_power_of_two = 1 << (max_ranks - 1).bit_length()
+    return max(MIN_WORLD_SIZE, next_power_of_two)
 
 
 def plan_hugepages(
@@ -207,7 +213,7 @@ def plan_hugepages(
             "choose another hugepage_size" if kernel_sizes else "boot a kernel with hugetlbfs",
         )
     if pool.hugepages == "auto":
-        pages = -(-(total_bytes(planned) + pool.headroom) // page_bytes)
+        pages = _divide_up(total_bytes(planned) + pool.headroom, page_bytes)
     else:
         pages = pool.hugepages
         if pages * page_bytes < total_bytes(planned):
@@ -295,10 +301,9 @@ def check_memory(
     if planned_huge_bytes and same_size is not None:
         others_pages = max(0, same_size.total_pages - same_size.free_pages - owned_pages)
         reusable_bytes = (same_size.total_pages - others_pages) * same_size.page_size_bytes
-    bound_bytes = existing_huge_bytes + (
-        max(0, planned_huge_bytes - reusable_bytes) if planned_huge_bytes else total_bytes(planned)
-    )
-    bound_bytes += ssd_bytes
+    new_huge_bytes = max(0, planned_huge_bytes - reusable_bytes)
+    ordinary_pool_bytes = 0 if planned_huge_bytes else total_bytes(planned)
+    bound_bytes = existing_huge_bytes + new_huge_bytes + ordinary_pool_bytes + ssd_bytes
     left_bytes = host_bytes - bound_bytes
     lower = "lower [pool] dram or ssd_memory" if ssd_bytes else "lower [pool] dram"
     buffers = f", SSD buffers ({format_size(ssd_bytes)})" if ssd_bytes else ""
@@ -323,7 +328,6 @@ def check_memory(
             f" {format_size(reserve_bytes)} stay for the host ({reserve_source})",
             "lower [pool] dram_max",
         )
-    new_huge_bytes = max(0, planned_huge_bytes - reusable_bytes)
     left_now_bytes = inventory.memory_available_bytes - new_huge_bytes
     if new_huge_bytes and left_now_bytes < min(reserve_bytes, host_bytes // 2):
         remarks.refuse(
@@ -340,9 +344,8 @@ def check_available_memory(
     """Warns if a pool without hugepages does not fit now. It is no refusal: the memory may be free by the start."""
     needed_bytes = total_bytes(planned) + ssd_bytes
     available_bytes = inventory.memory_available_bytes
-    if available_bytes - needed_bytes < min(
-        host_reserve_bytes(pool, inventory.memory_total_bytes), inventory.memory_total_bytes // 2
-    ):
+    reserve_bytes = host_reserve_bytes(pool, inventory.memory_total_bytes)
+    if available_bytes - needed_bytes < min(reserve_bytes, inventory.memory_total_bytes // 2):
         remarks.note(
             "memory.busy-now",
             f"the pool needs {format_size(needed_bytes)} and {format_size(available_bytes)} are available now, which leaves the host"

@@ -84,12 +84,15 @@ def _rewrite(
     for word in words:
         if word not in options:
             new_argv.append(word)
-        elif (value := next(words, "")) and rest:
+            continue
+        value = next(words, "")
+        if value and rest:
             try:
                 remaining_value = _CALLS.call(word, functools.partial(rest, value), seconds=CALL_SECONDS)
             except Exception:  # noqa: BLE001 - a plugin may raise anything
                 return argv
-            new_argv += (word, str(remaining_value)) if remaining_value else ()
+            if remaining_value:
+                new_argv += (word, str(remaining_value))
     return tuple(new_argv)
 
 

@@ -16,12 +16,11 @@ from kvtierd.plan.remarks import Remarks
 def addresses_overlap(first: str, second: str) -> bool:
     """Whether two listeners on one port would be in each other's way. A host name may stand for any address."""
     try:
-        one, other = (
-            getattr(a, "ipv4_mapped", None) or a for a in map(ipaddress.ip_address, (first, second))
-        )
+        addresses = [ipaddress.ip_address(first), ipaddress.ip_address(second)]
     except ValueError:
         return True
-    return one == other or one.is_unspecified or other.is_unspecified
+    first_ip, second_ip = (getattr(address, "ipv4_mapped", None) or address for address in addresses)
+    return first_ip == second_ip or first_ip.is_unspecified or second_ip.is_unspecified
 
 
 class PortPlan:

@@ -29,9 +29,13 @@ def accept_earlier_forms(
         running = up_to_date.get(unit.id, unit.digest)
         if old is None or running == unit.digest:
             return ""
-        accepted = old.earlier_digest == running
-        keeps = accepted if old.digest == unit.digest else same_settings and (upgraded or accepted)
-        return running if keeps else ""
+        already_accepted = old.earlier_digest == running
+        if old.digest == unit.digest:
+            # Both plans want the same, so the earlier decision holds.
+            return running if already_accepted else ""
+        if not same_settings:
+            return ""  # the difference may be the operator's
+        return running if upgraded or already_accepted else ""
 
     digests = {unit.id: earlier_digest(unit) for unit in plan.units}
 

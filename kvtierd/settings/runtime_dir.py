@@ -56,9 +56,10 @@ def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
 def record_validated(file: Path, runtime: Path) -> None:
     """Records that these files are valid and lead to ``runtime``, if so. The record is a cache: failures are ignored."""
     from kvtierd.base.files import write_atomic
+    from kvtierd.base.tasks import suppressed
     from kvtierd.settings.load import check_settings
 
-    with contextlib.suppress(OSError, StateError):
+    with suppressed("recording that the settings are valid", OSError, StateError):
         fingerprint = fingerprint_of(file)  # first, so that a concurrent edit invalidates it
         settings, _ = check_settings(file, {})
         if settings is not None and Path(settings.paths.runtime) == runtime:
