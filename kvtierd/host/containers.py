@@ -67,9 +67,11 @@ def remembered_pid(name: str, docker: str) -> int | None:
 def container_pid(name: str, docker: str = "docker") -> int | None:
     """The first process of a running container, which is no child of its unit; ``None`` if none can be found."""
     if remembered_pid(name, docker) is None:
-        try:
+        answered = False
+        with suppressed(f"asking {docker} about the container {name}", HostError):
             inspect_container(name, docker)
-        except HostError:
+            answered = True
+        if not answered:
             remember_pid(name, docker, _first_process_with_home(name))
     return remembered_pid(name, docker)
 
@@ -80,7 +82,9 @@ def _first_process_with_home(name: str) -> int:
     home = f"{homes_directory('')}/{name}"
     for pid in filter(str.isdigit, view.names("/proc")):
         status = view.text(f"/proc/{pid}/status") or ""
-        if re.search(r"^NSpid:\s+\d+\s.*\b1$", status, re.MULTILINE) and "\nUid:\t0\t" in status:
+        is_first_in_container = re.search(r"^NSpid:\s+\d+\s.*\b1$", status, re.MULTILINE)
+        runs_as_root = "\nUid:\t0\t" in status
+        if is_first_in_container and runs_as_root:
             mounts = (view.text(f"/proc/{pid}/mountinfo") or "").splitlines()
             if any(line.split()[4].endswith(home) for line in mounts):
                 return int(pid)

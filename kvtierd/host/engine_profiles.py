@@ -85,36 +85,44 @@ async def ask_engines(
     return tuple(profiles)
 
 
-def _key(one: Installation) -> str:
+def _key(installation: Installation) -> str:
     """The cache key. It changes with the image, and whenever pip changes the packages of an interpreter of the host."""
-    place = Path(one.python).parent.parent
-    sites = [] if one.image else sorted(place.glob("lib/python3*/site-packages"))
+    place = Path(installation.python).parent.parent
+    sites = [] if installation.image else sorted(place.glob("lib/python3*/site-packages"))
     times = [str(site.stat().st_mtime_ns) for site in sites]
     words = (
-        one.package,
-        one.version,
-        one.python,
-        one.image_id,
-        one.source.model_dump_json(exclude={"recorded"}),
+        installation.package,
+        installation.version,
+        installation.python,
+        installation.image_id,
+        installation.source.model_dump_json(exclude={"recorded"}),
     )
     return hashlib.sha256("\0".join((*words, *times)).encode()).hexdigest()[:24]
 
 
-async def _ask(one: Installation, seconds: float) -> dict[str, Any]:
-    start = list(one.source.start)
+async def _ask(installation: Installation, seconds: float) -> dict[str, Any]:
+    start = list(installation.source.start)
     if start[0] != "-m":
-        start[0] = os.path.join(os.path.dirname(one.python), start[0])  # noqa: PTH118, PTH120 - of a container too
+        start[0] = os.path.join(os.path.dirname(installation.python), start[0])  # noqa: PTH118, PTH120 - of a container too
     program = resources.files("kvtierd.host").joinpath("ask_engine.py").read_text(encoding="utf-8")
-    request = json.dumps({"start": start, "tables": one.source.tables})
+    request = json.dumps({"start": start, "tables": installation.source.tables})
     # Compiled apart, since its "from __future__" must be a first statement.
-    command = [one.python, "-c", f"{IGNORE_WORKING_DIRECTORY};exec(sys.argv.pop(1))", program, request]
-    result = await one.run(command, seconds)
+    command = [
+        installation.python,
+        "-c",
+        f"{IGNORE_WORKING_DIRECTORY};exec(sys.argv.pop(1))",
+        program,
+        request,
+    ]
+    result = await installation.run(command, seconds)
     line = next((line for line in reversed(result.stdout.splitlines()) if line.startswith(MARK)), None)
     if line is None:
-        return {"problem": f"{one.package} cannot be asked for its options: {failure_of(result)}"}
+        return {"problem": f"{installation.package} cannot be asked for its options: {failure_of(result)}"}
     try:
         answer: dict[str, Any] = json.loads(line.removeprefix(MARK))
         EngineProfile.from_stored(answer)
     except ValueError as error:
-        return {"problem": f"{one.package} gave an answer that cannot be read: {str(error).splitlines()[0]}"}
+        return {
+            "problem": f"{installation.package} gave an answer that cannot be read: {str(error).splitlines()[0]}"
+        }
     return answer

@@ -162,9 +162,12 @@ async def read_npus(view: HostView, *, timeout_seconds: float = NPU_SMI_TIMEOUT_
         problems.insert(0, f"no NPU is listed: {info.describe()}" if info.error else info.describe())
     chips = npu_smi.parse_mapping(mapping.stdout) if mapping.ok else ()
     npus = npu_smi.apply_mapping(report.npus, chips) or npu_smi.from_mapping(chips)
-    if not npus and info.code is not None and (listing := await ask("-l")).ok:
-        cards = npu_smi.parse_list(listing.stdout)
-        npus = tuple(Npu(device=index, card=card) for index, card in enumerate(cards))
+    npu_smi_answers = info.code is not None
+    if not npus and npu_smi_answers:
+        listing = await ask("-l")
+        if listing.ok:
+            cards = npu_smi.parse_list(listing.stdout)
+            npus = tuple(Npu(device=index, card=card) for index, card in enumerate(cards))
     npus = _with_physical_ids(view, npus) or _from_device_files(view)
     fault: NpuSmiFault | None = info.fault
     if _CARD_OWNED in info.stdout + info.stderr and not report.npus:

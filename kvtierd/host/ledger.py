@@ -67,7 +67,10 @@ def settle(entry: LedgerEntry, persistent_pages: int) -> LedgerEntry:
     if entry.intent is not None:
         wanted = entry.intent.to_pages - entry.intent.from_pages
         done = persistent_pages - entry.intent.from_pages
-        raised += max(min(0, wanted), min(done, max(0, wanted)))
+        # Only a change in the intended direction, up to the intended size, counts as ours.
+        least_pages = min(0, wanted)
+        most_pages = max(0, wanted)
+        raised += max(least_pages, min(done, most_pages))
     before = min(entry.before_pages, persistent_pages)
     raised = max(0, min(raised, persistent_pages - before))
     return entry.model_copy(update={"before_pages": before, "raised_pages": raised, "intent": None})

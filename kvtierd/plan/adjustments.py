@@ -149,15 +149,23 @@ def engine_shares(
     """The engines' shares of a pool that they hold. ``ranks`` is by unit; ``dram_max_bytes`` is divided by ranks."""
     if pool.placement != "engine" or not pool.dram_bytes_per_provider:
         return ()
-    step = pool.alignment_bytes
-    least = pool.dram_bytes_per_provider
-    ceiling = pool.ceilings.rank_bytes
-    most = max(least, align_down(min((dram_max_bytes or 0) // pool.providers, ceiling), step))
+    step_bytes = pool.alignment_bytes
+    least_bytes = pool.dram_bytes_per_provider
+    ceiling_bytes = pool.ceilings.rank_bytes
+    allowed_bytes = min((dram_max_bytes or 0) // pool.providers, ceiling_bytes)
+    most_bytes = max(least_bytes, align_down(allowed_bytes, step_bytes))
 
     def share(unit: str, count: int) -> EngineShare:
-        size = min(max(align_down(adjusted.engine_bytes.get(unit, 0) // count, step), least), most)
+        wanted_bytes = align_down(adjusted.engine_bytes.get(unit, 0) // count, step_bytes)
+        rank_bytes = min(max(wanted_bytes, least_bytes), most_bytes)
         return EngineShare(
-            unit, count, size * count, least * count, most * count, ceiling * count, step * count
+            unit,
+            count,
+            rank_bytes * count,
+            least_bytes * count,
+            most_bytes * count,
+            ceiling_bytes * count,
+            step_bytes * count,
         )
 
     return tuple(share(unit, count) for unit, count in ranks.items() if count)

@@ -192,7 +192,9 @@ def _collisions(units: Sequence[UnitSpec], npus: Iterable[Npu]) -> list[Refusal]
     for npu in npus:
         users = [_DAEMON] if npu.owner is not None and npu.owner.is_caller else []
         users += [unit.id for unit in units if _claims(unit, npu)]
-        for other in () if npu.shared else users[1:]:
+        if npu.shared:
+            continue
+        for other in users[1:]:
             pairs.setdefault((users[0], other), npu)
     return [
         Refusal(

@@ -142,18 +142,24 @@ def argument_problems(
                 yield from _wrong_values(name, option, values, profile)
 
 
-def _parse_options(words: Sequence[str], known: dict[str, EngineOption]) -> Iterator[tuple[str, list[str]]]:
+def _parse_options(
+    words: Sequence[str], options_by_name: dict[str, EngineOption]
+) -> Iterator[tuple[str, list[str]]]:
     """Options with their values. ``--a_b=1``, ``--a.key 1`` and an unambiguous abbreviation count as the option."""
     name = ""
     values = list[str]()
     for word in words:
-        if re.match(r"--[A-Za-z]", word) or word in known:
+        if re.match(r"--[A-Za-z]", word) or word in options_by_name:
             if name:
                 yield name, values
             written, equals, value = word.partition("=")
             whole = written.partition(".")[0].replace("_", "-") if written.startswith("--") else written
-            long = [n for n in known if n.startswith(whole)] if whole not in known else [whole]
-            name = long[0] if len(long) == 1 else whole
+            completions = (
+                [n for n in options_by_name if n.startswith(whole)]
+                if whole not in options_by_name
+                else [whole]
+            )
+            name = completions[0] if len(completions) == 1 else whole
             # The value of one key says nothing of the whole option.
             values = [value] if equals else []
             if "." in written:

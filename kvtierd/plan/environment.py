@@ -69,7 +69,11 @@ def start_environment(
     if unit.runner == "docker":
         python = unit.python or settings.meta.python or IMAGE_PYTHON
         wanted = StartEnvironment(image=unit.image or "", python=python, user=unit.user, mounts=unit.mounts)
-    return next((e for e in (inventory.environments if inventory else ()) if e.key == wanted.key), wanted)
+    if inventory is not None:
+        for environment in inventory.environments:
+            if environment.key == wanted.key:
+                return environment
+    return wanted
 
 
 def memcache_env(
@@ -171,4 +175,4 @@ def expand_references(
 
 
 def _expanded(text: str, values: Mapping[str, str]) -> str:
-    return _REFERENCE.sub(lambda found: values[found[1] or found[2]], text)
+    return _REFERENCE.sub(lambda reference: values[reference[1] or reference[2]], text)

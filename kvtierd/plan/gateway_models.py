@@ -33,23 +33,25 @@ def served_models(
     """Asks the drivers for the names. An alias that two models claim, or that is a model's own name, is left out."""
     engines = [e for e in node.settings.engine if gateway.model in {None, e.model}]
     all_names = {e.name: names for e in engines if (names := _names(node, e, local))}
-    counts: dict[str, collections.Counter[str]] = collections.defaultdict(collections.Counter)
-    meanings: dict[str, set[str]] = collections.defaultdict(set)
+    models_by_main_name: dict[str, collections.Counter[str]] = collections.defaultdict(collections.Counter)
+    main_names_by_name: dict[str, set[str]] = collections.defaultdict(set)
     for engine in (e for e in engines if e.name in all_names):
-        first = all_names[engine.name][0]
-        counts[first][engine.model] += 1
+        main_name = all_names[engine.name][0]
+        models_by_main_name[main_name][engine.model] += 1
         for name in all_names[engine.name]:
-            meanings[name].add(first)
-    for name in (name for name, meant in meanings.items() if len(meant) > 1):
+            main_names_by_name[name].add(main_name)
+    for name in (name for name, main_names in main_names_by_name.items() if len(main_names) > 1):
         node.remarks.note(
             "gateway.alias",
             f"the name {name!r} is served by engines of several models, so it is no alias at the gateway",
         )
     return ServedModels(
         names={engine: names[0] for engine, names in all_names.items()},
-        models={name: count.most_common(1)[0][0] for name, count in counts.items()},
+        models={name: count.most_common(1)[0][0] for name, count in models_by_main_name.items()},
         aliases={
-            name: min(meant) for name, meant in meanings.items() if len(meant) == 1 and name not in counts
+            name: min(main_names)
+            for name, main_names in main_names_by_name.items()
+            if len(main_names) == 1 and name not in models_by_main_name
         },
     )
 
@@ -57,12 +59,13 @@ def served_models(
 def _names(node: NodeContext, engine: EngineSettings, local: Sequence[PlannedEngine]) -> tuple[str, ...]:
     """By the driver's optional ``served_names``, else the name in its request for a token."""
     names: Sequence[object] = ()
-    if tell := getattr(node.drivers.get(engine.plugin), "served_names", None):
+    if served_names := getattr(node.drivers.get(engine.plugin), "served_names", None):
         try:
-            names = tuple(tell(engine.model, engine.args))
+            names = tuple(served_names(engine.model, engine.args))
         except Exception as error:  # noqa: BLE001 - a plugin may raise anything
             problem = f"its driver's served_names() failed: {describe_exception(error)}"
             node.remarks.note("gateway.names", f"engine {engine.name}: {problem}")
     call = next((planned.talk.generation for planned in local if planned.settings.name == engine.name), None)
-    names = names or [(call.body or {}).get("model") if call else None]
+    if not names and call and call.body:
+        names = [call.body.get("model")]
     return tuple(name for name in names if name and isinstance(name, str))

@@ -151,25 +151,27 @@ def _plan_workers(
     model = _model(node, settings, served)
     roles = {e.role for e in node.settings.engine if settings.model in {None, e.model}}
     disaggregated = bool(roles - {"both"})
-    if disaggregated and (missing := {"prefill", "decode"} - roles):
+    missing = {"prefill", "decode"} - roles
+    if disaggregated and missing:
         disaggregated = "both" not in roles
         node.remarks.note("gateway.roles", f"these settings have no {missing.pop()} engine for the gateway")
     address = node_address(node.settings.cluster, node.name)
-    remote = [] if is_loopback(address) else [name for name in nodes if name != node.name]
+    remote_gateways = [] if is_loopback(address) else [name for name in nodes if name != node.name]
     workers = {}
     excluded = {engine_id(e.name): "it is left out of the plan" for e in node.engines}
     for planned in engines:
         engine = planned.settings
         unit_id = engine_id(planned.settings.name)
-        local_only = bool(remote) and is_loopback(engine.host)
+        local_only = bool(remote_gateways) and is_loopback(engine.host)
         name = served.names.get(engine.name, "")
         why = _why_no_worker(planned, settings.model, disaggregated=disaggregated)
-        if not why and name and served.models[name] != engine.model and not settings.mixed_weights:
+        has_other_weights = bool(name) and served.models[name] != engine.model
+        if not why and has_other_weights and not settings.mixed_weights:
             why = other_weights(engine.model, name, served.models[name])
             node.remarks.note("gateway.model", f"engine {engine.name} stays out of the gateway: {why}")
         if local_only and not why:
             problem = (
-                f"it listens on {engine.host}, which the gateway on {', '.join(remote)} cannot reach;"
+                f"it listens on {engine.host}, which the gateway on {', '.join(remote_gateways)} cannot reach;"
                 ' set host = "0.0.0.0" in its [[engine]]'
             )
             node.remarks.note("gateway.loopback", f"engine {engine.name}: {problem}")
@@ -190,12 +192,12 @@ def _plan_workers(
                 f"engine {engine.name} hands KV over in no way that a gateway knows, so decode engines compute each"
                 " prompt again unless they find it in the pool",
             )
-        by_node_address = engine.host in WILDCARDS and not node.standalone
+        url = planned.context.url
+        if engine.host in WILDCARDS and not node.standalone:
+            url = f"http://{bracketed(address)}:{planned.context.port}"
         workers[unit_id] = Worker(
             id=f"{node.name}/{engine.name}",
-            url=f"http://{bracketed(address)}:{planned.context.port}"
-            if by_node_address
-            else planned.context.url,
+            url=url,
             model=engine.model,
             role=engine.role,
             bootstrap_port=planned.launch.bootstrap_port,

@@ -46,20 +46,20 @@ class Home:
         ]
         if "" in entries:  # it means the working directory
             result["PYTHONPATH"] = ":".join(dict.fromkeys(filter(None, entries)))
-        real_home = start.env.get("HOME") or (
-            "/root" if start.image or not start.user else f"/home/{start.user}"
-        )
-        if "HOME" in env or not start.as_root or any(_configures(mount, real_home) for mount in start.mounts):
+        usual_home = "/root" if start.image or not start.user else f"/home/{start.user}"
+        real_home = start.env.get("HOME") or usual_home
+        needs_real_home = any(_configures(mount, real_home) for mount in start.mounts)
+        if "HOME" in env or not start.as_root or needs_real_home:
             return result
         given = start.env | result
         in_real_home = _USER_PACKAGES | (_WEIGHTS if weights else {})
         if "XDG_CACHE_HOME" in given:  # Hugging Face's default is below that one
             in_real_home.pop("HF_HOME", None)
-        return (
-            result
-            | {"HOME": self.directory}
-            | {n: f"{real_home}/{in_real_home[n]}" for n in in_real_home if n not in given}
-        )
+        result["HOME"] = self.directory
+        for variable, directory in in_real_home.items():
+            if variable not in given:
+                result[variable] = f"{real_home}/{directory}"
+        return result
 
     def working_directory(self, words: Sequence[str] = ()) -> str | None:
         """The home, or ``None`` if the unit cannot write there or one of its arguments is a relative path."""
@@ -81,8 +81,11 @@ def homes_directory(state_dir: str) -> str:
 
 def without_working_directory(argv: Sequence[str]) -> tuple[str, ...]:
     """Changes ``python -m MODULE`` so that nothing is imported from the working directory; other commands stay."""
-    at = next((i for i, word in enumerate(argv) if i and word not in {"-u", "-B", "-O", "-s"}), 0)
-    if not at or argv[at] != "-m" or not PurePosixPath(argv[0]).name.startswith("python"):
+    at = 1
+    while at < len(argv) and argv[at] in {"-u", "-B", "-O", "-s"}:
+        at += 1
+    runs_module = at < len(argv) and argv[at] == "-m"
+    if not runs_module or not PurePosixPath(argv[0]).name.startswith("python"):
         return tuple(argv)
     return (*argv[:at], "-c", _RUN_MODULE, *argv[at:])
 

@@ -18,33 +18,45 @@ def short_hash(*values: object) -> str:
     return hashlib.sha256(json.dumps(values, sort_keys=True, default=str).encode()).hexdigest()[:24]
 
 
-def plan_keys(engine: EngineSettings, model_link: str, launch: EngineLaunch, say: Remarks) -> KeyPlan | None:
+def plan_keys(
+    engine: EngineSettings, model_link: str, launch: EngineLaunch, remarks: Remarks
+) -> KeyPlan | None:
     """``None`` for an engine whose KV no other gets, or whose keys name its weights without kvtierd."""
     inputs = launch.kv_inputs
     stated = engine.weights_id or ""
-    texts = " ".join((*launch.argv, *launch.env.values()))
+    launch_text = " ".join((*launch.argv, *launch.env.values()))
     risk = f"engine {engine.name}: it may get the blocks of other weights and answer wrongly, since"
     if inputs is None and launch.clients != 0:
-        say.note(
+        remarks.note(
             CLASH, f"{risk} its driver cannot identify {engine.model!r}; give other weights another pool"
         )
         return KeyPlan(stated=stated)
-    if inputs is None or not inputs.weights or (IDENTITY_MARK not in texts and engine.role == "both"):
+    if inputs is None or not inputs.weights:
         return None
-    if not stated and (names := [name for name in inputs.weights if not name.startswith("/")]):
-        say.note(CLASH, f"{risk} {names[0]!r} is only a name; write an absolute path, or weights_id")
+    has_identity_in_keys = IDENTITY_MARK in launch_text
+    hands_kv_over = engine.role != "both"
+    if not has_identity_in_keys and not hands_kv_over:
+        return None
+    names = [name for name in inputs.weights if not name.startswith("/")]
+    if names and not stated:
+        remarks.note(CLASH, f"{risk} {names[0]!r} is only a name; write an absolute path, or weights_id")
     return KeyPlan(
         weights=tuple(path_on_host(path, engine.mounts) for path in inputs.weights),
         image=engine.image or "",
         stated=stated,
         options=short_hash(engine.plugin, inputs.options),
-        link=(model_link, engine.model) if model_link in texts else None,
+        link=(model_link, engine.model) if model_link in launch_text else None,
     )
 
 
 def path_on_host(inside: str, mounts: tuple[str, ...]) -> str:
     """Where the host has what a container sees at ``inside``."""
     path = PurePosixPath(inside)
-    sources = {PurePosixPath(mount.split(":")[1]): mount.split(":")[0] for mount in mounts}
-    target = next((above for above in (path, *path.parents) if above in sources), None)
-    return str(path if target is None else sources[target] / path.relative_to(target))
+    sources = {}
+    for mount in mounts:
+        source, target, *_ = mount.split(":")
+        sources[PurePosixPath(target)] = source
+    for mount_point in (path, *path.parents):  # the innermost mount counts
+        if mount_point in sources:
+            return str(sources[mount_point] / path.relative_to(mount_point))
+    return str(path)

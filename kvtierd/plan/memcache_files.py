@@ -157,9 +157,8 @@ class MemcacheConf:
             exposed = is_direct_cluster(self.settings)
             text = render_meta(self.meta, version, allow_exposed=exposed)
             files.append(self._file("mmc-meta.conf", text))
-            for name, holder in {
-                h.file: h for h in pool_holders(self.pool, self.adjustments, self.ssd)
-            }.items():
+            holders_by_file = {h.file: h for h in pool_holders(self.pool, self.adjustments, self.ssd)}
+            for name, holder in holders_by_file.items():
                 files.append(self._file(name, render_local(self._holder_conf(holder), version, a3=a3)))
             confs = [self, *(self.for_engine(share.unit) for share in self.pool.shares if share.added_bytes)]
             files += [self._file(c.engine_file, render_local(c.engine, version, a3=a3)) for c in confs]

@@ -201,7 +201,8 @@ def _with_failover_plans(plan: NodePlan, plan_for_master: Callable[[str], NodePl
         return plan
     plans = {}
     for master in plan.direct.addresses:
-        plans[master] = other = plan if master == plan.master else plan_for_master(master)
+        other = plan if master == plan.master else plan_for_master(master)
+        plans[master] = other
         # An engine that is missing from the other plan would be stopped by the failover.
         problems = [r.message for r in other.refusals]
         problems += [why for name, why in other.left_out.items() if name not in plan.left_out]
@@ -235,7 +236,8 @@ def _pool(
         tight=needs_tight_ceilings(node.version, node.settings.meta),
     )
     pool = fixed or configured
-    if pool.providers + pool.clients > pool.world_size != configured.world_size:
+    keeps_running_world_size = pool.world_size != configured.world_size
+    if keeps_running_world_size and pool.providers + pool.clients > pool.world_size:
         node.remarks.refuse(
             "pool.world-size",
             f"the running pool takes {pool.world_size} ranks, and this node alone has {pool.providers + pool.clients}",
@@ -405,6 +407,7 @@ def _engines(
                 driver, engine, engine_context(node, engine, driver, own_conf), node.remarks
             )
         if planned is None:
+            # find_driver and plan_engine note the reason just before they return None.
             left_out[engine.name] = node.remarks.notes[-1].message
             continue
         if memcache is None and planned.launch.clients != 0:

@@ -315,8 +315,9 @@ def check_memory(
     if left_bytes < reserve_bytes:
         remarks.refuse(
             "memory.host-starves",
-            f"pool{buffers} and hugepages would take {format_size(bound_bytes)} of {format_size(host_bytes)} and leave the host"
-            f" {format_size(max(left_bytes, 0))}, less than {format_size(reserve_bytes)} ({reserve_source})",
+            f"pool{buffers} and hugepages would take {format_size(bound_bytes)} of {format_size(host_bytes)}"
+            f" and leave the host {format_size(max(left_bytes, 0))},"
+            f" less than {format_size(reserve_bytes)} ({reserve_source})",
             advice,
         )
         return
@@ -333,7 +334,8 @@ def check_memory(
         remarks.refuse(
             "memory.busy-now",
             f"of {format_size(inventory.memory_available_bytes)} available now, {format_size(new_huge_bytes)} of new"
-            f" hugepages would leave {format_size(max(left_now_bytes, 0))}, less than {format_size(reserve_bytes)} ({reserve_source})",
+            f" hugepages would leave {format_size(max(left_now_bytes, 0))},"
+            f" less than {format_size(reserve_bytes)} ({reserve_source})",
             "end what uses the memory, or lower [pool] dram",
         )
 
@@ -348,8 +350,8 @@ def check_available_memory(
     if available_bytes - needed_bytes < min(reserve_bytes, inventory.memory_total_bytes // 2):
         remarks.note(
             "memory.busy-now",
-            f"the pool needs {format_size(needed_bytes)} and {format_size(available_bytes)} are available now, which leaves the host"
-            " too little: end what uses the memory, or lower [pool] dram",
+            f"the pool needs {format_size(needed_bytes)} and {format_size(available_bytes)} are available now,"
+            " which leaves the host too little: end what uses the memory, or lower [pool] dram",
         )
     if planned.protocol == FABRIC_PROTOCOL:
         remarks.note(

@@ -28,8 +28,8 @@ def fit_to_running(
         return wanted
     rank_bytes = ceilings.rank_bytes or wanted.dram_bytes_per_provider
     # On a single node a tight ceiling follows the size, for which all members restart together.
-    by_apply = alone and not wanted.max_rank_bytes
-    if by_apply and (running is None or (resize and _differ_in_size(running, wanted))):
+    ceiling_follows_size = alone and not wanted.max_rank_bytes
+    if ceiling_follows_size and (running is None or (resize and _differ_in_size(running, wanted))):
         rank_bytes = wanted.dram_bytes_per_provider
     fits = wanted.dram_bytes_per_provider <= rank_bytes
     pool = _sized(wanted, running, rank_bytes, resize=resize)
@@ -37,19 +37,21 @@ def fit_to_running(
     pool = pool.model_copy(
         update={"world_size": ceilings.world_size, "max_rank_bytes": 0 if is_tight else rank_bytes}
     )
-    outdated = pool.world_size != wanted.world_size or (not by_apply and pool.ceilings != wanted.ceilings)
+    ceilings_outdated = pool.world_size != wanted.world_size or (
+        not ceiling_follows_size and pool.ceilings != wanted.ceilings
+    )
     pending = _differ_in_size(pool, wanted)
     return pool.model_copy(
         update={
             "pending_bytes": wanted.capacity_bytes if pending else 0,
-            "pending_restart": pending and not fits and not by_apply,
-            "next_ceilings": wanted.ceilings if outdated else None,
+            "pending_restart": pending and not fits and not ceiling_follows_size,
+            "next_ceilings": wanted.ceilings if ceilings_outdated else None,
         }
     )
 
 
-def _differ_in_size(one: PoolPlan, other: PoolPlan) -> bool:
-    return (one.capacity_bytes, one.providers) != (other.capacity_bytes, other.providers)
+def _differ_in_size(pool: PoolPlan, other: PoolPlan) -> bool:
+    return (pool.capacity_bytes, pool.providers) != (other.capacity_bytes, other.providers)
 
 
 def _sized(wanted: PoolPlan, running: PoolPlan | None, rank_bytes: int, *, resize: bool) -> PoolPlan:

@@ -45,6 +45,8 @@ def _cpus(engine: EngineSettings, inventory: Inventory, remarks: Remarks) -> str
 def _near_devices(devices: tuple[int, ...], inventory: Inventory, lists: dict[int, str]) -> str:
     node_of = {npu.device: npu.numa_node for npu in inventory.npus}
     nodes = {node_of.get(device) for device in devices}
-    if not nodes or not nodes < lists.keys() or node_of.keys() <= set(devices):
+    on_part_of_the_host = nodes < lists.keys()  # also false if a die's NUMA node is unknown
+    has_all_dies = node_of.keys() <= set(devices)
+    if not nodes or not on_part_of_the_host or has_all_dies:
         return ""
     return format_cpu_list(cpu for node in nodes if node is not None for cpu in parse_cpu_list(lists[node]))

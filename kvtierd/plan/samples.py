@@ -122,5 +122,5 @@ def _labels(text: str) -> Mapping[str, str]:
 _cached_labels = functools.lru_cache(maxsize=1024)(_labels)
 
 
-def _unescaped(found: re.Match[str]) -> str:
-    return "\n" if found[1] == "n" else found[1]
+def _unescaped(match: re.Match[str]) -> str:
+    return "\n" if match[1] == "n" else match[1]

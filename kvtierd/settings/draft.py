@@ -87,7 +87,8 @@ class Draft:
         context = context_after(self._lines[: number - 1]) if self._attempts_left >= 0 else None
         if context is None:
             return False
-        rewrite = rewrite_line(self._lines[number - 1], context[0], in_list=context[1])
+        path, in_list = context
+        rewrite = rewrite_line(self._lines[number - 1], path, in_list=in_list)
         self.rewrites[number] = rewrite
         if rewrite.line is not None:
             self._lines[number - 1] = rewrite.line

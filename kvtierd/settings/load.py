@@ -212,9 +212,9 @@ def _validate(values: dict[str, Any], environment: Mapping[str, str]) -> Setting
 def _deep_merge(below: dict[str, Any], above: dict[str, Any]) -> dict[str, Any]:
     merged = dict(below)
     for key, value in above.items():
-        mine = merged.get(key)
+        earlier = merged.get(key)
         merged[key] = (
-            _deep_merge(mine, value) if isinstance(mine, dict) and isinstance(value, dict) else value
+            _deep_merge(earlier, value) if isinstance(earlier, dict) and isinstance(value, dict) else value
         )
     return merged
 
@@ -272,9 +272,11 @@ class _Merged:
             name = engine.get("name") if isinstance(engine, dict) else None
             # Two engines of one name inside one file are a mistake and stay two, for validation to refuse.
             earlier = [i for i, e in enumerate(into) if isinstance(e, dict) and e.get("name") == name]
-            position = (
-                earlier[0] if earlier and self._origin.get(("engine", earlier[0]), ("",))[0] != file else None
-            )
+            position = None
+            if earlier:
+                earlier_file, _ = self._origin.get(("engine", earlier[0]), ("", None))
+                if earlier_file != file:
+                    position = earlier[0]
             if position is None:
                 position = len(into)
                 into.append({} if isinstance(engine, dict) else engine)

@@ -382,9 +382,9 @@ class Settings(Section):
     @model_validator(mode="after")
     def _gateway_nodes(self) -> Self:
         node_names = [p.name for p in self.cluster.nodes]
-        for name in (
-            (*self.gateway.nodes, *self.gateway.engine_addresses) if self.gateway and node_names else ()
-        ):
+        if not self.gateway or not node_names:
+            return self
+        for name in (*self.gateway.nodes, *self.gateway.engine_addresses):
             if name not in node_names:
                 raise ValueError(
                     f"[gateway] names node {name!r}; the cluster's nodes are {', '.join(node_names)}"

@@ -41,6 +41,7 @@ _BOOLEANS: Final = {
     "no": "false",
     "off": "false",
 }
+# What may follow a value: stray separators, then the end of the line or a comment with #, // or ;.
 _END: Final = r"[\s,;\\]*(?:$|#|(?<=\s)//|(?<=\s;))"
 _KEY_PART: Final = r"""[A-Za-z0-9_-]+|"[^"]*"|'[^']*'"""
 _KEY: Final = rf"(?:{_KEY_PART})(?:\s*\.\s*(?:{_KEY_PART}))*"
@@ -68,9 +69,9 @@ def rewrite_line(line: str, path: KeyPath, *, in_list: bool = False) -> Rewrite:
         new = parser.line(path, in_list=in_list)
     except _UnclearError as error:
         return Rewrite(None, str(error))
-    gone = [c for c in dict.fromkeys(line) if not c.isascii() and new.count(c) < line.count(c)]
-    names = ", ".join(f"U+{ord(c):04X} {unicodedata.name(c, '').lower()}".strip() for c in gone[:4])
-    reasons = [f"the line has {names}"] if gone else []
+    removed_chars = [c for c in dict.fromkeys(line) if not c.isascii() and new.count(c) < line.count(c)]
+    names = ", ".join(f"U+{ord(c):04X} {unicodedata.name(c, '').lower()}".strip() for c in removed_chars[:4])
+    reasons = [f"the line has {names}"] if removed_chars else []
     return Rewrite(new, "; ".join(dict.fromkeys(reasons + parser.reasons)))
 
 
@@ -88,6 +89,11 @@ def _literal(text: str) -> Any:
         return None
 
 
+def _is_table_of_texts(table: KeyPath) -> bool:
+    """Whether the table takes any key with text as its value, as ``env`` does."""
+    return type_at((*table, "*")) is str
+
+
 def _quoted(text: str) -> str:
     if re.search(r'["\\]', text) and "'" not in text and text.isprintable():
         return f"'{text}'"
@@ -95,7 +101,11 @@ def _quoted(text: str) -> str:
 
 
 class _Parser:
-    """Reads the structure from an ASCII copy of the line, and text and comments from the line itself."""
+    """Reads the structure from an ASCII copy of the line, and text and comments from the line itself.
+
+    Both have the same length, so the position ``_at`` is valid in either. A method that is named for a part of the line
+    consumes that part and returns it as TOML. It adds to ``reasons`` what it corrected, or raises ``_UnclearError``.
+    """
 
     def __init__(self, line: str) -> None:
         self._written = line
@@ -110,7 +120,8 @@ class _Parser:
         if self._sees("$|#|//|;"):
             code = ""
         elif in_list:
-            if self._sees(r"\[+[a-z][\w.]*\]|[\w.-]+\s*="):
+            starts_header_or_key = self._sees(r"\[+[a-z][\w.]*\]|[\w.-]+\s*=")
+            if starts_header_or_key:
                 raise _UnclearError("a list above this line lacks its closing ]")
             code = self._items(path)
         elif self._sees(rf"\[|{_KEY}\]"):
@@ -120,14 +131,17 @@ class _Parser:
         return f"{code}  {self._comment()}".strip()
 
     def _sees(self, pattern: str) -> re.Match[str] | None:
+        """Looks ahead, past blanks. Group 1 is what the pattern matched; the pattern's own groups begin at 2."""
         return re.compile(rf"\s*+({pattern})").match(self._ascii, self._at)
 
     def _take(self, pattern: str) -> re.Match[str] | None:
+        """Like ``_sees``, and moves past the match."""
         if match := self._sees(pattern):
             self._at = match.end()
         return match
 
     def _need(self, pattern: str, advice: str = "") -> re.Match[str]:
+        """Like ``_take``, but without a match the line is unclear."""
         if match := self._take(pattern):
             return match
         raise _UnclearError(advice)
@@ -135,6 +149,7 @@ class _Parser:
     def _comment(self) -> str:
         if self._take(r"[,;\\](?=\s*(?:$|#|//))"):
             self.reasons.append("a line ends without a comma, semicolon or backslash")
+        # After a value, a semicolon with a later = separates two settings and begins no comment.
         mark = self._need("$|#|//|;(?!.*=)" if self._at else "$|#|//|;")[1]
         if mark in {"//", ";"}:
             self.reasons.append("a comment begins with #")
@@ -149,25 +164,32 @@ class _Parser:
             self.reasons.append(f"{name} is a list of tables, which has double brackets")
         elif kind is dict and "[[" in self._ascii[: self._at]:
             self.reasons.append(f"{name} is one table, which has single brackets")
-        return f"[[{name}]]" if kind is list or (kind is object and "[[" in self._ascii) else f"[{name}]"
+        is_list = kind is list or (kind is object and "[[" in self._ascii)
+        return f"[[{name}]]" if is_list else f"[{name}]"
 
     def _key(self, table: KeyPath) -> tuple[str, KeyPath]:
-        matches = re.compile(_KEY_PART).finditer(self._ascii, *self._need(_KEY).span(1))
-        parts = [self._written[m.start() + 1 : m.end() - 1] if m[0][0] in "\"'" else m[0] for m in matches]
-        if len(parts) > 1 and type_at((*table, "*")) is str:
+        start, end = self._need(_KEY).span(1)
+        parts = []
+        for match in re.compile(_KEY_PART).finditer(self._ascii, start, end):
+            if match[0].startswith(('"', "'")):
+                parts.append(self._written[match.start() + 1 : match.end() - 1])
+            else:
+                parts.append(match[0])
+        if len(parts) > 1 and _is_table_of_texts(table):
             self.reasons.append("a key with dots needs quotes")
             parts = [".".join(parts)]
         name = ".".join(part if re.fullmatch(r"[A-Za-z0-9_-]+", part) else _quoted(part) for part in parts)
         return name, (*table, *parts)
 
     def _pair(self, table: KeyPath, *, nested: bool) -> str:
-        option = table[-1:] == ("args",) and self._take(r"-+(?=\w)")
-        if option or self._take(r"export\s+(?=\w)"):
+        is_option = table[-1:] == ("args",) and self._take(r"-+(?=\w)")
+        if is_option or self._take(r"export\s+(?=\w)"):
             self.reasons.append("settings have the form key = value")
         name, path = self._key(table)
-        if option and self._sees(_END):
+        if is_option and self._sees(_END):
             return f"{name} = true"
-        if self._need("=?" if option else "==?|:=?")[1] != "=":
+        separator = self._need("=?" if is_option else "==?|:=?")[1]
+        if separator != "=":
             self.reasons.append("settings have the form key = value")
         if not nested and self._sees(f"(?:None|null|NULL|nil){_END}"):
             raise _UnclearError("TOML has no null: remove the line to get the default")
@@ -236,9 +258,13 @@ class _Parser:
         start = self._at
         if document := self._take(rf"(\{{.*\}}|\[.*\]){quote}{end}"):
             return self._json(*document.span(2))
-        if self._take(rf"(?:[^{quote}\\]|\\.)*{quote}{end}|[^\"']*[\"']{end}"):
+        up_to_same_quote = rf"(?:[^{quote}\\]|\\.)*{quote}{end}"
+        up_to_any_quote = rf"[^\"']*[\"']{end}"
+        if self._take(f"{up_to_same_quote}|{up_to_any_quote}"):
             text = self._written[start : self._at - 1]
-            return (quote == '"' and _literal(f'"{text}"')) or text
+            unescaped = _literal(f'"{text}"') if quote == '"' else None
+            return unescaped or text
+        # The closing quote is missing, so the text ends with the line or at a comment.
         self._need(r"""[^"'#,\]}]+?(?=\s*$|\s+#)""", "check the quotes on this line")
         return self._written[start : self._at]
 
@@ -256,7 +282,7 @@ class _Parser:
         match = self._need(rf"[^#,;\]}})].*?{end}", "the value is missing")
         word = match[1]
         kind = type_at(path)
-        if kind is str and word.lower() in {"true", "false"} and type_at((*path[:-1], "*")) is not str:
+        if kind is str and word.lower() in {"true", "false"} and not _is_table_of_texts(path[:-1]):
             raise _UnclearError("this key takes text in quotes; remove the line to get the default")
         if kind is not str and (literal := self._number_or_boolean(word, kind)):
             return literal
@@ -265,7 +291,9 @@ class _Parser:
         if kind is str and word.startswith("{"):
             return _quoted(self._json(*match.span(1)))
         word = word.rstrip("\"'")
-        if re.search(r"""["']|^[\[(<]|\s(?:=|--|\S+=)""", word) or self._ascii.startswith("#", self._at):
+        has_syntax_inside = re.search(r"""["']|^[\[(<]|\s(?:=|--|\S+=)""", word)
+        touches_comment = self._ascii.startswith("#", self._at)  # the # may belong to the text
+        if has_syntax_inside or touches_comment:
             raise _UnclearError
         self.reasons.append("text needs quotes")
         return _quoted(word if word.isascii() else self._written[match.start(1) :][: len(word)])
@@ -284,6 +312,6 @@ class _Parser:
         if re.fullmatch(r"-?(?:[0-9]+\.?|[0-9]*\.[0-9]+)", digits):
             self.reasons.append("a number is written as 90 or 0.9")
             return str(float(digits) if "." in digits else int(digits))
-        if re.fullmatch(r"\d+(?:[, ]+\d+)+|[\d.]+ ?%|[\d ]+\*[\d *]+", word):
+        if re.fullmatch(r"\d+(?:[, ]+\d+)+|[\d.]+ ?%|[\d ]+\*[\d *]+", word):  # 32,768 or 90% or 32*1024
             raise _UnclearError("write a number as 32768 or 0.9, a list as [1, 2], and text in quotes")
         return None
