@@ -107,10 +107,10 @@ class AdmissionControl:
     async def _identify(self, connection: ClientConnection) -> ClientProcess:
         remote: HostPort = connection.transport.get_extra_info("peername")[:2]
         local: HostPort = connection.transport.get_extra_info("sockname")[:2]
-        known = [c.identity.pid for c in self._state.clients if c.identity.is_process]
+        client_pids = [c.identity.pid for c in self._state.clients if c.identity.is_process]
         try:
             identity, name = await asyncio.get_running_loop().run_in_executor(
-                self._finder, find_client, remote, local, known
+                self._finder, find_client, remote, local, client_pids
             )
         except RuntimeError:  # the executor is closing
             raise NotAdmitted("the endpoint is stopping") from None
@@ -349,13 +349,10 @@ async def _await_handshake(connection: ClientConnection, seconds: float, magic: 
 def _generation_of(client: ClientProcess) -> int:
     """The connection generation of both of a memory provider's links; 0 for other clients, which are never fenced."""
     connection_generation = client.connection_generations.get(Port.META, 0)
-    return (
-        connection_generation
-        if client.provider
-        and client.survivor
-        and client.connection_generations.get(Port.CONFIG_STORE) == connection_generation
-        else 0
-    )
+    same_on_both_ports = client.connection_generations.get(Port.CONFIG_STORE) == connection_generation
+    if client.provider and client.survivor and same_on_both_ports:
+        return connection_generation
+    return 0
 
 
 def _who(client: ClientProcess) -> str:

@@ -208,7 +208,8 @@ class ClientProcess:
     def catch_up(self) -> None:
         """Accounts for the open batch, if there is one (see ``relay.accounting``)."""
         if self._account_batch is not None:
-            account_batch, self._account_batch = self._account_batch, None
+            account_batch = self._account_batch
+            self._account_batch = None
             account_batch()
 
     @property

@@ -52,9 +52,9 @@ class Commands:
 
     async def handle(self, command: str, arguments: dict[str, Any]) -> dict[str, Any]:
         if command not in self._table:
-            known = ", ".join(self._table)
+            command_names = ", ".join(self._table)
             raise EndpointError(
-                f"unknown command {command!r}", hint=f"known: {known}", code="endpoint.request"
+                f"unknown command {command!r}", hint=f"known: {command_names}", code="endpoint.request"
             )
         method, known_arguments = self._table[command]
         unknown = set(arguments) - known_arguments

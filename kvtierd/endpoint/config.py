@@ -123,11 +123,11 @@ def parse_config(value: object) -> EndpointConfig:
     """The configuration from decoded JSON. Raises ``EndpointError`` that names the key and what would be right."""
     if not isinstance(value, dict):
         raise config_error("the configuration is not a JSON object")
-    known = {field.name: field for field in dataclasses.fields(EndpointConfig)}
+    fields = {field.name: field for field in dataclasses.fields(EndpointConfig)}
     for key in value:
-        if key not in known:
-            raise config_error(f"unknown key {key!r}", hint=f"known keys: {', '.join(known)}")
-    for name, field in known.items():
+        if key not in fields:
+            raise config_error(f"unknown key {key!r}", hint=f"known keys: {', '.join(fields)}")
+    for name, field in fields.items():
         if name not in value and field.default is dataclasses.MISSING:
             raise config_error(f"key {name!r} is missing")
     checked: dict[str, Any] = {}

@@ -86,11 +86,15 @@ class Epochs:
         if not isinstance(saved, dict) or saved.get("cluster") != cluster:
             return fresh
         assigned = saved.get("told")
-        seen = saved.get("seen")
-        if not (isinstance(assigned, int) and isinstance(seen, int) and 0 <= assigned <= seen <= MAX_EPOCH):
+        highest_epoch = saved.get("seen")
+        if not (
+            isinstance(assigned, int)
+            and isinstance(highest_epoch, int)
+            and 0 <= assigned <= highest_epoch <= MAX_EPOCH
+        ):
             return fresh
         try:
             master = parse_target(saved.get("master")) if same_configuration else None
         except EndpointError:
             master = None
-        return cls(cluster, assigned, seen, master)
+        return cls(cluster, assigned, highest_epoch, master)

@@ -185,7 +185,8 @@ class PeerRelay:
                     if dropped.inbound is not None:
                         dropped.inbound.cut()
             case ["mode", mode]:
-                self._mode, now = Mode(mode), time.monotonic()
+                self._mode = Mode(mode)
+                now = time.monotonic()
                 for inbound, link in self.meta_links():
                     inbound.run(link.set_mode(self._mode, now))
                 self._tick()

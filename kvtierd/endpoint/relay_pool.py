@@ -58,8 +58,8 @@ class RelayProcess(RelayHandle):
         with ours, theirs:
             argv = [sys.executable, "-P", "-m", "kvtierd.endpoint.relay_process", str(CHANNEL_VERSION)]
             self.process = subprocess.Popen(argv, stdin=theirs.fileno())
-            kept = socket.socket(fileno=ours.detach())
-        self._channel = RelayChannel(kept, self._receive, lambda: self.kill("ended"))
+            channel_socket = socket.socket(fileno=ours.detach())
+        self._channel = RelayChannel(channel_socket, self._receive, lambda: self.kill("ended"))
         super().__init__(self._channel.send)
         self._on_message = on_message
         self._on_end = on_end

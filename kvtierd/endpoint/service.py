@@ -267,8 +267,10 @@ class EndpointService:
     @property
     def requests_in_flight(self) -> int:
         """Those of this host's clients and, as last reported, of peers."""
-        own = sum(len(link.in_flight) for _, link in self.links())
-        return own + sum(report.activity.in_flight for report in self.peer_listener.relays.reports())
+        local_requests = sum(len(link.in_flight) for _, link in self.links())
+        return local_requests + sum(
+            report.activity.in_flight for report in self.peer_listener.relays.reports()
+        )
 
     def _backend_changed(self) -> None:
         """Applies the result of a health check."""

@@ -25,14 +25,9 @@ class Address:
         if isinstance(text, str):
             host, colon, port = text.rpartition(":")
             host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-            if (
-                colon
-                and host
-                and len(host) < 256
-                and port.isascii()
-                and port.isdigit()
-                and 0 < int(port[:6]) < 65536
-            ):
+            valid_host = 0 < len(host) < 256
+            valid_port = port.isascii() and port.isdigit() and 0 < int(port[:6]) < 65536
+            if colon and valid_host and valid_port:
                 return cls(host, int(port))
         raise config_error(f'{where}: {text!r} is not an address; write for example "127.0.0.1:5000"')
 

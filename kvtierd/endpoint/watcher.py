@@ -143,12 +143,12 @@ class BackendWatcher:
         connection_generation = (
             answer.connection_generation if answer is not None else secrets.randbits(63) | 1
         )
-        found = self._state.backend_found(
+        was_unreachable = self._state.backend_found(
             time.time(), process=process, instance_id=instance_id, connection_generation=connection_generation
         )
         if self._state.backend.deaths > deaths:
             _log.warning("%s: another MetaService answers than before", self._state.target)
-        if found:
+        if was_unreachable:
             _log.info("MetaService at %s answers", self._state.target)
         self._on_change()
 
@@ -189,8 +189,8 @@ class BackendWatcher:
     async def _process_behind(self, transport: asyncio.Transport) -> Identity | None:
         remote = transport.get_extra_info("peername")[:2]
         local = transport.get_extra_info("sockname")[:2]
-        known = self._state.backend.process
-        pid = known.pid if known else self._state.likely_meta_pid
+        last_process = self._state.backend.process
+        pid = last_process.pid if last_process else self._state.likely_meta_pid
         identity, _ = await asyncio.to_thread(find_client, remote, local, [pid] if pid else [])
         return identity if identity.is_process else None
 

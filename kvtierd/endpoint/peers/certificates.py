@@ -106,7 +106,8 @@ class Certificates:
             if signature == self._signature:
                 self.problem = ""
                 return
-            server, client = self._make(ssl.PROTOCOL_TLS_SERVER), self._make(ssl.PROTOCOL_TLS_CLIENT)
+            server = self._make(ssl.PROTOCOL_TLS_SERVER)
+            client = self._make(ssl.PROTOCOL_TLS_CLIENT)
         except (OSError, ValueError) as error:  # SSLError is an OSError
             problem = f"{getattr(error, 'filename', None) or 'certificate files'}: {_text(error)}"
             if problem != self.problem:

@@ -82,7 +82,9 @@ class FrameAccounting:
 
     def _account_batch(self) -> None:
         """The one place where frames are accounted for, in every mode and state of the link."""
-        batch, self._batch, self._batch_bytes = self._batch, [], 0
+        batch = self._batch
+        self._batch = []
+        self._batch_bytes = 0
         activity = self._activity
         traffic = self._client.traffic
         in_flight = activity.requests.in_flight

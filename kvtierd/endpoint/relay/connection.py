@@ -126,11 +126,13 @@ class MetaConnection(ClientConnection):
     def _run_rare(self, action: Action) -> None:
         match action:
             case DropServer():
-                server, self.server = self.server, None
+                server = self.server
+                self.server = None
                 if server is not None:
                     server.abort()
             case RetireServer():
-                server, self.server = self.server, None
+                server = self.server
+                self.server = None
                 if server is not None:
                     retire(server.transport, action)
             case FinishClient():

@@ -59,7 +59,9 @@ class InFlightRequests:
 
     def release(self) -> list[tuple[Frame, int, float]]:
         """Everything that was held, once."""
-        held, self.held, self._held_bytes = self.held, [], 0
+        held = self.held
+        self.held = []
+        self._held_bytes = 0
         return held
 
     def give_up(self, sequence: int, opcode: int) -> bool:

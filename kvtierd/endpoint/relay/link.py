@@ -60,7 +60,9 @@ from kvtierd.memcache.framing import Frame, Opcode
 
 _BATCH_UPDATE = int(Opcode.BATCH_UPDATE)
 _BATCH_QUERY = int(Opcode.BATCH_QUERY)
-_RELAY, _SERVE = LinkState.RELAY, Mode.SERVE  # enum members are slow to look up
+# Enum members are slow to look up.
+_RELAY = LinkState.RELAY
+_SERVE = Mode.SERVE
 
 
 class Link:
@@ -202,14 +204,9 @@ class Link:
 
     def _transparent(self) -> bool:
         """Whether every frame passes unchanged, whatever it and the open batch contain."""
-        return (
-            self.state is _RELAY
-            and self._mode is _SERVE
-            and self._replication_replies is None
-            and not (
-                self.silent or self._abandoned or self._accounting.near_limit or self.process.ranks_stale
-            )
-        )
+        if self.state is not _RELAY or self._mode is not _SERVE or self._replication_replies is not None:
+            return False
+        return not (self.silent or self._abandoned or self._accounting.near_limit or self.process.ranks_stale)
 
     # -- events ----------------------------------------------------------------------------------
 
@@ -288,9 +285,9 @@ class Link:
             return [DropServer()]  # a caller that is woken now would begin its next call as the FIN arrives
         if self.state is LinkState.RELAY:
             self._enter(LinkState.ORPHAN, now)
-        kept = self._flight.release() if self._mode is Mode.HOLD else []
+        still_held = self._flight.release() if self._mode is Mode.HOLD else []
         answers = self._send_answers(self._flight.take_answers())
-        for request in kept:
+        for request in still_held:
             self._flight.hold(*request)
         return [DropServer(), *answers]
 
@@ -332,7 +329,8 @@ class Link:
         self._replication_replies = self._replication_replies or []
 
     def resume_replication(self) -> list[Action]:
-        replies, self._replication_replies = self._replication_replies, None
+        replies = self._replication_replies
+        self._replication_replies = None
         if not replies or not self._has_server:
             return []
         return [SendServer(b"".join(replies))]
@@ -470,7 +468,8 @@ class Link:
         """Takes over the requests that the client's previous link held; their time runs on."""
         if not self.client.carried_requests or self.state not in (LinkState.RELAY, LinkState.ORPHAN):
             return []
-        carried, self.client.carried_requests = self.client.carried_requests, []
+        carried = self.client.carried_requests
+        self.client.carried_requests = []
         for request in carried + self._flight.release():
             self._flight.hold(*request)
         return self.set_mode(self._mode, now)

@@ -288,7 +288,8 @@ class StoreConnection(ClientConnection):
             self._ranks = RankReuseGuard(name, client.rank_owners, client.joins, withheld=client.ranks_stale)
             client.store_connection = self
         self._ranks.from_client(bytes(self.early))
-        self.early, self._ranks.to_server = self._ranks.to_server, bytearray()
+        self.early = self._ranks.to_server
+        self._ranks.to_server = bytearray()
         super().attach(server)
         loop.call_later(HANDSHAKE_LIMIT_SECONDS, self._finish_handshake)
         if not self._ranks.up_to_date:
@@ -337,7 +338,8 @@ class StoreConnection(ClientConnection):
             withhold()
 
     def _finish_handshake(self) -> None:
-        handshake_reply, self._handshake_reply = self._handshake_reply, None
+        handshake_reply = self._handshake_reply
+        self._handshake_reply = None
         if handshake_reply is not None:
             self.server_data(handshake_reply.finish())
 

@@ -41,7 +41,8 @@ class StoreHandshake:
 
     def finish(self) -> bytes:
         """Returns the bytes that were held back."""
-        rest, self._buffer = self._buffer, b""
+        rest = self._buffer
+        self._buffer = b""
         return rest
 
     def _answer_at(self) -> int | None:
