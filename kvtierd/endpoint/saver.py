@@ -33,7 +33,7 @@ class StateSaver:
         self._file = StateFile(path, ENDPOINT, _log.warning)
         self._state = state
         self._lock = asyncio.Lock()
-        self._saved: object = None
+        self._last_fingerprint: object = None
 
     def restore(self) -> None:
         """Restores the saved state. From a damaged file or an earlier boot, only the epochs."""
@@ -52,12 +52,16 @@ class StateSaver:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(SAVE_EVERY_SECONDS)
+            # Without the lock, a snapshot with the old epochs could be written after ``save_epochs`` has
+            # written new ones, and a restart would go back to the old master.
             async with self._lock:
-                if (value := self._unsaved()) is not None:
+                value = self._take_snapshot()
+                if value is not None:
                     await write_in_thread(self._save, value)
 
     def save_now(self) -> None:
-        if (value := self._unsaved()) is not None:
+        value = self._take_snapshot()
+        if value is not None:
             self._save(value)
 
     async def save_epochs(self, epochs: Epochs, target: AnyTarget | None) -> None:
@@ -74,22 +78,25 @@ class StateSaver:
                 value |= {"suspended": True}
             await write_in_thread(save_state, self._file, value)
 
-    def _unsaved(self) -> dict[str, Any] | None:
+    def _take_snapshot(self) -> dict[str, Any] | None:
         """A snapshot of the state if it has changed. Taken on the loop, so that clients cannot change meanwhile."""
-        state = self._state
-        joined = (p for c in state.clients if c.joined for p in (c, *c.by_rank.values()))
-        mark = (
-            state.revision,
-            [
-                (c.identity, c.provider, c.left, c.joins, dict(c.rank_owners), tuple(c.carried))
-                for c in joined
-            ],
-            [(c.traffic.layerwise, c.traffic.queries) for c in state.clients if c.joined],
-        )
-        if mark == self._saved:
+        fingerprint = self._fingerprint()
+        if fingerprint == self._last_fingerprint:
             return None
-        self._saved = mark
-        return state.to_save()
+        self._last_fingerprint = fingerprint
+        return self._state.to_save()
+
+    def _fingerprint(self) -> list[object]:
+        """The revision, and copies of the saved fields that the relay changes without raising the revision."""
+        parts: list[object] = [self._state.revision]
+        for client in self._state.clients:
+            if not client.joined:
+                continue
+            parts += [client.traffic.layerwise, client.traffic.queries]
+            for process in (client, *client.by_rank.values()):
+                parts += [process.identity, process.provider, process.left, process.joins]
+                parts += [dict(process.rank_owners), tuple(process.carried)]
+        return parts
 
     def _save(self, value: dict[str, Any]) -> None:
         try:

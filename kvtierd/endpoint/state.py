@@ -134,15 +134,17 @@ class EndpointState:
         numbers, used only if the process has changed. A replacement between two checks counts as a death.
         """
         backend = self.backend
-        if backend.since is not None and self._is_another(process, instance_id):
+        # The MetaService can die and be restarted between two checks, so that no check finds it gone.
+        # Its keys may be wrong all the same, so the death is recorded before the new one is.
+        if backend.since is not None and self._is_another_instance(process, instance_id):
             self.backend_gone("another MetaService answers")
         if isinstance(self.target, PeerTarget):
             backend.instance_id = instance_id
             backend.connection_generation = connection_generation
         else:
-            if not backend.instance_id or (
-                backend.since is None and (process is None or process != backend.process)
-            ):
+            same_process = process is not None and process == backend.process
+            newly_started = backend.since is None and not same_process
+            if newly_started or not backend.instance_id:
                 backend.instance_id = instance_id
             backend.connection_generation = backend.connection_generation or connection_generation
         backend.process = process or backend.process
@@ -156,7 +158,7 @@ class EndpointState:
         backend.last_error = ""
         return True
 
-    def _is_another(self, process: Identity | None, instance_id: int) -> bool:
+    def _is_another_instance(self, process: Identity | None, instance_id: int) -> bool:
         if isinstance(self.target, PeerTarget):
             return bool(self.backend.instance_id) and instance_id != self.backend.instance_id
         return process is not None and self.backend.process not in (None, process)
@@ -183,6 +185,7 @@ class EndpointState:
     def _on_backend_replaced(self, what: str) -> None:
         """Closes admission and sets the mode: the next MetaService may have different metadata."""
         self.admission = Admission.SURVIVORS
+        # A death before the quiesce is complete is unplanned: writes may still have been under way.
         if self.mode is Mode.QUIESCE and self.quiesced:
             self.mode_reason = "stopped as planned"
         elif self._purge_on_unclean:
@@ -230,7 +233,9 @@ class EndpointState:
         if epochs is not None:
             self.epochs = epochs
         self.revision += 1
-        if target is None and self.epochs.assigned and self.target is not None:
+        between_masters = target is None and self.epochs.assigned > 0
+        if between_masters and self.target is not None:
+            # The same master may be elected again, so the target and its links are kept.
             self.suspended = True
             self.backend_silent("no master at present")
             return False
@@ -241,6 +246,8 @@ class EndpointState:
         self.backend = Backend(deaths=self.backend.deaths)
         if not self.epochs.assigned:
             return False
+        # A client may be connecting to the old target right now. Its admission compares this number
+        # before and after, and drops that connection.
         self.target_generation += 1
         self._on_backend_replaced(f"epoch {self.epochs.assigned} has another master")
         return True
@@ -300,9 +307,8 @@ class EndpointState:
 
     def to_save(self) -> dict[str, Any]:
         """The content of the state file."""
-        survivors = sorted((c for c in self.clients if c.joined), key=lambda c: c.links, reverse=True)[
-            :MAX_SAVED_SURVIVORS
-        ]
+        joined = [client for client in self.clients if client.joined]
+        joined.sort(key=lambda client: client.links, reverse=True)  # the limit drops disconnected ones first
         return {
             "mode": self.mode.value,
             "mode_reason": self.mode_reason,
@@ -312,40 +318,16 @@ class EndpointState:
             "configured_target": target_dict(self.configured_target),
             "epochs": self.epochs.to_save(),
             "suspended": self.suspended,
-            "backend": {
-                "life": self.backend.instance_id,
-                "process": None
-                if self.backend.process is None
-                else [self.backend.process.pid, self.backend.process.start_ticks],
-            },
-            "survivors": [
-                {
-                    **dataclasses.asdict(c.identity),
-                    "name": c.name,
-                    "has_rank": c.has_rank,
-                    "rank": c.rank,
-                    "provider": c.provider,
-                    "stranded": c.fenced,
-                    "left": c.left,
-                    "layerwise": c.traffic.layerwise,
-                    "queries": c.traffic.queries,
-                    "joins": c.joins,
-                    "rank_owners": [[rank, owner] for rank, owner in c.rank_owners.items()],
-                    **({"by_rank": _saved_processes(c)} if c.by_rank else {}),
-                    **({"carried": base64.b64encode(b"".join(c.carried)).decode()} if c.carried else {}),
-                    "eras": [
-                        [port, connection_generation]
-                        for port, connection_generation in c.connection_generations.items()
-                    ],
-                }
-                for c in survivors
-            ],
+            "backend": _backend_entry(self.backend),
+            "survivors": [_survivor_entry(client) for client in joined[:MAX_SAVED_SURVIVORS]],
         }
 
     def restore_epochs(self, saved: dict[str, Any]) -> None:
         """Restores only the epochs, from a damaged file or an earlier boot. The daemon must assign the target again."""
-        same = saved.get("configured_target") == target_dict(self.configured_target)
-        self.epochs = Epochs.restore(saved.get("epochs"), self.epochs.cluster, same_configuration=same)
+        same_configuration = saved.get("configured_target") == target_dict(self.configured_target)
+        self.epochs = Epochs.restore(
+            saved.get("epochs"), self.epochs.cluster, same_configuration=same_configuration
+        )
         if self.epochs.assigned:
             self.target = None
 
@@ -355,12 +337,13 @@ class EndpointState:
         The restart broke every connection, so only survivors are admitted, if there are any. A MetaService that is
         missing now counts as having died.
         """
+        # Parsing comes first, so that a damaged entry does not leave half of the clients restored.
         mode = Mode(saved["mode"])
         admission = Admission(saved["admission"])
         saved_target = parse_target(saved["target"])
-        follows = parse_target(saved["configured_target"]) == self.configured_target
+        same_configuration = parse_target(saved["configured_target"]) == self.configured_target
         survivors = [_Survivor.parse(value) for value in saved["survivors"][:MAX_SAVED_SURVIVORS]]
-        instance_id, process = _saved_backend(saved.get("backend"))
+        instance_id, process = _parse_backend(saved.get("backend"))
         self.restore_epochs(saved)
         if mode is Mode.QUIESCE:
             self.quiesce(now)
@@ -368,7 +351,7 @@ class EndpointState:
             self._set_mode(mode, str(saved["mode_reason"])[:200])
         self.quiesced = bool(saved["quiesced"]) and mode is Mode.QUIESCE
         self.admission = admission
-        if follows:
+        if same_configuration:
             self.target = saved_target
             self.suspended = bool(saved.get("suspended")) and saved_target is not None
             self.backend.instance_id = instance_id
@@ -377,7 +360,9 @@ class EndpointState:
             survivor.put_into(self.clients, now, unix_seconds)
         if survivors:
             self.admission = Admission.SURVIVORS
-        if survivors or (self.epochs.assigned and self.backend.instance_id):
+        had_backend = bool(survivors or (self.epochs.assigned and self.backend.instance_id))
+        if had_backend:
+            # It may have died while no endpoint ran. ``backend_gone`` counts a death only if this is set.
             self.backend.since = unix_seconds
 
 
@@ -404,24 +389,24 @@ class _Survivor:
     def parse(cls, value: dict[str, Any]) -> _Survivor:
         has_rank = value["has_rank"]
         rank = value.get("rank")
+        valid_rank = isinstance(rank, int) and not isinstance(rank, bool) and rank >= 0
+        generations = value.get("eras", [])[:2]  # one for each port
+        processes = value.get("by_rank", [])
         return cls(
-            Identity(int(value["pid"]), int(value["start_ticks"]), str(value["address"])),
-            str(value["name"])[:64],
-            has_rank if isinstance(has_rank, bool) else None,
-            rank if isinstance(rank, int) and not isinstance(rank, bool) and rank >= 0 else None,
-            value.get("provider") is True,
-            value.get("stranded") is True,
-            {
-                int(port): int(connection_generation)
-                for port, connection_generation in value.get("eras", [])[:2]
-            },
-            {int(number): str(owner) for number, owner in value.get("rank_owners", [])},
-            value.get("left") is True,
-            int(value.get("joins", 1)),
-            {int(rank): _restored_process(*rest) for rank, *rest in value.get("by_rank", [])},
-            base64.b64decode(value.get("carried", ""), validate=True),
-            value.get("layerwise") is True,
-            value.get("queries") is True,
+            identity=Identity(int(value["pid"]), int(value["start_ticks"]), str(value["address"])),
+            name=str(value["name"])[:64],
+            has_rank=has_rank if isinstance(has_rank, bool) else None,
+            rank=rank if valid_rank else None,
+            provider=value.get("provider") is True,
+            fenced=value.get("stranded") is True,
+            connection_generations={int(port): int(generation) for port, generation in generations},
+            rank_owners=_parse_owners(value.get("rank_owners", [])),
+            left=value.get("left") is True,
+            joins=int(value.get("joins", 1)),
+            by_rank={int(number): _parse_process(token, owners) for number, token, owners in processes},
+            carried=base64.b64decode(value.get("carried", ""), validate=True),
+            layerwise=value.get("layerwise") is True,
+            queries=value.get("queries") is True,
         )
 
     def put_into(self, clients: ClientTable, now: float, unix_seconds: float) -> None:
@@ -437,23 +422,64 @@ class _Survivor:
         client.left = self.left
         client.joins = self.joins
         client.by_rank = self.by_rank
-        client.rank_owners, client.ranks_stale = dict(self.rank_owners), bool(self.rank_owners)
+        client.rank_owners = dict(self.rank_owners)
+        # A provider may have been replaced while no endpoint ran. Until the owners are read again, the
+        # client gets misses, or it could use memory that is gone.
+        client.ranks_stale = bool(self.rank_owners)
         client.provider = self.provider
         client.fenced = self.fenced
         client.connection_generations = dict(self.connection_generations)
 
 
-def _saved_processes(client: ClientProcess) -> list[Any]:
-    return [[rank, p.identity.start_ticks, list(p.rank_owners.items())] for rank, p in client.by_rank.items()]
+def _survivor_entry(client: ClientProcess) -> dict[str, Any]:
+    """The entry that ``_Survivor.parse`` reads. Its keys are a released format, so some differ from the fields."""
+    entry = {
+        **dataclasses.asdict(client.identity),
+        "name": client.name,
+        "has_rank": client.has_rank,
+        "rank": client.rank,
+        "provider": client.provider,
+        "stranded": client.fenced,
+        "left": client.left,
+        "layerwise": client.traffic.layerwise,
+        "queries": client.traffic.queries,
+        "joins": client.joins,
+        "rank_owners": [[rank, owner] for rank, owner in client.rank_owners.items()],
+    }
+    if client.by_rank:
+        entry["by_rank"] = [
+            [rank, process.identity.start_ticks, list(process.rank_owners.items())]
+            for rank, process in client.by_rank.items()
+        ]
+    if client.carried:
+        entry["carried"] = base64.b64encode(b"".join(client.carried)).decode()
+    entry["eras"] = [[port, generation] for port, generation in client.connection_generations.items()]
+    return entry
 
 
-def _restored_process(token: int, saved_owners: list[Any]) -> ClientProcess:
-    owners = {int(rank): str(owner) for rank, owner in saved_owners}
-    return ClientProcess(Identity(0, int(token)), rank_owners=owners, ranks_stale=bool(owners))
+def _parse_owners(pairs: list[Any]) -> dict[int, str]:
+    return {int(rank): str(owner) for rank, owner in pairs}
 
 
-def _saved_backend(value: object) -> tuple[int, Identity | None]:
-    if not isinstance(value, dict):
+def _parse_process(token: int, saved_owners: list[Any]) -> ClientProcess:
+    """One of the processes behind an address. It has no pid, and a random token in place of its start time."""
+    owners = _parse_owners(saved_owners)
+    return ClientProcess(Identity(start_ticks=int(token)), rank_owners=owners, ranks_stale=bool(owners))
+
+
+def _backend_entry(backend: Backend) -> dict[str, Any]:
+    process = None
+    if backend.process is not None:
+        process = [backend.process.pid, backend.process.start_ticks]
+    return {"life": backend.instance_id, "process": process}
+
+
+def _parse_backend(entry: object) -> tuple[int, Identity | None]:
+    """The MetaService's instance id and process, from ``_backend_entry``."""
+    if not isinstance(entry, dict):
         return 0, None
-    process = value.get("process")
-    return int(value["life"]), Identity(int(process[0]), int(process[1])) if process else None
+    instance_id = int(entry["life"])
+    process = entry.get("process")
+    if not process:
+        return instance_id, None
+    return instance_id, Identity(pid=int(process[0]), start_ticks=int(process[1]))

@@ -50,11 +50,14 @@ class RelayChannel:
         self._loop.add_reader(sock.fileno(), self._read)
 
     def send(self, message: Message) -> None:
-        sockets = [message.pop()] if isinstance(message[-1], socket.socket) else []
+        """Queues the message. A socket at its end is taken out, and closed here once it is sent or dropped."""
+        sockets = []
+        if isinstance(message[-1], socket.socket):
+            sockets.append(message.pop())
         self._queue.append((json.dumps(message).encode(), sockets))
         if self.closed:
             self._dequeue()
-        elif len(self._queue) == 1:
+        elif len(self._queue) == 1:  # a longer queue is already waiting for the socket to become writable
             self._write()
 
     def close(self) -> None:
@@ -67,7 +70,8 @@ class RelayChannel:
                 self._dequeue()
 
     def _dequeue(self) -> None:
-        for sock in self._queue.popleft()[1]:
+        _, sockets = self._queue.popleft()
+        for sock in sockets:
             sock.close()
 
     def _write(self) -> None:
@@ -79,7 +83,8 @@ class RelayChannel:
         except BlockingIOError:
             self._loop.add_writer(self._socket.fileno(), self._write)
         except OSError:
-            self._loop.call_soon(self._lost)  # not in the middle of the sender's work
+            # ``on_lost`` removes connections, over which the caller of ``send`` may be iterating.
+            self._loop.call_soon(self._lost)
         else:
             self._loop.remove_writer(self._socket.fileno())
 
@@ -91,9 +96,12 @@ class RelayChannel:
                 return
             except OSError:
                 break
-            if not data or flags & (socket.MSG_TRUNC | socket.MSG_CTRUNC):
+            truncated = flags & (socket.MSG_TRUNC | socket.MSG_CTRUNC)
+            if not data or truncated:
                 break
-            self._on_message([*json.loads(data), *(socket.socket(fileno=d) for d in descriptors)])
+            message = json.loads(data)
+            sockets = [socket.socket(fileno=descriptor) for descriptor in descriptors]
+            self._on_message([*message, *sockets])
         self._lost()
 
     def _lost(self) -> None:

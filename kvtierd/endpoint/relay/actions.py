@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 
-# An engine reads what a lookup has found in its next step. So long after the last hit it has done so:
+# An engine loads the keys that a lookup has found in its next step. A drain waits this long after the last hit:
 LOAD_SECONDS = 2.0  # if some read has followed
 LATE_LOAD_SECONDS = 5.0  # if none has
 
@@ -23,12 +23,12 @@ class Mode(enum.StrEnum):
 class LinkState(enum.Enum):
     """See the diagram in ``link``."""
 
-    RELAY = enum.auto()
-    ORPHAN = enum.auto()
-    LEAVING = enum.auto()
-    HOLDING = enum.auto()
-    LEFT = enum.auto()
-    PLAIN = enum.auto()
+    RELAY = enum.auto()  # frames pass between client and server
+    ORPHAN = enum.auto()  # there is no server, so the endpoint answers
+    LEAVING = enum.auto()  # waiting for a quiet moment to send the FIN
+    HOLDING = enum.auto()  # requests are held until the FIN
+    LEFT = enum.auto()  # the FIN is sent; requests may still arrive
+    PLAIN = enum.auto()  # bytes pass without being parsed
     CLOSED = enum.auto()
 
 
@@ -83,19 +83,26 @@ Action = SendClient | SendServer | FinishClient | DropServer | RetireServer | Cl
 class LinkTimes:
     """Durations in seconds; the defaults are what worked with real clients."""
 
-    silence: float = 0.9  # data requests in flight and not a byte from the server
-    registration_silence: float = 10.0  # then the connection is given up; registration may take seconds
-    layerwise: float = 10.0  # a layer-wise save or load lasts one forward pass; after so long it was given up
+    # If the server sends nothing for this long, the data requests in flight are answered as misses.
+    silence: float = 0.9
+    # After this much silence the connection is given up. A registration may take seconds.
+    registration_silence: float = 10.0
+    # A layer-wise save or load lasts one forward pass. One that takes longer counts as abandoned.
+    layerwise: float = 10.0
     hold: float = 0.08  # longest time a request is held in quiesce: a miss costs less than a wait
     reconnect: float = 0.02  # from FIN until the next link can answer
     next_call: float = 0.04  # how long a caller that was answered with a miss may take to call again
     settle: float = 0.005  # between the handshake and the first carried answer
-    quiet_gap: float = 0.010  # nothing in flight and nothing heard: a good moment for FIN
+    # The FIN is sent when nothing is in flight and the client has sent nothing for this long.
+    quiet_gap: float = 0.01
     next_query: float = 0.7  # how long after a layer-wise lookup the FIN waits for another
     last_call: float = 2.0  # how long the FIN of a stopping endpoint waits for a layer-wise client's call
-    force_after: float = 0.3  # no quiet moment came: withhold answers
-    withhold: float = 0.015  # until every thread of the client waits
-    missing: float = 0.15  # a number given out and not seen for this long will not come
+    # If the client is not quiet within this time, its requests are held to make it so.
+    force_after: float = 0.3
+    # They are held for this long before the FIN, so that every thread of the client is waiting.
+    withhold: float = 0.015
+    # A gap in the sequence numbers that lasts this long is a lost request, whose caller is woken.
+    missing: float = 0.15
     # A new link without a request for so long may belong to a caller whose request was lost. MemCache repeats a
     # call that found no link after 0.2 s, and an earlier guess would wake that one with an error.
     guess_after: float = 0.5

@@ -7,20 +7,49 @@ the store introduce it again. No other rank may be removed: the client may be co
 
 A new store has no owner for a rank until its provider has reconnected. A client that may have missed something waits for
 these *absent* providers, and releases the ranks of those that do not come.
+
+One *check* has these steps:
+
+1. ``_read_owners`` asks the store. An "add rank" and all frames behind it are held back from the client.
+2. ``_compare_owners`` takes the reply, and tells the client to remove the ranks whose owner has changed.
+3. The client acknowledges the removal, if there was one.
+4. ``_finish_check`` records the owners, asks the store to introduce the ranks again and passes the held frames on.
 """
 
 from __future__ import annotations
 
+import enum
 import re
 
 from kvtierd.memcache import store_messages as store
 from kvtierd.memcache.framing import HANDSHAKE_ACCEPTED, HEADER, HEADER_BYTES, MAX_BODY_BYTES
 
 REQUEST_ID = b"kvtierd\x7f"  # the acknowledgement repeats it; the config store ignores that message
-READ_SEQUENCE, WRITE_SEQUENCE = 0xFFFF_FFF0, 0xFFFF_FFF1  # clients count from 0
+# These mark the endpoint's requests, whose replies the client must not get. Clients count from 0.
+READ_SEQUENCE = 0xFFFF_FFF0
+WRITE_SEQUENCE = 0xFFFF_FFF1
 KEY_PREFIX = b"kvtierd/owner/"
-RELEASED = "-"  # in place of an owner, and unlike any
+RELEASED = "-"  # stands for the owner of a removed rank; no real owner has this name
 _ENTRY = re.compile(KEY_PREFIX + rb"(\d{1,4}) (joined|reconnected|client) ([\w.]{0,40})")
+
+
+class _OwnerKind(enum.StrEnum):
+    """The first word of an owner's entry in the store."""
+
+    JOINED = "joined"  # a provider that brought new memory
+    RECONNECTED = "reconnected"  # a provider that kept its memory
+    CLIENT = "client"  # it provides no memory
+
+
+def _parse_entries(reply: store.StoreMessage) -> dict[int, tuple[_OwnerKind, str]]:
+    """The kind and name of each rank's owner. Malformed entries are left out."""
+    entries = {}
+    for key_and_value in zip(reply.keys, reply.values, strict=False):
+        match = _ENTRY.fullmatch(b" ".join(key_and_value))
+        if match:
+            rank, kind, owner = match.groups()
+            entries[int(rank)] = (_OwnerKind(kind.decode()), owner.decode())
+    return entries
 
 
 class RankReuseGuard:
@@ -48,15 +77,19 @@ class RankReuseGuard:
         self._from_client = bytearray()
         self._from_server = bytearray()
         self._rank: int | None = None  # of the handshake
-        self._accepted = self._transparent = self._verified = self._reading = self._mapping = False
-        self._first_check = bool(owners)
+        self._accepted = False  # the store has accepted the handshake
+        self._transparent = False  # the stream cannot be filtered, and passes unchanged from now on
+        self._verified = False  # a check has finished since the client last may have missed something
+        self._reading = False  # a request for the owners is unanswered
+        self._mapping = False  # the client has yet to map a new owner's memory
+        self._first_check = bool(owners)  # the first check after a reconnect is not finished
         self._awaits_absent = withheld
-        self._overdue = False
+        self._overdue = False  # every provider has had the time to reconnect
         self._description = b""  # from the client's report, which it sends only after a reconnect
         self._held: list[bytes] = []  # an addition and the frames behind it
         self._checked_frames = 0  # those that arrived before the owners did
-        self._releasing: dict[int, str] = {}
-        self._missed: set[int] = set()
+        self._releasing: dict[int, str] = {}  # the ranks that the client is removing, with their next owners
+        self._missed: set[int] = set()  # the ranks that the store must introduce again
 
     @property
     def up_to_date(self) -> bool:
@@ -65,7 +98,8 @@ class RankReuseGuard:
 
     def check(self, *, withhold: bool = False) -> None:
         """Reads the owners again. ``withhold``: the client may have missed something, and must wait for the result."""
-        self._verified &= not withhold
+        if withhold:
+            self._verified = False
         self._mapping = False  # a rank that has left again is never introduced
         if self._owners:
             self._read_owners()
@@ -79,7 +113,9 @@ class RankReuseGuard:
     def from_client(self, data: bytes) -> None:
         buffer = self._from_client
         buffer += data
-        self._transparent |= self._rank is None and any(buffer[:4])  # not the known handshake
+        unknown_handshake = self._rank is None and any(buffer[:4])
+        if unknown_handshake:
+            self._transparent = True
         if self._rank is None and not self._transparent:
             if len(buffer) < store.HELLO.size:
                 return
@@ -89,9 +125,10 @@ class RankReuseGuard:
         while frame := self._next_frame(buffer):
             message = store.decode(frame)
             if message.operation == store.JOIN and self._rank == store.UNSPECIFIED:
-                self.joins = self.joins + 1
+                self.joins += 1
                 self.joined_rank = message.rank
             if message.operation in (store.JOIN, store.REPORT):
+                # The owner goes first, so that it is in the store before others hear of the rank.
                 self._write_owner(message)
             self.to_server += frame
             if message.operation == store.REPORT:
@@ -102,9 +139,14 @@ class RankReuseGuard:
             elif message.operation == store.CONNECT_ACK:
                 self._mapping = False
             elif message.request_id == REQUEST_ID and self._releasing:
-                replaced = set(self._releasing.values()) != {RELEASED}
-                self._mapping |= replaced and (self._first_check or self._awaits_absent)
-                self._finish_check()
+                self._removal_acknowledged()
+
+    def _removal_acknowledged(self) -> None:
+        has_new_owner = any(owner != RELEASED for owner in self._releasing.values())
+        catching_up = self._first_check or self._awaits_absent
+        if has_new_owner and catching_up:
+            self._mapping = True
+        self._finish_check()
 
     def from_server(self, data: bytes) -> None:
         buffer = self._from_server
@@ -130,8 +172,12 @@ class RankReuseGuard:
                 self.to_client += frame
 
     def _next_frame(self, buffer: bytearray) -> bytes:
-        end = HEADER_BYTES + (HEADER.unpack_from(buffer)[2] if len(buffer) >= HEADER_BYTES else 0)
-        if self._transparent or end > HEADER_BYTES + MAX_BODY_BYTES:
+        """Takes a whole frame from the buffer. Returns no bytes if there is none, or filtering has ended."""
+        body_bytes = 0
+        if len(buffer) >= HEADER_BYTES:
+            _, _, body_bytes, _, _ = HEADER.unpack_from(buffer)
+        end = HEADER_BYTES + body_bytes
+        if self._transparent or body_bytes > MAX_BODY_BYTES:
             self._transparent = True
             self._verified = False
             self.to_client += b"".join(self._held) + self._from_server
@@ -143,56 +189,75 @@ class RankReuseGuard:
         return frame
 
     def _write_owner(self, message: store.StoreMessage) -> None:
-        how = "joined" if message.operation == store.JOIN else "reconnected"
-        how = how if message.values[0].endswith(store.PROVIDER_ROLE) else "client"
+        if not message.values[0].endswith(store.PROVIDER_ROLE):
+            kind = _OwnerKind.CLIENT
+        elif message.operation == store.JOIN:
+            kind = _OwnerKind.JOINED
+        else:
+            kind = _OwnerKind.RECONNECTED
         owner = f"{self._identity}.{self.joins}" if self.joins > 1 else self._identity
         key = KEY_PREFIX + b"%d" % message.rank
-        value = f"{how} {owner}".encode()
+        value = f"{kind} {owner}".encode()
         self.to_server += store.StoreMessage(store.SET, (key,), (value,), sequence=WRITE_SEQUENCE).encode()
 
     def _read_owners(self) -> None:
-        if self._accepted and not (self._reading or self._releasing or self._transparent):
+        check_under_way = self._reading or self._releasing
+        if self._accepted and not check_under_way and not self._transparent:
             self._reading = True
             self.to_server += store.StoreMessage(
                 store.GET_PREFIX, (KEY_PREFIX,), sequence=READ_SEQUENCE
             ).encode()
 
     def _compare_owners(self, reply: store.StoreMessage) -> None:
-        self._reading, self._checked_frames = False, len(self._held)
+        self._reading = False
+        # The reply covers only the frames that came before it. An addition that arrives while the client
+        # is removing ranks may have a newer owner, so it stays held for the next check.
+        self._checked_frames = len(self._held)
         added = {rank for frame in self._held for rank in store.added_ranks(store.decode(frame))}
-        current = dict.fromkeys(added, ("joined", ""))  # unless they have written an owner
-        for entry in zip(reply.keys, reply.values, strict=False):
-            if match := _ENTRY.fullmatch(b" ".join(entry)):
-                current[int(match[1])] = match[2].decode(), match[3].decode()
-        self.absent -= {*current, self._rank}
+        # An added rank without an entry counts as a new provider without a name.
+        entries = dict.fromkeys(added, (_OwnerKind.JOINED, ""))
+        entries.update(_parse_entries(reply))
+        self.absent -= {*entries, self._rank}
         if self._first_check:  # the provider of an older endpoint writes no owner, and may have been replaced
             self._releasing = {rank: "" for rank, owner in self._owners.items() if not owner}
-        if self._overdue and self._awaits_absent:
-            self._releasing |= dict.fromkeys(self._awaited(), RELEASED)
-        if self._overdue:  # a rank without an owner may be in use all the same
-            unnamed = {rank for rank in self.absent if not self._owners[rank]}
-            self._missed, self.absent = self._missed | unnamed, self.absent - unnamed
-        for rank, (how, owner) in current.items():
-            known = self._owners.get(rank)
-            if how == "client" or known == owner:
-                continue
-            replaced = known or rank in self._releasing or how == "joined"
-            if replaced and self._rank not in (store.UNSPECIFIED, rank):
-                self._releasing[rank] = owner
-            else:
-                self._owners[rank] = owner
+        if self._overdue:
+            self._give_up_on_absent()
+        for rank, (kind, owner) in entries.items():
+            self._compare_owner(rank, kind, owner)
         if self._releasing:  # additions wait, because the client runs queued ones before queued removals
             self._missed |= self._releasing.keys() - added
             self.to_client += store.removal(self._rank or 0, self._releasing, REQUEST_ID)
         else:
             self._finish_check()
 
+    def _compare_owner(self, rank: int, kind: _OwnerKind, owner: str) -> None:
+        """Records a rank's new owner, or marks the rank for removal if the client may have older memory mapped."""
+        previous_owner = self._owners.get(rank)
+        if kind is _OwnerKind.CLIENT or previous_owner == owner:
+            return
+        may_be_replaced = bool(previous_owner) or rank in self._releasing or kind is _OwnerKind.JOINED
+        client_reconnected = self._rank != store.UNSPECIFIED
+        if may_be_replaced and client_reconnected and rank != self._rank:
+            self._releasing[rank] = owner
+        else:
+            self._owners[rank] = owner
+
+    def _give_up_on_absent(self) -> None:
+        if self._awaits_absent:
+            self._releasing |= dict.fromkeys(self._awaited(), RELEASED)
+        # A provider that writes no owner may be back all the same, so its rank is asked for again.
+        unnamed = {rank for rank in self.absent if not self._owners[rank]}
+        self._missed = self._missed | unnamed
+        self.absent = self.absent - unnamed
+
     def _awaited(self) -> list[int]:
+        """The absent ranks whose providers will write an owner when they reconnect."""
         return [rank for rank in self.absent if self._owners[rank] not in ("", RELEASED)]
 
     def _finish_check(self) -> None:
         self._owners.update(self._releasing)
-        self._awaits_absent &= bool(self._awaited())
+        if not self._awaited():
+            self._awaits_absent = False
         self._releasing = {}
         self._verified = True
         self._first_check = False
