@@ -58,6 +58,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.tasks import spawn
 from kvtierd.errors import EndpointError
 
 MAX_REQUEST_BYTES = 64 * 1024
@@ -76,7 +77,7 @@ class CommandServer:
         self._path = path
         self._handler = handler
         self._server: asyncio.Server | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()  # counted, to limit the connections
 
     async def start(self) -> None:
         """Binds the socket (mode 0660). Raises ``EndpointError`` (``endpoint.control-socket``)."""
@@ -120,7 +121,7 @@ class CommandServer:
         if len(self._tasks) >= MAX_CONNECTIONS:
             writer.close()
             return
-        task = asyncio.create_task(self._serve_connection(reader, writer))
+        task = spawn("serving a control connection", self._serve_connection(reader, writer))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

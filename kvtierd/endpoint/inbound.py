@@ -21,9 +21,10 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from typing import Any
 
+from kvtierd.base.tasks import Background, suppressed
 from kvtierd.endpoint.admission import Signal
 from kvtierd.endpoint.clients import ClientCounters
 from kvtierd.endpoint.config import EndpointConfig
@@ -103,7 +104,7 @@ class PeerListener:
         self._numbers = itertools.count()
         self._arrivals: dict[int, _Arrival] = {}
         self._unknown: dict[int, str] = {}  # the hosts of those that are not admitted yet
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._background = Background()
         self._closed = False
         self.relays = RelayPool(config, certificates, self._receive, self._process_ended)
 
@@ -190,7 +191,10 @@ class PeerListener:
         match message:
             case ["hello", number, hello, dns_names]:
                 arrival = self._arrivals[number]
-                arrival.admission = self._spawn(self._admit(arrival, bytes.fromhex(hello), dns_names))
+                arrival.admission = self._background.start(
+                    f"admitting a link from {arrival.host}",
+                    self._admit(arrival, bytes.fromhex(hello), dns_names),
+                )
             case ["refused", number, reason]:
                 self._refused(reason, self._arrivals[number].peer, self._arrivals[number].host)
             case ["closed", number, bytes_from, bytes_to]:
@@ -216,16 +220,10 @@ class PeerListener:
             self._links_lost()
         for arrival in arrivals:
             if arrival.duplicate is not None and arrival.store is None:
-                self._spawn(take_over(arrival.duplicate))
+                self._background.start("retiring a link of a failed relay", take_over(arrival.duplicate))
                 arrival.duplicate = None
             counted = () if arrival.row is None else process.report.peer_bytes.pop(arrival.peer, ())
             self._forget(arrival, *counted)
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
 
     # -- admission -------------------------------------------------------------------------------
 
@@ -236,7 +234,7 @@ class PeerListener:
             accepted.close()
             return
         if self._certificates is not None:
-            with contextlib.suppress(EndpointError):
+            with suppressed("reading the certificates", EndpointError):
                 self._certificates.server()  # for the status: relay processes read the files themselves
         tune(accepted, self.config.hop_seconds)
         number = next(self._numbers)
@@ -267,9 +265,9 @@ class PeerListener:
             self._refused(str(refusal), arrival.peer, arrival.host)
             reply = b"" if refusal.verdict is None else HopReply(refusal.verdict, state.epochs.seen).encode()
             arrival.relay.send(["refuse", arrival.number, reply.hex()])
-        except Exception:  # noqa: BLE001 - one peer's trouble must not be everyone's
-            _log.exception("a link from a peer could not be let in")
+        except Exception:
             self._drop([arrival])
+            raise
 
     async def _catch_up_with(self, hello: Hello) -> None:
         """In a switchover, a peer may be a moment ahead of this endpoint. Refused, it would have to dial again."""
@@ -316,7 +314,9 @@ class PeerListener:
         return state.route
 
     def _returns_late(self, hello: Hello) -> bool:
-        return 0 != hello.connection_generation == self._state.backend.connection_generation
+        """Whether a provider lost its link while the others kept theirs. Other clients send generation 0."""
+        generation = hello.connection_generation
+        return generation != 0 and generation == self._state.backend.connection_generation
 
     def _is_full(self, hello: Hello) -> bool:
         limit = self.config.max_peer_links + (HEALTH_CHECK_RESERVE if hello.health_check else 0)

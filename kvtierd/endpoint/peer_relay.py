@@ -7,12 +7,12 @@ the endpoint or in a process of its own.
 from __future__ import annotations
 
 import asyncio
-import logging
 import socket
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
+from kvtierd.base.tasks import spawn
 from kvtierd.endpoint.activity import ActivitySummary, summarize
 from kvtierd.endpoint.admission import NotAdmitted, read_handshake
 from kvtierd.endpoint.clients import ClientCounters, ClientProcess, Identity
@@ -28,7 +28,6 @@ from kvtierd.endpoint.relay.pump import ClientConnection, ConnectionEvents, Rece
 from kvtierd.errors import EndpointError
 from kvtierd.memcache import framing
 
-_log = logging.getLogger(__name__)
 HOLD_TICK_SECONDS = 0.02
 _NEVER_SECONDS = 1e9  # the client's own endpoint applies the timeouts
 
@@ -175,7 +174,7 @@ class PeerRelay:
         match message:
             case ["accept", number, accepted]:
                 connection = self._connections[number] = _PeerConnection(number, accepted)
-                connection.task = asyncio.create_task(self._open(connection))
+                connection.task = spawn("opening a link from a peer", self._open(connection))
                 connection.task.add_done_callback(lambda _: self._opening_ended(connection))
             case ["admit" | "refuse", number, reply, *sockets]:
                 self._replied(number, bytes.fromhex(reply), sockets)
@@ -252,8 +251,6 @@ class PeerRelay:
             if isinstance(error, OSError | EndpointError):
                 reason = "no-tls" if isinstance(error, EndpointError) else refusal_of(error)
                 self._send(["refused", connection.number, reason])
-            elif isinstance(error, Exception):  # one peer's trouble must not be everyone's
-                _log.exception("a link from a peer could not be let in")
             else:
                 raise
 

@@ -18,6 +18,7 @@ import sys
 import time
 from collections.abc import Callable
 
+from kvtierd.base.tasks import spawn
 from kvtierd.endpoint.activity import ActivitySummary
 from kvtierd.endpoint.admission import Signal
 from kvtierd.endpoint.config import EndpointConfig
@@ -135,7 +136,8 @@ class RelayPool:
     def grow(self, count: int) -> None:
         """Has at least this many relays."""
         while count > 1 and len(self._supervisors) < count:
-            self._supervisors.append(asyncio.create_task(self._supervise()))
+            name = f"supervising relay process {len(self._supervisors) + 1}"
+            self._supervisors.append(spawn(name, self._supervise()))
             self._starting.add(self._supervisors[-1])
 
     def stop_processes(self) -> None:

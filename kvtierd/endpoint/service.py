@@ -10,9 +10,9 @@ import math
 import secrets
 import socket
 import time
-from collections.abc import Coroutine
 from pathlib import Path
 
+from kvtierd.base.tasks import Background, spawn
 from kvtierd.endpoint.access_log import AccessLog
 from kvtierd.endpoint.activity import ActivitySummary, is_drained, summarize
 from kvtierd.endpoint.admission import AdmissionControl, NotAdmitted, Signal
@@ -82,7 +82,7 @@ class EndpointService:
         self._connections: set[ClientConnection] = set()
         self._admissions: dict[ClientConnection, asyncio.Task[None]] = {}
         self._servers: list[asyncio.Server] = []
-        self._background: set[asyncio.Task[None]] = set()
+        self._background = Background()
         self._epoch_lock = asyncio.Lock()
         self._stopping = asyncio.Event()
         self._drained_for_stop = False
@@ -118,13 +118,15 @@ class EndpointService:
 
     async def run(self) -> None:
         """Serves until ``stop``, then closes every link."""
+        # An error in one of these loops ends the process on purpose: without it, a dead MetaService would
+        # go unnoticed, calls would hang, or a restart would forget the clients.
         tasks = [
             asyncio.create_task(self._watcher.run(), name="watcher"),
             asyncio.create_task(self._tick_loop(), name="ticker"),
             asyncio.create_task(self._saver.run(), name="saver"),
             asyncio.create_task(self._stopping.wait(), name="stop"),
         ]
-        listening = asyncio.create_task(self.peer_listener.run(), name="peers")
+        listening = spawn("listening for peers", self.peer_listener.run())
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
@@ -139,9 +141,10 @@ class EndpointService:
             self.peer_listener.close()
             await self._close_links()
             self._numbers.close()
-            for task in (*tasks, *self._background):
+            for task in tasks:
                 task.cancel()
-            await asyncio.gather(*tasks, listening, *self._background, return_exceptions=True)
+            await self._background.close()
+            await asyncio.gather(*tasks, listening, return_exceptions=True)
             if self._control is not None:
                 await self._control.close()
             self._saver.save_now()
@@ -171,7 +174,7 @@ class EndpointService:
         """Drains for the stop of a process that provides memory. New loads and saves begin when it has ended."""
         await self.drain(DRAIN_SECONDS)
         self.state.drains += 1
-        self._in_background(self._serve_after(identity_of(pid)))
+        self._background.start("ending a drain", self._serve_after(identity_of(pid)))
 
     async def _serve_after(self, process: Identity | None) -> None:
         deadline = time.monotonic() + DRAIN_SECONDS
@@ -211,7 +214,7 @@ class EndpointService:
             self._refuse(connection, f"{self.config.max_connections} connections are open already")
             return
         self._connections.add(connection)
-        task = asyncio.create_task(self._admit(connection))
+        task = spawn("admitting a client", self._admit(connection))
         self._admissions[connection] = task
         task.add_done_callback(lambda _: self._admissions.pop(connection, None))
 
@@ -221,9 +224,9 @@ class EndpointService:
             self._wake_ticker.set()
         except NotAdmitted as refusal:
             self._refuse(connection, str(refusal))
-        except Exception:  # noqa: BLE001 - one client's trouble must not be everyone's
-            _log.exception("a connection could not be let in")
+        except Exception:
             connection.transport.abort()
+            raise
 
     def _refuse(self, connection: ClientConnection, why: str) -> None:
         self.refused += 1
@@ -372,12 +375,7 @@ class EndpointService:
             self._master_changed()
 
     def _heard_of_epoch(self, epoch: int) -> None:
-        self._in_background(self._see_epoch(epoch))
-
-    def _in_background(self, work: Coroutine[None, None, None]) -> None:
-        task = asyncio.create_task(work)
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
+        self._background.start("recording a higher epoch", self._see_epoch(epoch))
 
     def _leave_master(self) -> None:
         """Drops every link to the previous MetaService, at once; what was in flight is answered with errors."""
