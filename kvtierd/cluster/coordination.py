@@ -151,24 +151,24 @@ def make_coordination(
     if cluster.mode == "static":
         static = StaticCoordinator(network, MasterStore(directory / "master.json", cluster.name))
         return Coordination(network, static, security, None)
-    seen = SeenEpochStore(directory / SEEN_FILE, cluster.name)
-    following = Following(network.leader_cache, seen, network.refusals)
+    epoch_fence = SeenEpochStore(directory / SEEN_FILE, cluster.name)
+    following = Following(network.leader_cache, epoch_fence, network.refusals)
     held = held_lease(Path(settings.paths.runtime)) if meta_runs else None
     coordinator: Coordinator
     if cluster.mode == "etcd":
-        highest = seen.load()
-        master = seen.master
-        named = MasterStore(directory / "master.json", cluster.name).load()
-        if named is not None and named.epoch > highest:  # the mode was static before
-            highest = named.epoch
-            master = named.master
+        highest = epoch_fence.load()
+        master = epoch_fence.master
+        static_record = MasterStore(directory / "master.json", cluster.name).load()
+        if static_record is not None and static_record.epoch > highest:  # the mode was static before
+            highest = static_record.epoch
+            master = static_record.master
         coordinator = etcd_coordinator(
             settings,
             node,
             highest_epoch=highest,
             highest_master=master,
             held_epoch=held.epoch if held is not None else 0,
-            fence=lambda: (seen.epoch, seen.master),
+            fence=lambda: (epoch_fence.epoch, epoch_fence.master),
             on_leadership=Announcer(network).on_leadership,
         )
         return Coordination(network, coordinator, security, following)

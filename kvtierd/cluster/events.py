@@ -39,8 +39,8 @@ class ClusterEvents:
             async with gate:
                 return await self._fetch(name, last)
 
-        found = await asyncio.gather(*(ask(name) for name in self._network.links))
-        events = [*self._local(last), *(event for events in found for event in events)]
+        events_by_node = await asyncio.gather(*(ask(name) for name in self._network.links))
+        events = [*self._local(last), *(event for events in events_by_node for event in events)]
         events.sort(key=lambda e: e[1].at_unix_seconds)
         return events[-last:] if last else events
 

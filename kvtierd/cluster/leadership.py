@@ -15,7 +15,7 @@ FOREVER = float("inf")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PoolRank:
-    """A member of the pool as the master's MetaService sees it: ``active`` in its role, with so much memory of its own."""
+    """A member of the pool as the master's MetaService sees it. ``memory_bytes`` is what it contributes."""
 
     rank: int
     role: str
@@ -36,9 +36,10 @@ class ClusterView:
         since_unix_seconds: When this master began.
         why: How it became the master, in words.
         tier_state: What the master says of the tier: "down", "meta_up", "pool_ready", "joinable".
-        served_life: Instance id of the MetaService that is open to all clients, after reconnects and any purge. An
-            endpoint that sees another instance of the MetaService holds its clients back until this says the same number.
-            Without endpoints any text says that.
+        served_life: The instance id of the MetaService that the master has opened to all clients, after the
+            reconnects and any purge; "" until then. A node whose endpoint reaches another instance holds its
+            clients back until the two ids match. In a cluster without endpoints there are no instance ids,
+            and any value but "" means that the MetaService is open.
         pool_ranks: Members of the pool, by rank, as its MetaService sees them.
     """
 
@@ -60,11 +61,12 @@ class LeadershipState:
 
     Attributes:
         role: "unknown": the coordinator cannot tell at present; what runs goes on, nothing new starts.
-        epoch: Of the master's term; 0 while none is known.
-        master: Its node; "" while none is known.
-        why: In words, for status and events.
-        until_seconds: A master's lease ends then: its MetaService must be dead. ``FOREVER`` without a lease.
-        serve_after_seconds: A master may start its MetaService then, not before.
+        epoch: The number of the master's term; 0 while none is known.
+        master: The name of the master's node; "" while none is known.
+        why: The reason for this role, for status and events.
+        until_seconds: When a master's lease ends and its MetaService is killed. ``FOREVER`` without a lease.
+        serve_after_seconds: The earliest time at which a master may start its MetaService. Until then the
+            previous master's may still be running.
     """
 
     role: Role
@@ -81,7 +83,7 @@ class PeerContact:
 
     name: str
     voter: bool
-    last_contact_seconds: float | None  # ago; None: never
+    last_contact_seconds: float | None  # time since it last called or answered; None if it never did
     problem: str = ""
     last_answer_seconds: float | None = None  # since a call to it succeeded; a refusal is only a contact
 

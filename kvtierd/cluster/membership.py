@@ -63,7 +63,8 @@ class Membership:
 
     def join(self, coordination: Coordination) -> None:
         """Makes this node a member of a cluster. Nothing connects before ``start``."""
-        self._coordination, self._joined_with = coordination, self._settings()
+        self._joined_with = self._settings()
+        self._coordination = coordination
         self._max_peers = len(self._joined_with.peers) + MAX_ADDED_PEERS
 
     async def follow_peers(self) -> str:
@@ -77,18 +78,19 @@ class Membership:
         self.send_heartbeats()
         return f"the peers are now {', '.join(peer.name for peer in new.peers)}"
 
-    def _why_restart(self) -> str:
-        """Says what has changed in ``[cluster]`` that a running daemon cannot follow, or returns ""."""
+    def _why_restart(self) -> str | None:
+        """Says what has changed in ``[cluster]`` that a running daemon cannot follow, or returns ``None``."""
         old = self._joined_with
         new = self._settings()
         if keys := [key for key, value in new if key != "peers" and value != getattr(old, key)]:
             return ", ".join(keys)
-        own = [[peer for peer in each.peers if peer.name == self.name] for each in (old, new)]
-        if own[0] != own[1]:
+        old_entry = [peer for peer in old.peers if peer.name == self.name]
+        new_entry = [peer for peer in new.peers if peer.name == self.name]
+        if old_entry != new_entry:
             return "this node's entry in peers"
         if len(new.peers) > self._max_peers:
             return f"more than {MAX_ADDED_PEERS} new peers"
-        return "the voters" if self._voters_changed else ""
+        return "the voters" if self._voters_changed else None
 
     @property
     def _voters_changed(self) -> bool:
@@ -163,9 +165,9 @@ class Membership:
         """Exchanges facts with all peers in the background, unless that has just been done. Returns whether it does."""
         now = time.monotonic()
         names = list(self.network.links)
-        if now < self._next_heartbeat_seconds or not self._heartbeats.start(
-            self.network.send_heartbeats, names
-        ):
+        if now < self._next_heartbeat_seconds:
+            return False
+        if not self._heartbeats.start(self.network.send_heartbeats, names):
             return False
         self._next_heartbeat_seconds = now + HEARTBEAT_SECONDS + HEARTBEAT_PER_PEER_SECONDS * len(names)
         return True
@@ -201,7 +203,7 @@ class Membership:
             return ClusterState()
         leadership = self.leadership
         view = self.view
-        own = self._coordination.security.own
+        certificate = self._coordination.security.own
         return ClusterState(
             role=leadership.role,
             epoch=max(leadership.epoch, view.epoch if view is not None else 0),
@@ -209,22 +211,24 @@ class Membership:
             master="" if self.master == self.name and leadership.role != "master" else self.master,
             why=leadership.why,
             view_age_seconds=None if view is None else self.network.leader_cache.age_seconds(),
-            certificate_ends_unix_seconds=None if own is None else own.ends_unix_seconds,
+            certificate_ends_unix_seconds=None if certificate is None else certificate.ends_unix_seconds,
         )
 
     def problems(self) -> list[str]:
         """What is wrong with the peer network, the election or the peers' settings."""
         if not self.clustered:
             return []
-        found = [self.network.problem, self._coordination.security.problem]
-        found += self._certificate_lines(fatal=True)
+        problems = [self.network.problem, self._coordination.security.problem]
+        problems += self._certificate_lines(fatal=True)
         if self.leadership.role == "unknown":
-            found.append(": ".join(filter(None, ("who is the master is not known", self.leadership.why))))
+            problems.append(": ".join(filter(None, ("who is the master is not known", self.leadership.why))))
         if self.is_master:
-            found += self._lost_voters()
-        found += [self.silent_master, self.outdated]
-        found += [f"{name}: {text}" for name, texts in self.network.differences().items() for text in texts]
-        return [text for text in found if text]
+            problems += self._lost_voters()
+        problems += [self.silent_master, self.outdated]
+        problems += [
+            f"{name}: {text}" for name, texts in self.network.differences().items() for text in texts
+        ]
+        return [text for text in problems if text]
 
     def notes(self) -> list[str]:
         """What will go wrong unless the operator acts: a certificate that expires soon."""
@@ -236,10 +240,10 @@ class Membership:
 
     def _lost_voters(self) -> list[str]:
         """Names the voters whose calls have failed for longer than a restart of their daemon takes."""
-        return [
-            f"the voter {contact.name} cannot be reached: {contact.problem}"
-            for contact in map(self.network.contact, self.network.links)
-            if contact.voter
-            and contact.problem
-            and (contact.last_answer_seconds is None or contact.last_answer_seconds > CONTACT_SECONDS)
-        ]
+        problems = []
+        for name in self.network.links:
+            contact = self.network.contact(name)
+            silent = contact.last_answer_seconds is None or contact.last_answer_seconds > CONTACT_SECONDS
+            if contact.voter and contact.problem and silent:
+                problems.append(f"the voter {contact.name} cannot be reached: {contact.problem}")
+        return problems

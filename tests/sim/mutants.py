@@ -181,7 +181,8 @@ def renewals_do_not_extend_promises(stack, _):
 
     def make(real):
         def grant(self, request, now):
-            before, same = self.promise_until_seconds, request.epoch == self.state.epoch
+            before = self.promise_until_seconds
+            same = request.epoch == self.state.epoch
             answer = real(self, request, now)
             if same:
                 self.promise_until_seconds = before
@@ -519,7 +520,7 @@ def five_voters_become_three(stack, _):
         stack,
         epoch_store,
         "why_epochs_are_lost",
-        lambda real: lambda old, new: "" if set(new.voters) < set(old.voters) else real(old, new),
+        lambda real: lambda old, new: None if set(new.voters) < set(old.voters) else real(old, new),
     )
 
 
@@ -530,7 +531,7 @@ def most_voters_may_be_new(stack, _):
         stack,
         epoch_store,
         "why_epochs_are_lost",
-        lambda real: lambda old, new: real(old, new) if len(old.voters) > len(new.voters) else "",
+        lambda real: lambda old, new: real(old, new) if len(old.voters) > len(new.voters) else None,
     )
 
 

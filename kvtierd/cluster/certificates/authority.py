@@ -336,13 +336,13 @@ def _usage(*, signs_certificates: bool = False, key_encipherment: bool = False) 
 
 
 def _numbers(addresses: Iterable[str]) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
-    found: dict[ipaddress.IPv4Address | ipaddress.IPv6Address, None] = {}
+    parsed: dict[ipaddress.IPv4Address | ipaddress.IPv6Address, None] = {}
     for address in addresses:
         try:
-            found[ipaddress.ip_address(address.strip("[]"))] = None
+            parsed[ipaddress.ip_address(address.strip("[]"))] = None
         except ValueError:
             continue
-    return list(found)
+    return list(parsed)
 
 
 def _is_authority(certificate: x509.Certificate) -> bool:

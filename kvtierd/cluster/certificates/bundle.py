@@ -69,18 +69,15 @@ class NodeBundle(BaseModel):
         Returns:
             The drop-ins that were left out for that reason.
         """
-        sources = {"": file} | {each.name: each for each in drop_ins(file)}
-        texts = {name: each.read_text(encoding="utf-8-sig") for name, each in sources.items()}
+        sources = {"": file} | {path.name: path for path in drop_ins(file)}
+        texts = {name: path.read_text(encoding="utf-8-sig") for name, path in sources.items()}
         left_out = []
         node = dict[str, str]()
         for name, text in texts.items():
             tables = tomllib.loads(text)
-            if (
-                name
-                and not of_this_machine
-                and tables.keys() & {"engine", "node"}
-                and "cluster" not in tables
-            ):
+            is_drop_in = name != ""
+            host_specific = bool(tables.keys() & {"engine", "node"}) and "cluster" not in tables
+            if is_drop_in and host_specific and not of_this_machine:
                 left_out.append(name)
             else:
                 node |= tables.get("node", {})

@@ -99,18 +99,18 @@ def check_identity(
     if cluster.mode == "standalone" or cluster.insecure:
         return []
     tls = cluster.tls
-    found = [p for p in (_unreadable(tls.ca), _unreadable(tls.cert), _unreadable(tls.key)) if p]
-    if found:
-        return found
+    problems = [p for p in (_unreadable(tls.ca), _unreadable(tls.cert), _unreadable(tls.key)) if p]
+    if problems:
+        return problems
     now = time.time() if now_unix_seconds is None else now_unix_seconds
-    found = _exposed(tls.key)
+    problems = _exposed(tls.key)
     try:
-        own = read_identity(tls)
+        certificate = read_identity(tls)
     except ClusterError as error:
-        return [IdentityProblem(error.stable_code, error.message, error.hint), *found]
-    found += validity_problems(tls, own, now)
-    found += _names(tls.cert, own, node or own_name(settings), cluster.name)
-    return sorted(found, key=lambda problem: not problem.fatal)
+        return [IdentityProblem(error.stable_code, error.message, error.hint), *problems]
+    problems += validity_problems(tls, certificate, now)
+    problems += _names(tls.cert, certificate, node or own_name(settings), cluster.name)
+    return sorted(problems, key=lambda problem: not problem.fatal)
 
 
 def validity_problems(

@@ -66,8 +66,8 @@ class PeerTls:
 
     def validity_problems(self) -> list[IdentityProblem]:
         """Says whether the certificate in use or its CA is not valid now, or expires soon."""
-        own = self.own
-        return [] if own is None else validity_problems(self.cluster.tls, own, time.time())
+        identity = self.own
+        return [] if identity is None else validity_problems(self.cluster.tls, identity, time.time())
 
     def add_port(self, server: grpc.aio.Server, address: str) -> int:
         """Lets the server listen at ``host:port``; the port, when that was 0.
@@ -132,9 +132,9 @@ class PeerTls:
             return claimed
         names = _texts(auth_context.get("peer_dns", ()))
         # A resumed session does not verify the certificate again.
-        if not _texts(auth_context.get("x509_pem_cert", ())) or "true" in _texts(
-            auth_context.get("ssl_session_reused", ())
-        ):
+        resumed = "true" in _texts(auth_context.get("ssl_session_reused", ()))
+        has_certificate = bool(_texts(auth_context.get("x509_pem_cert", ())))
+        if resumed or not has_certificate:
             raise ClusterError("the caller has shown no certificate", code="cluster.no-certificate")
         if claimed and matches_node(names, claimed, self.cluster.name):
             return claimed  # fast path: this runs for every call
@@ -223,14 +223,14 @@ class _Files:
     def read(cls, tls: TlsSettings) -> _Files:
         """Raises ``ClusterError`` (``certs.*``) when they cannot be used, or are just being replaced."""
         stamp = _stamp(tls)
-        own = read_identity(tls)
+        identity = read_identity(tls)
         try:
             ca, certificate, key = (Path(path).read_bytes() for path in (tls.ca, tls.cert, tls.key))
         except OSError as error:
             raise ClusterError(f"{error.filename}: {error.strerror}", code="certs.unreadable") from None
         if stamp is None or _stamp(tls) != stamp:
             raise ClusterError("the certificate files are just being replaced", code="certs.unreadable")
-        return cls(stamp, ca, certificate, key, own)
+        return cls(stamp, ca, certificate, key, identity)
 
     def configuration(self) -> grpc.ServerCertificateConfiguration:
         return grpc.ssl_server_certificate_configuration(
@@ -253,9 +253,9 @@ class _Files:
 def _stamp(tls: TlsSettings) -> object:
     try:
         return [
-            (path, found.st_mtime_ns, found.st_size, found.st_ino)
+            (path, stat.st_mtime_ns, stat.st_size, stat.st_ino)
             for path in (tls.ca, tls.cert, tls.key)
-            for found in (Path(path).stat(),)
+            for stat in (Path(path).stat(),)
         ]
     except OSError:
         return None

@@ -271,7 +271,8 @@ class LeaseCoordinator:
             await asyncio.sleep(RETRY_SECONDS)
             return
         now = self._now()
-        held, self._held = self._held, None
+        held = self._held
+        self._held = None
         elector = Elector(
             self._config, state, booted_at_seconds=now, random_source=self._random_source, held=held
         )

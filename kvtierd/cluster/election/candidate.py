@@ -220,12 +220,12 @@ class Candidate:
 
     def on_willing(self, answer: Willing, now_seconds: float, effects: list[Effect]) -> None:
         """Counts a pre-vote; with a majority, requests the lease."""
-        asked = self._rounds.get(answer.number)
-        if self.role != "probing" or asked is None or answer.sender not in self.config.others:
+        vote_round = self._rounds.get(answer.number)
+        if self.role != "probing" or vote_round is None or answer.sender not in self.config.others:
             return
-        asked.yes.add(answer.sender)
+        vote_round.yes.add(answer.sender)
         self._highest = max(self._highest, answer.epoch)
-        if len(asked.yes) < self.config.quorum:
+        if len(vote_round.yes) < self.config.quorum:
             return
         state = self.voter.state
         assert state is not None
@@ -248,10 +248,10 @@ class Candidate:
             state.incarnation,
             self._lease_to_request_seconds(),
         )
-        own, changed = self.voter.grant(request, now_seconds)
+        own_vote, changed = self.voter.grant(request, now_seconds)
         if changed is not None:
             effects.append(Persist(changed))
-        self._start_round(self._asking_epoch, now_seconds, own.idle_seconds, request.lease_seconds)
+        self._start_round(self._asking_epoch, now_seconds, own_vote.idle_seconds, request.lease_seconds)
         self._send_all(request, effects)
 
     def _lease_to_request_seconds(self) -> float:
@@ -275,8 +275,8 @@ class Candidate:
     def on_grant(self, grant: Grant, now_seconds: float, effects: list[Effect]) -> None:
         """Counts a vote for the round that it answers; a majority acquires or renews the lease."""
         config = self.config
-        asked = self._rounds.get(grant.number)
-        if asked is None or asked.epoch != grant.epoch:
+        vote_round = self._rounds.get(grant.number)
+        if vote_round is None or vote_round.epoch != grant.epoch:
             if grant.epoch > self._may_run and grant.epoch not in {self.epoch, self._asking_epoch}:
                 # A late vote for an abandoned campaign: release it.
                 effects += self._release_to((grant.sender,), grant.epoch, "")
@@ -284,17 +284,20 @@ class Candidate:
         if grant.sender not in config.others:
             return
         self.refusals.pop(grant.sender, None)
-        asked.yes.add(grant.sender)
-        asked.idle_seconds = min(asked.idle_seconds, grant.idle_seconds)
-        if len(asked.yes) != config.quorum:
+        vote_round.yes.add(grant.sender)
+        vote_round.idle_seconds = min(vote_round.idle_seconds, grant.idle_seconds)
+        # Votes beyond the majority change nothing.
+        if len(vote_round.yes) != config.quorum:
             return
-        until_seconds = asked.sent_at_seconds + asked.lease_seconds
+        until_seconds = vote_round.sent_at_seconds + vote_round.lease_seconds
         if self.role == "master":
-            self._renewed(grant.number, asked, until_seconds, effects)
+            self._renewed(grant.number, vote_round, until_seconds, effects)
         elif now_seconds < until_seconds:
-            self._gained(asked, until_seconds, now_seconds, effects)
+            self._gained(vote_round, until_seconds, now_seconds, effects)
 
-    def _gained(self, asked: Round, until_seconds: float, now_seconds: float, effects: list[Effect]) -> None:
+    def _gained(
+        self, vote_round: Round, until_seconds: float, now_seconds: float, effects: list[Effect]
+    ) -> None:
         """Starts a term. Every earlier lease has ended, but its MetaService may live for the kill margin.
 
         The margin runs on the old master's clock, which may be slower than this one. At least one voter of this
@@ -305,20 +308,20 @@ class Candidate:
         self._attempts = 0
         self._may_run = self.epoch
         self.until_seconds = until_seconds
-        self._due_at_seconds = asked.sent_at_seconds + config.renew_seconds
-        wait_seconds = max(0.0, config.kill_margin_seconds * config.stretch - asked.idle_seconds)
+        self._due_at_seconds = vote_round.sent_at_seconds + config.renew_seconds
+        wait_seconds = max(0.0, config.kill_margin_seconds * config.stretch - vote_round.idle_seconds)
         effects.append(LeaseGained(self.epoch, until_seconds, now_seconds + wait_seconds))
 
     def on_refusal(self, refusal: LeaseRefusal, now_seconds: float, effects: list[Effect]) -> None:
         """Records the refusal; gives up when a majority is no longer possible."""
-        asked = self._rounds.get(refusal.number)
-        if asked is None or refusal.sender not in self.config.others:
+        vote_round = self._rounds.get(refusal.number)
+        if vote_round is None or refusal.sender not in self.config.others:
             return
         self.refusals[refusal.sender] = refusal
         self._highest = max(self._highest, refusal.epoch)
-        asked.no[refusal.sender] = refusal
+        vote_round.no[refusal.sender] = refusal
         if self.role != "master":
-            if len(asked.no) > len(self.config.voters) - self.config.quorum:
+            if len(vote_round.no) > len(self.config.voters) - self.config.quorum:
                 self._give_up(now_seconds, effects)
         elif refusal.reason == "stale-epoch" and refusal.epoch >= self._asking_epoch:
             # The voter took part in a failed campaign. Only a higher epoch can get its vote again.
@@ -329,7 +332,7 @@ class Candidate:
         config = self.config
         epoch = self.epoch
         role = self.role
-        (asked,) = self._rounds.values()
+        (vote_round,) = self._rounds.values()
         self.become_follower()
         if role == "requesting":
             self._release(epoch, "", now_seconds, effects)
@@ -338,26 +341,26 @@ class Candidate:
             # The target of a switchover: the others may just not have heard of it yet.
             self.campaign_at_seconds = now_seconds + next(self._random_source) * config.spread_seconds / 4
             return
-        self._waits_for = {refusal.holder for refusal in asked.no.values()}
-        hints = sorted(refusal.remaining_seconds for refusal in asked.no.values())
-        missing = config.quorum - len(asked.yes)
+        self._waits_for = {refusal.holder for refusal in vote_round.no.values()}
+        retry_delays = sorted(refusal.remaining_seconds for refusal in vote_round.no.values())
+        missing = config.quorum - len(vote_round.yes)
         wait_seconds = 0.0
-        if 0 < missing <= len(hints):
-            wait_seconds = min(max(0.0, hints[missing - 1]), config.promise_seconds)
+        if 0 < missing <= len(retry_delays):
+            wait_seconds = min(max(0.0, retry_delays[missing - 1]), config.promise_seconds)
         spread_seconds = config.spread_seconds * (1 + min(self._attempts, MAX_BACKOFF_STEPS))
         self.campaign_at_seconds = now_seconds + wait_seconds + next(self._random_source) * spread_seconds
 
     # -- being the master, and no longer
 
-    def _renewed(self, number: int, asked: Round, until_seconds: float, effects: list[Effect]) -> None:
+    def _renewed(self, number: int, vote_round: Round, until_seconds: float, effects: list[Effect]) -> None:
         """Extends the lease. If the round used a higher epoch, moves to it without a gap."""
         for earlier in [n for n in self._rounds if n < number]:
             del self._rounds[earlier]
         self.until_seconds = max(self.until_seconds, until_seconds)
         if number == self.number:
-            self._due_at_seconds = asked.sent_at_seconds + self.config.renew_seconds
-        if asked.epoch > self.epoch:
-            self.epoch = self._may_run = asked.epoch
+            self._due_at_seconds = vote_round.sent_at_seconds + self.config.renew_seconds
+        if vote_round.epoch > self.epoch:
+            self.epoch = self._may_run = vote_round.epoch
             effects.append(EpochRaised(self.epoch, self.until_seconds))
         else:
             effects.append(LeaseRenewed(self.epoch, self.until_seconds))

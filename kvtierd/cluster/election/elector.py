@@ -182,7 +182,12 @@ class Elector:
                 remaining_seconds = 0.0
         words = {voter: describe_refusal(refusal) for voter, refusal in candidate.refusals.items()}
         return ElectorView(
-            candidate.role, epoch, master, remaining_seconds, self._why_not(now_seconds), words
+            candidate.role,
+            epoch,
+            master,
+            remaining_seconds,
+            self._why_not_campaigning(now_seconds) or "",
+            words,
         )
 
     # -- internals
@@ -190,7 +195,8 @@ class Elector:
     def _begin(self, now_seconds: float) -> list[Effect]:
         effects: list[Effect] = []
         if self._first_effects:
-            effects, self._first_effects = self._first_effects, effects
+            effects = self._first_effects
+            self._first_effects = []
         self.candidate.expire(now_seconds, effects)
         return effects
 
@@ -265,9 +271,9 @@ class Elector:
         effects.append(Persist(self.voter.learn(epoch, int(next(self._random_source) * 2**53), now_seconds)))
         self.candidate.learned(epoch, now_seconds)
 
-    def _why_not(self, now_seconds: float) -> str:
+    def _why_not_campaigning(self, now_seconds: float) -> str | None:
         if self.candidate.role == "master":
-            return ""
+            return None
         state = self.voter.state
         missing = ", ".join(self._epoch_recovery.waits_for())
         if state is None and now_seconds < self.voter.promise_until_seconds:
@@ -280,4 +286,4 @@ class Elector:
             return (
                 f"a new cluster elects its first master when all voters have been up; not yet seen: {missing}"
             )
-        return self._why_ineligible if not self._eligible else ""
+        return self._why_ineligible if not self._eligible else None

@@ -45,10 +45,10 @@ class EpochRecovery:
 
     def epoch(self) -> int | None:
         """The epoch that is certainly not below any that was ever used, or ``None`` while that is not known."""
-        known = [epoch for epoch in self._epochs.values() if epoch is not None]
-        if len(known) >= self._config.quorum:
-            return max(known)
-        if len(self._epochs) == len(self._config.others) and not any(known):
+        stored_epochs = [epoch for epoch in self._epochs.values() if epoch is not None]
+        if len(stored_epochs) >= self._config.quorum:
+            return max(stored_epochs)
+        if len(self._epochs) == len(self._config.others) and not any(stored_epochs):
             return 0
         return None
 

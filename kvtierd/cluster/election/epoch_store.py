@@ -99,7 +99,8 @@ class EpochStore:
         Raises:
             ClusterError: ``cluster.epoch-exists``; the file is damaged or another node's.
         """
-        if epoch < (granted := self.granted_epoch()):
+        granted = self.granted_epoch()
+        if epoch < granted:
             raise ClusterError(
                 f"{self.path} is there already, with epoch {granted}",
                 hint="give a higher epoch",
@@ -140,7 +141,8 @@ class EpochStore:
                 hint="name each one that you removed: kvtierctl voters accept --removed NAME",
                 code="cluster.voters-unknown",
             )
-        if why := why_epochs_are_lost(former, self._config):
+        why = why_epochs_are_lost(former, self._config)
+        if why is not None:
             raise ClusterError(
                 f"the voters cannot change from {', '.join(sorted(former.voters))} and keep their epochs",
                 why=why,
@@ -222,7 +224,10 @@ class SeenEpochStore:
                 hint="move it away if this node has changed clusters",
                 code="cluster.epoch-foreign",
             )
-        self.epoch, self.master = content["epoch"], content["master"]
+        epoch = content["epoch"]
+        master = content["master"]
+        self.epoch = epoch
+        self.master = master
         return self.epoch
 
     def admit(self, epoch: int, master: str) -> bool:

@@ -72,11 +72,10 @@ class Voter:
             return self._refuse(
                 message, "reserved", self.reserved_for, self.reserved_until_seconds - now_seconds
             )
-        if type(message) is LeaseRequest and (
-            message.epoch < state.epoch
-            # An epoch is granted to one node only, and never again after its release.
-            or (message.epoch == state.epoch and (self.released or not is_holder))
-        ):
+        # An epoch is granted to one node only, and never again after its release.
+        may_renew = is_holder and not self.released
+        epoch_is_used = message.epoch < state.epoch or (message.epoch == state.epoch and not may_renew)
+        if type(message) is LeaseRequest and epoch_is_used:
             return self._refuse(message, "stale-epoch", state.granted_to)
         return None
 
@@ -88,8 +87,11 @@ class Voter:
         """
         state = self.state
         node = self.config.node
-        own = state is not None and (state.granted_to, state.granted_incarnation) == (node, state.incarnation)
-        free = 0.0 if own and not self._assumed else self.promise_until_seconds
+        promised_to_itself = state is not None and (state.granted_to, state.granted_incarnation) == (
+            node,
+            state.incarnation,
+        )
+        free = 0.0 if promised_to_itself and not self._assumed else self.promise_until_seconds
         return free if self.reserved_for == node else max(free, self.reserved_until_seconds)
 
     def master(self, now_seconds: float) -> tuple[str, float]:
@@ -148,15 +150,15 @@ class Voter:
         config = self.config
         state = self.state
         remembers = state is not None
-        known = state or EpochState()
+        reported_state = state or EpochState()
         return EpochAnswer(
             config.cluster,
             config.digest,
             config.node,
-            known.epoch,
+            reported_state.epoch,
             query.number,
             remembers,
-            known.promise_seconds,
+            reported_state.promise_seconds,
         )
 
     # -- ending promises

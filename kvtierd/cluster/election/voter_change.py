@@ -28,13 +28,13 @@ def former_config(
     return None
 
 
-def why_epochs_are_lost(old: ElectorConfig, new: ElectorConfig) -> str:
-    """Says why the new voters might not know the highest epoch of the old ones, or returns ""."""
-    kept = set(old.voters) & set(new.voters)
-    if len(kept) < new.quorum:
-        return f"{len(kept)} of the {len(new.voters)} new voters voted before, which is no majority"
+def why_epochs_are_lost(old: ElectorConfig, new: ElectorConfig) -> str | None:
+    """Says why the new voters might not know the highest epoch of the old ones, or returns ``None``."""
+    staying = set(old.voters) & set(new.voters)
+    if len(staying) < new.quorum:
+        return f"{len(staying)} of the {len(new.voters)} new voters voted before, which is no majority"
     if len(old.voters) - new.quorum >= old.quorum:
         return (
             f"{new.quorum} of the new voters are a majority, and may have missed an election of the old ones"
         )
-    return ""
+    return None

@@ -157,7 +157,8 @@ class EtcdClient:
             raise EtcdError(f"etcd {endpoint}: {_describe_error(endpoint, error)}") from None
 
     async def close(self) -> None:
-        channel, self._channel = self._channel, None
+        channel = self._channel
+        self._channel = None
         if channel is not None:
             await channel.close(None)
 

@@ -215,11 +215,11 @@ class EtcdCoordinator:
 
     async def _poll(self) -> bool:
         """Follows the master or campaigns. Returns whether to poll again at once."""
-        seen = await self._terms.read()
+        key_state = await self._terms.read()
         self._in_touch_seconds = self._clock()
-        holder = seen.holder
+        holder = key_state.holder
         if holder is None:
-            return await self._on_no_leader(seen)
+            return await self._on_no_leader(key_state)
         if self._is_outdated(holder):
             # etcd has gone back in time, or the cluster comes from another mode. Nobody who knows can follow this term.
             self._follow(
@@ -241,24 +241,25 @@ class EtcdCoordinator:
             )
             return False
         if self._eligible or holder.epoch == self._held_epoch:
-            return await self._resume(holder, seen.last)
+            return await self._resume(holder, key_state.last)
         self._follow("", self._ineligible_reason())
         return False
 
-    async def _on_no_leader(self, seen: KeyState) -> bool:
+    async def _on_no_leader(self, key_state: KeyState) -> bool:
         if not self._eligible:
             self._follow("", self._ineligible_reason())
-        elif seen.successor not in {"", self.config.node}:
-            self._follow("", f"a switchover to {seen.successor} is under way")
+        elif key_state.successor not in {"", self.config.node}:
+            self._follow("", f"a switchover to {key_state.successor} is under way")
         else:
-            if not seen.successor:  # jitter, to avoid a thundering herd
+            if not key_state.successor:  # jitter, to avoid a thundering herd
                 await asyncio.sleep(random.uniform(0, self.config.attempt_seconds / 20))
-            return self._begin(await self._terms.campaign(seen, self._highest_epoch))
+            return self._begin(await self._terms.campaign(key_state, self._highest_epoch))
         return False
 
     def _is_outdated(self, holder: KeyHolder) -> bool:
-        known = (self._highest_epoch, self._highest_master or holder.node)
-        return holder.epoch < known[0] or (holder.epoch == known[0] and holder.node != known[1])
+        if holder.epoch != self._highest_epoch:
+            return holder.epoch < self._highest_epoch
+        return bool(self._highest_master) and holder.node != self._highest_master
 
     async def _resume(self, holder: KeyHolder, last: str) -> bool:
         serve_after = None
@@ -313,7 +314,8 @@ class EtcdCoordinator:
         """Starts the term, or returns True to poll again. A term that arrives expired can be resumed from its key."""
         if term is None or self._clock() >= term.until_seconds:
             return True
-        self._highest_epoch, self._highest_master = term.holder.epoch, self.config.node
+        self._highest_epoch = term.holder.epoch
+        self._highest_master = self.config.node
         self._held_epoch = 0
         self._term = term
         self._publish_term(term)
@@ -359,7 +361,8 @@ class EtcdCoordinator:
             self._lose(f"{master} was followed in epoch {epoch} already")
 
     def _lose(self, why: str) -> None:
-        self._former, self._term = self._term, None
+        self._former = self._term
+        self._term = None
         self._publish(LeadershipState("follower", self._highest_epoch, why=why))
 
     def _ineligible_reason(self) -> str:
@@ -375,9 +378,9 @@ class EtcdCoordinator:
         out_of_touch = now - self._in_touch_seconds >= self.config.lease_seconds
         if self._term is None and out_of_touch and not self._out_of_touch:
             # What was known last stays: engines go on with that master's MetaService.
-            known = self._leadership
+            last_leadership = self._leadership
             self._out_of_touch = True
-            self._publish(LeadershipState("unknown", known.epoch, known.master, why))
+            self._publish(LeadershipState("unknown", last_leadership.epoch, last_leadership.master, why))
         self._failures += 1
         rounds = self._failures // len(self.config.endpoints)
         if self._failures % len(self.config.endpoints):

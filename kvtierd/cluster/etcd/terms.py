@@ -61,23 +61,23 @@ class Terms:
 
     async def read(self) -> KeyState:
         """What a majority of etcd's members agree on now. Raises ``ClusterError`` when it makes no sense."""
-        found = await self._client.read(self._keys.read())
-        return self._keys.snapshot(found.header, found)
+        response = await self._client.read(self._keys.read())
+        return self._keys.snapshot(response.header, response)
 
     def is_own(self, holder: KeyHolder) -> bool:
         """Whether it is this node, since it was booted."""
         return (holder.node, holder.boot) == (self._config.node, self._boot)
 
-    async def campaign(self, seen: KeyState, highest_epoch: int) -> Term | None:
-        """A new term, if nothing has changed since ``seen``. Its epoch is above ``highest_epoch``."""
+    async def campaign(self, key_state: KeyState, highest_epoch: int) -> Term | None:
+        """A new term, if nothing has changed since ``key_state``. Its epoch is above ``highest_epoch``."""
         config = self._config
-        went_back = seen.base + seen.revision < highest_epoch
-        base = highest_epoch if went_back else seen.base
-        if went_back or seen.last in {"", UNSURE}:
+        went_back = key_state.base + key_state.revision < highest_epoch
+        base = highest_epoch if went_back else key_state.base
+        if went_back or key_state.last in {"", UNSURE}:
             last = UNSURE
             wait_seconds = config.blind_wait_seconds
             why = "nobody had the lease in etcd; there may have been a master that it knows nothing of"
-        elif seen.last == RELEASED:
+        elif key_state.last == RELEASED:
             last = HELD
             wait_seconds = 0.0
             why = "the last master has handed over"
@@ -87,7 +87,7 @@ class Terms:
             why = "the lease of the last master has ended"
         sent = self._clock()
         lease = await self._client.grant(config.ttl_seconds)
-        request = self._keys.gain(seen, config.node, self._boot, lease.ID, base=base, last=last)
+        request = self._keys.gain(key_state, config.node, self._boot, lease.ID, base=base, last=last)
         answer = await self._client.change(request)
         if not answer.succeeded:  # somebody was quicker
             await self._client.revoke(lease.ID)
@@ -136,11 +136,11 @@ class Terms:
             TermOverError: It has ended.
             EtcdError: It may or may not have been renewed.
         """
-        kept = await self._client.keep_alive(term.holder.lease)
-        if kept.TTL <= 0:
+        renewal = await self._client.keep_alive(term.holder.lease)
+        if renewal.TTL <= 0:
             raise TermOverError("its lease has ended in etcd")
-        seen = await self.read()
-        holder = seen.holder
+        key_state = await self.read()
+        holder = key_state.holder
         if holder is None:
             raise TermOverError("its key in etcd is gone")
         if holder.create_revision != term.holder.create_revision:
@@ -148,10 +148,10 @@ class Terms:
         if holder.lease != term.holder.lease:  # a lease change that seemed to fail was applied
             term.holder = holder
             raise EtcdError("etcd has changed the lease after all; the new one is renewed next")
-        if seen.raft_term != kept.header.raft_term:
-            terms = f"{kept.header.raft_term} and {seen.raft_term}"
+        if key_state.raft_term != renewal.header.raft_term:
+            terms = f"{renewal.header.raft_term} and {key_state.raft_term}"
             raise EtcdError(f"etcd changes its leader, or a proxy is in between: raft terms {terms}")
-        if seen.raft_term != term.raft_term:
+        if key_state.raft_term != term.raft_term:
             try:
                 attached = await self._attach(term)
             except EtcdError as error:
@@ -161,7 +161,7 @@ class Terms:
             else:
                 if not attached:
                     raise EtcdError("the key in etcd has changed meanwhile")
-        return TermProof(sent_seconds + self._config.term_seconds(kept.TTL))
+        return TermProof(sent_seconds + self._config.term_seconds(renewal.TTL))
 
     async def confirm_held(self, term: Term) -> None:
         """Changes ``last`` from ``unsure`` to ``held`` after the wait. A failure is harmless and is retried."""

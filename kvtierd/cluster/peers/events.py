@@ -39,11 +39,11 @@ def events_from_wire(reply: pb.PeerEventsReply) -> list[Event]:
     """Oldest first. Raises ``ClusterError`` ``cluster.malformed``."""
     if len(reply.events) > MAX_EVENTS:
         raise malformed(f"{len(reply.events)} events")
-    found = []
+    events = []
     for wire in reply.events:
         if (severity := _SEVERITIES.get(wire.severity)) is None:
             raise malformed(f"a severity {wire.severity[:40]!r}")
-        found.append(
+        events.append(
             Event(
                 wire.id,
                 seconds("at", wire.at_unix_seconds),
@@ -53,7 +53,7 @@ def events_from_wire(reply: pb.PeerEventsReply) -> list[Event]:
                 text("message", wire.message),
             )
         )
-    return found
+    return events
 
 
 def one_line(message: str) -> str:

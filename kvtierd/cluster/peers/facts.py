@@ -144,7 +144,7 @@ def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) 
 
     ``in_version``: whether different versions of kvtierd count as one.
     """
-    found = []
+    mismatches = []
     for name, mine_is, theirs_is, matters in (
         ("hash_seed", mine.hash_seed, theirs.hash_seed, "no hit of the one's KV by the other"),
         ("world_size", mine.world_size, theirs.world_size, "ranks do not find each other"),
@@ -163,8 +163,8 @@ def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) 
             continue
         if mine_is and theirs_is and mine_is != theirs_is:
             by_key = _differing_keys(mine, theirs) if name == "settings_digest" else []
-            found += by_key or [f"{name} is {theirs_is} there and {mine_is} here: {matters}"]
-    return tuple(found)
+            mismatches += by_key or [f"{name} is {theirs_is} there and {mine_is} here: {matters}"]
+    return tuple(mismatches)
 
 
 def _holds_ceilings(facts: NodeFacts) -> bool:
@@ -173,26 +173,28 @@ def _holds_ceilings(facts: NodeFacts) -> bool:
 
 
 def _differing_keys(mine: NodeFacts, theirs: NodeFacts) -> list[str]:
-    found = []
+    mismatches = []
     for key, here in mine.shared_settings.items():
         there = theirs.shared_settings.get(key, here)
         if there != here:
             values = f"is {there} there and {here} here".replace("null", "not set")
-            found.append(
+            mismatches.append(
                 f"{key} {'differs' if here.startswith(DIGEST_MARK) else values}: all nodes need the same"
             )
-    return found
+    return mismatches
 
 
 def key_notes(engines: list[tuple[str, EngineKeys]]) -> list[str]:
     """Names the engines that share no blocks, and those whose keys may clash. Each comes with its node."""
-    named = {f"{keys.unit} on {node}": keys for node, keys in engines}
-    notes = [f"{name} {keys.problem}" for name, keys in named.items() if keys.problem]
-    old = ", ".join(name for name, keys in named.items() if keys.running == OLD_KEYS)
-    if old and any(keys.running not in {"", OLD_KEYS} for keys in named.values()):
+    keys_by_engine = {f"{keys.unit} on {node}": keys for node, keys in engines}
+    notes = [f"{name} {keys.problem}" for name, keys in keys_by_engine.items() if keys.problem]
+    old = ", ".join(name for name, keys in keys_by_engine.items() if keys.running == OLD_KEYS)
+    if old and any(keys.running not in {"", OLD_KEYS} for keys in keys_by_engine.values()):
         notes.append(f"engines with old and new keys share no blocks; these get new keys at a restart: {old}")
-    for unchecked in sorted({keys.unchecked for keys in named.values()} - {""}):
-        stated = {name: keys.stated or name for name, keys in named.items() if keys.unchecked == unchecked}
+    for unchecked in sorted({keys.unchecked for keys in keys_by_engine.values()} - {""}):
+        stated = {
+            name: keys.stated or name for name, keys in keys_by_engine.items() if keys.unchecked == unchecked
+        }
         if len(set(stated.values())) > 1:
             advice = "if their weights are equal, give them one weights_id, else use separate pools"
             notes.append(f"{', '.join(stated)} may share blocks without a check of their weights; {advice}")
@@ -226,8 +228,8 @@ class ClockOffset:
         if not 0.0 <= delay <= elapsed_seconds + WRONG_CLOCK_SECONDS:
             return  # a clock was set in the middle of it
         offset = ((received - asked) + (sent - (asked + elapsed_seconds))) / 2
-        known = self.seconds
-        if known is not None and abs(offset - known) > delay / 2 + self.error_seconds + STEP_SECONDS:
+        estimate = self.seconds
+        if estimate is not None and abs(offset - estimate) > delay / 2 + self.error_seconds + STEP_SECONDS:
             self._samples.clear()  # a clock was set since: what was measured before says nothing any more
         self._samples.append(_Sample(offset, delay))
 

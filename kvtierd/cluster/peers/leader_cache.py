@@ -171,7 +171,8 @@ class LeaderCache:
 
     def _post(self, view: ClusterView, revision: int) -> None:
         self.entry = CachedView(view, revision)
-        wake, self._wake = self._wake, asyncio.Event()
+        wake = self._wake
+        self._wake = asyncio.Event()
         wake.set()
         self._notify()
 

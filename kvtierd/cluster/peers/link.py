@@ -116,7 +116,8 @@ class PeerLink:
         """Records a reply or a call from the peer."""
         self.last_contact_seconds = self._now()
         if facts is not None:
-            self.facts, self.facts_at_seconds = facts, self._now()
+            self.facts = facts
+            self.facts_at_seconds = self._now()
 
     # -- calls; all raise ClusterError: cluster.unreachable, cluster.refused, cluster.malformed
 
@@ -133,7 +134,7 @@ class PeerLink:
 
     async def hello(self, request: pb.HelloRequest, timeout_seconds: float) -> HeartbeatReply:
         """Tells the peer about this node and learns about it, its clock included."""
-        asked = self._wall()
+        asked_unix_seconds = self._wall()
         started = time.monotonic()
         reply = await self._call("Hello", request, pb.HelloReply, timeout_seconds)
         elapsed = time.monotonic() - started
@@ -141,7 +142,7 @@ class PeerLink:
         if heartbeat.facts.node != self.name:
             raise self._bad(malformed(f"it says it is {heartbeat.facts.node}"))
         self.record_contact(heartbeat.facts)
-        self.clock.add(asked, reply.received_unix_seconds, reply.sent_unix_seconds, elapsed)
+        self.clock.add(asked_unix_seconds, reply.received_unix_seconds, reply.sent_unix_seconds, elapsed)
         return heartbeat
 
     async def take_over(self, under_epoch: int, timeout_seconds: float) -> int:
@@ -258,7 +259,9 @@ class PeerLink:
 
     async def close(self) -> None:
         """Disconnects; the next call connects again (with new certificates, if they have been renewed)."""
-        channel, self._channel, self._methods = self._channel, None, None
+        channel = self._channel
+        self._channel = None
+        self._methods = None
         if channel is not None:
             await channel.close(None)
 
@@ -300,7 +303,8 @@ class PeerLink:
                 raise self._failed(method, error, timeout_seconds) from None
             answer = if_unimplemented
         self.record_contact()
-        self.problem, self.answered_seconds = "", self._now()
+        self.problem = ""
+        self.answered_seconds = self._now()
         return cast("Reply", answer)
 
     def _read(self, read: Callable[[Any], Reply], wire: Any) -> Reply:

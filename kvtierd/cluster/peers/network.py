@@ -122,7 +122,8 @@ class PeerNetwork:
 
         The link to a removed peer is closed at the next change, since a call may still be under way on it.
         """
-        earlier, self._retired = self._retired, []
+        earlier = self._retired
+        self._retired = []
         before = {peer.name: peer.address for peer in self.settings.peers}
         wanted = {peer.name: peer.address for peer in settings.peers if peer.name != self.node}
         self.settings = settings
@@ -265,10 +266,10 @@ class PeerNetwork:
     def differences(self) -> dict[str, tuple[str, ...]]:
         """By peer: where it does not fit together with this node."""
         mine = self.facts()
-        found = {
+        by_peer = {
             name: differences(mine, link.facts) for name, link in self.links.items() if link.facts is not None
         }
-        return {name: texts for name, texts in found.items() if texts}
+        return {name: texts for name, texts in by_peer.items() if texts}
 
     async def _serve(self) -> None:
         """Starts the server, retrying while the node's address is not up yet."""

@@ -12,7 +12,7 @@ import dataclasses
 import random
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 import grpc
 import structlog
@@ -59,6 +59,7 @@ BURST_CALLS = 200.0
 UNREAD_SECONDS = 2.0  # a call of which no message has come by then: too large, or cut off
 
 Context = grpc.aio.ServicerContext[Any, Any]
+_Reply = TypeVar("_Reply", pb.TakeOverReply, pb.PrepareReply, pb.SwitchoverStepReply, pb.ChangeHoldersReply)
 _log = structlog.get_logger(__name__)
 
 
@@ -127,9 +128,8 @@ class _UnreadCallDetector(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
         handler = await continuation(details)
         if handler is None or not details.method.startswith(f"/{SERVICE}/"):
             return handler
-        who = next((str(v) for k, v in details.invocation_metadata or () if k == SENDER_KEY), "(unknown)")[
-            :64
-        ]
+        senders = [str(value) for key, value in details.invocation_metadata or () if key == SENDER_KEY]
+        who = senders[0][:64] if senders else "(unknown)"
         why = f"no message within {UNREAD_SECONDS:g} s: larger than {MAX_MESSAGE_BYTES} bytes, or cut off"
         waiting = asyncio.get_running_loop().call_later(
             UNREAD_SECONDS, self._refusals.note, who, "unreadable", why
@@ -186,7 +186,8 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         received = time.time()
         peer = await self._admit(context, request.facts.node, request.cluster)
         try:
-            facts, view = facts_from_wire(request.facts), view_from_wire(request.view)
+            facts = facts_from_wire(request.facts)
+            view = view_from_wire(request.view)
         except ClusterError as error:
             await self._abort(context, peer, error)
         self._links[peer].record_contact(facts)
@@ -207,7 +208,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
             # A cancelled call must not leave the transfer partially applied.
             epoch = await asyncio.shield(asyncio.ensure_future(self._handlers.take_over(peer, request.epoch)))
         except KvtierError as error:
-            return pb.TakeOverReply(**_refusal(error))
+            return _refusal(pb.TakeOverReply, error)
         return pb.TakeOverReply(epoch=epoch)
 
     async def Prepare(self, request: pb.PrepareRequest, context: Context) -> pb.PrepareReply:  # noqa: N802
@@ -221,7 +222,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         try:
             await self._handlers.prepare(peer, request.epoch, seconds)
         except KvtierError as error:
-            return pb.PrepareReply(**_refusal(error))
+            return _refusal(pb.PrepareReply, error)
         return pb.PrepareReply()
 
     async def SwitchoverStep(  # noqa: N802
@@ -233,7 +234,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         try:
             await self._handlers.switchover_step(peer, request.epoch, request.step, request.successor)
         except KvtierError as error:
-            return pb.SwitchoverStepReply(**_refusal(error))
+            return _refusal(pb.SwitchoverStepReply, error)
         return pb.SwitchoverStepReply()
 
     async def Events(self, request: pb.PeerEventsRequest, context: Context) -> pb.PeerEventsReply:  # noqa: N802
@@ -264,7 +265,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
                 asyncio.ensure_future(self._handlers.change_holders(change))
             )
         except KvtierError as error:
-            return pb.ChangeHoldersReply(**_refusal(error))
+            return _refusal(pb.ChangeHoldersReply, error)
         return pb.ChangeHoldersReply(unit=unit, memory_bytes=memory_bytes)
 
     async def ReportWorkers(  # noqa: N802
@@ -291,9 +292,9 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         peer = await self._admit(context, request.sender, request.cluster)
         # Streams are limited per peer, so one peer cannot displace another's.
         over = asyncio.Event()
-        mine = self.streams.setdefault(peer, [])
-        mine.append(over)
-        for older in mine[:-STREAMS_PER_PEER]:
+        peer_streams = self.streams.setdefault(peer, [])
+        peer_streams.append(over)
+        for older in peer_streams[:-STREAMS_PER_PEER]:
             older.set()
         try:
             while not over.is_set():
@@ -309,8 +310,8 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
                 # Jitter, so that watchers that connected together are not served in bursts.
                 await self._leader_cache.changed(entry, HEARTBEAT_SECONDS * random.uniform(0.8, 1.0))
         finally:
-            mine.remove(over)
-            if not mine:
+            peer_streams.remove(over)
+            if not peer_streams:
                 self.streams.pop(peer, None)
 
     def _view(self) -> pb.View:
@@ -389,9 +390,9 @@ class _Health(health_async.HealthServicer):  # type: ignore[misc]  # it has no t
         await super().Watch(request, context)
 
 
-def _refusal(error: KvtierError) -> dict[str, Any]:
-    """The fields of a reply that says no."""
-    return {"code": error.stable_code, "problem": error.message, "why": error.why, "hint": error.hint}
+def _refusal(reply_type: type[_Reply], error: KvtierError) -> _Reply:
+    """A reply that carries the error."""
+    return reply_type(code=error.stable_code, problem=error.message, why=error.why, hint=error.hint)
 
 
 def _host(address: str) -> str:

@@ -5,7 +5,6 @@ An authenticated peer may still be faulty, so numbers and strings are validated 
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections.abc import Sequence
 from typing import Any, TypeVar, get_args
@@ -287,13 +286,57 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
             for e in facts.engines[:MAX_ENGINES]
         ],
         busy_groups=facts.busy_groups[:MAX_ENGINES],
-        engine_parts=[pb.EnginePart(**part._asdict()) for part in facts.engine_parts[:MAX_ENGINES]],
-        engine_keys=[pb.EngineKeys(**keys._asdict()) for keys in facts.engine_keys[:MAX_ENGINES]],
-        part_runs=[pb.PartRun(**dataclasses.asdict(run)) for run in facts.part_runs[:MAX_ENGINES]],
+        engine_parts=[_part_to_wire(part) for part in facts.engine_parts[:MAX_ENGINES]],
+        engine_keys=[_keys_to_wire(keys) for keys in facts.engine_keys[:MAX_ENGINES]],
+        part_runs=[_run_to_wire(run) for run in facts.part_runs[:MAX_ENGINES]],
         shared_settings=facts.shared_settings,
         max_rank_bytes=facts.max_rank_bytes,
         members_run=facts.members_run,
         meta_runs=facts.meta_runs,
+    )
+
+
+def _part_to_wire(part: EnginePart) -> pb.EnginePart:
+    return pb.EnginePart(unit=part.unit, state=part.state, pool_ready=part.pool_ready)
+
+
+def _keys_to_wire(keys: EngineKeys) -> pb.EngineKeys:
+    return pb.EngineKeys(
+        unit=keys.unit,
+        running=keys.running,
+        on_disk=keys.on_disk,
+        unchecked=keys.unchecked,
+        stated=keys.stated,
+        problem=keys.problem,
+    )
+
+
+def _run_to_wire(run: PartRun) -> pb.PartRun:
+    return pb.PartRun(
+        unit=run.unit,
+        instance=run.instance,
+        running=run.running,
+        state=run.state,
+        reason=run.reason,
+        partners=run.partners,
+        options=run.options,
+        asks=run.asks,
+        order=run.order,
+        order_number=run.order_number,
+    )
+
+
+def _share_to_wire(share: EngineShare) -> pb.EngineShare:
+    return pb.EngineShare(
+        unit=share.unit,
+        ranks=share.ranks,
+        dram_bytes=share.dram_bytes,
+        min_bytes=share.min_bytes,
+        max_bytes=share.max_bytes,
+        ceiling_bytes=share.ceiling_bytes,
+        step_bytes=share.step_bytes,
+        group=share.group,
+        serving=share.serving,
     )
 
 
@@ -305,7 +348,7 @@ def _memory_to_wire(memory: HostMemory) -> pb.HostMemory:
         # A master before 0.3 would ask for a pool holder.
         room_bytes=0 if memory.shares else memory.room_bytes,
         holders=memory.holders[:MAX_HOLDERS],
-        shares=[pb.EngineShare(**dataclasses.asdict(share)) for share in memory.shares[:MAX_ENGINES]],
+        shares=[_share_to_wire(share) for share in memory.shares[:MAX_ENGINES]],
         shares_room_bytes=(memory.room_bytes or 0) if memory.shares else 0,
     )
 

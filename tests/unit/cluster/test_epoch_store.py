@@ -124,7 +124,7 @@ def test_a_change_is_accepted_exactly_if_every_new_majority_of_kept_voters_meets
             before, after = (dataclasses.replace(CONFIG, voters=tuple(each)) for each in (old, new))
             informed = list(itertools.combinations(set(old) & set(new), after.quorum))
             safe = all(set(a) & set(b) for a in informed for b in itertools.combinations(old, before.quorum))
-            assert (why_epochs_are_lost(before, after) == "") == (bool(informed) and safe), (old, new)
+            assert (why_epochs_are_lost(before, after) is None) == (bool(informed) and safe), (old, new)
 
 
 def test_a_removed_voter_must_be_named(path):
