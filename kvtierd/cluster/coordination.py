@@ -15,12 +15,10 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-import structlog
-
 from kvtierd import __version__
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.events import EventLog
-from kvtierd.base.tasks import sleep_to_tick
+from kvtierd.base.tasks import Background, sleep_to_tick, surviving
 from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
@@ -42,8 +40,6 @@ from kvtierd.plan.units import LEASE_FILE
 from kvtierd.settings import ClusterSettings, Settings
 from kvtierd.units.guard_file import read_deadline
 
-log = structlog.get_logger(__name__)
-
 RETRY_SECONDS = 2.0
 VALIDITY_CHECK_SECONDS = 10.0
 HASH_SEED = "PYTHONHASHSEED"
@@ -58,26 +54,25 @@ class Coordination:
     coordinator: Coordinator
     security: PeerTls
     fence: Following | None  # saves the highest epoch seen, where the coordinator does not
-    _tasks: list[asyncio.Task[None]] = dataclasses.field(default_factory=list, init=False)
+    _background: Background = dataclasses.field(default_factory=Background, init=False)
 
     def start(self, wake: Callable[[], None], events: EventLog) -> None:
         """Opens the peer port and starts the coordinator. ``wake`` is called when leadership or the view changes."""
 
-        def spawn(name: str, run: Callable[[], Awaitable[None]]) -> None:
-            self._tasks.append(asyncio.create_task(_keep_running(name, run, events)))
+        def keep_running(name: str, run: Callable[[], Awaitable[None]]) -> None:
+            self._background.start(f"cluster {name}", _keep_running(name, run, events))
 
         self.network.leader_cache.listeners.append(wake)
-        spawn("network", self.network.run)
+        keep_running("network", self.network.run)
         if not self.security.cluster.insecure:
-            spawn("certificate", lambda: _report_validity(self.security, events))
+            keep_running("certificate", lambda: _report_validity(self.security, events))
         if (fence := self.fence) is not None:
-            spawn("fence", lambda: fence.run(wake))
-        spawn("coordinator", lambda: self.coordinator.run(lambda _: wake()))
+            keep_running("fence", lambda: fence.run(wake))
+        keep_running("coordinator", lambda: self.coordinator.run(lambda _: wake()))
 
     async def close(self) -> None:
         """Cancels the tasks and closes all connections; mastership is not given up."""
-        for task in self._tasks:
-            task.cancel()
+        self._background.cancel()
         await asyncio.sleep(0)  # they see the cancellation before their connections close
         await self.coordinator.close()
         await self.network.close()
@@ -104,13 +99,14 @@ async def _report_validity(security: PeerTls, events: EventLog) -> None:
 async def _keep_running(what: str, run: Callable[[], Awaitable[None]], events: EventLog) -> None:
     """Runs it again after a failure, which becomes an event and must not end the daemon."""
     while True:
-        try:
-            await run()
-        except KvtierError as error:
-            events.add("error", f"cluster.{what}", error.one_line())
-        except Exception as error:
-            log.exception("cluster.failed", what=what)
-            events.add("error", f"cluster.{what}", f"internal error: {type(error).__name__}: {error}")
+        with surviving(f"cluster {what}"):
+            try:
+                await run()
+            except KvtierError as error:
+                events.add("error", f"cluster.{what}", error.one_line())
+            except Exception as error:
+                events.add("error", f"cluster.{what}", f"internal error: {type(error).__name__}: {error}")
+                raise
         await asyncio.sleep(RETRY_SECONDS)
 
 

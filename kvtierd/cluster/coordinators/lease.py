@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 import structlog
 
 from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.tasks import Background
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.observer import cannot_promote_error
 from kvtierd.cluster.coordinators.outbox import Outbox, check_successor
@@ -126,7 +127,7 @@ class LeaseCoordinator:
         self._outbox = Outbox(
             network, max(0.5, config.lease_seconds / 3), lambda answer: self._post(_Envelope(answer))
         )
-        self._heartbeats: set[asyncio.Task[set[str]]] = set()
+        self._heartbeats = Background()
         self._disk = concurrent.futures.ThreadPoolExecutor(1, "epoch file")
         self._changed: Callable[[LeadershipState], None] = lambda leadership: None
         self._notified: LeadershipState | None = None
@@ -176,8 +177,7 @@ class LeaseCoordinator:
                 self._expiry_timer.cancel()
                 self._expiry_timer = None
             self._outbox.cancel()
-            for heartbeat in self._heartbeats:
-                heartbeat.cancel()
+            self._heartbeats.cancel()
 
     def set_eligible(self, eligible: bool, why: str = "") -> None:
         """Sets whether this node may become the master (a witness never may). A held lease is kept."""
@@ -254,9 +254,8 @@ class LeaseCoordinator:
             except KvtierError as error:
                 self._discard_elector(error)
             except asyncio.CancelledError:
-                self._drop(
-                    "it has been stopped"
-                )  # effects may be partially applied; the next run creates a new elector
+                # The effects may be partly applied, so the next run creates a new elector.
+                self._drop("it has been stopped")
                 raise
             except Exception as error:
                 self._discard_elector(ClusterError(f"internal error: {type(error).__name__}: {error}"))
@@ -444,9 +443,7 @@ class LeaseCoordinator:
             view = dataclasses.replace(current, epoch=term.epoch)
         if not network.leader_cache.publish(view):
             _log.error("a later epoch than this node's own is known", known=current, own=view)
-        announcing = asyncio.create_task(network.send_heartbeats(self._config.others))
-        self._heartbeats.add(announcing)
-        announcing.add_done_callback(self._heartbeats.discard)
+        self._heartbeats.start("announcing the new master", network.send_heartbeats(self._config.others))
 
     def _report_problem(self, problem: str) -> None:
         self._problem = problem

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from kvtierd.base.tasks import spawn, suppressed
 from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
@@ -32,7 +33,7 @@ class Outbox:
         """Sends it; whether it arrives is not known."""
         if sum(receiver == to for receiver in self._sends.values()) >= MAX_SENDS:
             return
-        task = asyncio.create_task(self._exchange(to, message))
+        task = spawn(f"sending an election message to {to}", self._exchange(to, message))
         self._sends[task] = to
         task.add_done_callback(lambda done: self._sends.pop(done, None))
 
@@ -47,11 +48,10 @@ class Outbox:
             task.cancel()
 
     async def _exchange(self, to: str, message: AnyMessage) -> None:
-        try:
+        # The link records the error, and the elector retries.
+        with suppressed(f"sending an election message to {to}", ClusterError):
             for answer in await self._network.elect(to, message, self._timeout_seconds):
                 self._answered(answer)
-        except ClusterError:
-            return  # the link records the error; the elector retries
 
 
 async def check_successor(

@@ -15,7 +15,7 @@ from collections.abc import Callable
 import structlog
 
 from kvtierd.base.clock import boottime_seconds
-from kvtierd.base.tasks import Job, write_in_thread
+from kvtierd.base.tasks import Job, spawn, write_in_thread
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState, PeerContact
 from kvtierd.cluster.peers.network import PeerNetwork
@@ -68,7 +68,7 @@ class StaticCoordinator:
         self._wake = asyncio.Event()
         self._lock = asyncio.Lock()  # serializes changes of master
         self._announcing: asyncio.Task[None] | None = None
-        self._settling = Job("settle")
+        self._settling = Job("resolving two promotions")
         self._changed: Callable[[LeadershipState], None] = lambda leadership: None
         self._notified: LeadershipState | None = None
         network.handlers.take_over = self.take_over
@@ -311,7 +311,7 @@ class StaticCoordinator:
         if self._serving:
             if self._announcing is not None:
                 self._announcing.cancel()
-            self._announcing = asyncio.create_task(self._announce(record.epoch))
+            self._announcing = spawn("announcing the new master", self._announce(record.epoch))
         else:
             self._wake.set()
 

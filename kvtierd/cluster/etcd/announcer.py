@@ -6,11 +6,11 @@ the expiry of a lease in a process that was frozen.
 
 from __future__ import annotations
 
-import asyncio
 import time
 
 import structlog
 
+from kvtierd.base.tasks import Background
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.peers.network import PeerNetwork
 
@@ -23,7 +23,7 @@ class Announcer:
     def __init__(self, network: PeerNetwork) -> None:
         self._network = network
         self._announced_epoch = 0
-        self._heartbeats: set[asyncio.Task[set[str]]] = set()
+        self._heartbeats = Background()
 
     def on_leadership(self, leadership: LeadershipState) -> None:
         network = self._network
@@ -42,6 +42,4 @@ class Announcer:
         view = ClusterView(leadership.epoch, network.node, since_unix_seconds=time.time(), why=leadership.why)
         if not network.leader_cache.publish(view):
             _log.error("etcd.later-epoch-known", view=network.leader_cache.newest)
-        announcing = asyncio.create_task(network.send_heartbeats(network.links))
-        self._heartbeats.add(announcing)
-        announcing.add_done_callback(self._heartbeats.discard)
+        self._heartbeats.start("announcing the new master", network.send_heartbeats(network.links))

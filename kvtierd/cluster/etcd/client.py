@@ -20,6 +20,7 @@ import grpc
 import structlog
 
 from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.tasks import suppressed
 from kvtierd.cluster.etcd.v3 import rpc_pb2 as pb
 from kvtierd.cluster.etcd.v3 import rpc_pb2_grpc as _stubs
 from kvtierd.settings.cluster import EtcdTlsSettings
@@ -116,7 +117,7 @@ class EtcdClient:
     async def revoke(self, lease: int) -> None:
         """Revokes an unused lease; if that fails, it expires by itself."""
         request = pb.LeaseRevokeRequest(ID=lease)
-        with contextlib.suppress(EtcdError):
+        with suppressed("revoking a lease in etcd", EtcdError):
             await self._ask(lambda channel: stubs.LeaseStub(channel).LeaseRevoke, request)
 
     async def keep_alive(self, lease: int) -> pb.LeaseKeepAliveResponse:

@@ -24,6 +24,7 @@ from typing import Any
 import structlog
 
 from kvtierd.base.clock import boottime_seconds, kernel_boot_id
+from kvtierd.base.tasks import spawn, suppressed, surviving
 from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.keys import KeyHolder, Keys, KeyState
@@ -126,7 +127,7 @@ class EtcdCoordinator:
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
         """See ``Coordinator``. Cancelling it leaves the lease to run out, so that a restart can resume it."""
         self._changed = changed
-        watch = asyncio.create_task(self._watch())
+        watch = spawn("watching etcd", self._watch())
         try:
             while True:
                 pause_seconds = await self._step()
@@ -397,7 +398,7 @@ class EtcdCoordinator:
     async def _watch(self) -> None:
         """Wakes the loop when a key changes. The loop reads the keys itself, so this affects only latency."""
         while True:
-            with contextlib.suppress(EtcdError):
+            with surviving("watching etcd"), suppressed("watching etcd", EtcdError):
                 async with contextlib.aclosing(self.client.watch(self._keys.watch())) as answers:
                     async for answer in answers:
                         self._wake.set()

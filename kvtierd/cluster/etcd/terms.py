@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 import structlog
 
+from kvtierd.base.tasks import suppressed
 from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.keys import HELD, RELEASED, UNSURE, KeyHolder, Keys, KeyState
@@ -175,10 +176,8 @@ class Terms:
         Tries every member, and the first one twice, since its connection may predate its restart.
         """
         for _ in self._config.endpoints:
-            try:
+            with suppressed("preparing a switchover in etcd", EtcdError):
                 return (await self._client.grant(self._config.head_start_seconds)).ID
-            except EtcdError:
-                continue
         return (await self._client.grant(self._config.head_start_seconds)).ID
 
     async def release(self, term: Term, to: str, lease: int) -> bool:

@@ -11,6 +11,7 @@ import contextlib
 import random
 from collections.abc import Callable, Iterable, Mapping
 
+from kvtierd.base.tasks import suppressed
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import HeartbeatReply, PeerLink
@@ -81,14 +82,14 @@ class Heartbeat:
         gate = asyncio.Semaphore(MAX_CONCURRENT)
         replies: dict[str, HeartbeatReply] = {}
 
-        async def one(name: str) -> None:
+        async def greet(name: str) -> None:
             async with gate:
                 if name in self._links:
-                    with contextlib.suppress(ClusterError):  # the link says why
+                    with suppressed(f"sending a heartbeat to {name}", ClusterError):  # the link says why
                         replies[name] = await self._hello(name, timeout_seconds, wants_summary=wants_summary)
 
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(asyncio.gather(*map(one, names)), total_seconds)
+            await asyncio.wait_for(asyncio.gather(*map(greet, names)), total_seconds)
         return replies
 
     async def _hello(self, name: str, timeout_seconds: float, *, wants_summary: bool) -> HeartbeatReply:
