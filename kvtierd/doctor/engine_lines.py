@@ -68,11 +68,10 @@ async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:
     if python is None or "/" not in python:
         program = python or line.kind
         python = await context.look(f"programs named {program}", lambda: _interpreter_of(context, program))
-    named = next(
-        (e for e in (context.settings.engine if context.settings else ()) if line.who == f"engine {e.name}"),
-        None,
-    )
-    install = await _install(context, python, named.user if named else None) if python else None
+    engines = context.settings.engine if context.settings else ()
+    named = next((engine for engine in engines if line.who == f"engine {engine.name}"), None)
+    user = named.user if named else None
+    install = await _install(context, python, user) if python else None
     versions = dict(install.packages) if install else {}
     if named is not None and named.version is not None:
         package = {"vllm-ascend": "vllm-ascend", "sglang": "sglang"}.get(named.plugin, "vllm")

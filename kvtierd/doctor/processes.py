@@ -160,11 +160,14 @@ def _read(view: HostView, pid: int) -> Process | None:
     except (OSError, ValueError, IndexError):
         if view.live or not argv:
             return None
-        ppid, name = 0, argv[0].rpartition("/")[2]  # a host recorded without stat files
+        # The host was recorded without stat files.
+        ppid = 0
+        name = argv[0].rpartition("/")[2]
     else:
         if stat.ended:
             return None
-        ppid, name = stat.ppid, stat.comm
+        ppid = stat.ppid
+        name = stat.comm
     process = Process(pid, ppid, name, argv, _environment(view, pid) if argv else None)
     if process.is_worker or process.is_server:
         return dataclasses.replace(process, container=container_id(view, pid))

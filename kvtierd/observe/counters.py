@@ -42,23 +42,31 @@ class Change(NamedTuple):
         return round(self.increase[name]) if name in self.increase else None
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Reading:
+    raw: float
+    total: float
+
+
 @dataclasses.dataclass(slots=True)
 class _RunningTotal:
-    """``raw`` is the highest value of the current instance; ``before`` is (raw, total) before an inferred restart."""
+    """``raw`` is the highest value of the current instance; ``before`` is the reading before an inferred restart."""
 
     raw: float
     total: float = 0.0
-    before: tuple[float, float] | None = None
+    before: _Reading | None = None
 
     def take(self, raw: float, *, restarted: bool) -> str:
         """Records a value. Returns what is wrong with it, or ""."""
         if restarted:
-            self.raw, self.total, self.before = raw, self.total + raw, None
+            self.total += raw
+            self.raw = raw
+            self.before = None
             return ""
         if raw >= self.raw:
-            if self.before is not None and raw >= self.before[0]:
+            if self.before is not None and raw >= self.before.raw:
                 # It never was a restart: the one value in between was wrong.
-                self.total = self.before[1] + (raw - self.before[0])
+                self.total = self.before.total + (raw - self.before.raw)
                 self.raw = raw
                 self.before = None
                 return "came back after a fall: the value in between was not counted"
@@ -69,8 +77,9 @@ class _RunningTotal:
         if raw > self.raw / 2:
             # A sum read while its parts changed. Counting resumes above the previous maximum.
             return "fell a little without a restart"
-        self.before = (self.raw, self.total)
-        self.raw, self.total = raw, self.total + raw
+        self.before = _Reading(self.raw, self.total)
+        self.total += raw
+        self.raw = raw
         return "fell, as after a restart"
 
 

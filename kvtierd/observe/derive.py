@@ -34,7 +34,7 @@ from kvtierd.observe.snapshot import (
     TierWindow,
     sum_engines,
 )
-from kvtierd.observe.ssd import SsdHistory
+from kvtierd.observe.ssd import SsdHistory, bytes_of_keys
 from kvtierd.plan.engine import EngineObservation
 
 TTFT_WINDOW_SECONDS: Final = 300
@@ -270,7 +270,8 @@ class _PoolHistory:
             self._instance = sample.instance
             self._answered = False
             self._last = None
-            self._answered_seconds, self._ssd = now_seconds, SsdHistory()
+            self._answered_seconds = now_seconds
+            self._ssd = SsdHistory()
             self._failures = _AllocationFailures(sample.log)
         metrics = sample.metrics
         if metrics is not None and sample.metrics_at_seconds is not None:
@@ -349,7 +350,7 @@ class _PoolHistory:
                     continue
                 change = Change(logged.seconds, {"evicted_keys": logged.increase.get(_LOG_EVICTED, 0.0)})
             keys = change.rate("evicted_keys")
-            evicted = 0.0 if keys == 0 else None if keys is None or mean is None else keys * mean
+            evicted = bytes_of_keys(keys, mean)
             windows[window] = PoolWindow(
                 evicted_keys_per_second=keys,
                 evicted_bytes_per_second=evicted,

@@ -110,7 +110,9 @@ class NpuWatch:
         try:
             npus, problems, _, fault = await read_npus(self._view, timeout_seconds=self._timeout_seconds)
         except Exception as error:  # noqa: BLE001 - polling must continue
-            npus, problems, fault = (), (f"cannot run npu-smi: {type(error).__name__}: {error}",), "failed"
+            npus = ()
+            problems = (f"cannot run npu-smi: {type(error).__name__}: {error}",)
+            fault = "failed"
         absent = fault == "missing"
         self.problem = "" if absent else "; ".join(problems)[:500]
         if problems and not any(npu.health for npu in npus):

@@ -116,11 +116,11 @@ def read_meta_metrics(text: str) -> MetaMetrics:
     if f"\n{PREFIX}alloc_operations_total " in text:  # only in 1.0, where keys and evictions are always 0
         stored_keys = None
         counts = {}
-    counters = {
-        ours: sum(counts[PREFIX + theirs] for theirs in names if PREFIX + theirs in counts)
-        for ours, names in _COUNTERS.items()
-        if any(PREFIX + theirs in counts for theirs in names)
-    }
+    counters = {}
+    for counter, metric_names in _COUNTERS.items():
+        reported = [counts[PREFIX + metric] for metric in metric_names if PREFIX + metric in counts]
+        if reported:
+            counters[counter] = sum(reported)
     has_ssd = counters.get("flushed_keys") or media.get("ssd", MemoryUsage()).capacity_bytes
     ssd = _read_disks(text, problems) if has_ssd else None
     return MetaMetrics(counters, stored_keys, media, tuple(problems[:_MAX_PROBLEMS]), ssd)

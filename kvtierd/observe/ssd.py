@@ -68,10 +68,19 @@ def _lost_keys_per_second(change: Change, moves: Change | None) -> float | None:
     return max(0.0, round(asked - failed - growth, 6))
 
 
+def bytes_of_keys(keys: float | None, mean_bytes: float | None) -> float | None:
+    """The size of so many values, if known. Zero keys have zero bytes even when the mean size is unknown."""
+    if keys == 0:
+        return 0.0
+    if keys is None or mean_bytes is None:
+        return None
+    return keys * mean_bytes
+
+
 def _with_evictions(
     window: PoolWindow, keys: float | None, mean_bytes: float | None, capacity_bytes: int
 ) -> PoolWindow:
-    evicted = 0.0 if keys == 0 else None if keys is None or mean_bytes is None else keys * mean_bytes
+    evicted = bytes_of_keys(keys, mean_bytes)
     return dataclasses.replace(
         window,
         evicted_keys_per_second=keys,

@@ -221,9 +221,8 @@ class PolicyController:
             log.exception("act.failed")
             outcome = ActionOutcome("failed", f"internal error: {type(error).__name__}: {error}")
         self.counts[proposal.rule, outcome.state] += 1
-        severity = "info" if outcome.ok else "error" if outcome.state == "half done" else "warning"
         self._node.events.add(
-            severity,  # type: ignore[arg-type]
+            _severity_of(outcome),
             f"policy.{outcome.state.replace(' ', '-')}",
             f"{proposal.action.text}: {outcome.text}",
             unit=unit,
@@ -326,7 +325,8 @@ class PolicyController:
 
     def _write(self, saved: dict[str, Any]) -> None:
         with contextlib.suppress(KvtierError):  # a full disk: tried again
-            self._written, encoded = b"", DECIDER.encode(saved)
+            encoded = DECIDER.encode(saved)
+            self._written = b""  # if the write fails, as on a full disk, the next save tries again
             self._file.write(saved)
             self._written = encoded
 
@@ -340,6 +340,12 @@ class PolicyController:
         await asyncio.gather(*tasks, self._stepping.close(), return_exceptions=True)
         self._write(self._state_to_save())
         self.journal.close()
+
+
+def _severity_of(outcome: ActionOutcome) -> Severity:
+    if outcome.ok:
+        return "info"
+    return "error" if outcome.state == "half done" else "warning"
 
 
 def _recovery(unit: str) -> Proposal:

@@ -252,7 +252,8 @@ def action_from_json(stored: Mapping[str, Any]) -> Action:
     """
     try:
         if stored["kind"] == "Rebalance":
-            add, remove = action_from_json(stored["add"]), action_from_json(stored["remove"])
+            add = action_from_json(stored["add"])
+            remove = action_from_json(stored["remove"])
             if isinstance(add, AddHolder) and isinstance(remove, RemoveHolder):
                 return Rebalance(add, remove)
             raise TypeError("not a holder to add and one to remove")

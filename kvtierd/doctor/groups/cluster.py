@@ -211,8 +211,13 @@ def agree(context: CheckContext) -> Outcome:
     for peer in peers:
         for text in peer.get("differences") or ():
             what = str(text).partition(" ")[0]
-            make = fail if what in MUST_MATCH else note if what in MAY_DIFFER_DURING_UPGRADE else warn
-            found.append(make(f"{peer.get('name')}: {text}"))
+            difference = f"{peer.get('name')}: {text}"
+            if what in MUST_MATCH:
+                found.append(fail(difference))
+            elif what in MAY_DIFFER_DURING_UPGRADE:
+                found.append(note(difference))
+            else:
+                found.append(warn(difference))
     return worst(found, f"{len(peers)} nodes agree")
 
 
@@ -282,4 +287,6 @@ def _reach(address: str) -> str:
         number = ipaddress.ip_address(address.strip("[]"))
     except ValueError:
         return ""
-    return "loopback" if number.is_loopback else "an unspecified address" if number.is_unspecified else ""
+    if number.is_loopback:
+        return "loopback"
+    return "an unspecified address" if number.is_unspecified else ""

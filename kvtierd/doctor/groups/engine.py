@@ -123,12 +123,11 @@ async def options(context: CheckContext) -> Outcome:
         )
     if not profile.options:
         return unknown(f"no option list is available for {package} {version or ''}".strip())
-    found = [
-        (fail if problem.fatal and profile.applies_to(version) else warn)(
-            f"{problem.text}{f'; {problem.hint}' if problem.hint else ''}"
-        )
-        for problem in argument_problems(line.words, profile, is_known=lambda value: "$" not in value)
-    ]
+    found = []
+    for problem in argument_problems(line.words, profile, is_known=lambda value: "$" not in value):
+        text = f"{problem.text}; {problem.hint}" if problem.hint else problem.text
+        is_fatal = problem.fatal and profile.applies_to(version)
+        found.append(fail(text) if is_fatal else warn(text))
     return worst(found, f"{package} {profile.version} accepts all options")
 
 

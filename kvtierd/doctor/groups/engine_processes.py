@@ -28,11 +28,11 @@ _FIX = "PYTHONHASHSEED=0 in the environment in which each engine is started, on 
 async def hash_seed(context: CheckContext) -> Outcome:
     """Planned and given engines have the same fixed seed."""
     units = {f"engine {unit.name}": unit for unit in await planned_engines(context) if unit.uses_pool}
-    lines = [
-        line
-        for line in await engine_lines(context)
-        if line.who in units or (line.source == "given" and (line.connectors or line.uses_memcache))
-    ]
+    lines = []
+    for line in await engine_lines(context):
+        is_given_with_pool = line.source == "given" and (line.connectors or line.uses_memcache)
+        if line.who in units or is_given_with_pool:
+            lines.append(line)
     if not lines:
         return absent("no engine uses the pool")
     ids = {who: unit.id for who, unit in units.items()}
@@ -49,9 +49,11 @@ async def hash_seed(context: CheckContext) -> Outcome:
 def _seed_of(line: EngineLine, unit_id: str | None) -> Outcome | None:
     seed = line.env.get(SEED)
     if seed is None:
+        if line.kind != "vllm":
+            return None
         # A shell's export is not in the command line: the processes show it.
         detail = f"{line.who}: {SEED} is not in its environment"
-        return None if line.kind != "vllm" else note(detail) if line.source == "given" else warn(detail)
+        return note(detail) if line.source == "given" else warn(detail)
     if not is_hash_seed(seed):
         return fail(
             f"{line.who}: {SEED} is {seed!r}, which Python takes as random for each process or refuses",

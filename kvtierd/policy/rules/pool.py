@@ -74,7 +74,9 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
     fine = rate >= policy.grow_hit_rate + CLEAR_HIT_RATE and drop < policy.grow_hit_rate_drop / 2
     by_engines = any(host.shares for host in hosts)
     if curve and by_engines and isinstance(grow_engines(hosts, curve, policy, history).action, ResizeEngine):
-        poor, fine = True, False  # dram_max asks for any gain that is worth a restart
+        # dram_max asks for any gain that is worth a restart.
+        poor = True
+        fine = False
     if turnovers < policy.grow_turnovers / 2 or fine:
         yield Finding(rule, POOL, "clear", text)
     elif turnovers < policy.grow_turnovers or not poor:
