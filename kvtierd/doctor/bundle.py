@@ -194,8 +194,8 @@ class _Collector:
         return await asyncio.to_thread(_versions)
 
     async def _doctor(self) -> list[dict[str, Any]]:
-        found = await examine(self._context, self._checks, all_seconds=PART_SECONDS - 1)
-        return [one.as_dict() for one in found]
+        results = await examine(self._context, self._checks, all_seconds=PART_SECONDS - 1)
+        return [result.as_dict() for result in results]
 
     async def _settings(self) -> str:
         file = self._context.settings_file
@@ -251,8 +251,8 @@ class _Collector:
         result = await self._context.run(*argv, seconds=5.0)
         if result.error:
             raise KvtierError(result.error)
-        said = result.describe()
-        return (f"# {said}\n" if said else "") + result.stdout + result.stderr
+        output = result.describe()
+        return (f"# {output}\n" if output else "") + result.stdout + result.stderr
 
     def _logs_and_confs(self) -> list[tuple[Path, str]]:
         """Log files by age, newest first, and MemCache's rendered files. No links are followed."""
@@ -261,10 +261,12 @@ class _Collector:
             return []
         state = settings.paths.state
         logs = sorted(_files(Path(settings.paths.logs), DEPTH), key=_age)[:LOG_FILES]
-        named = [(p, f"logs/{p.relative_to(settings.paths.logs)}") for p in logs]
-        named += [(p, f"logs/{p.relative_to(state)}") for p in sorted(home_logs(state), key=_age)[:LOG_FILES]]
+        members = [(p, f"logs/{p.relative_to(settings.paths.logs)}") for p in logs]
+        members += [
+            (p, f"logs/{p.relative_to(state)}") for p in sorted(home_logs(state), key=_age)[:LOG_FILES]
+        ]
         confs = [(p, f"state/{p.relative_to(state)}") for p in _state_files(state) if p.suffix == ".conf"]
-        return [*sorted(named, key=lambda log: _age(log[0])), *confs]
+        return [*sorted(members, key=lambda log: _age(log[0])), *confs]
 
 
 def tail(path: Path, max_bytes: int = TAIL_BYTES) -> str:
@@ -333,21 +335,23 @@ def _known_secrets(context: CheckContext) -> set[str]:
     settings = context.settings
     if settings is None:
         return set()
-    found = secrets_in(settings.model_dump(mode="json"))
+    secret_values = secrets_in(settings.model_dump(mode="json"))
     key_files = [engine.api_key_file for engine in settings.engine]
     if settings.gateway is not None:
         key_files += [settings.gateway.api_key_file, settings.gateway.tls_key_file]
     # Not read_secret: an operator's key is masked whatever its mode and characters.
     for name in filter(None, key_files):
         lines = (context.view.text(name) or "").splitlines()
-        found |= {word for line in lines if not line.startswith("-----") for word in line.split()[-1:]}
+        secret_values |= {
+            word for line in lines if not line.startswith("-----") for word in line.split()[-1:]
+        }
     for path in _state_files(settings.paths.state):
         if any(word in path.name.lower() for word in ("key", "secret", "token")):
             try:
-                found.add(read_secret(str(path)))
+                secret_values.add(read_secret(str(path)))
             except (OSError, ValueError):
                 continue
-    return found
+    return secret_values
 
 
 def _versions() -> dict[str, Any]:

@@ -28,13 +28,13 @@ async def engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
 
 async def running_lines(context: CheckContext) -> tuple[EngineLine, ...]:
     """Engines that run on the host, without their versions. Raises ``CannotTellError``: there is no /proc."""
-    found = [
+    lines = [
         (read_line(p.argv, p.shown, "running", p.env or {}), p.container)
         for p in (await host_processes(context)).values()
         if p.is_server
     ]
     return tuple(
-        dataclasses.replace(line, container=container) for line, container in found if line is not None
+        dataclasses.replace(line, container=container) for line, container in lines if line is not None
     )
 
 
@@ -69,31 +69,31 @@ async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:
         program = python or line.kind
         python = await context.look(f"programs named {program}", lambda: _interpreter_of(context, program))
     engines = context.settings.engine if context.settings else ()
-    named = next((engine for engine in engines if line.who == f"engine {engine.name}"), None)
-    user = named.user if named else None
+    configured = next((engine for engine in engines if line.who == f"engine {engine.name}"), None)
+    user = configured.user if configured else None
     install = await _install(context, python, user) if python else None
     versions = dict(install.packages) if install else {}
-    if named is not None and named.version is not None:
-        package = {"vllm-ascend": "vllm-ascend", "sglang": "sglang"}.get(named.plugin, "vllm")
-        versions[package] = named.version
+    if configured is not None and configured.version is not None:
+        package = {"vllm-ascend": "vllm-ascend", "sglang": "sglang"}.get(configured.plugin, "vllm")
+        versions[package] = configured.version
     memcache = install.memcache_version if install else None
     return dataclasses.replace(line, python=python, versions=versions, memcache=memcache)
 
 
 async def _install(context: CheckContext, python: str, user: str | None) -> MemcacheInstall | None:
-    known = None
+    inventoried = None
     with contextlib.suppress(CannotTellError):
-        known = (await context.inventory()).install_in(python)
-    if known is not None and known.packages:
-        return known
+        inventoried = (await context.inventory()).install_in(python)
+    if inventoried is not None and inventoried.packages:
+        return inventoried
 
     async def asking() -> MemcacheInstall:
         return await probe_interpreter(
             context.view, python, packages=PACKAGES, timeout_seconds=4.0, user=user
         )
 
-    found: MemcacheInstall = await context.once(("interpreter", python), asking)
-    return found if found.packages or found.memcache_version else known
+    install: MemcacheInstall = await context.once(("interpreter", python), asking)
+    return install if install.packages or install.memcache_version else inventoried
 
 
 def _interpreter_of(context: CheckContext, program: str) -> str | None:

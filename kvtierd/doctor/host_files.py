@@ -93,12 +93,12 @@ def mounts(view: HostView) -> list[Mount]:
     text = view.text("/proc/mounts")
     if text is None:
         raise CannotTellError("/proc/mounts cannot be read")
-    found = []
+    entries = []
     for line in text.splitlines():
         fields = [re.sub(r"\\([0-7]{3})", lambda m: chr(int(m[1], 8)), f) for f in line.split()]
         if len(fields) >= 4:
-            found.append(Mount(fields[0], fields[1], fields[2], tuple(fields[3].split(","))))
-    return found
+            entries.append(Mount(fields[0], fields[1], fields[2], tuple(fields[3].split(","))))
+    return entries
 
 
 def mount_of(found: list[Mount], path: str) -> Mount | None:

@@ -119,21 +119,21 @@ def parse_issues(text: str) -> tuple[KnownIssue, ...]:
         UsageError: ``usage``: it is not of the form above; an id is given twice or does not begin with its component.
     """
     try:
-        found = _Table.model_validate(tomllib.loads(text)).issue
+        issues = _Table.model_validate(tomllib.loads(text)).issue
     except tomllib.TOMLDecodeError as error:
         raise UsageError(f"{FILE} is not TOML: {error}") from None
     except ValidationError as error:
         first = error.errors()[0]
         place = ".".join(str(part) for part in first["loc"])
         raise UsageError(f"{FILE}: {place}: {first['msg']}") from None
-    seen: set[str] = set()
-    for issue in found:
-        if issue.id in seen:
+    issue_ids: set[str] = set()
+    for issue in issues:
+        if issue.id in issue_ids:
             raise UsageError(f"{FILE}: {issue.id} is there twice")
         if not issue.id.startswith(f"{issue.component}-"):
             raise UsageError(f"{FILE}: {issue.id} does not begin with {issue.component}-")
-        seen.add(issue.id)
-    return tuple(found)
+        issue_ids.add(issue.id)
+    return tuple(issues)
 
 
 def read_version(text: str) -> Version | None:

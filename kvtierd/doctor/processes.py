@@ -97,10 +97,10 @@ async def host_processes(context: CheckContext, *, required: bool = True) -> dic
     async def read() -> dict[int, Process]:
         return await context.look("/proc", lambda: read_processes(context.view))
 
-    found: dict[int, Process] = await context.once("processes", read)
-    if required and not found:
+    by_pid: dict[int, Process] = await context.once("processes", read)
+    if required and not by_pid:
         raise CannotTellError("/proc shows no processes")
-    return found
+    return by_pid
 
 
 def user_processes(processes: Mapping[int, Process]) -> list[Process]:
@@ -143,9 +143,9 @@ def families(processes: Mapping[int, Process]) -> dict[int, tuple[Process, ...]]
 
 def ancestors(process: Process, processes: Mapping[int, Process]) -> Iterable[Process]:
     """Its parent, that one's parent, and so on."""
-    seen = {process.pid}
-    while (parent := processes.get(process.ppid)) is not None and parent.pid not in seen:
-        seen.add(parent.pid)
+    visited_pids = {process.pid}
+    while (parent := processes.get(process.ppid)) is not None and parent.pid not in visited_pids:
+        visited_pids.add(parent.pid)
         yield parent
         process = parent
 

@@ -56,9 +56,9 @@ def chosen(checks: Sequence[Check], only: Iterable[str]) -> tuple[Check, ...]:
         UsageError: A name that is neither.
     """
     names = tuple(only)
-    known = {check.group for check in checks} | {check.id for check in checks}
+    valid_names = {check.group for check in checks} | {check.id for check in checks}
     for name in names:
-        if name not in known:
+        if name not in valid_names:
             groups = ", ".join(dict.fromkeys(check.group for check in checks))
             raise UsageError(f"there is no check or group {name!r}", hint=f"groups: {groups}")
     return tuple(check for check in checks if not names or check.id in names or check.group in names)

@@ -79,10 +79,10 @@ async def examine(
 
 
 def _redacted(outcome: Outcome) -> Outcome:
-    found = redact(outcome.found)
+    redacted_text = redact(outcome.found)
     fix = redact(outcome.fix)
     units = units_at_fault(outcome)
-    return fail(found, fix, units=units) if units else Outcome(outcome.severity, found, fix)
+    return fail(redacted_text, fix, units=units) if units else Outcome(outcome.severity, redacted_text, fix)
 
 
 async def _one(context: CheckContext, check: Check, calls: DeadlineCalls, deadline: float) -> Outcome:
@@ -101,8 +101,8 @@ async def _one(context: CheckContext, check: Check, calls: DeadlineCalls, deadli
             async with asyncio.timeout_at(ends):
                 outcome = await check.examine(context)
         else:
-            asked = partial(check.examine, context)
-            outcome = await calls.ask(check.id, asked, seconds=max(0.0, ends - loop.time()))
+            run_check = partial(check.examine, context)
+            outcome = await calls.ask(check.id, run_check, seconds=max(0.0, ends - loop.time()))
     except CannotTellError as error:
         return unknown(str(error))
     except (TimeoutError, PluginError) as error:

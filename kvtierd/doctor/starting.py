@@ -62,16 +62,16 @@ class StartChecks:
 
     def problems(self) -> list[str]:
         """One status line for each failed check."""
-        return [f"doctor {one.check.id}: {one.outcome.found}" for one in self._failed]
+        return [f"doctor {result.check.id}: {result.outcome.found}" for result in self._failed]
 
     def why_not(self, kind: str, unit_id: str = "") -> str | None:
         """Why this unit may not start now; asks for a new run when the last one is old."""
         if kind not in self._kinds:
             return None
         blocking = [
-            one
-            for one in self._failed
-            if kind in one.check.blocks and unit_id in (units_at_fault(one.outcome) or {unit_id})
+            result
+            for result in self._failed
+            if kind in result.check.blocks and unit_id in (units_at_fault(result.outcome) or {unit_id})
         ]
         self._refresh(AGAIN_SECONDS if blocking else FRESH_SECONDS)
         if blocking:
@@ -93,18 +93,18 @@ class StartChecks:
 
     async def _run(self) -> None:
         examined = await examine(self._make_context(), self._checks)
-        failed = tuple(one for one in examined if one.severity == "fail")
-        before = {one.check.id for one in self._failed}
-        for one in failed:
-            if one.check.id not in before:
-                fix = one.outcome.fix or one.check.fix
-                kinds = ", ".join(sorted(units_at_fault(one.outcome) or one.check.blocks))
+        failed = tuple(result for result in examined if result.severity == "fail")
+        before = {result.check.id for result in self._failed}
+        for result in failed:
+            if result.check.id not in before:
+                fix = result.outcome.fix or result.check.fix
+                kinds = ", ".join(sorted(units_at_fault(result.outcome) or result.check.blocks))
                 self._emit(
                     "error",
                     "doctor.failed",
-                    f"{one.check.id}: {one.outcome.found}; {kinds} not started. Do: {fix}",
+                    f"{result.check.id}: {result.outcome.found}; {kinds} not started. Do: {fix}",
                 )
-        for name in sorted(before - {one.check.id for one in failed}):
+        for name in sorted(before - {result.check.id for result in failed}):
             self._emit("info", "doctor.mended", f"{name}: passes again")
         self._failed = failed
         self._ended_at = self._now()

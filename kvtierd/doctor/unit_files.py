@@ -41,14 +41,14 @@ class Unit(NamedTuple):
 
     def last(self, key: str) -> Assignment | None:
         """The effective assignment of a single-valued key. An empty value resets it to the default."""
-        own = [a for a in self.assignments if a.key == key]
-        return own[-1] if own and own[-1].value else None
+        matching = [a for a in self.assignments if a.key == key]
+        return matching[-1] if matching and matching[-1].value else None
 
     def all(self, key: str) -> tuple[Assignment, ...]:
         """The effective assignments of a list-valued key: those after the last empty one."""
-        own = [a for a in self.assignments if a.key == key]
-        empty = max((i for i, a in enumerate(own) if not a.value), default=-1)
-        return tuple(own[empty + 1 :])
+        matching = [a for a in self.assignments if a.key == key]
+        empty = max((i for i, a in enumerate(matching) if not a.value), default=-1)
+        return tuple(matching[empty + 1 :])
 
 
 def read_unit(view: HostView, name: str, drop_in_directories: Iterable[str] = ()) -> Unit:
@@ -70,7 +70,7 @@ def read_unit(view: HostView, name: str, drop_in_directories: Iterable[str] = ()
 def parse(file: str, text: str) -> list[Assignment]:
     """Parses the assignments of one file and skips other lines. A trailing backslash continues a line."""
     section = ""
-    found = []
+    assignments = []
     for line in map(str.strip, re.sub(r"\\\n\s*", " ", text).splitlines()):
         if line.startswith(("#", ";")):
             continue
@@ -78,8 +78,8 @@ def parse(file: str, text: str) -> list[Assignment]:
             section = match[1]
         elif "=" in line:
             key, _, value = line.partition("=")
-            found.append(Assignment(file, section, key.strip(), value.strip()))
-    return found
+            assignments.append(Assignment(file, section, key.strip(), value.strip()))
+    return assignments
 
 
 def is_on(assignment: Assignment | None) -> bool:

@@ -150,7 +150,7 @@ class Counters:
             return dict.fromkeys(self._totals, 0.0)
         flagged = self.flagged
         increase: dict[str, float] = {}
-        seen: dict[str, float] = {}
+        new_totals: dict[str, float] = {}
         for name, value in values.items():
             if value is None:
                 continue
@@ -173,14 +173,14 @@ class Counters:
                 if problem:
                     self._flag(name, problem)
                 increase[name] = counter.total - before
-            seen[name] = counter.total
+            new_totals[name] = counter.total
         if restarted:  # counters that the new instance has not reported yet start from zero
             for name, counter in self._counters.items():
-                if name not in seen:
+                if name not in new_totals:
                     counter.raw = 0.0
                     counter.before = None
-        if seen != self._totals:  # the points of an idle source share one mapping
-            self._totals = seen
+        if new_totals != self._totals:  # the points of an idle source share one mapping
+            self._totals = new_totals
         self._valid_values = dict(values) if self.flagged == flagged else None
         self._add_point()
         return increase

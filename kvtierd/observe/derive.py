@@ -115,18 +115,18 @@ class SnapshotBuilder:
 
     def take(self, sample: NodeSample) -> Snapshot:
         """Records the sample and returns the resulting snapshot."""
-        for gone in self._engines.keys() - {each.engine.unit for each in sample.engines}:
+        for gone in self._engines.keys() - {engine_sample.engine.unit for engine_sample in sample.engines}:
             del self._engines[gone]
         problems: list[str] = []
         engines = []
-        for each in sample.engines:
-            engine = self._engines.get(each.engine.unit)
+        for engine_sample in sample.engines:
+            engine = self._engines.get(engine_sample.engine.unit)
             if engine is None:
-                engine = self._engines[each.engine.unit] = _EngineHistory()
-            saved = engine.take(each)
+                engine = self._engines[engine_sample.engine.unit] = _EngineHistory()
+            saved = engine.take(engine_sample)
             if saved is not None:
                 self._saved_tokens = (self._saved_tokens or 0) + saved
-            engines.append(engine.snapshot(each.engine, sample.now_seconds, problems))
+            engines.append(engine.snapshot(engine_sample.engine, sample.now_seconds, problems))
         pool = (
             self._pool.snapshot(sample.pool, sample.now_seconds, problems)
             if sample.pool is not None
@@ -383,7 +383,7 @@ def _since_start(observation: EngineObservation) -> dict[Tier, TierWindow]:
 
 def _tiers(change: Change, unit: str, problems: list[str]) -> dict[Tier, TierWindow]:
     """Token counts of the tiers that have any; implausible hit counts are dropped and added to ``problems``."""
-    found: dict[Tier, TierWindow] = {}
+    by_tier: dict[Tier, TierWindow] = {}
     for tier in TIERS:
         queries = change.whole(f"{tier}_query")
         hits = change.whole(f"{tier}_hit")
@@ -395,8 +395,8 @@ def _tiers(change: Change, unit: str, problems: list[str]) -> dict[Tier, TierWin
                 hits = None
             else:
                 hits = queries
-        found[tier] = TierWindow(queries, hits)
-    return found
+        by_tier[tier] = TierWindow(queries, hits)
+    return by_tier
 
 
 def _sum_windows(engines: Sequence[EngineSnapshot]) -> dict[int, dict[Tier, TierWindow]]:

@@ -72,10 +72,10 @@ def _hugepages(view: HostView) -> tuple[NumaSnapshot, ...]:
 
 def _free_bytes(path: str) -> int | None:
     try:
-        found = os.statvfs(path)
+        file_system = os.statvfs(path)
     except OSError:
         return None
-    return found.f_bavail * found.f_frsize
+    return file_system.f_bavail * file_system.f_frsize
 
 
 class NpuWatch:

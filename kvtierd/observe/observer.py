@@ -237,7 +237,7 @@ class Observer:
         host = self._host
         if host is None:
             return None
-        seen = dataclasses.replace(
+        current_host = dataclasses.replace(
             host,
             holders=self._read_source("holders", self._sources.holders, ()),
             shares=self._read_source("shares", self._sources.shares, ()),
@@ -245,8 +245,8 @@ class Observer:
             npus_at_seconds=self.npus.at_seconds,
             npu_problem=self.npus.problem,
         )
-        room = self._read_source("room", lambda: self._sources.room_bytes(seen), None)
-        return dataclasses.replace(seen, room_bytes=room)
+        room = self._read_source("room", lambda: self._sources.room_bytes(current_host), None)
+        return dataclasses.replace(current_host, room_bytes=room)
 
 
 class _Poller:

@@ -31,11 +31,11 @@ class DepthDistribution:
         """References of the whole traffic that hit in a cache of this size."""
         depth = size * self.rate
         index = bisect.bisect_right(self.depths, depth, lo=1) - 1
-        found = self.within[index]
+        hit_count = self.within[index]
         if index + 1 < len(self.depths):
-            slope = (self.within[index + 1] - found) / (self.depths[index + 1] - self.depths[index])
-            found += slope * (depth - self.depths[index])
-        return max(float(found) + self.missing, 0.0) / self.rate
+            slope = (self.within[index + 1] - hit_count) / (self.depths[index + 1] - self.depths[index])
+            hit_count += slope * (depth - self.depths[index])
+        return max(float(hit_count) + self.missing, 0.0) / self.rate
 
 
 def sampling_error(curves: Iterable[Sequence[float]]) -> float:

@@ -60,12 +60,12 @@ class SsdHistory:
 
 def _lost_keys_per_second(change: Change, moves: Change | None) -> float | None:
     """Keys written, less the growth of the pool."""
-    asked = change.rate("allocations")
+    allocations = change.rate("allocations")
     failed = change.rate("refused_allocations")
-    if moves is None or asked is None or failed is None:
+    if moves is None or allocations is None or failed is None:
         return None
     growth = (moves.increase["up"] - moves.increase["down"]) / moves.seconds
-    return max(0.0, round(asked - failed - growth, 6))
+    return max(0.0, round(allocations - failed - growth, 6))
 
 
 def bytes_of_keys(keys: float | None, mean_bytes: float | None) -> float | None:

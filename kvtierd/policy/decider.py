@@ -93,18 +93,18 @@ class Decider:
         self.limits.prune(now)
         fired: list[Proposal] = []
         explanations: list[Explanation] = []
-        seen: set[tuple[str, str]] = set()
+        finding_names: set[tuple[str, str]] = set()
         for name, rule in RULES.items():
             if name in self.policy.off:
                 explanations.append(Explanation(name, "", "off", "switched off by [policy] off", "off"))
                 continue
             for finding in rule.evaluate(snapshot, self.policy, self._history):
-                seen.add(finding.name)
+                finding_names.add(finding.name)
                 explanation = self._evaluate(rule, finding, snapshot, context)
                 explanations.append(explanation)
                 if explanation.verdict == "fires" and explanation.proposal is not None:
                     fired.append(self._fire(finding, explanation.proposal, now))
-        self._since = {name: at for name, at in self._since.items() if name in seen}
+        self._since = {name: at for name, at in self._since.items() if name in finding_names}
         self._explained = tuple(explanations)
         return tuple(fired)
 

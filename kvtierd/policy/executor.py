@@ -155,18 +155,18 @@ class Executor:
         low = wanted.low_percent
         if not 0 < low < high < 100:
             raise ActionError(f"{high}/{low} are not valid thresholds", code="act.thresholds")
-        seen = self._pool()
+        pool_before = self._pool()
         await self._actions.adjust(lambda a: a.model_copy(update={"evict_high": high, "evict_low": low}))
         # An earlier log line may come from a previous instance and proves nothing.
-        logged_before = seen is not None and seen.told_thresholds == (high, low)
+        logged_before = pool_before is not None and pool_before.told_thresholds == (high, low)
         # The MetaService logs accepted and rejected values. A rejected one would also fail its next start.
         answer = await self._wait_for(
             lambda pool: (
                 (pool.told_thresholds == (high, low) and not logged_before)
-                or _refusals(pool) > _refusals(seen)
+                or _refusals(pool) > _refusals(pool_before)
             ),
             LIVE_SECONDS,
-            after=seen,
+            after=pool_before,
         )
         if answer is not None and not logged_before and answer.told_thresholds == (high, low):
             return f"in force: the MetaService applied {high}/{low}, according to its log"
@@ -174,7 +174,7 @@ class Executor:
         if answer is not None:
             await self._roll_back(back, f"the MetaService refused the thresholds {high}/{low}")
             raise UndoneError(f"the MetaService refused the thresholds {high}/{low}")
-        was = _use_percent(seen)
+        was = _use_percent(pool_before)
         use = _use_percent(self._pool())
         if use is None or was is None:
             return f"written; that {high}/{low} are in force cannot be seen: the use of the pool is not known"
@@ -272,8 +272,10 @@ class Executor:
             return f"{done}; the pool's capacity cannot be seen from here"
 
         def has_joined(pool: PoolSnapshot) -> bool:
-            own = [s.total_bytes for s in pool.segments if (s.node, s.unit) == (action.node, action.unit)]
-            return sum(own) >= memory_bytes * MIN_CAPACITY_SHARE
+            segment_sizes = [
+                s.total_bytes for s in pool.segments if (s.node, s.unit) == (action.node, action.unit)
+            ]
+            return sum(segment_sizes) >= memory_bytes * MIN_CAPACITY_SHARE
 
         if joined := await self._wait_for(has_joined, CAPACITY_SECONDS, after=before):
             return f"{done}; the pool has {_size(joined)}"

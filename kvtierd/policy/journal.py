@@ -202,9 +202,9 @@ class ActionJournal:
 
     def _update(self, entry_id: int, **values: Any) -> None:
         if entry_id:
-            named = ", ".join(f"{name} = ?" for name in values)
+            assignments = ", ".join(f"{name} = ?" for name in values)
             self._write(
-                f"UPDATE actions SET {named} WHERE id = ?",  # noqa: S608 - our own column names
+                f"UPDATE actions SET {assignments} WHERE id = ?",  # noqa: S608 - our own column names
                 (*(_truncated(name, v) for name, v in values.items()), entry_id),
             )
 

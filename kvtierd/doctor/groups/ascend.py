@@ -56,12 +56,12 @@ def no_npus(context: CheckContext) -> str:
 def driver(context: CheckContext) -> Outcome:
     """The driver is where MemCache looks for it."""
     view = context.view
-    found = find_ascend(context.view)
-    about = [p for p in found.problems if "CANN" not in p]
+    ascend = find_ascend(context.view)
+    about = [p for p in ascend.problems if "CANN" not in p]
     if about:
         mounts = "mount /etc/ascend_install.info into the container (docker run -v /etc/ascend_install.info:/etc/ascend_install.info:ro)"
         return fail("; ".join(about), "" if view.exists(INSTALL_INFO) else mounts)
-    install = found.install
+    install = ascend.install
     return ok(
         f"{install.driver_version or 'version unknown'} ({install.driver_inner_version}) in {install.driver_home}/driver"
     )
@@ -80,29 +80,29 @@ def install(context: CheckContext) -> Outcome:
     values = _install_info(context)
     home = values.get("Driver_Install_Path_Param", "")
     mode = values.get("Driver_Install_Mode", "")
-    found = []
+    outcomes = []
     status = values.get("Driver_Install_Status")
     if status not in {None, "complete"}:
-        found.append(warn(f"Driver_Install_Status is {status}"))
+        outcomes.append(warn(f"Driver_Install_Status is {status}"))
     if not home:
-        found.append(warn(f"{INSTALL_INFO} has no Driver_Install_Path_Param"))
+        outcomes.append(warn(f"{INSTALL_INFO} has no Driver_Install_Path_Param"))
     elif not context.view.exists(home):
-        found.append(fail(f"Driver_Install_Path_Param is {home}, which does not exist"))
+        outcomes.append(fail(f"Driver_Install_Path_Param is {home}, which does not exist"))
     if mode == "vnpu_guest":
-        found.append(
+        outcomes.append(
             note(
                 "Driver_Install_Mode is vnpu_guest: a virtual NPU, with a share of a card and without a network port of its own",
                 "device_rdma needs whole cards: pass them through to this machine, or run on the host",
             )
         )
     if home and home.rstrip("/") != DEFAULT_HOME:
-        found.append(
+        outcomes.append(
             note(
                 f"the driver is in {home}: software that has {DEFAULT_HOME} built in does not find it",
                 f"ln -s {home}/driver {DEFAULT_HOME}/driver, unless that path exists",
             )
         )
-    return worst(found, f"{mode or 'normal'}, {status or 'complete'}, in {home}")
+    return worst(outcomes, f"{mode or 'normal'}, {status or 'complete'}, in {home}")
 
 
 @GROUP.check(
@@ -143,10 +143,10 @@ def firmware(context: CheckContext) -> Outcome:
 )
 def cann(context: CheckContext) -> Outcome:
     """CANN for this architecture is installed, unless all units run in containers."""
-    found = find_ascend(context.view)
-    about = [p for p in found.problems if "CANN" in p]
-    home = found.install.cann_home
-    version = found.install.cann_version
+    ascend = find_ascend(context.view)
+    about = [p for p in ascend.problems if "CANN" in p]
+    home = ascend.install.cann_home
+    version = ascend.install.cann_version
     if home is not None:
         return note("; ".join(about)) if about else ok(f"{version} in {home}")
     settings = context.settings
@@ -167,17 +167,17 @@ def cann(context: CheckContext) -> Outcome:
 )
 def cann_driver(context: CheckContext) -> Outcome:
     """The toolkit's ``compatible_version`` lists the installed driver."""
-    found = find_ascend(context.view).install
-    if found.cann_home is None or not found.driver_inner_version:
+    installation = find_ascend(context.view).install
+    if installation.cann_home is None or not installation.driver_inner_version:
         raise CannotTellError("CANN or the driver's version is missing")
-    text = context.view.text(f"{found.cann_home}/{context.view.machine}-linux/{TOOLKIT_INFO}") or ""
+    text = context.view.text(f"{installation.cann_home}/{context.view.machine}-linux/{TOOLKIT_INFO}") or ""
     names = re.findall(r"\[([A-Z0-9]+)\]", parse_info(text).get("compatible_version", ""))
     if not names:
-        return absent(f"CANN {found.cann_version} names no drivers")
-    if any(found.driver_inner_version.startswith(name) for name in names):
-        return ok(f"CANN {found.cann_version}, driver {found.driver_inner_version}")
+        return absent(f"CANN {installation.cann_version} names no drivers")
+    if any(installation.driver_inner_version.startswith(name) for name in names):
+        return ok(f"CANN {installation.cann_version}, driver {installation.driver_inner_version}")
     return warn(
-        f"the driver is {found.driver_inner_version}; CANN {found.cann_version} was made for {', '.join(names)}"
+        f"the driver is {installation.driver_inner_version}; CANN {installation.cann_version} was made for {', '.join(names)}"
     )
 
 
@@ -196,7 +196,7 @@ async def home_path(context: CheckContext) -> Outcome:
     if plan is None:
         return absent("no valid settings")
     installed = (await context.inventory()).ascend.cann_home
-    found = []
+    outcomes = []
     homes = set()
     for unit in plan.units:
         if unit.kind not in {"pool", "engine"} or container_of(unit.argv):
@@ -204,16 +204,16 @@ async def home_path(context: CheckContext) -> Outcome:
         home = unit.env.get("ASCEND_HOME_PATH")
         if home is None:
             fix = f'set ASCEND_HOME_PATH = "{installed}" in [engine.env]' if installed else INSTALL_CANN
-            found.append(fail(f"{unit.id} has no ASCEND_HOME_PATH", fix))
+            outcomes.append(fail(f"{unit.id} has no ASCEND_HOME_PATH", fix))
         elif not context.view.exists(home):
             then = f"kvtierd then uses {installed}" if installed else INSTALL_CANN
             fix = f"remove ASCEND_HOME_PATH from [engine.env]; {then}"
-            found.append(fail(f"{unit.id}: ASCEND_HOME_PATH is {home}, which does not exist", fix))
+            outcomes.append(fail(f"{unit.id}: ASCEND_HOME_PATH is {home}, which does not exist", fix))
         else:
             homes.add(home)
-    if not found and not homes:
+    if not outcomes and not homes:
         return absent("no unit on the host needs it")
-    return worst(found, ", ".join(sorted(homes)))
+    return worst(outcomes, ", ".join(sorted(homes)))
 
 
 @GROUP.check(
@@ -258,8 +258,8 @@ async def protocol(context: CheckContext) -> Outcome:
     settings = context.settings
     if settings is None:
         return absent("no valid settings")
-    found = detect_series((await context.inventory()).npus).series
-    real = found or (settings.node.series if settings.node.series != "auto" else None)
+    detected_series = detect_series((await context.inventory()).npus).series
+    real = detected_series or (settings.node.series if settings.node.series != "auto" else None)
     if real is None:
         raise CannotTellError("the hardware series is not known")
     facts = series_defaults(real)

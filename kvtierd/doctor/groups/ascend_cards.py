@@ -74,16 +74,16 @@ async def npu_smi(context: CheckContext) -> Outcome:
 async def health(context: CheckContext) -> Outcome:
     """npu-smi reports every die as OK."""
     inventory = await _with_npus(context)
-    found = []
+    outcomes = []
     for npu in inventory.npus:
         if npu.health is None or npu.health.upper() == "OK":
             continue
         detail = f"device {npu.device} (card {npu.card}): {npu.health}"
-        found.append(fail(detail) if npu.health.lower() == "critical" else warn(detail))
+        outcomes.append(fail(detail) if npu.health.lower() == "critical" else warn(detail))
     silent = sum(npu.health is None for npu in inventory.npus)
     if silent == len(inventory.npus):
         return unknown("npu-smi reports no health status")
-    return _all_of(found, f"{len(inventory.npus) - silent} dies OK")
+    return _all_of(outcomes, f"{len(inventory.npus) - silent} dies OK")
 
 
 @GROUP.check(
@@ -100,14 +100,16 @@ async def hbm(context: CheckContext) -> Outcome:
     inventory = await _with_npus(context)
     planned = {device for unit in await _engines(context) for device in unit.devices}
     in_container = container_mark(context.view) is not None
-    found = []
+    outcomes = []
     busy = 0
     for npu in inventory.npus:
         held = [p for p in inventory.npu_processes if (p.card, p.chip) == (npu.card, npu.chip)]
         gone = [p for p in held if has_ended(context.view, p.pid)]
         for process in gone:
             detail = f"device {npu.device} is held by pid {process.pid} ({process.name or '?'}), which is not running here"
-            found.append(note(f"{detail}: perhaps outside this container") if in_container else warn(detail))
+            outcomes.append(
+                note(f"{detail}: perhaps outside this container") if in_container else warn(detail)
+            )
         busy += bool(held)
         if npu.hbm_used_bytes is None or not npu.hbm_total_bytes or held:
             continue
@@ -117,11 +119,11 @@ async def hbm(context: CheckContext) -> Outcome:
                 f"device {npu.device}: {format_size(npu.hbm_used_bytes)} of {format_size(npu.hbm_total_bytes)} are in use"
                 " and no process is listed"
             )
-            found.append(fail(detail) if npu.device in planned else warn(detail))
-    if all(npu.hbm_used_bytes is None for npu in inventory.npus) and not found:
+            outcomes.append(fail(detail) if npu.device in planned else warn(detail))
+    if all(npu.hbm_used_bytes is None for npu in inventory.npus) and not outcomes:
         listed = any(npu.health for npu in inventory.npus)
         return absent("these cards list no HBM") if listed else unknown("npu-smi reports no memory")
-    return _all_of(found, f"{busy} of {len(inventory.npus)} dies are in use, all by processes that exist")
+    return _all_of(outcomes, f"{busy} of {len(inventory.npus)} dies are in use, all by processes that exist")
 
 
 @GROUP.check(
@@ -142,15 +144,17 @@ async def held(context: CheckContext) -> Outcome:
         owners = (owner_fault(npu, frozenset()) for npu in (await context.inventory()).npus)
         return _all_of([note(fault) for fault in owners if fault], "does not apply: no engine is planned")
     units = [unit for unit in plan.units if unit.devices]
-    found = [fail(f"{unit.name}: {unit.blocked}") for unit in units if unit.blocked]
+    outcomes = [fail(f"{unit.name}: {unit.blocked}") for unit in units if unit.blocked]
     waiting = tuple(f"{unit.id} " for unit in units if unit.blocked)
-    found += [
+    outcomes += [
         note(n.message) for n in plan.notes if n.code == "card.unfit" and not n.message.startswith(waiting)
     ]
     engines = [unit for unit in units if unit.kind == "engine"]
-    if not engines and not found:
+    if not engines and not outcomes:
         return absent("no engine is planned")
-    return _all_of(found, f"{sum(len(unit.devices) for unit in engines)} devices of {len(engines)} engines")
+    return _all_of(
+        outcomes, f"{sum(len(unit.devices) for unit in engines)} devices of {len(engines)} engines"
+    )
 
 
 @GROUP.check(
@@ -166,16 +170,16 @@ async def cards(context: CheckContext) -> Outcome:
     inventory = await _with_npus(context)
     listed = {npu.bus_id.lower() for npu in inventory.npus if npu.bus_id}
     on_bus = set(accelerators(context.view))
-    found = []
+    outcomes = []
     if lost := sorted(on_bus - listed) if listed else []:
-        found.append(warn(f"on the PCI bus and not in npu-smi: {', '.join(lost)}"))
+        outcomes.append(warn(f"on the PCI bus and not in npu-smi: {', '.join(lost)}"))
     files = {int(n[7:]) for n in context.view.names("/dev") if re.fullmatch(r"davinci\d+", n)}
     if files and len(files) < len(inventory.npus):
-        found.append(note(f"{len(inventory.npus)} dies and {len(files)} files /dev/davinci*"))
+        outcomes.append(note(f"{len(inventory.npus)} dies and {len(files)} files /dev/davinci*"))
     wanted = {device for unit in await _engines(context) for device in unit.devices}
     if missing := sorted(wanted - {npu.device for npu in inventory.npus}):
-        found.append(fail(f"missing planned devices: {', '.join(map(str, missing))}"))
-    return worst(found, f"{len(inventory.npus)} dies")
+        outcomes.append(fail(f"missing planned devices: {', '.join(map(str, missing))}"))
+    return worst(outcomes, f"{len(inventory.npus)} dies")
 
 
 @GROUP.check(
@@ -218,25 +222,27 @@ async def device_access(context: CheckContext) -> Outcome:
     listing = await context.run("ls", "-ln", "/dev")
     files = {row[-1]: row for row in (line.split() for line in listing.stdout.splitlines()) if len(row) > 4}
     shared, dies = await _device_files(context)
-    seen = [files[name] for name in (*shared, *dies) if name in files]
-    seen = [row for row in seen if not (row[-1] in UB_DEVICES and row[0].startswith("d"))]
-    if not seen:
+    device_files = [files[name] for name in (*shared, *dies) if name in files]
+    device_files = [row for row in device_files if not (row[-1] in UB_DEVICES and row[0].startswith("d"))]
+    if not device_files:
         raise CannotTellError(listing.describe() or "ls lists none of the device files")
-    found = []
+    outcomes = []
     for user in sorted({unit.user or "root" for unit in engines}):
         if user == "root":
             continue
         identity = await context.look("/etc/passwd", functools.partial(_identity, context, user))
         if identity is None:
-            found.append(warn(f"{user} is not in /etc/passwd"))
+            outcomes.append(warn(f"{user} is not in /etc/passwd"))
             continue
-        closed = sorted({f"/dev/{row[-1]}" for row in seen if not _may_open(row, *identity)})
+        closed = sorted({f"/dev/{row[-1]}" for row in device_files if not _may_open(row, *identity)})
         if closed:
-            found.append(fail(f"{user} may not open {', '.join(closed)}"))
-    plain = sorted(f"/dev/{row[-1]}" for row in seen if not row[0].startswith("c"))
+            outcomes.append(fail(f"{user} may not open {', '.join(closed)}"))
+    plain = sorted(f"/dev/{row[-1]}" for row in device_files if not row[0].startswith("c"))
     if plain:
-        found.append(fail(f"not a device: {', '.join(plain)} (check the source of the bind mount)"))
-    return worst(found, f"{len(seen)} files for {', '.join(sorted({u.user or 'root' for u in engines}))}")
+        outcomes.append(fail(f"not a device: {', '.join(plain)} (check the source of the bind mount)"))
+    return worst(
+        outcomes, f"{len(device_files)} files for {', '.join(sorted({u.user or 'root' for u in engines}))}"
+    )
 
 
 async def _device_files(context: CheckContext) -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -270,7 +276,7 @@ async def _engines(context: CheckContext) -> tuple[UnitSpec, ...]:
 
 def _all_of(found: Sequence[Outcome], good: str) -> Outcome:
     """Like ``worst``, but names every card, also those that are less bad."""
-    return worst(found, good)._replace(found="; ".join(one.found for one in found) or good)
+    return worst(found, good)._replace(found="; ".join(outcome.found for outcome in found) or good)
 
 
 def _names(npus: Iterable[Npu]) -> str:

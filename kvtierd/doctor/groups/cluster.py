@@ -51,18 +51,20 @@ def addresses(context: CheckContext) -> Outcome:
     cluster = _cluster(context)
     if cluster is None:
         return absent("one host: there is no cluster")
-    found = []
-    seen = dict[str, str]()
+    outcomes = []
+    name_by_address = dict[str, str]()
     emulated = context.settings is not None and context.settings.node.series == "emulated"
     on_one_machine = emulated and all(_reach(peer.address) == "loopback" for peer in cluster.peers)
     for peer in cluster.peers:
         reach = _reach(peer.address)
         if reach and not on_one_machine:
-            found.append(fail(f"{peer.name}: {peer.address} is {reach}"))
-        elif peer.address in seen:
-            found.append(fail(f"{peer.name} and {seen[peer.address]} have the same address {peer.address}"))
-        seen.setdefault(peer.address, peer.name)
-    return worst(found, ", ".join(f"{p.name} {p.address}" for p in cluster.peers))
+            outcomes.append(fail(f"{peer.name}: {peer.address} is {reach}"))
+        elif peer.address in name_by_address:
+            outcomes.append(
+                fail(f"{peer.name} and {name_by_address[peer.address]} have the same address {peer.address}")
+            )
+        name_by_address.setdefault(peer.address, peer.name)
+    return worst(outcomes, ", ".join(f"{p.name} {p.address}" for p in cluster.peers))
 
 
 @GROUP.check(
@@ -145,13 +147,13 @@ def insecure(context: CheckContext) -> Outcome:
     cluster = _cluster(context)
     if cluster is None:
         return absent("one host: there is no cluster")
-    found = [warn("[cluster] insecure = true")] if cluster.insecure else []
+    outcomes = [warn("[cluster] insecure = true")] if cluster.insecure else []
     far = [e for e in cluster.etcd.endpoints if _reach(e.rpartition(":")[0].strip("[]")) != "loopback"]
     if cluster.mode == "etcd" and cluster.etcd.tls is None and far:
-        found.append(
+        outcomes.append(
             warn(f"etcd is used without TLS: {', '.join(far)}", "[cluster.etcd] tls = { ca, cert, key }")
         )
-    return worst(found, "certificates on both sides")
+    return worst(outcomes, "certificates on both sides")
 
 
 @GROUP.check(
@@ -172,16 +174,16 @@ async def certificate(context: CheckContext) -> Outcome:
     problems = await context.look(
         "cluster.certificate", lambda: check_identity(looked_at, node=name, now_unix_seconds=context.now_unix)
     )
-    found = []
+    outcomes = []
     for problem in problems:
         text = shown(context.view, problem.message)
         if problem.code == "certs.key-readable":
             continue
         if problem.access_denied:
-            found.append(unknown(text, "run it as root"))
+            outcomes.append(unknown(text, "run it as root"))
         else:
-            found.append((fail if problem.fatal else warn)(text, shown(context.view, problem.hint)))
-    return worst(found, cluster.tls.cert)
+            outcomes.append((fail if problem.fatal else warn)(text, shown(context.view, problem.hint)))
+    return worst(outcomes, cluster.tls.cert)
 
 
 def _on_this_machine(context: CheckContext, settings: Settings) -> Settings:
@@ -207,18 +209,18 @@ def agree(context: CheckContext) -> Outcome:
     peers = _peers(context)
     if not peers:
         return absent("no kvtierd of a cluster answers here")
-    found = []
+    outcomes = []
     for peer in peers:
         for text in peer.get("differences") or ():
             what = str(text).partition(" ")[0]
             difference = f"{peer.get('name')}: {text}"
             if what in MUST_MATCH:
-                found.append(fail(difference))
+                outcomes.append(fail(difference))
             elif what in MAY_DIFFER_DURING_UPGRADE:
-                found.append(note(difference))
+                outcomes.append(note(difference))
             else:
-                found.append(warn(difference))
-    return worst(found, f"{len(peers)} nodes agree")
+                outcomes.append(warn(difference))
+    return worst(outcomes, f"{len(peers)} nodes agree")
 
 
 @GROUP.check(
@@ -233,11 +235,13 @@ def reached(context: CheckContext) -> Outcome:
     peers = _peers(context)
     if not peers or context.daemon is None:
         return absent("no kvtierd of a cluster answers here")
-    found = [warn(f"{p.get('name')}: {p['problem']}") for p in peers if p.get("problem")]
+    outcomes = [warn(f"{p.get('name')}: {p['problem']}") for p in peers if p.get("problem")]
     master = context.daemon.peers.get("master")
     if not master:
-        found.append(fail(f"no master is known: {context.daemon.peers.get('why') or 'no reason is known'}"))
-    return worst(found, f"{len(peers)} nodes, master {master}")
+        outcomes.append(
+            fail(f"no master is known: {context.daemon.peers.get('why') or 'no reason is known'}")
+        )
+    return worst(outcomes, f"{len(peers)} nodes, master {master}")
 
 
 @GROUP.check(

@@ -46,11 +46,11 @@ MEMCACHE_LOGS: Final = ("/var/log/memcache_hybrid", "/var/log/memfabric_hybrid")
 )
 async def space(context: CheckContext) -> Outcome:
     """State, log and runtime directories and /tmp have 2 GiB and 3% free."""
-    found = []
+    outcomes = []
     passed = []
     for usage in await _disk_usages(context, "-kP"):
         if isinstance(usage, Outcome):
-            found.append(usage)
+            outcomes.append(usage)
             continue
         total = usage.total * KIB
         free = usage.free * KIB
@@ -58,12 +58,12 @@ async def space(context: CheckContext) -> Outcome:
             f"{format_size(free)} of {format_size(total)} free on {usage.mount} ({', '.join(usage.uses)})"
         )
         if free < MIN_FREE_BYTES:
-            found.append(fail(detail))
+            outcomes.append(fail(detail))
         elif free < LOW_FREE_BYTES or free < total * LOW_FREE_SHARE:
-            found.append(warn(detail))
+            outcomes.append(warn(detail))
         else:
             passed.append(detail)
-    return worst(found, "; ".join(passed))
+    return worst(outcomes, "; ".join(passed))
 
 
 @GROUP.check(
@@ -74,11 +74,11 @@ async def space(context: CheckContext) -> Outcome:
 )
 async def inodes(context: CheckContext) -> Outcome:
     """State, log and runtime directories and /tmp have 3% of their inodes free."""
-    found = []
+    outcomes = []
     passed = []
     for usage in await _disk_usages(context, "-iP"):
         if isinstance(usage, Outcome):
-            found.append(usage)
+            outcomes.append(usage)
             continue
         uses = ", ".join(usage.uses)
         if not usage.total:
@@ -86,12 +86,12 @@ async def inodes(context: CheckContext) -> Outcome:
             continue
         detail = f"{usage.free} of {usage.total} inodes free on {usage.mount} ({uses})"
         if usage.free < FEW_INODES:
-            found.append(fail(detail))
+            outcomes.append(fail(detail))
         elif usage.free < usage.total * LOW_FREE_SHARE:
-            found.append(warn(detail))
+            outcomes.append(warn(detail))
         else:
             passed.append(detail)
-    return worst(found, "; ".join(passed))
+    return worst(outcomes, "; ".join(passed))
 
 
 class _DiskUsage(NamedTuple):
@@ -112,8 +112,8 @@ async def _disk_usages(context: CheckContext, option: str) -> list[_DiskUsage | 
         if isinstance(answer, Outcome):
             failures.append(answer)
             continue
-        known = usages.get(answer.mount)
-        usages[answer.mount] = answer._replace(uses=(*(known.uses if known else ()), *uses))
+        mount_usage = usages.get(answer.mount)
+        usages[answer.mount] = answer._replace(uses=(*(mount_usage.uses if mount_usage else ()), *uses))
     return [*usages.values(), *failures]
 
 
@@ -140,12 +140,14 @@ def read_only(context: CheckContext) -> Outcome:
     table = mounts(context.view)
     if not any(mount.directory == "/" for mount in table):
         return unknown("/proc/mounts has no /")
-    found = []
+    outcomes = []
     for what, path in _wanted(context).items():
         mount = mount_of(table, resolved(context.view, path))
         if mount is not None and mount.read_only:
-            found.append(fail(f"{path} ({what}) is on {mount.directory} ({mount.kind}), which is read-only"))
-    return worst(found, "all are writable")
+            outcomes.append(
+                fail(f"{path} ({what}) is on {mount.directory} ({mount.kind}), which is read-only")
+            )
+    return worst(outcomes, "all are writable")
 
 
 @GROUP.check(
@@ -157,16 +159,16 @@ def read_only(context: CheckContext) -> Outcome:
 async def logs(context: CheckContext) -> Outcome:
     """No log reaches 1 GiB, and no log directory 10 GiB."""
     view = context.view
-    own = context.settings.paths.logs if context.settings is not None else "/var/log/kvtierd"
-    directories = [d for d in dict.fromkeys((own, *MEMCACHE_LOGS)) if present(view, d)]
+    log_directory = context.settings.paths.logs if context.settings is not None else "/var/log/kvtierd"
+    directories = [d for d in dict.fromkeys((log_directory, *MEMCACHE_LOGS)) if present(view, d)]
     if not directories:
         return absent("there are no logs yet")
-    found = []
+    outcomes = []
     total = 0
     for directory in directories:
         result = await context.run("du", "-ak", "--threshold=1M", directory)
         if not result.ok:
-            found.append(unknown(result.describe()))
+            outcomes.append(unknown(result.describe()))
             continue
         sizes = {
             name: int(kib) * KIB
@@ -176,10 +178,10 @@ async def logs(context: CheckContext) -> Outcome:
         total += sizes.get(directory, 0)
         inner = {n for n in sizes if any(other.startswith(f"{n}/") for other in sizes)}
         large = {n: s for n, s in sizes.items() if s >= LARGE_LOG_BYTES and n not in inner}
-        found += [warn(f"{name}: {format_size(size)}") for name, size in sorted(large.items())[:10]]
+        outcomes += [warn(f"{name}: {format_size(size)}") for name, size in sorted(large.items())[:10]]
         if not large and sizes.get(directory, 0) >= 10 * LARGE_LOG_BYTES:
-            found.append(warn(f"{directory}: {format_size(sizes[directory])} in all"))
-    return worst(found, f"{format_size(total)} in {', '.join(directories)}")
+            outcomes.append(warn(f"{directory}: {format_size(sizes[directory])} in all"))
+    return worst(outcomes, f"{format_size(total)} in {', '.join(directories)}")
 
 
 @GROUP.check(
@@ -231,8 +233,8 @@ async def ssd_health(context: CheckContext) -> Outcome:
     names = _ssd_names(context)
     if not names:
         return absent("no SSD tier is set up")
-    found = await asyncio.gather(*(_ssd_health(context, name) for name in names))
-    return worst(found, "; ".join(outcome.found for outcome in found))
+    outcomes = await asyncio.gather(*(_ssd_health(context, name) for name in names))
+    return worst(outcomes, "; ".join(outcome.found for outcome in outcomes))
 
 
 async def _ssd_health(context: CheckContext, name: str) -> Outcome:
@@ -301,7 +303,7 @@ def _wanted(context: CheckContext) -> dict[str, str]:
 
 def _directories(context: CheckContext) -> dict[str, list[str]]:
     """Maps each existing directory to the kinds of data stored in it."""
-    found: dict[str, list[str]] = {}
+    directories: dict[str, list[str]] = {}
     for what, path in _wanted(context).items():
-        found.setdefault(nearest(context.view, path), []).append(what)
-    return found
+        directories.setdefault(nearest(context.view, path), []).append(what)
+    return directories

@@ -40,13 +40,13 @@ async def _check_each(context: CheckContext, check: Callable[[_Container], Outco
         containers.append(_Container("the command line", line, engine.transfers_kv if engine else None))
     if not containers:
         return absent("no engine is planned in a container, and no docker run command was given")
-    found = []
+    outcomes = []
     for container in containers:
         outcome = check(container)
         if outcome.severity != "ok" and (variable := container.line.value("variable")):
             outcome = unknown(f"{outcome.found}, unless {variable} changes that")
-        found.append(outcome._replace(found=f"{container.who}: {outcome.found}"))
-    return worst(found, "; ".join(outcome.found for outcome in found))
+        outcomes.append(outcome._replace(found=f"{container.who}: {outcome.found}"))
+    return worst(outcomes, "; ".join(outcome.found for outcome in outcomes))
 
 
 @GROUP.check(
@@ -65,12 +65,12 @@ async def usable(context: CheckContext) -> Outcome:
     elsewhere = {engine_id(engine.name) for engine in settings.engine if engine.nodes} & problems.keys()
     if elsewhere:  # only then: with a hung docker, planning takes longer than a check may
         elsewhere -= {unit.id for unit in await planned_engines(context)}
-    found = {
+    outcomes = {
         (unknown if error.stable_code == NOT_ASKED else fail)(error.message, error.hint)
         for unit, error in problems.items()
         if unit not in elsewhere
     }
-    return worst(sorted(found), f"{settings.node.container_client} answers and has the images")
+    return worst(sorted(outcomes), f"{settings.node.container_client} answers and has the images")
 
 
 @GROUP.check(

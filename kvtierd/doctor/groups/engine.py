@@ -46,18 +46,18 @@ async def by_rules(context: CheckContext, name: str, kind: str, does_not_apply: 
 
 async def _findings(context: CheckContext, name: str, lines: Sequence[EngineLine]) -> list[Outcome]:
     """What the engines' drivers find in these command lines with their rule ``name``."""
-    found: list[Outcome] = []
+    outcomes: list[Outcome] = []
     for kind in dict.fromkeys(line.kind for line in lines):
-        own = [line for line in lines if line.kind == kind]
+        lines_of_kind = [line for line in lines if line.kind == kind]
         driver = (await _plugins(context)).drivers.get(_PACKAGES[kind])
         rules: Mapping[str, CommandRule] | None = getattr(driver, "command_rules", None)
         if rules is None:
-            missing = f"{own[0].who}: the plugin with the rules for {kind} is missing or too old"
+            missing = f"{lines_of_kind[0].who}: the plugin with the rules for {kind} is missing or too old"
             fix = f"install the package kvtierd-plugin-{kind}; in a checkout: pip install ./plugins/kvtierd-{kind}"
-            found.append(unknown(missing, fix))
+            outcomes.append(unknown(missing, fix))
         elif name in rules:
-            found += [outcome async for outcome in rules[name](own, context)]
-    return found
+            outcomes += [outcome async for outcome in rules[name](lines_of_kind, context)]
+    return outcomes
 
 
 async def _plugins(context: CheckContext) -> PluginSet:
@@ -66,8 +66,8 @@ async def _plugins(context: CheckContext) -> PluginSet:
 
 
 def _combined(found: Sequence[Outcome], does_not_apply: str) -> Outcome:
-    seen = dict.fromkeys(outcome.found for outcome in found if outcome.severity == "ok")
-    return worst(found, "; ".join(seen)) if found else absent(does_not_apply)
+    passed_texts = dict.fromkeys(outcome.found for outcome in found if outcome.severity == "ok")
+    return worst(found, "; ".join(passed_texts)) if found else absent(does_not_apply)
 
 
 @GROUP.check(
@@ -79,13 +79,13 @@ def _combined(found: Sequence[Outcome], does_not_apply: str) -> Outcome:
 )
 async def command(context: CheckContext) -> Outcome:
     """``--kv-transfer-config`` is valid JSON and selects MemCache."""
-    found = [
+    outcomes = [
         fail(text, "end each line but the last with a backslash, and nothing after it")
         for text in context.engine_faults
     ]
     lines = await engine_lines(context)
     if context.engine_argv and not any(line.source == "given" for line in lines):
-        found.append(
+        outcomes.append(
             note(
                 "the command line is none of vllm serve, python -m vllm.entrypoints..., sglang.launch_server"
             )
@@ -93,12 +93,14 @@ async def command(context: CheckContext) -> Outcome:
     for number, word in enumerate(context.engine_argv, 1):
         if odd := PASTE_MARK.search(word):
             detail = f"word {number} of the command line contains U+{ord(odd[0]):04X}"
-            found.append(warn(detail, "retype it with plain spaces and hyphens; a shell accepts no others"))
+            outcomes.append(
+                warn(detail, "retype it with plain spaces and hyphens; a shell accepts no others")
+            )
     for line in lines:
-        found.append(ok(_describe(line)))
+        outcomes.append(ok(_describe(line)))
         if "config" in line.flags:
-            found.append(note(f"{line.who}: options in {line.flags['config']} are not checked"))
-    return _combined(found + await _findings(context, "command", lines), NONE)
+            outcomes.append(note(f"{line.who}: options in {line.flags['config']} are not checked"))
+    return _combined(outcomes + await _findings(context, "command", lines), NONE)
 
 
 @GROUP.check(
@@ -123,12 +125,12 @@ async def options(context: CheckContext) -> Outcome:
         )
     if not profile.options:
         return unknown(f"no option list is available for {package} {version or ''}".strip())
-    found = []
+    outcomes = []
     for problem in argument_problems(line.words, profile, is_known=lambda value: "$" not in value):
         text = f"{problem.text}; {problem.hint}" if problem.hint else problem.text
         is_fatal = problem.fatal and profile.applies_to(version)
-        found.append(fail(text) if is_fatal else warn(text))
-    return worst(found, f"{package} {profile.version} accepts all options")
+        outcomes.append(fail(text) if is_fatal else warn(text))
+    return worst(outcomes, f"{package} {profile.version} accepts all options")
 
 
 def _describe(line: EngineLine) -> str:
@@ -148,24 +150,24 @@ def _describe(line: EngineLine) -> str:
 async def versions(context: CheckContext) -> Outcome:
     """vLLM, vllm-ascend, MemCache and the connector's option names are compatible."""
     lines = await engine_lines(context)
-    found: list[Outcome] = []
+    outcomes: list[Outcome] = []
     for line in lines:
-        found.append(ok(f"{line.who}: {_describe_versions(line)}"))
+        outcomes.append(ok(f"{line.who}: {_describe_versions(line)}"))
         memcache = version_of(line.memcache)
         if line.uses_memcache and memcache is not None and memcache < _MEMCACHE_RECONNECTS:
-            found.append(
+            outcomes.append(
                 warn(
                     f"{line.who}: MemCache {line.memcache} does not reconnect when the MetaService is restarted",
                     "pip install 'memcache-hybrid>=1.1', or restart the engines after each change of master",
                 )
             )
-    return _combined(found + await _findings(context, "versions", lines), NONE)
+    return _combined(outcomes + await _findings(context, "versions", lines), NONE)
 
 
 def _describe_versions(line: EngineLine) -> str:
-    known = [f"{name} {version}" for name, version in sorted(line.versions.items())]
-    known += [f"MemCache {line.memcache}"] if line.memcache else []
-    return ", ".join(known) or "versions not known"
+    packages = [f"{name} {version}" for name, version in sorted(line.versions.items())]
+    packages += [f"MemCache {line.memcache}"] if line.memcache else []
+    return ", ".join(packages) or "versions not known"
 
 
 @GROUP.check(
@@ -209,21 +211,23 @@ async def port(context: CheckContext) -> Outcome:
     plan = await context.plan() if context.settings else None
     ours = {use.port: f"{use.unit} ({use.purpose})" for use in plan.ports} if plan else {}
     metrics = await context.look("--conf files", lambda: _metrics_ports(context))
-    found: list[Outcome] = []
+    outcomes: list[Outcome] = []
     for line in lines:
         if not line.flags.get("port", "0").isdecimal():
-            found.append(unknown(f"{line.who}: the port is {line.flags['port']}, whose value is not known"))
+            outcomes.append(
+                unknown(f"{line.who}: the port is {line.flags['port']}, whose value is not known")
+            )
             continue
         number = line.docker.host_port(line.port) if line.docker else line.port
         if number is None:
             continue
         detail = f"{line.who}: port {number}"
         if line.source == "given" and number in ours:
-            found.append(fail(f"{detail} is planned for {ours[number]}"))
+            outcomes.append(fail(f"{detail} is planned for {ours[number]}"))
         if number in metrics:
-            found.append(fail(f"{detail} is the MetaService's HTTP port in {metrics[number]}"))
+            outcomes.append(fail(f"{detail} is the MetaService's HTTP port in {metrics[number]}"))
         if line.source == "given" and number in listening:
-            found.append(fail(f"{detail} is taken"))
+            outcomes.append(fail(f"{detail} is taken"))
         if (
             line.source == "given"
             and plan is None
@@ -231,8 +235,8 @@ async def port(context: CheckContext) -> Outcome:
             and line.uses_memcache
             and number == METRICS_DEFAULT
         ):
-            found.append(warn(f"{detail} is also the default of the MetaService's HTTP service"))
-    return worst(found, ", ".join(f"{line.who}: {line.port}" for line in lines))
+            outcomes.append(warn(f"{detail} is also the default of the MetaService's HTTP service"))
+    return worst(outcomes, ", ".join(f"{line.who}: {line.port}" for line in lines))
 
 
 def _metrics_ports(context: CheckContext) -> dict[int, str]:
@@ -261,8 +265,8 @@ def _metrics_ports(context: CheckContext) -> dict[int, str]:
 async def lookup_port(context: CheckContext) -> Outcome:
     """Each planned, given or running engine has its own ``lookup_rpc_port``."""
     lines = (*await engine_lines(context), *await running_lines(context))
-    found = await _findings(context, "lookup-port", [line for line in lines if line.store is not None])
-    return _combined(found, "no engine uses vllm-ascend's store")
+    outcomes = await _findings(context, "lookup-port", [line for line in lines if line.store is not None])
+    return _combined(outcomes, "no engine uses vllm-ascend's store")
 
 
 @GROUP.check(
@@ -275,14 +279,14 @@ async def lookup_port(context: CheckContext) -> Outcome:
 async def reuse(context: CheckContext) -> Outcome:
     """Prefix caching is on, and the block size and model allow hits."""
     lines = await engine_lines(context)
-    found = await _findings(context, "reuse", lines)
+    outcomes = await _findings(context, "reuse", lines)
     for line in lines:
         block = line.number("block-size", 0) or line.number("page-size", 0)
-        found.append(ok(f"{line.who}: blocks of {block or 'the default size'}"))
+        outcomes.append(ok(f"{line.who}: blocks of {block or 'the default size'}"))
         if line.hybrid:
             limit = "nothing below a block of about 2,000 tokens is reused"
-            found.append(note(f"{line.who}: {line.model} is hybrid: {limit}"))
-    return _combined(found, NONE)
+            outcomes.append(note(f"{line.who}: {line.model} is hybrid: {limit}"))
+    return _combined(outcomes, NONE)
 
 
 @GROUP.check(

@@ -36,14 +36,14 @@ async def hash_seed(context: CheckContext) -> Outcome:
     if not lines:
         return absent("no engine uses the pool")
     ids = {who: unit.id for who, unit in units.items()}
-    found = [outcome for line in lines if (outcome := _seed_of(line, ids.get(line.who))) is not None]
+    outcomes = [outcome for line in lines if (outcome := _seed_of(line, ids.get(line.who))) is not None]
     seeds = Counter(line.env[SEED] for line in lines if SEED in line.env)
     if len(seeds) > 1:
         detail = ", ".join(f"{line.who}: {line.env.get(SEED, 'none')}" for line in lines)
         usual = max(seeds, key=lambda seed: (is_hash_seed(seed), seeds[seed], seed == "0"))
         others = [ids[line.who] for line in lines if line.who in ids and line.env.get(SEED, usual) != usual]
-        found.append(fail(f"different seeds: {detail}", units=others))
-    return worst(found, f"{', '.join(sorted(seeds)) or 'not needed'} ({len(lines)} engines)")
+        outcomes.append(fail(f"different seeds: {detail}", units=others))
+    return worst(outcomes, f"{', '.join(sorted(seeds)) or 'not needed'} ({len(lines)} engines)")
 
 
 def _seed_of(line: EngineLine, unit_id: str | None) -> Outcome | None:
@@ -71,14 +71,14 @@ def _seed_of(line: EngineLine, unit_id: str | None) -> Outcome | None:
 )
 async def running_seed(context: CheckContext) -> Outcome:
     """Running vLLM servers and workers have the same fixed seed."""
-    found = [p for p in engine_processes(await host_processes(context)) if "sglang" not in p.command]
-    if not found:
+    processes = [p for p in engine_processes(await host_processes(context)) if "sglang" not in p.command]
+    if not processes:
         return absent("no vLLM runs here")
-    hidden = [p for p in found if p.env is None]
-    if len(hidden) == len(found):
+    hidden = [p for p in processes if p.env is None]
+    if len(hidden) == len(processes):
         return unknown(f"the environment of {hidden[0].shown} may not be read; run doctor as root")
     seeds: dict[str, list[Process]] = {}
-    for process in found:
+    for process in processes:
         if process.env is not None:
             seeds.setdefault(process.env.get(SEED, ""), []).append(process)
     detail = "; ".join(f"{seed or 'none'}: {_some(users)}" for seed, users in sorted(seeds.items()))
@@ -87,8 +87,8 @@ async def running_seed(context: CheckContext) -> Outcome:
     if len(seeds) > 1:
         return fail(f"different seeds: {detail}")
     if "" in seeds:
-        return warn(f"{SEED} is not set ({counted(len(found), 'process')})")
-    return ok(f"{next(iter(seeds))} ({counted(len(found), 'process')})")
+        return warn(f"{SEED} is not set ({counted(len(processes), 'process')})")
+    return ok(f"{next(iter(seeds))} ({counted(len(processes), 'process')})")
 
 
 @GROUP.check(
@@ -104,7 +104,7 @@ async def stale_workers(context: CheckContext) -> Outcome:
     table = await host_processes(context)
     inventory = await context.inventory()
     devices = {(npu.card, npu.chip): npu.device for npu in inventory.npus}
-    found: list[Outcome] = []
+    outcomes: list[Outcome] = []
     left = orphans(table)
     for process in left:
         held = sorted(
@@ -116,19 +116,19 @@ async def stale_workers(context: CheckContext) -> Outcome:
         )
         detail = f"{process.shown} has outlived its API server"
         if held:
-            found.append(
+            outcomes.append(
                 fail(f"{detail} and holds device {', '.join(map(str, held))}", f"kill {process.pid}")
             )
         else:
-            found.append(warn(detail, f"kill {process.pid}"))
-    if any(o.severity == "fail" for o in found):
+            outcomes.append(warn(detail, f"kill {process.pid}"))
+    if any(o.severity == "fail" for o in outcomes):
         pids = " ".join(str(process.pid) for process in left)
-        return worst(found, "")._replace(fix=f"kill {pids}; kill -9 what is left of them after 30 s")
+        return worst(outcomes, "")._replace(fix=f"kill {pids}; kill -9 what is left of them after 30 s")
     running = families(table)
-    if not running and not found:
+    if not running and not outcomes:
         return ok("no engine runs here")
     workers = sum(len(family) - 1 for family in running.values())
-    return worst(found, f"{counted(len(running), 'API server')} with {counted(workers, 'child process')}")
+    return worst(outcomes, f"{counted(len(running), 'API server')} with {counted(workers, 'child process')}")
 
 
 def _some(users: list[Process]) -> str:

@@ -74,20 +74,20 @@ async def files(context: CheckContext) -> Outcome:
     paths = [path for path in (gateway.api_key_file, gateway.tls_cert_file, gateway.tls_key_file) if path]
     if not paths:
         return absent("[gateway] names no files")
-    found = []
+    outcomes = []
     for path in paths:
         if not present(context.view, path):
-            found.append(fail(f"{path} does not exist"))
+            outcomes.append(fail(f"{path} does not exist"))
         elif not context.read(path).strip():
-            found.append(fail(f"{path} is empty"))
+            outcomes.append(fail(f"{path} is empty"))
         elif path == gateway.api_key_file and (problem := _key_problem(context, path)):
             hint = f"use a regular file of mode 0600 with at least {MIN_SECRET_CHARS} letters, digits and -._~+/="
-            found.append(fail(f"the gateway rejects {path}: {problem}", hint))
+            outcomes.append(fail(f"the gateway rejects {path}: {problem}", hint))
         elif gateway.user and not (result := await context.run("test", "-r", path, user=gateway.user)).ok:
             hint = f"chown {gateway.user} {path}, and let that user enter its directory"
             denied = fail(f"{gateway.user} cannot read {path}", hint)
-            found.append(denied if result.code == 1 else unknown(result.describe()))
-    return worst(found, ", ".join(paths))
+            outcomes.append(denied if result.code == 1 else unknown(result.describe()))
+    return worst(outcomes, ", ".join(paths))
 
 
 def _key_problem(context: CheckContext, path: str) -> str:
@@ -119,7 +119,7 @@ async def certificate(context: CheckContext) -> Outcome:
         return fail(f"{cert_file} and {key_file} are not a server certificate and its unencrypted key (PEM)")
     except OSError as error:
         return unknown(f"{cert_file} or {key_file} cannot be read: {error.strerror}")
-    start, end = (time.strftime("%F", time.gmtime(each)) for each in times)
+    start, end = (time.strftime("%F", time.gmtime(time_unix)) for time_unix in times)
     if not times[0] <= context.now_unix <= times[1]:
         return fail(f"{cert_file} is valid only from {start} to {end}")
     detail = f"{cert_file} expires on {end}"

@@ -55,14 +55,14 @@ async def enough(context: CheckContext) -> Outcome:
         )
     # Pages reserved by a mapping but not yet touched are reported as free, although they are not available.
     usable = max(0, pool.free_pages - pool.reserved_pages)
-    found = f"{wanted} pages of {format_size(size)} are planned; {pool.total_pages} are allocated, {usable} of them free"
+    summary = f"{wanted} pages of {format_size(size)} are planned; {pool.total_pages} are allocated, {usable} of them free"
     if usable >= wanted:
-        return ok(found)
+        return ok(summary)
     if (wanted - usable) * size > inventory.memory_available_bytes:
         return fail(
-            f"{found}; {format_size(inventory.memory_available_bytes)} of memory are available for more"
+            f"{summary}; {format_size(inventory.memory_available_bytes)} of memory are available for more"
         )
-    return note(f"{found}; kvtierd reserves the rest when it starts")
+    return note(f"{summary}; kvtierd reserves the rest when it starts")
 
 
 @GROUP.check(
@@ -74,12 +74,12 @@ async def enough(context: CheckContext) -> Outcome:
 )
 async def reserved(context: CheckContext) -> Outcome:
     """No free page is reserved by an existing mapping (``HugePages_Rsvd``)."""
-    found = []
+    outcomes = []
     for pool in (await context.inventory()).hugepages:
         if pool.reserved_pages and pool.free_pages:
             text = f"{pool.reserved_pages} of {pool.free_pages} free pages of {format_size(pool.page_size_bytes)} are reserved"
-            found.append(warn(text) if pool.reserved_pages * 2 > pool.free_pages else note(text))
-    return worst(found, "no free page is reserved")
+            outcomes.append(warn(text) if pool.reserved_pages * 2 > pool.free_pages else note(text))
+    return worst(outcomes, "no free page is reserved")
 
 
 @GROUP.check(
@@ -119,14 +119,14 @@ def owner(context: CheckContext) -> Outcome:
 async def granted(context: CheckContext) -> Outcome:
     """The kernel allocated as many pages as configured."""
     settings = _settings(context)
-    asked = settings[-1].pages if settings else None
+    requested_pages = settings[-1].pages if settings else None
     inventory = await context.inventory()
     pool = _pool(inventory, inventory.default_hugepage_size_bytes)
-    if not asked or pool is None:
+    if not requested_pages or pool is None:
         return absent("no hugepage count is configured")
-    if pool.total_pages < asked:
-        return warn(f"{settings[-1].place} asks for {asked}, {pool.total_pages} are allocated")
-    return ok(f"{pool.total_pages} of {asked}")
+    if pool.total_pages < requested_pages:
+        return warn(f"{settings[-1].place} asks for {requested_pages}, {pool.total_pages} are allocated")
+    return ok(f"{pool.total_pages} of {requested_pages}")
 
 
 @GROUP.check(
@@ -198,8 +198,12 @@ async def fragmentation(context: CheckContext) -> Outcome:
     if text is None:
         return unknown("/proc/buddyinfo cannot be read")
     pieces = _pieces(text, inventory.kernel_page_size_bytes, size)
-    found = f"{missing} pages are missing, {pieces} contiguous blocks of {format_size(size)} are free"
-    return ok(found) if pieces >= missing else note(f"{found}; the kernel has to compact memory for the rest")
+    summary = f"{missing} pages are missing, {pieces} contiguous blocks of {format_size(size)} are free"
+    return (
+        ok(summary)
+        if pieces >= missing
+        else note(f"{summary}; the kernel has to compact memory for the rest")
+    )
 
 
 def _pool(inventory: Inventory, size: int | None) -> HugepagePool | None:
@@ -242,7 +246,7 @@ def _settings(context: CheckContext) -> list[_Setting]:
     view = context.view
     default_bytes = parse_meminfo(view.text("/proc/meminfo") or "").get("Hugepagesize")
     at_boot = _boot_pages(view.text("/proc/cmdline") or "", default_bytes)
-    found = [_Setting("the kernel command line", pages) for pages in at_boot]
+    page_settings = [_Setting("the kernel command line", pages) for pages in at_boot]
     files: dict[str, str] = {}
     for (
         directory
@@ -254,5 +258,5 @@ def _settings(context: CheckContext) -> list[_Setting]:
         values = KEY.findall(view.text(path) or "")
         linked = values and view.path(path).resolve() == view.path(SYSCTL_CONF).resolve()
         place = SYSCTL_CONF if linked else path
-        found += [_Setting(place, int(value) if value.isdecimal() else None) for value in values]
-    return found
+        page_settings += [_Setting(place, int(value) if value.isdecimal() else None) for value in values]
+    return page_settings

@@ -24,7 +24,7 @@ async def issues(context: CheckContext) -> Outcome:
     if not versions:
         return absent("no version of MemCache, an engine, driver or CANN is known")
     holds = evaluate_conditions(context.settings)
-    found = []
+    outcomes = []
     handled = 0
     for issue in known_issues():
         version = next((v for v in versions.get(issue.component, ()) if issue.concerns(v)), None)
@@ -33,11 +33,11 @@ async def issues(context: CheckContext) -> Outcome:
         if issue.handled:
             handled += 1
             continue
-        found.append(_outcome(issue, version, [word for word in issue.when if word not in holds]))
+        outcomes.append(_outcome(issue, version, [word for word in issue.when if word not in holds]))
     good = f"{handled} that kvtierd works around; checked: " + ", ".join(
-        f"{name} {' and '.join(known)}" for name, known in versions.items()
+        f"{name} {' and '.join(package_versions)}" for name, package_versions in versions.items()
     )
-    return worst(found, good)
+    return worst(outcomes, good)
 
 
 def _outcome(issue: KnownIssue, version: str, unsure: list[str]) -> Outcome:
@@ -50,11 +50,11 @@ def _outcome(issue: KnownIssue, version: str, unsure: list[str]) -> Outcome:
 
 def installed(inventory: Inventory, settings: Settings | None) -> dict[str, list[str]]:
     """Maps each component to its versions on this host: detected, or for containers taken from the settings."""
-    found: dict[str, dict[str, None]] = {}
+    by_package: dict[str, dict[str, None]] = {}
 
     def add(component: str, version: str | None) -> None:
         if version:
-            found.setdefault(component, {})[version] = None
+            by_package.setdefault(component, {})[version] = None
 
     for install in inventory.memcache:
         add("memcache", install.memcache_version)
@@ -67,4 +67,4 @@ def installed(inventory: Inventory, settings: Settings | None) -> dict[str, list
         for engine in settings.engine:
             if engine.plugin in ENGINES:
                 add(engine.plugin, engine.version)
-    return {name: list(versions) for name, versions in found.items()}
+    return {name: list(versions) for name, versions in by_package.items()}

@@ -69,9 +69,9 @@ async def wheels(context: CheckContext) -> Outcome:
     installs = (await context.inventory()).memcache
     if not installs:
         return absent("no interpreter on this host is known to have MemCache")
-    found = await asyncio.gather(*(_check_install(context, install) for install in installs))
+    outcomes = await asyncio.gather(*(_check_install(context, install) for install in installs))
     good = ", ".join(dict.fromkeys(f"{i.memcache_version} in {i.python or i.home}" for i in installs))
-    return worst(found, good)
+    return worst(outcomes, good)
 
 
 async def _check_install(context: CheckContext, install: MemcacheInstall) -> Outcome:
@@ -129,14 +129,14 @@ async def imports(context: CheckContext) -> Outcome:
     if not pythons:
         return absent("no interpreter with the wheel")
     users = interpreter_users(context.settings) if context.settings is not None else {}
-    found = []
+    outcomes = []
     for python in pythons:
         result = await context.run(python, "-I", "-c", "import memcache_hybrid", user=users.get(python))
         if not result.ok:
             # Slow is not broken: 1.2.0 imports torch.
             hung = result.timed_out or result.error
-            found.append((unknown if hung else fail)(f"{result.describe()}"))
-    return worst(found, f"imported in {', '.join(pythons)}")
+            outcomes.append((unknown if hung else fail)(f"{result.describe()}"))
+    return worst(outcomes, f"imported in {', '.join(pythons)}")
 
 
 @GROUP.check(
@@ -153,11 +153,11 @@ async def confs(context: CheckContext) -> Outcome:
     if not files:
         return absent("no --conf FILE is given")
     version, a3 = await memcache_target(context)
-    found = await context.look(
+    outcomes = await context.look(
         "memcache.confs",
         lambda: [o for conf in files for o in check_file(context.view, conf, version, a3=a3)],
     )
-    return merge_outcomes(found, f"{counted(len(files), 'file')} as MemCache {version} reads them")
+    return merge_outcomes(outcomes, f"{counted(len(files), 'file')} as MemCache {version} reads them")
 
 
 @GROUP.check(
@@ -175,14 +175,14 @@ async def per_rank(context: CheckContext) -> Outcome:
         return absent("no hand-written mmc-local.conf is given")
     inventory = await context.inventory()
     read = await context.look("memcache.per-rank", lambda: {conf: values(conf) for conf in files})
-    found = []
+    outcomes = []
     sizes = {}
     for conf, entries in read.items():
         try:
             if text := entries.get(DRAM):
                 sizes[conf] = parse_mmc_size(text)
         except ValueError:
-            found.append(unknown(f"{conf.place}: dram.size {entries[DRAM]!r} is not a valid size"))
+            outcomes.append(unknown(f"{conf.place}: dram.size {entries[DRAM]!r} is not a valid size"))
     engine = read_line(context.engine_argv, "", "given")
     engine_conf = engine.env.get("MMC_LOCAL_CONFIG_PATH") if engine else None
     ranks = max(1, len(inventory.npus))
@@ -205,8 +205,8 @@ async def per_rank(context: CheckContext) -> Outcome:
             total = size * ranks
             fix = ""
             detail = f"{format_size(size)} x {counted(ranks, 'rank')} = {format_size(total)}"
-        found.append(_fits_memory(f"{conf.place}: {detail}", total, inventory)._replace(fix=fix))
-    return worst(found, "; ".join(o.found for o in found) or "no size is set")
+        outcomes.append(_fits_memory(f"{conf.place}: {detail}", total, inventory)._replace(fix=fix))
+    return worst(outcomes, "; ".join(o.found for o in outcomes) or "no size is set")
 
 
 def _fits_memory(detail: str, total: int, inventory: Inventory) -> Outcome:
@@ -234,25 +234,25 @@ async def env_confs(context: CheckContext) -> Outcome:
     listed = user_processes(await host_processes(context, required=False))
 
     def look() -> Outcome:
-        named = confs_of(view, listed)
+        process_confs = confs_of(view, listed)
         hidden = sum(p.env is None for p in listed)
-        found = []
-        for file in dict.fromkeys(conf for _, _, conf in named):
-            pids = ", ".join(str(p.pid) for p, _, conf in named if conf == file)
+        outcomes = []
+        for file in dict.fromkeys(conf for _, _, conf in process_confs):
+            pids = ", ".join(str(p.pid) for p, _, conf in process_confs if conf == file)
             if file.path.is_file() and not is_memcache_file(file):
-                found.append(fail(f"{file.place} contains no MemCache setting (pid {pids})"))
+                outcomes.append(fail(f"{file.place} contains no MemCache setting (pid {pids})"))
                 continue
-            found += [
+            outcomes += [
                 Outcome(o.severity, f"{o.found} (pid {pids})", o.fix)
                 for o in check_file(view, file, version, a3=a3)
             ]
-        if not named and hidden:
+        if not process_confs and hidden:
             return unknown(
                 f"the environment of {counted(hidden, 'process')} of other users cannot be read",
                 "run it as root",
             )
         return merge_outcomes(
-            found, f"{counted(len({c for _, _, c in named}), 'file')} named by running processes"
+            outcomes, f"{counted(len({c for _, _, c in process_confs}), 'file')} named by running processes"
         )
 
     return await context.look("memcache.env-confs", look)
@@ -268,8 +268,8 @@ async def env_confs(context: CheckContext) -> Outcome:
 )
 async def one_meta(context: CheckContext) -> Outcome:
     """No other MetaService runs, and its lock file is neither a directory nor another user's."""
-    found = user_processes(await host_processes(context, required=False))
-    foreign = [p for p in found if _is_meta(p) and not _is_ours(context, p)]
+    processes = user_processes(await host_processes(context, required=False))
+    foreign = [p for p in processes if _is_meta(p) and not _is_ours(context, p)]
     running = ok("none runs")
     if foreign:
         detail = ", ".join(f"{p.program} (pid {p.pid})" for p in foreign)
@@ -277,7 +277,7 @@ async def one_meta(context: CheckContext) -> Outcome:
         if any(_shares_lock(context, p) for p in foreign):
             return fail(detail)
         running = note(detail)
-    elif any(_is_meta(p) for p in found):
+    elif any(_is_meta(p) for p in processes):
         return ok("only kvtierd's MetaService is running")
     facts = await file_facts(context, LOCK)
     user = (context.settings.meta.user if context.settings else None) or "root"
@@ -325,9 +325,11 @@ def _is_ours(context: CheckContext, process: Process) -> bool:
         return True
     given = (process.env or {}).get("MMC_META_CONFIG_PATH", "")
     settings = context.settings
-    own = (settings.paths.state, settings.paths.runtime) if settings else ("/var/lib/kvtierd", "/run/kvtierd")
+    kvtierd_directories = (
+        (settings.paths.state, settings.paths.runtime) if settings else ("/var/lib/kvtierd", "/run/kvtierd")
+    )
     return any("kvtierd" in word and "run_meta" in word for word in process.argv) or any(
-        given.startswith(f"{directory}/") for directory in own
+        given.startswith(f"{directory}/") for directory in kvtierd_directories
     )
 
 
@@ -346,27 +348,27 @@ async def log_dir(context: CheckContext) -> Outcome:
     wanted = {FABRIC_LOG: "MemFabric's own"}
     if context.settings is not None:
         wanted[f"{context.settings.paths.logs}/memcache"] = "[paths] logs"
-    found = []
+    outcomes = []
     for conf in named_confs(context):
         written = await context.look(str(conf.path), lambda conf=conf: values(conf).get(LOG_PATH, ""))  # type: ignore[misc]
         if written and not written.startswith("/"):
-            found.append(
+            outcomes.append(
                 fail(
                     f"{conf.place}: log_path {written!r} is relative: MemCache writes beside the Python binary"
                 )
             )
         elif written.rstrip("/").endswith("/logs"):
-            found.append(warn(f"{conf.place}: the logs go to {written.rstrip('/')}/logs"))
+            outcomes.append(warn(f"{conf.place}: the logs go to {written.rstrip('/')}/logs"))
         elif written or conf.kind in {"meta", "sglang-meta"}:
             wanted[written or OWN_LOG] = conf.place
     table = mounts(view)
     for path, why in wanted.items():
         make = warn if path == FABRIC_LOG else fail  # this one is optional
         if is_link(view, path):
-            found.append(make(f"{path} ({why}) is a symbolic link"))
+            outcomes.append(make(f"{path} ({why}) is a symbolic link"))
         elif (mount := mount_of(table, resolved(view, path))) is not None and mount.read_only:
-            found.append(make(f"{path} ({why}) is on {mount.directory}, which is read-only"))
-    return worst(found, ", ".join(wanted))
+            outcomes.append(make(f"{path} ({why}) is on {mount.directory}, which is read-only"))
+    return worst(outcomes, ", ".join(wanted))
 
 
 @GROUP.check(
@@ -381,18 +383,18 @@ async def tls(context: CheckContext) -> Outcome:
     sets: dict[str, tuple[str, str, str]] = {}
     settings = context.settings
     if settings is not None and settings.meta.tls:
-        own = settings.cluster.tls
-        sets["[meta] tls"] = (own.ca, own.cert, own.key)
+        cluster_tls = settings.cluster.tls
+        sets["[meta] tls"] = (cluster_tls.ca, cluster_tls.cert, cluster_tls.key)
     for conf in named_confs(context):
         read = await context.look(str(conf.path), lambda conf=conf: values(conf))  # type: ignore[misc]
         if read.get(f"{TLS}.enable") == "true":
             sets[conf.place] = tuple(read.get(f"{TLS}.{n}.path", "") for n in ("ca", "cert", "key"))  # type: ignore[assignment]
     if not sets:
         return absent("MemCache's TLS is off")
-    found: list[Outcome] = []
+    outcomes: list[Outcome] = []
     for where, (ca, cert, key) in sets.items():
-        found += await _tls_problems(context, where, ca, cert, key, copied=where == "[meta] tls")
-    return worst(found, ", ".join(sets))
+        outcomes += await _tls_problems(context, where, ca, cert, key, copied=where == "[meta] tls")
+    return worst(outcomes, ", ".join(sets))
 
 
 async def _tls_problems(
@@ -400,7 +402,7 @@ async def _tls_problems(
 ) -> list[Outcome]:
     """``copied``: kvtierd makes copies with the modes that MemCache wants, so those of the originals do not matter."""
     view = context.view
-    found = []
+    outcomes = []
     missing = [path or "(not set)" for path in (ca, cert, key) if not path or not present(view, path)]
     if missing:
         return [fail(f"{where}: {', '.join(missing)} is missing")]
@@ -408,28 +410,28 @@ async def _tls_problems(
         for path, harm in ((key, fail), (cert, warn)):
             facts = await file_facts(context, path)
             if facts is not None and facts.is_link:
-                found.append(fail(f"{where}: {path} is a symbolic link"))
+                outcomes.append(fail(f"{where}: {path} is a symbolic link"))
             elif facts is not None and facts.mode & 0o077:
-                found.append(
+                outcomes.append(
                     harm(f"{where}: {path} has mode {facts.mode:04o}; MemCache is known to take 0400")
                 )
     ours = TlsSettings(**{n: str(local_path(view, p)) for n, p in (("ca", ca), ("cert", cert), ("key", key))})
     try:
-        own = await context.look(cert, lambda: read_identity(ours))
+        identity = await context.look(cert, lambda: read_identity(ours))
     except ClusterError as error:
-        return [*found, fail(f"{where}: {shown(view, error.message)}", error.hint)]
-    begins, ends = validity(own.certificate)
+        return [*outcomes, fail(f"{where}: {shown(view, error.message)}", error.hint)]
+    begins, ends = validity(identity.certificate)
     if not begins <= context.now_unix < ends:
-        found.append(fail(f"{where}: {cert} is not valid at this time"))
+        outcomes.append(fail(f"{where}: {cert} is not valid at this time"))
     elif ends - context.now_unix < EXPIRES_SOON_SECONDS:
-        found.append(warn(f"{where}: {cert} expires in {format_duration(ends - context.now_unix)}"))
+        outcomes.append(warn(f"{where}: {cert} expires in {format_duration(ends - context.now_unix)}"))
     result = await context.run("openssl", "x509", "-noout", "-text", "-in", cert)
     bits = re.search(r"Public-Key: \((\d+) bit\)", result.stdout)
     if bits and int(bits[1]) < MIN_KEY_BITS:
-        found.append(
+        outcomes.append(
             fail(f"{where}: the key of {cert} has {bits[1]} bits, and MemCache requires {MIN_KEY_BITS}")
         )
-    return found
+    return outcomes
 
 
 @GROUP.check(
@@ -443,24 +445,24 @@ async def exposed(context: CheckContext) -> Outcome:
     listed = user_processes(await host_processes(context, required=False))
 
     def look() -> list[ConfFile]:
-        named = [conf for _, _, conf in confs_of(context.view, listed)]
-        return list(dict.fromkeys((*named_confs(context), *named)))
+        process_confs = [conf for _, _, conf in confs_of(context.view, listed)]
+        return list(dict.fromkeys((*named_confs(context), *process_confs)))
 
     files = [c for c in await context.look("memcache.exposed", look) if c.kind in {"meta", "sglang-meta"}]
-    found = []
+    outcomes = []
     passed = []
     for conf in files:
         read = await context.look(str(conf.path), lambda conf=conf: values(conf).get(METRICS_URL))  # type: ignore[misc]
         url = _url(read)
         if read and url is None:
-            found.append(unknown(f"{conf.place}: metrics_url {read!r} is not a valid address"))
+            outcomes.append(unknown(f"{conf.place}: metrics_url {read!r} is not a valid address"))
         elif url is not None and url.reach in {"any", "public"}:
-            found.append(fail(f"{conf.place}: {url} is open to everybody in the network"))
+            outcomes.append(fail(f"{conf.place}: {url} is open to everybody in the network"))
         elif url is not None and url.reach != "loopback":
-            found.append(warn(f"{conf.place}: {url} can be reached from other hosts"))
+            outcomes.append(warn(f"{conf.place}: {url} can be reached from other hosts"))
         else:
             passed.append(f"{conf.place}: {url or 'on loopback by default'}")
-    return worst(found, "; ".join(passed)) if files else absent("no MetaService file is known")
+    return worst(outcomes, "; ".join(passed)) if files else absent("no MetaService file is known")
 
 
 def _url(text: str | None) -> MmcUrl | None:

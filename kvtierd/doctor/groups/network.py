@@ -46,16 +46,16 @@ async def ports(context: CheckContext) -> Outcome:
     plan = await context.plan()
     taken = {owner.port for owner in inventory.ports_in_use}
     if plan is None:
-        found = [note(f"{port} is taken ({who})") for port, who in USUAL.items() if port in taken]
-        return worst(found, f"none of {', '.join(map(str, USUAL))} is taken")
-    found = [fail(r.message, r.hint) for r in plan.refusals if r.code.startswith("port.")]
-    found += [note(n.message) for n in plan.notes if n.code.startswith("port.")]
-    found += [
+        outcomes = [note(f"{port} is taken ({who})") for port, who in USUAL.items() if port in taken]
+        return worst(outcomes, f"none of {', '.join(map(str, USUAL))} is taken")
+    outcomes = [fail(r.message, r.hint) for r in plan.refusals if r.code.startswith("port.")]
+    outcomes += [note(n.message) for n in plan.notes if n.code.startswith("port.")]
+    outcomes += [
         warn(f"{use.port} ({use.unit}, {use.purpose}) is the port of {USUAL[16666]}", "choose another port")
         for use in plan.ports
         if use.port == 16666
     ]
-    return worst(found, ", ".join(f"{use.port} ({use.purpose})" for use in plan.ports))
+    return worst(outcomes, ", ".join(f"{use.port} ({use.purpose})" for use in plan.ports))
 
 
 @GROUP.check(
@@ -77,8 +77,8 @@ async def ephemeral(context: CheckContext) -> Outcome:
         wanted |= {settings.cluster.port, settings.cluster.endpoint_port}
     low = int(limits[0])
     high = int(limits[1])
-    kept = _port_list(context.view.text(RESERVED) or "")
-    inside = sorted(port for port in wanted if low <= port <= high and port not in kept)
+    reserved_ports = _port_list(context.view.text(RESERVED) or "")
+    inside = sorted(port for port in wanted if low <= port <= high and port not in reserved_ports)
     detail = f"the ephemeral range is {low} to {high}"
     if not inside:
         return ok(detail)
@@ -125,11 +125,11 @@ async def peers(context: CheckContext) -> Outcome:
         return absent("no peers")
     plan = await context.plan()
     here = plan.node if plan else settings.node.name
-    found = [await _peer(context, peer, ours=peer.name == here) for peer in settings.cluster.peers]
+    outcomes = [await _peer(context, peer, ours=peer.name == here) for peer in settings.cluster.peers]
     addresses = [peer.address for peer in settings.cluster.peers]
     if doubled := sorted({a for a in addresses if addresses.count(a) > 1}):
-        found.append(fail(f"duplicate peer address: {', '.join(doubled)}"))
-    return worst(found, "; ".join(o.found for o in found))
+        outcomes.append(fail(f"duplicate peer address: {', '.join(doubled)}"))
+    return worst(outcomes, "; ".join(o.found for o in outcomes))
 
 
 async def _peer(context: CheckContext, peer: PeerSettings, *, ours: bool) -> Outcome:
@@ -142,11 +142,11 @@ async def _peer(context: CheckContext, peer: PeerSettings, *, ours: bool) -> Out
         return fail(f"{peer.name}: {address} is a loopback address, which other hosts cannot reach")
     if ipaddress.ip_address(address).is_unspecified:
         return fail(f"{peer.name}: {address} is an unspecified address")
-    own = {a for n in (await context.inventory()).nics for a in n.addresses}
+    local_addresses = {a for n in (await context.inventory()).nics for a in n.addresses}
     route = await context.run("ip", "route", "get", address)
     if not route.ok and route.code is None:
         return unknown(f"{peer.name}: {route.describe()}")
-    local = address in own or route.stdout.lstrip().startswith("local ")
+    local = address in local_addresses or route.stdout.lstrip().startswith("local ")
     if ours:
         detail = f"{peer.name}: {address} is this host's"
         return (
@@ -179,7 +179,7 @@ def _is_address(text: str) -> bool:
 
 def _port_list(text: str) -> set[int]:
     """Parses the kernel's port list format: ``5000-5001,8000``."""
-    found: set[int] = set()
+    port_numbers: set[int] = set()
     for low, high in re.findall(r"(\d{1,5})(?:-(\d{1,5}))?", text):
-        found.update(range(int(low), int(high or low) + 1))
-    return found
+        port_numbers.update(range(int(low), int(high or low) + 1))
+    return port_numbers

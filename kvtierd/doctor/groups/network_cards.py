@@ -67,8 +67,8 @@ async def _conf(context: CheckContext) -> dict[int, hccn.CardAddress]:
     async def asking() -> dict[int, hccn.CardAddress]:
         return hccn.parse_conf(await context.look(hccn.CONF, lambda: context.view.read(hccn.CONF)))
 
-    found: dict[int, hccn.CardAddress] = await context.once(hccn.CONF, asking)
-    return found
+    addresses: dict[int, hccn.CardAddress] = await context.once(hccn.CONF, asking)
+    return addresses
 
 
 async def _conf_or_none(context: CheckContext) -> dict[int, hccn.CardAddress]:
@@ -132,14 +132,14 @@ async def hccn_conf(context: CheckContext) -> Outcome:
         in_container = container_mark(context.view) is not None
         mount = "docker run -v /etc/hccn.conf:/etc/hccn.conf:ro -v /usr/local/Ascend/driver:/usr/local/Ascend/driver:ro"
         return fail(detail, mount if in_container else "")
-    found = []
+    outcomes = []
     if missing := [str(d) for d in await _devices(context) if d not in cards]:
-        found.append(fail(f"no address for device {', '.join(missing)}"))
+        outcomes.append(fail(f"no address for device {', '.join(missing)}"))
     twice = [a for a, n in Counter(card.address for card in cards.values()).items() if n > 1]
     for address in twice:
         users = [str(card.device) for card in cards.values() if card.address == address]
-        found.append(fail(f"{address} is the address of devices {', '.join(users)}"))
-    return worst(found, f"{len(cards)} addresses")
+        outcomes.append(fail(f"{address} is the address of devices {', '.join(users)}"))
+    return worst(outcomes, f"{len(cards)} addresses")
 
 
 @GROUP.check(
@@ -176,21 +176,21 @@ async def hccn_device(context: CheckContext) -> Outcome:
         return absent(reason)
     cards = await _conf_or_none(context)
     answers = await _ask(context, "-ip", "-g")
-    found = []
+    outcomes = []
     alike = 0
     for device, answer in answers.items():
         real = hccn.parse_address(answer.stdout, device)
         written = cards.get(device)
         if real is None:
-            found.append(
+            outcomes.append(
                 unknown(f"device {device}: {answer.describe() or 'hccn_tool names no address'}")
                 if not answer.ok
                 else fail(f"device {device} has no address")
             )
         elif written is None:
-            found.append(note(f"device {device} has {real.address}, {hccn.CONF} has none for it"))
+            outcomes.append(note(f"device {device} has {real.address}, {hccn.CONF} has none for it"))
         elif (real.address, real.network) != (written.address, written.network):
-            found.append(
+            outcomes.append(
                 fail(
                     f"device {device} has {real.address}/{real.netmask},"
                     f" {hccn.CONF} says {written.address}/{written.netmask}"
@@ -198,7 +198,7 @@ async def hccn_device(context: CheckContext) -> Outcome:
             )
         else:
             alike += 1
-    return worst(found, f"{alike} cards as in {hccn.CONF}")
+    return worst(outcomes, f"{alike} cards as in {hccn.CONF}")
 
 
 @GROUP.check(
@@ -217,30 +217,30 @@ async def hccn_link(context: CheckContext) -> Outcome:
     if reason := await roce_unused(context):
         return absent(reason)
     answers = await _ask(context, "-link", "-g")
-    found = []
+    outcomes = []
     for device, answer in answers.items():
         state = hccn.parse_link(answer.stdout)
         if state is None:
-            found.append(unknown(f"device {device}: {answer.describe() or 'no link status'}"))
+            outcomes.append(unknown(f"device {device}: {answer.describe() or 'no link status'}"))
         elif state != "UP":
-            found.append(fail(f"device {device}: {state}"))
-    return worst(found, f"{len(answers)} links UP")
+            outcomes.append(fail(f"device {device}: {state}"))
+    return worst(outcomes, f"{len(answers)} links UP")
 
 
 async def _ports_of_950(context: CheckContext) -> Outcome:
     answers = await _ask(context, "-g", "-dev_info")
-    found = []
+    outcomes = []
     up = 0
     for device, answer in answers.items():
         ports = hccn.parse_ports(answer.stdout)
         up += sum(port.link == "UP" for port in ports)
         if not ports:
-            found.append(unknown(f"device {device}: {answer.describe() or 'no table of ports'}"))
+            outcomes.append(unknown(f"device {device}: {answer.describe() or 'no table of ports'}"))
         elif down := [f"{p.udie}/{p.port}" for p in ports if p.link != "UP"]:
             # Ports that nobody cabled are DOWN too.
             detail = f"device {device}: ports {', '.join(down)} of {len(ports)} are not up"
-            found.append(warn(detail) if len(down) == len(ports) else note(detail))
-    return worst(found, f"{up} ports UP")
+            outcomes.append(warn(detail) if len(down) == len(ports) else note(detail))
+    return worst(outcomes, f"{up} ports UP")
 
 
 @GROUP.check(
@@ -254,16 +254,16 @@ async def hccn_health(context: CheckContext) -> Outcome:
     if reason := await roce_unused(context):
         return absent(reason)
     answers = await _ask(context, "-net_health", "-g")
-    found = []
+    outcomes = []
     for device, answer in answers.items():
         state = hccn.parse_health(answer.stdout)
         if state is None:
-            found.append(unknown(f"device {device}: {answer.describe() or 'no health status'}"))
+            outcomes.append(unknown(f"device {device}: {answer.describe() or 'no health status'}"))
         elif state.lower() in _NOT_TRIED:
-            found.append(note(f"device {device}: {state} (no netdetect address is set)"))
+            outcomes.append(note(f"device {device}: {state} (no netdetect address is set)"))
         elif state.lower() != "success":
-            found.append(warn(f"device {device}: {state}"))
-    return worst(found, f"{len(answers)} cards: Success")
+            outcomes.append(warn(f"device {device}: {state}"))
+    return worst(outcomes, f"{len(answers)} cards: Success")
 
 
 @GROUP.check(
@@ -292,12 +292,12 @@ async def hccn_tls(context: CheckContext) -> Outcome:
             f"TLS is on for device {', '.join(on)} and off for device {', '.join(off)}",
             f"for i in {' '.join(fewer)}; do hccn_tool -i $i -tls -s enable {switch}; done",
         )
-    found = [
+    outcomes = [
         unknown(f"device {device}: {answers[device].describe() or 'hccn_tool names no TLS switch'}")
         for device, state in states.items()
         if state is None
     ]
-    return worst(found, f"{'on' if on else 'off'} for every card")
+    return worst(outcomes, f"{'on' if on else 'off'} for every card")
 
 
 @GROUP.check(

@@ -51,8 +51,8 @@ async def page_size(context: CheckContext) -> Outcome:
     inventory = await context.inventory()
     page = inventory.kernel_page_size_bytes
     huge = inventory.default_hugepage_size_bytes
-    found = f"pages of {format_size(page)}, hugepages of {format_size(huge) if huge else 'unknown size'} by default"
-    return ok(found) if page == 4096 else warn(found)
+    summary = f"pages of {format_size(page)}, hugepages of {format_size(huge) if huge else 'unknown size'} by default"
+    return ok(summary) if page == 4096 else warn(summary)
 
 
 @GROUP.check(
@@ -85,8 +85,8 @@ def memory(context: CheckContext) -> Outcome:
     free = values.get("MemAvailable")
     if not total or free is None:
         return unknown("/proc/meminfo does not say how much memory is available")
-    found = f"{format_size(free)} of {format_size(total)} are available"
-    return warn(found) if free < total * LOW_SHARE else ok(found)
+    summary = f"{format_size(free)} of {format_size(total)} are available"
+    return warn(summary) if free < total * LOW_SHARE else ok(summary)
 
 
 @GROUP.check(
@@ -120,8 +120,8 @@ def overcommit(context: CheckContext) -> Outcome:
     maps = context.view.integer("/proc/sys/vm/max_map_count")
     if mode is None or maps is None:
         return unknown("/proc/sys/vm cannot be read")
-    found = f"vm.overcommit_memory = {mode}, vm.max_map_count = {maps}"
-    return warn(found) if mode == 2 or maps < 65530 else ok(found)
+    summary = f"vm.overcommit_memory = {mode}, vm.max_map_count = {maps}"
+    return warn(summary) if mode == 2 or maps < 65530 else ok(summary)
 
 
 @GROUP.check(
@@ -165,12 +165,12 @@ def selinux(context: CheckContext) -> Outcome:
 async def time(context: CheckContext) -> Outcome:
     """timedatectl or systemd-timesyncd reports a synchronised clock."""
     result = await context.run("timedatectl", "show", "--property=NTPSynchronized", "--value")
-    said = result.stdout.strip() if result.ok else ""
-    if said in {"yes", "no"}:
-        return ok("synchronised") if said == "yes" else warn("not synchronised")
+    output = result.stdout.strip() if result.ok else ""
+    if output in {"yes", "no"}:
+        return ok("synchronised") if output == "yes" else warn("not synchronised")
     if context.view.exists("/run/systemd/timesync/synchronized"):
         return ok("synchronised by systemd-timesyncd")
-    return unknown(result.describe() or f"timedatectl said {said!r}")
+    return unknown(result.describe() or f"timedatectl said {output!r}")
 
 
 @GROUP.check(

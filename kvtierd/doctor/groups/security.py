@@ -42,21 +42,21 @@ KEY_OPTION: Final = re.compile(r"^(?:ssl[-_]keyfile|.*[-_]key[-_](?:file|path))$
 async def keys(context: CheckContext) -> Outcome:
     """Only the owner can read the keys that the settings name."""
     wanted = _key_files(context.settings) if context.settings is not None else {}
-    found = []
+    outcomes = []
     passed = []
     for path, what in wanted.items():
         facts = await file_facts(context, path, follow=True)
         if facts is None:
             continue  # another check reports a missing file
         if facts.mode & 0o007:
-            found.append(
+            outcomes.append(
                 fail(
                     f"{path} ({what}) has mode {facts.mode:04o}: every user of this host can read it",
                     f"chmod 600 {path}",
                 )
             )
         elif facts.mode & 0o070:
-            found.append(
+            outcomes.append(
                 warn(
                     f"{path} ({what}) has mode {facts.mode:04o}: group {facts.group} can read it",
                     f"chmod 600 {path}",
@@ -64,9 +64,9 @@ async def keys(context: CheckContext) -> Outcome:
             )
         else:
             passed.append(f"{path} {facts.mode:04o}")
-    if not found and not passed:
+    if not outcomes and not passed:
         return absent("no key is used, or none is there")
-    return worst(found, ", ".join(passed))
+    return worst(outcomes, ", ".join(passed))
 
 
 def _key_files(settings: Settings) -> dict[str, str]:
@@ -126,25 +126,27 @@ async def directories(context: CheckContext) -> Outcome:
         if settings is not None
         else ("/var/lib/kvtierd", "/run/kvtierd", "/var/log/kvtierd")
     )
-    found = []
+    outcomes = []
     passed = []
     for path in paths:
         facts = await file_facts(context, path)
         if facts is None:
             continue
         if facts.is_link:
-            found.append(note(f"{path} is a symbolic link"))
+            outcomes.append(note(f"{path} is a symbolic link"))
         elif facts.mode & 0o002:
-            found.append(fail(f"{path} has mode {facts.mode:04o}: every user of this host can write there"))
+            outcomes.append(
+                fail(f"{path} has mode {facts.mode:04o}: every user of this host can write there")
+            )
         elif facts.mode & 0o020 and facts.group != "root":
-            found.append(warn(f"{path} has mode {facts.mode:04o}: group {facts.group} can write there"))
+            outcomes.append(warn(f"{path} has mode {facts.mode:04o}: group {facts.group} can write there"))
         elif facts.user != "root":
-            found.append(note(f"{path} is owned by {facts.user}"))
+            outcomes.append(note(f"{path} is owned by {facts.user}"))
         else:
             passed.append(f"{path} {facts.mode:04o}")
-    if not found and not passed:
+    if not outcomes and not passed:
         return absent("kvtierd has not run here yet")
-    return worst(found, ", ".join(passed))
+    return worst(outcomes, ", ".join(passed))
 
 
 @GROUP.check(
@@ -155,30 +157,30 @@ async def directories(context: CheckContext) -> Outcome:
 )
 async def settings_file(context: CheckContext) -> Outcome:
     """Only root can change the settings file, its directory and its drop-ins."""
-    named = (
+    settings_path = (
         str(context.settings_file.absolute())
         if context.settings_file and context.view.live
         else SETTINGS_FILE
     )
-    paths = [named, named.rpartition("/")[0] or "/", *SETTINGS_DIRECTORIES]
+    paths = [settings_path, settings_path.rpartition("/")[0] or "/", *SETTINGS_DIRECTORIES]
     paths += [f"{d}/{n}" for d in SETTINGS_DIRECTORIES[1:] for n in context.view.names(d)]
-    found = []
+    outcomes = []
     passed = []
     for path in dict.fromkeys(paths):
         facts = await file_facts(context, path, follow=True)
         if facts is None:
             continue
         if facts.mode & 0o002:
-            found.append(fail(f"{path} has mode {facts.mode:04o}: every user of this host can change it"))
+            outcomes.append(fail(f"{path} has mode {facts.mode:04o}: every user of this host can change it"))
         elif facts.mode & 0o020 and facts.group != "root":
-            found.append(warn(f"{path} has mode {facts.mode:04o}: group {facts.group} can change it"))
+            outcomes.append(warn(f"{path} has mode {facts.mode:04o}: group {facts.group} can change it"))
         elif facts.user != "root":
-            found.append(note(f"{path} is owned by {facts.user}"))
+            outcomes.append(note(f"{path} is owned by {facts.user}"))
         else:
             passed.append(f"{path} {facts.mode:04o}")
-    if not found and not passed:
+    if not outcomes and not passed:
         return absent("there is no settings file")
-    return worst(found, ", ".join(passed))
+    return worst(outcomes, ", ".join(passed))
 
 
 @GROUP.check(
@@ -192,18 +194,21 @@ async def listeners(context: CheckContext) -> Outcome:
     """Services without authentication listen on loopback only."""
     inventory = await context.inventory()
     ports = await _ports(context)
-    found = []
-    seen = 0
+    outcomes = []
+    listening_count = 0
     for owner in inventory.ports_in_use:
         use = ports.get(owner.port)
         if use is None:
             continue
-        seen += 1
+        listening_count += 1
         who = f", {owner.process} (pid {owner.pid})" if owner.pid else ""
         if not _loopback(owner.address):
-            found.append(warn(f"{owner.address}:{owner.port} ({use}{who}) can be reached from the network"))
+            outcomes.append(
+                warn(f"{owner.address}:{owner.port} ({use}{who}) can be reached from the network")
+            )
     return worst(
-        found, f"{seen} of these listen, on loopback: {', '.join(f'{u} {p}' for p, u in ports.items())}"
+        outcomes,
+        f"{listening_count} of these listen, on loopback: {', '.join(f'{u} {p}' for p, u in ports.items())}",
     )
 
 
@@ -246,14 +251,14 @@ def engine_api(context: CheckContext) -> Outcome:
     settings = context.settings
     if settings is None or not settings.engine:
         return absent("the settings name no engine")
-    found = []
+    outcomes = []
     for engine in settings.engine:
         keyed = any(
             re.search(r"api[-_]?key", name, flags=re.IGNORECASE) for name in (*engine.args, *engine.env)
         )
         if not _loopback(engine.host) and not keyed:
-            found.append(note(f"{engine.name} listens on {engine.host} and has no API key"))
-    return worst(found, ", ".join(f"{e.name} on {e.host}" for e in settings.engine))
+            outcomes.append(note(f"{engine.name} listens on {engine.host} and has no API key"))
+    return worst(outcomes, ", ".join(f"{e.name} on {e.host}" for e in settings.engine))
 
 
 @GROUP.check(
@@ -265,35 +270,35 @@ def engine_api(context: CheckContext) -> Outcome:
 )
 def secrets(context: CheckContext) -> Outcome:
     """No secret is in ``[[engine]]`` or on a command line. Values are never printed."""
-    found = []
+    outcomes = []
     settings = context.settings
     for engine in settings.engine if settings is not None else ():
-        found += [
+        outcomes += [
             warn(f"engine {engine.name}: {where} has {name}")
             for where, given in (("args", engine.args), ("env", engine.env))
             for name, value in given.items()
             if secrets_in({name: value})
         ]
-    found += [warn(f"the given command has {flag}") for flag in secret_flags(context.engine_argv)]
+    outcomes += [warn(f"the given command has {flag}") for flag in secret_flags(context.engine_argv)]
     listed = user_processes(read_processes(context.view))
     for process in listed:
-        found += [
+        outcomes += [
             warn(f"{process.program} (pid {process.pid}) has {flag}") for flag in secret_flags(process.argv)
         ]
-    if not listed and not found and not context.view.names("/proc"):
+    if not listed and not outcomes and not context.view.names("/proc"):
         return unknown("/proc cannot be read")
-    return worst(found, f"none in {counted(len(listed), 'process')}")
+    return worst(outcomes, f"none in {counted(len(listed), 'process')}")
 
 
 def secret_flags(argv: tuple[str, ...]) -> list[str]:
     """The names of options that carry a secret in this command line, with a value of their own or behind ``=``."""
-    found = []
+    flags = []
     for word, following in zip(argv, (*argv[1:], ""), strict=False):
         flag, equals, value = word.partition("=")
         value = value if equals else following
         if flag[:1] == "-" and means_secret(flag) and value and not value.startswith(("-", "/", "$")):
-            found.append(flag)
-    return list(dict.fromkeys(found))
+            flags.append(flag)
+    return list(dict.fromkeys(flags))
 
 
 def _loopback(address: str) -> bool:

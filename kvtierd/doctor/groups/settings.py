@@ -33,14 +33,14 @@ def valid(context: CheckContext) -> Outcome:
 )
 async def plan(context: CheckContext) -> Outcome:
     """``kvtierctl plan`` refuses nothing."""
-    made = await context.plan()
-    if made is None:
+    node_plan = await context.plan()
+    if node_plan is None:
         return absent("no valid settings")
-    if made.refusals:
+    if node_plan.refusals:
         return fail(
-            "; ".join(f"{r.message}" for r in made.refusals),
-            "; ".join(dict.fromkeys(r.hint for r in made.refusals if r.hint)),
+            "; ".join(f"{r.message}" for r in node_plan.refusals),
+            "; ".join(dict.fromkeys(r.hint for r in node_plan.refusals if r.hint)),
         )
-    if made.notes:
-        return note("; ".join(n.message for n in made.notes))
-    return ok(f"{len(made.units)} units, {made.hugepages.pages} hugepages")
+    if node_plan.notes:
+        return note("; ".join(n.message for n in node_plan.notes))
+    return ok(f"{len(node_plan.units)} units, {node_plan.hugepages.pages} hugepages")

@@ -91,53 +91,57 @@ def unit_file(context: CheckContext) -> Outcome:
 )
 def sandbox(context: CheckContext) -> Outcome:
     """No sandboxing option of kvtierd's services blocks access that they need."""
-    found = []
+    outcomes = []
     looked = 0
     for name in (SERVICE, HUGEPAGES_SERVICE):
         unit = read_unit(context.view, name)
         if unit.file is not None or unit.drop_ins:
             looked += 1
-            found += _sandbox_problems(unit)
+            outcomes += _sandbox_problems(unit)
     return (
-        worst(found, "no option blocks the daemon") if looked else absent("kvtierd.service is not installed")
+        worst(outcomes, "no option blocks the daemon")
+        if looked
+        else absent("kvtierd.service is not installed")
     )
 
 
 def _sandbox_problems(unit: Unit) -> list[Outcome]:
-    found = []
+    outcomes = []
     for key, harm in SWITCHES.items():
         if is_on(assignment := unit.last(key)):
-            found.append(fail(_describe(assignment, harm)))
+            outcomes.append(fail(_describe(assignment, harm)))
     for key, (bad, harm) in VALUES.items():
         assignment = unit.last(key)
         if assignment is not None and assignment.value.lower() in bad:
-            found.append(fail(_describe(assignment, harm)))
-    found += [
+            outcomes.append(fail(_describe(assignment, harm)))
+    outcomes += [
         warn(_describe(allowed, "lets a plugin or probe take the cards away from containers"))
         for allowed in unit.all("DeviceAllow")
         if allowed.value.startswith(("char-*", "char-devdrv", "/dev/davinci"))
     ]
     user = unit.last("User")
     if user is not None and user.value not in {"root", "0"}:
-        found.append(fail(_describe(user, "cannot reserve hugepages or start units: that needs root")))
-    found += [
+        outcomes.append(fail(_describe(user, "cannot reserve hugepages or start units: that needs root")))
+    outcomes += [
         fail(_describe(root, "hides the paths in the settings"))
         for key in ("RootDirectory", "RootImage")
         if (root := unit.last(key)) is not None
     ]
     for assignment in (*unit.all("ReadOnlyPaths"), *unit.all("InaccessiblePaths")):
         paths = {path.lstrip("-+") for path in assignment.value.split()}
-        named = sorted(paths & {*HUGEPAGE_PATHS, "/sys/kernel", "/sys/kernel/mm", "/proc"})
-        if named:  # the shipped unit has /sys and /proc/sys, with the writable ones below them
-            found.append(
-                fail(_describe(assignment, f"{', '.join(named)}: hugepages cannot be reserved (EROFS)"))
+        needed_paths = sorted(paths & {*HUGEPAGE_PATHS, "/sys/kernel", "/sys/kernel/mm", "/proc"})
+        if needed_paths:  # the shipped unit has /sys and /proc/sys, with the writable ones below them
+            outcomes.append(
+                fail(
+                    _describe(assignment, f"{', '.join(needed_paths)}: hugepages cannot be reserved (EROFS)")
+                )
             )
     writable = {p.lstrip("-+") for a in unit.all("ReadWritePaths") for p in a.value.split()}
     closed = {p.lstrip("-+") for a in unit.all("ReadOnlyPaths") for p in a.value.split()}
     for parent, path in (("/sys", HUGEPAGE_PATHS[0]), ("/proc/sys", HUGEPAGE_PATHS[1])):
         if parent in closed and path not in writable:
             last = unit.all("ReadOnlyPaths")[-1]
-            found.append(
+            outcomes.append(
                 fail(
                     f"{last.file}: {parent} is read-only and {path} is not in ReadWritePaths: no hugepages (EROFS)"
                 )
@@ -145,8 +149,8 @@ def _sandbox_problems(unit: Unit) -> list[Outcome]:
     denied = unit.all("IPAddressDeny")
     allowed = unit.all("IPAddressAllow")
     if denied and not allowed and "hugepages" not in (unit.file or ""):
-        found.append(warn(_describe(denied[-1], "cuts it off from engines and other nodes")))
-    return found
+        outcomes.append(warn(_describe(denied[-1], "cuts it off from engines and other nodes")))
+    return outcomes
 
 
 @GROUP.check(
@@ -158,26 +162,26 @@ def _sandbox_problems(unit: Unit) -> list[Outcome]:
 )
 def kill_mode(context: CheckContext) -> Outcome:
     """Stopping the daemon spares its units; stopping an engine kills its workers."""
-    own = read_unit(context.view, SERVICE)
+    daemon_unit = read_unit(context.view, SERVICE)
     engines = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
-    if own.file is None and not engines.assignments:
+    if daemon_unit.file is None and not engines.assignments:
         return absent("kvtierd.service is not installed")
-    found = []
-    mode = own.last("KillMode")
-    if own.file is not None and (mode is None or mode.value != "process"):
-        said = (
+    outcomes = []
+    mode = daemon_unit.last("KillMode")
+    if daemon_unit.file is not None and (mode is None or mode.value != "process"):
+        description = (
             _describe(mode, "stops units under shims together with the daemon")
             if mode
-            else f"{own.file} sets no KillMode=process"
+            else f"{daemon_unit.file} sets no KillMode=process"
         )
-        found.append(warn(said))
+        outcomes.append(warn(description))
     mode = engines.last("KillMode")
     if mode is not None and mode.value in {"process", "none"}:
-        found.append(fail(_describe(mode, "leaves an engine's workers alive, and they hold the card")))
+        outcomes.append(fail(_describe(mode, "leaves an engine's workers alive, and they hold the card")))
     kill = engines.last("SendSIGKILL")
     if kill is not None and not is_on(kill):
-        found.append(fail(_describe(kill, "leaves processes that ignore SIGTERM running")))
-    return worst(found, "process for the daemon, nothing changed for engines")
+        outcomes.append(fail(_describe(kill, "leaves processes that ignore SIGTERM running")))
+    return worst(outcomes, "process for the daemon, nothing changed for engines")
 
 
 @GROUP.check(
@@ -189,47 +193,47 @@ def kill_mode(context: CheckContext) -> Outcome:
 )
 def supervision(context: CheckContext) -> Outcome:
     """``Type=notify``, ``WatchdogSec`` and ``Restart`` are set; no engine is bound to the daemon."""
-    own = read_unit(context.view, SERVICE)
+    daemon_unit = read_unit(context.view, SERVICE)
     engines = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
-    if own.file is None and not engines.assignments:
+    if daemon_unit.file is None and not engines.assignments:
         return absent("kvtierd.service is not installed")
-    found = []
-    if own.file is not None:
-        kind = own.last("Type")
-        watchdog = own.last("WatchdogSec")
-        restart = own.last("Restart")
+    outcomes = []
+    if daemon_unit.file is not None:
+        kind = daemon_unit.last("Type")
+        watchdog = daemon_unit.last("WatchdogSec")
+        restart = daemon_unit.last("Restart")
         if kind is None or kind.value != "notify":
-            found.append(
+            outcomes.append(
                 warn(
                     _describe(kind, "does not report readiness; use Type=notify")
                     if kind
-                    else f"{own.file} has no Type=notify"
+                    else f"{daemon_unit.file} has no Type=notify"
                 )
             )
         if watchdog is None or re.fullmatch(r"0\w*|infinity", watchdog.value):
-            found.append(
+            outcomes.append(
                 warn(
                     _describe(watchdog, "disables the restart of a hung daemon")
                     if watchdog
-                    else f"{own.file} has no WatchdogSec"
+                    else f"{daemon_unit.file} has no WatchdogSec"
                 )
             )
         if restart is None or restart.value == "no":
-            found.append(
+            outcomes.append(
                 warn(
                     _describe(restart, "disables the restart of a crashed daemon")
                     if restart
-                    else f"{own.file} has no Restart="
+                    else f"{daemon_unit.file} has no Restart="
                 )
             )
-    for unit, other in ((engines, "kvtierd"), (own, "kvtier-")):
+    for unit, other in ((engines, "kvtierd"), (daemon_unit, "kvtier-")):
         for key in ("PartOf", "BindsTo", "Requires", "Requisite"):
-            found += [
+            outcomes += [
                 fail(_describe(a, "makes a daemon restart stop engines"))
                 for a in unit.all(key)
                 if other in a.value
             ]
-    return worst(found, "Type=notify, watchdog and restart are set; engines are independent")
+    return worst(outcomes, "Type=notify, watchdog and restart are set; engines are independent")
 
 
 @GROUP.check(
@@ -244,17 +248,19 @@ def engine_sandbox(context: CheckContext) -> Outcome:
     if not context.view.exists("/run/systemd/system"):
         return absent("process 1 is not systemd")
     unit = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
-    found = [fail(_describe(a, SWITCHES[key])) for key in UNIT_SWITCHES if is_on(a := unit.last(key)) and a]
+    outcomes = [
+        fail(_describe(a, SWITCHES[key])) for key in UNIT_SWITCHES if is_on(a := unit.last(key)) and a
+    ]
     if is_on(private := unit.last("PrivateTmp")) and private:
-        found.append(
+        outcomes.append(
             warn(_describe(private, "hides the sockets and lock in /tmp that MetaService and engines share"))
         )
-    found += [
+    outcomes += [
         warn(_describe(a, "gives a unit a mount namespace, which takes all cards away from containers"))
         for key in UNIT_NAMESPACES
         if (a := unit.last(key)) and a.value.lower() not in {"", "no", "false", "off", "0"}
     ]
-    return worst(found, f"{len(unit.drop_ins)} drop-in(s)" if unit.drop_ins else "no drop-ins")
+    return worst(outcomes, f"{len(unit.drop_ins)} drop-in(s)" if unit.drop_ins else "no drop-ins")
 
 
 @GROUP.check(
@@ -267,30 +273,32 @@ def engine_sandbox(context: CheckContext) -> Outcome:
 def memlock(context: CheckContext) -> Outcome:
     """The limit is infinite in unit files and running engines."""
     view = context.view
-    found = []
-    own = read_unit(view, SERVICE)
+    outcomes = []
+    daemon_unit = read_unit(view, SERVICE)
     engines = read_unit(view, ENGINE_UNITS, ENGINE_DROP_INS)
-    for unit in (own, engines):
+    for unit in (daemon_unit, engines):
         limit = unit.last("LimitMEMLOCK")
         if limit is not None and limit.value != "infinity":
-            found.append(warn(_describe(limit, "is too low for the pool")))
-    if own.file is not None and own.last("LimitMEMLOCK") is None:
-        found.append(note(f"{own.file} sets no LimitMEMLOCK=infinity"))
-    seen = 0
+            outcomes.append(warn(_describe(limit, "is too low for the pool")))
+    if daemon_unit.file is not None and daemon_unit.last("LimitMEMLOCK") is None:
+        outcomes.append(note(f"{daemon_unit.file} sets no LimitMEMLOCK=infinity"))
+    process_count = 0
     limited = dict[str, list[str]]()
     for process in user_processes(read_processes(view)):
         if CONF_VARIABLES.keys() & (process.env or {}).keys():
-            seen += 1
+            process_count += 1
             limit_bytes = _memlock_of(view, process.pid)
             if limit_bytes is not None and limit_bytes != "unlimited":
                 limited.setdefault(limit_bytes, []).append(f"{process.program} {process.pid}")
     # The emulated driver locks nothing.
     emulated = context.settings is not None and context.settings.node.series == "emulated"
     make = note if emulated else warn
-    found += [make(f"{', '.join(who)} may lock {size} bytes") for size, who in limited.items()]
-    if own.file is None and not seen and not found:
+    outcomes += [make(f"{', '.join(who)} may lock {size} bytes") for size, who in limited.items()]
+    if daemon_unit.file is None and not process_count and not outcomes:
         return absent("kvtierd.service is not installed and no engine runs")
-    return worst(found, "infinity" + (f", {counted(seen, 'running engine')}" if seen else ""))
+    return worst(
+        outcomes, "infinity" + (f", {counted(process_count, 'running engine')}" if process_count else "")
+    )
 
 
 def _memlock_of(view: HostView, pid: int) -> str | None:

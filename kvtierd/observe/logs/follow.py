@@ -206,10 +206,10 @@ class LogFollower:
 
     def _is_current(self, opened: _OpenLog) -> bool:
         try:
-            found = self._path.stat()
+            file_stat = self._path.stat()
         except FileNotFoundError:  # between the rename and the first byte of the next
             return True
-        return (found.st_dev, found.st_ino) == (opened.device, opened.inode)
+        return (file_stat.st_dev, file_stat.st_ino) == (opened.device, opened.inode)
 
     def _newer_than(self, opened: _OpenLog) -> list[_OpenLog]:
         """The files newer than this one, oldest last; only the current file if this one was deleted."""
@@ -265,10 +265,10 @@ class _OpenLog:
     """An open file with its read offset and fingerprint (``mark``)."""
 
     def __init__(self, descriptor: int) -> None:
-        found = os.fstat(descriptor)
+        file_stat = os.fstat(descriptor)
         self.descriptor = descriptor
-        self.device = found.st_dev
-        self.inode = found.st_ino
+        self.device = file_stat.st_dev
+        self.inode = file_stat.st_ino
         self.offset = 0
         self.mark = (0, 0)
         self._take_mark()
@@ -299,12 +299,12 @@ def _rotated(path: Path) -> list[Path]:
     form = re.compile(
         rf"{re.escape(path.stem)}\.(\d{{1,4}}){re.escape(path.suffix)}|{re.escape(path.name)}\.(\d{{1,4}})"
     )
-    found: dict[int, Path] = {}
+    by_number: dict[int, Path] = {}
     with contextlib.suppress(OSError), os.scandir(path.parent) as entries:
         for entry in entries:
             if match := form.fullmatch(entry.name):
-                found[int(match[1] or match[2])] = path.with_name(entry.name)
-    return [found[number] for number in sorted(found)[:MAX_ROTATED]]
+                by_number[int(match[1] or match[2])] = path.with_name(entry.name)
+    return [by_number[number] for number in sorted(by_number)[:MAX_ROTATED]]
 
 
 class PositionStore:

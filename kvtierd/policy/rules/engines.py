@@ -95,17 +95,17 @@ def _remedy(engine: EngineSnapshot, how: str, advice: str) -> Action:
 
 def _failing(snapshot: Snapshot, policy: PolicySettings) -> tuple[list[EngineSnapshot], int]:
     """Engines whose loads keep failing, and the number of pool users with usable metrics."""
-    seen = [
+    observed = [
         e
         for e in snapshot.engines
         if e.uses_pool and not e.l3_detached and not engine_problem(e, snapshot, policy)
     ]
     bad = [
         e
-        for e in seen
+        for e in observed
         if (known(e.failed_loads_windows.get(policy.window_seconds)) or 0) >= policy.failed_loads_most
     ]
-    return bad, len(seen)
+    return bad, len(observed)
 
 
 def _spares_restart(engine: EngineSnapshot, policy: PolicySettings, failed: float) -> bool:
@@ -122,8 +122,8 @@ def _spares_restart(engine: EngineSnapshot, policy: PolicySettings, failed: floa
 def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
     """Reports the first failed load from L3, and acts when failures continue."""
     rule = "failed-loads"
-    bad, seen = _failing(snapshot, policy)
-    purge_instead = policy.failed_loads_everywhere == "purge" and len(bad) == seen > 1
+    bad, observed = _failing(snapshot, policy)
+    purge_instead = policy.failed_loads_everywhere == "purge" and len(bad) == observed > 1
     for engine in snapshot.engines:
         first = f"{engine.unit} first"
         why = engine_problem(engine, snapshot, policy)
@@ -177,16 +177,14 @@ def failed_loads_everywhere(
 ) -> Iterator[Finding]:
     """All engines' loads fail: the pool is at fault."""
     rule = "failed-loads-everywhere"
-    bad, seen = _failing(snapshot, policy)
-    if not seen:
+    bad, observed = _failing(snapshot, policy)
+    if not observed:
         yield Finding(rule, POOL, "unknown", "no engine that uses L3 can be seen")
         return
-    text = (
-        f"{len(bad)} of {seen} engines have {policy.failed_loads_most} failed KV loads or more in the window"
-    )
-    if seen < 2 or not bad:
+    text = f"{len(bad)} of {observed} engines have {policy.failed_loads_most} failed KV loads or more in the window"
+    if observed < 2 or not bad:
         yield Finding(rule, POOL, "clear", text)
-    elif len(bad) < seen:
+    elif len(bad) < observed:
         yield Finding(rule, POOL, "between", text)
     elif policy.failed_loads_everywhere == "purge" and snapshot.is_master:
         if isinstance(pool := pool_of(snapshot, policy), str):
@@ -205,7 +203,7 @@ def failed_loads_everywhere(
                 text,
                 severity="error",
                 urgent=True,
-                numbers={"engines": seen},
+                numbers={"engines": observed},
                 expected="loads succeed again, from an empty pool",
                 verified_by="no failed loads in the next window",
             ),
@@ -219,7 +217,7 @@ def failed_loads_everywhere(
             POOL,
             "holds",
             text,
-            Proposal(rule, POOL, advice, text, severity="error", numbers={"engines": seen}),
+            Proposal(rule, POOL, advice, text, severity="error", numbers={"engines": observed}),
         )
 
 

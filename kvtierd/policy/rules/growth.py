@@ -30,14 +30,14 @@ class GrowthForecast:
 
 def forecast_addition(snapshot: Snapshot, capacity_bytes: int, added_bytes: int) -> GrowthForecast | None:
     """Predicts what so much more memory would gain; ``None`` if there is no hit-rate curve for this pool."""
-    found = _curve_and_rate(snapshot, capacity_bytes)
-    return None if found is None else _forecast(*found, capacity_bytes + added_bytes)
+    curve_and_rate = _curve_and_rate(snapshot, capacity_bytes)
+    return None if curve_and_rate is None else _forecast(*curve_and_rate, capacity_bytes + added_bytes)
 
 
 def curve_of(snapshot: Snapshot, capacity_bytes: int) -> PoolCurve | None:
     """The hit-rate curve, if there is one for a pool of this size."""
-    found = _curve_and_rate(snapshot, capacity_bytes)
-    return None if found is None else found[0]
+    curve_and_rate = _curve_and_rate(snapshot, capacity_bytes)
+    return None if curve_and_rate is None else curve_and_rate[0]
 
 
 def _curve_and_rate(snapshot: Snapshot, capacity_bytes: int) -> tuple[PoolCurve, float] | None:
@@ -71,8 +71,8 @@ def forecast_growth(
     sizes = list(_reachable_sizes(snapshot, policy, history, capacity_bytes))
     sizes = sizes or [capacity_bytes + step_bytes(capacity_bytes, policy)]
     for steps, size_bytes in enumerate(sizes, 1):  # a cliff may lie several steps away
-        if (found := _forecast(curve, now, size_bytes, steps)).gain >= steps * policy.grow_gain:
-            return found
+        if (forecast := _forecast(curve, now, size_bytes, steps)).gain >= steps * policy.grow_gain:
+            return forecast
     if sizes[0] > curve.settled_factor * capacity_bytes:
         return GrowthForecast(0, 0.0, "a larger pool would not have gained enough so far", settled=False)
     first = _forecast(curve, now, sizes[0])

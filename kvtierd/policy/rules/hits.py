@@ -33,23 +33,23 @@ def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
     rule = "zero-hits"
     for engine in snapshot.engines:
         why = engine_problem(engine, snapshot, policy)
-        asked, hit = tokens(tier_of(engine, HOUR_SECONDS, "L3"))
+        queried_tokens, hit = tokens(tier_of(engine, HOUR_SECONDS, "L3"))
         if not engine.uses_pool or engine.l3_detached:
             yield Finding(rule, engine.unit, "clear", "it does not use L3 now")
             continue
-        if why or asked is None or hit is None:
+        if why or queried_tokens is None or hit is None:
             yield Finding(
                 rule, engine.unit, "unknown", why or "it has not been watched for an hour, or has no counters"
             )
             continue
-        text = f"L3 was asked for {asked:.0f} tokens within an hour and had {hit:.0f} of them"
-        if hit > 0 or asked < policy.zero_hits_tokens / 2:
+        text = f"L3 was asked for {queried_tokens:.0f} tokens within an hour and had {hit:.0f} of them"
+        if hit > 0 or queried_tokens < policy.zero_hits_tokens / 2:
             yield Finding(rule, engine.unit, "clear", text)
             continue
         repeats = _repeats(engine)
-        if asked < policy.zero_hits_tokens or repeats is None or repeats < policy.repeat_hit_rate:
-            seen = "are not known to repeat" if repeats is None else f"repeat at {repeats:.0%}"
-            yield Finding(rule, engine.unit, "between", f"{text}; prefixes {seen}")
+        if queried_tokens < policy.zero_hits_tokens or repeats is None or repeats < policy.repeat_hit_rate:
+            repetition = "are not known to repeat" if repeats is None else f"repeat at {repeats:.0%}"
+            yield Finding(rule, engine.unit, "between", f"{text}; prefixes {repetition}")
             continue
         cause = zero_hits_cause(engine, snapshot, policy)
         text = f"{text}, though its own tiers hit {repeats:.0%}"
@@ -64,7 +64,7 @@ def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
                 Advise(f"{engine.unit} never hits in L3: {cause}"),
                 text,
                 group=unit_group(engine),
-                numbers={"query_tokens": int(asked), "repeat_hit_rate": repeats},
+                numbers={"query_tokens": int(queried_tokens), "repeat_hit_rate": repeats},
                 expected="hits in L3 within minutes",
             ),
         )
@@ -73,34 +73,41 @@ def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
 def _repeats(engine: EngineSnapshot) -> float | None:
     rates = []
     for tier in ("L1", "L2"):
-        asked, hit = tokens(tier_of(engine, HOUR_SECONDS, tier))
-        if asked and hit is not None:
-            rates.append(min(hit / asked, 1.0))
+        queried_tokens, hit = tokens(tier_of(engine, HOUR_SECONDS, tier))
+        if queried_tokens and hit is not None:
+            rates.append(min(hit / queried_tokens, 1.0))
     return max(rates, default=None)
 
 
 def zero_hits_cause(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySettings) -> str:
     """The most certain of the detectable causes, as text."""
-    own = _KeyParameters(engine.unit, engine.group, engine.hash_seed, engine.model, engine.block_tokens)
+    parameters = _KeyParameters(
+        engine.unit, engine.group, engine.hash_seed, engine.model, engine.block_tokens
+    )
     others = list(_others(engine, snapshot))
-    if own.hash_seed in {"", "random"}:
+    if parameters.hash_seed in {"", "random"}:
         return (
             "PYTHONHASHSEED is not set to a number in its process, so each process makes other keys; set the same number"
             " on every node"
         )
-    same_model = [o for o in others if own.model and o.model == own.model]
-    for other in same_model or [o for o in others if o.group and o.group == own.group]:
-        if own.hash_seed is not None and other.hash_seed not in {None, own.hash_seed}:
+    same_model = [o for o in others if parameters.model and o.model == parameters.model]
+    for other in same_model or [o for o in others if o.group and o.group == parameters.group]:
+        if parameters.hash_seed is not None and other.hash_seed not in {None, parameters.hash_seed}:
             return (
-                f"PYTHONHASHSEED is {own.hash_seed} here and {other.hash_seed or 'not set'} on {other.where}; it must be the"
+                f"PYTHONHASHSEED is {parameters.hash_seed} here and {other.hash_seed or 'not set'} on {other.where}; it must be the"
                 " same number everywhere"
             )
     for other in others:
-        if other.group and other.group == own.group and own.model and other.model not in {"", own.model}:
-            return f"its keys are of model {own.model}, those of {other.where} of {other.model}: one model, one name"
+        if (
+            other.group
+            and other.group == parameters.group
+            and parameters.model
+            and other.model not in {"", parameters.model}
+        ):
+            return f"its keys are of model {parameters.model}, those of {other.where} of {other.model}: one model, one name"
     for other in same_model:
-        if own.block_tokens and other.block_tokens not in {None, own.block_tokens}:
-            return f"its blocks have {own.block_tokens} tokens, those of {other.where} {other.block_tokens}"
+        if parameters.block_tokens and other.block_tokens not in {None, parameters.block_tokens}:
+            return f"its blocks have {parameters.block_tokens} tokens, those of {other.where} {other.block_tokens}"
     return _cause_in_pool(snapshot, policy)
 
 
@@ -142,23 +149,23 @@ def l2_costs(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
             yield Finding(rule, engine.unit, "clear", "it has no L2, or its size is not known")
             continue
         why = engine_problem(engine, snapshot, policy)
-        asked, hit = tokens(tier_of(engine, HOUR_SECONDS, "L2"))
+        queried_tokens, hit = tokens(tier_of(engine, HOUR_SECONDS, "L2"))
         _, pool_hit = tokens(snapshot.tiers.get(HOUR_SECONDS, {}).get("L3"))
         capacity = None if isinstance(pool, str) else known(pool.capacity_bytes)
-        if why or asked is None or hit is None or pool_hit is None or not capacity:
+        if why or queried_tokens is None or hit is None or pool_hit is None or not capacity:
             yield Finding(
                 rule, engine.unit, "unknown", why or "an hour of hits in L2 and L3, or the pool, is not known"
             )
             continue
-        if asked < policy.zero_hits_tokens:
+        if queried_tokens < policy.zero_hits_tokens:
             yield Finding(
                 rule,
                 engine.unit,
                 "clear",
-                f"{asked:.0f} tokens looked up in L2 within an hour are too few to judge",
+                f"{queried_tokens:.0f} tokens looked up in L2 within an hour are too few to judge",
             )
             continue
-        rate = min(hit / asked, 1.0)
+        rate = min(hit / queried_tokens, 1.0)
         l2_per_gib = hit * GIB / engine.l2_capacity_bytes
         pool_per_gib = pool_hit * GIB / capacity
         text = (

@@ -67,16 +67,16 @@ def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: ActionHi
         return
     pool, window = watched
     capacity = known(pool.capacity_bytes)
-    asked = known(window.allocations)
+    allocations = known(window.allocations)
     failed = known(window.failed_allocations)
-    if capacity is None or asked is None or failed is None:
+    if capacity is None or allocations is None or failed is None:
         yield Finding(rule, POOL, "unknown", "capacity or allocations are not known")
         return
-    if asked < MIN_ALLOCATIONS:
-        yield Finding(rule, POOL, "clear", f"{asked:.0f} allocations in the window")
+    if allocations < MIN_ALLOCATIONS:
+        yield Finding(rule, POOL, "clear", f"{allocations:.0f} allocations in the window")
         return
-    failing = share(failed, asked) or 0.0
-    text = f"{failing:.0%} of {asked:.0f} allocations failed"
+    failing = share(failed, allocations) or 0.0
+    text = f"{failing:.0%} of {allocations:.0f} allocations failed"
     numbers: dict[str, float | int | str] = {"failed_share": failing, "capacity_bytes": int(capacity)}
     if failing < policy.alloc_failing / 2:
         yield Finding(rule, POOL, "clear", text)

@@ -33,24 +33,24 @@ class HolderUsage:
 def holders_of(host: HostSnapshot, pool: PoolSnapshot) -> list[HolderUsage]:
     """A host's added holders: the least used first, those without a known segment last."""
     segments = {(s.node, s.unit): s for s in pool.segments if s.unit}
-    found = []
+    holders = []
     for unit in host.holders:
         segment = segments.get((host.node, unit))
-        found.append(
+        holders.append(
             HolderUsage(host.node, unit, segment.total_bytes, segment.used_bytes)
             if segment
             else HolderUsage(host.node, unit)
         )
-    return sorted(found, key=lambda h: (h.bytes == 0, h.used_bytes, h.unit))
+    return sorted(holders, key=lambda h: (h.bytes == 0, h.used_bytes, h.unit))
 
 
 def holder_to_relieve(host: HostSnapshot, pool: PoolSnapshot, missing_bytes: float) -> HolderUsage | None:
     """The smallest added holder that frees ``missing_bytes``, else the largest."""
-    found = holders_of(host, pool)
-    enough = [h for h in found if h.bytes >= missing_bytes]
+    holders = holders_of(host, pool)
+    enough = [h for h in holders if h.bytes >= missing_bytes]
     if enough:
         return min(enough, key=lambda h: h.bytes)
-    return max(found, key=lambda h: h.bytes, default=None)
+    return max(holders, key=lambda h: h.bytes, default=None)
 
 
 def step_bytes(capacity_bytes: int, policy: PolicySettings) -> int:

@@ -103,7 +103,7 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
         yield grow(snapshot, policy, history, text, numbers)
 
 
-def _why_not_grow(snapshot: Snapshot, history: ActionHistory) -> Advise | None:
+def _advice_against_growth(snapshot: Snapshot, history: ActionHistory) -> Advise | None:
     verdicts = {engine.benefit.verdict for engine in snapshot.engines if engine.benefit is not None}
     if "harms" in verdicts and "pays" not in verdicts:
         return Advise("the pool is not grown: it slows this node's engines down; see kvtierctl status")
@@ -136,7 +136,7 @@ def _grow_engines(
         del numbers["hit_rate"]  # no trial: a step towards a cliff gains nothing by itself
     return _finding(
         "pool-small",
-        _why_not_grow(snapshot, history) or growth.action,
+        _advice_against_growth(snapshot, history) or growth.action,
         text,
         numbers=numbers,
         expected="a higher hit rate, fewer turnovers",
@@ -157,7 +157,7 @@ def _add_holder(
         numbers["predicted_gain"] = forecast.gain
         if forecast.steps > 1:
             del numbers["hit_rate"]  # no trial: a step towards a cliff gains nothing by itself
-    if advice := _why_not_grow(snapshot, history):
+    if advice := _advice_against_growth(snapshot, history):
         action = advice
     elif forecast is not None and not forecast.steps:
         action = Advise(
@@ -168,7 +168,7 @@ def _add_holder(
         if isinstance(place, AddHolder):
             action = place
         elif any(h.room_bytes is not None for h in hosts_of(snapshot, policy)):
-            action = Advise(_why_not_grown(hosts_of(snapshot, policy), step, place))
+            action = Advise(_no_room_advice(hosts_of(snapshot, policy), step, place))
         else:
             return Finding("pool-small", POOL, "unknown", f"{text}; but {place}")
     return _finding(
@@ -181,7 +181,7 @@ def _add_holder(
     )
 
 
-def _why_not_grown(hosts: Iterable[HostSnapshot], step_bytes: int, obstacle: str) -> str:
+def _no_room_advice(hosts: Iterable[HostSnapshot], step_bytes: int, obstacle: str) -> str:
     """Tells a lack of memory from a pool that cannot take another holder."""
     spare_bytes = max(((host.available_bytes or 0) - 2 * host.headroom_bytes for host in hosts), default=0)
     if spare_bytes < step_bytes:

@@ -59,15 +59,15 @@ def _need_percent(pool: PoolSnapshot, policy: PolicySettings) -> float | None:
 def _lower(
     pool: PoolSnapshot, window: PoolWindow, policy: PolicySettings, high: int, low: int, need: float
 ) -> Finding:
-    asked = known(window.allocations)
+    allocations = known(window.allocations)
     failing = share(window.failed_allocations, window.allocations or window.failed_allocations)
     use = share(pool.used_bytes, pool.capacity_bytes)
-    if asked is None or use is None or (failing is None and asked > 0):
+    if allocations is None or use is None or (failing is None and allocations > 0):
         return Finding(RULE, POOL, "unknown", "allocations or use are not known", key="lower")
-    if failing is None or asked < MIN_ALLOCATIONS:
-        return Finding(RULE, POOL, "clear", f"{asked:.0f} allocations in the window", key="lower")
+    if failing is None or allocations < MIN_ALLOCATIONS:
+        return Finding(RULE, POOL, "clear", f"{allocations:.0f} allocations in the window", key="lower")
     text = (
-        f"{failing:.1%} of {asked:.0f} allocations failed at {use:.0%} use; eviction begins at {high} %, values of"
+        f"{failing:.1%} of {allocations:.0f} allocations failed at {use:.0%} use; eviction begins at {high} %, values of"
         f" {format_size(int(pool.mean_value_bytes or 0))} need {need:.1f} % above it"
     )
     if failing == 0 or 100 * use < low - need:

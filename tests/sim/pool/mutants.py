@@ -48,11 +48,11 @@ def what_is_over_still_counts(stack):
     """A condition that has cleared keeps its time."""
     real = Decider._evaluate
 
-    def evaluate(self, rule, found, snapshot, context):
+    def evaluate(self, rule, finding, snapshot, context):
         before = dict(self._since)
-        explanation = real(self, rule, found, snapshot, context)
-        if found.state == "clear" and found.name in before:
-            self._since[found.name] = before[found.name]
+        explanation = real(self, rule, finding, snapshot, context)
+        if finding.state == "clear" and finding.name in before:
+            self._since[finding.name] = before[finding.name]
         return explanation
 
     stack.enter_context(mock.patch.object(Decider, "_evaluate", evaluate))
@@ -97,9 +97,9 @@ def one_step_ahead_only(stack):
 
 @mutant("unequal ranks")
 def the_smallest_rank_decides(stack):
-    def need_percent(seen, policy):
-        smallest = min(segment.total_bytes for segment in seen.segments)
-        return 100 * policy.value_headroom * (seen.mean_value_bytes or 0) / smallest
+    def need_percent(pool_snapshot, policy):
+        smallest = min(segment.total_bytes for segment in pool_snapshot.segments)
+        return 100 * policy.value_headroom * (pool_snapshot.mean_value_bytes or 0) / smallest
 
     stack.enter_context(mock.patch.object(thresholds, "_need_percent", need_percent))
 
@@ -142,9 +142,9 @@ def run_mutant(name, seed=1):
 def main() -> int:
     unnoticed = 0
     for name, (scenario, _) in MUTANTS.items():
-        found = run_mutant(name)
-        unnoticed += not found
-        print(f"{name:<32} {scenario:<20} {'; '.join(found) or 'NOT NOTICED'}", flush=True)
+        violations = run_mutant(name)
+        unnoticed += not violations
+        print(f"{name:<32} {scenario:<20} {'; '.join(violations) or 'NOT NOTICED'}", flush=True)
     return 1 if unnoticed else 0
 
 
