@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import sys
 import time
@@ -11,6 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.tasks import suppressed
 from kvtierd.checks import COMMAND_SECONDS, CheckContext, Daemon
 from kvtierd.command_lines.shell import command_words, lost_backslashes
 from kvtierd.doctor.recorded import DirectoryRunner
@@ -48,49 +48,51 @@ def build_context(
 
     Args:
         plugins: The engine drivers, for the plan.
-        root: Where the host's ``/`` is; another one than ``/`` has its commands recorded in ``ROOT/.commands``.
+        root: Where the host's ``/`` is; a recorded host has the output of its commands in ``ROOT/.commands``.
         settings_file: A file on this machine; ``None``: check without settings.
         confs, engine_argv, daemon: As in ``CheckContext``.
         now_unix: The time; default: now.
         machine: The architecture; default: as the root says.
     """
-    here = root == Path("/")
-    view = HostView() if here else HostView(root, DirectoryRunner(root), machine=machine)
+    is_this_host = root == Path("/")
+    view = HostView() if is_this_host else HostView(root, DirectoryRunner(root), machine=machine)
     settings = None
     problems: tuple[str, ...] = ()
     if settings_file is not None:
-        settings, found = check_settings(settings_file.absolute())
-        problems = tuple(str(problem) for problem in found)
-        settings = None if found else settings
+        settings, settings_problems = check_settings(settings_file.absolute())
+        problems = tuple(str(problem) for problem in settings_problems)
+        if problems:
+            settings = None
 
-    async def inventory() -> Inventory:
+    async def load_inventory() -> Inventory:
         if settings is None:
             return await take_inventory(
                 view,
-                python=[sys.executable] if here else [],
+                python=[sys.executable] if is_this_host else [],
                 npu_smi_timeout_seconds=COMMAND_SECONDS,
                 python_timeout_seconds=COMMAND_SECONDS,
             )
         return await inventory_of_this_host(settings, plugins, view=view, command_seconds=COMMAND_SECONDS)
 
-    async def plan(found: Inventory) -> NodePlan:
+    async def load_plan(inventory: Inventory) -> NodePlan:
         assert settings is not None
-        pids = frozenset[int]()
-        pages = 0
-        if here:
-            with contextlib.suppress(
-                KvtierError
-            ):  # only root can read the ledger; without it our own pages count as foreign
-                pids, pages = await owned_pids_and_pages(settings, found)
-            found = await without_ended_listeners(found)
-        made = await asyncio.to_thread(
-            lambda: plan_for(settings, found, plugins, owned_pids=pids, owned_pages=pages)
+        owned_pids = frozenset[int]()
+        owned_pages = 0
+        if is_this_host:
+            # Only root can read the ledger. Without it, kvtierd's hugepages count as another program's.
+            with suppressed("reading which processes and hugepages are kvtierd's", KvtierError):
+                owned_pids, owned_pages = await owned_pids_and_pages(settings, inventory)
+            inventory = await without_ended_listeners(inventory)
+        plan = await asyncio.to_thread(
+            plan_for, settings, inventory, plugins, owned_pids=owned_pids, owned_pages=owned_pages
         )
-        return beside_last_plan(made, settings, found) if here else made
+        if is_this_host:
+            return beside_last_plan(plan, settings, inventory)
+        return plan
 
     return CheckContext(
         view,
-        inventory=inventory,
+        inventory=load_inventory,
         settings=settings,
         settings_file=settings_file,
         settings_problems=problems,
@@ -98,6 +100,6 @@ def build_context(
         engine_argv=command_words(engine_argv),
         engine_faults=lost_backslashes(engine_argv),
         daemon=daemon,
-        plan=None if settings is None else plan,
+        plan=None if settings is None else load_plan,
         now_unix=time.time() if now_unix is None else now_unix,
     )

@@ -21,16 +21,19 @@ from kvtierd.mmc_conf.values import LOG_PATH
 from kvtierd.plan.series import detect_series
 
 ASSUMED_VERSION = "1.3.0"
-_SHOWN = 50
-_SHOWN_OF_FILE = 12
-_JSON_NAMES = {"metrics_url": METRICS_URL, "log_path": LOG_PATH}
+_MAX_MERGED_MESSAGES = 50
+_MAX_PROBLEMS_PER_FILE = 12
+_CONF_KEY_BY_JSON_NAME = {"metrics_url": METRICS_URL, "log_path": LOG_PATH}
 
 
 class ConfFile(NamedTuple):
-    """A file to check. ``place`` is the path shown to the operator, ``path`` the local one.
+    """A file to check.
 
-    ``kind`` is ``None`` when neither content nor name tells what it is. ``link`` is the path on the host where it may be a
-    symbolic link that ``path`` has followed already.
+    Attributes:
+        place: The path that the operator is shown.
+        path: Where this process reads it, which differs for a container or a recorded host.
+        kind: ``None`` when neither content nor name tells what it is.
+        link: Its path on a recorded host. There ``path`` has symbolic links resolved, so this one is checked for them.
     """
 
     place: str
@@ -47,19 +50,23 @@ def named_confs(context: CheckContext) -> list[ConfFile]:
     ]
 
 
-def confs_of(view: HostView, found: Iterable[Process]) -> list[tuple[Process, str, ConfFile]]:
+def confs_of(view: HostView, processes: Iterable[Process]) -> list[tuple[Process, str, ConfFile]]:
     """Process, variable and file for each MemCache file that a running process's environment names."""
     confs = []
-    for process in found:
+    for process in processes:
         for variable, kind in CONF_VARIABLES.items():
             path = (process.env or {}).get(variable, "")
             if path.startswith("/"):
-                # In a container the path is one of its own root.
-                own = f"/proc/{process.pid}/root{path}"
-                place = own if view.exists(own) else path
-                link = None if view.live else place
-                confs.append((process, variable, ConfFile(path, local_path(view, place), kind, link)))
+                confs.append((process, variable, _conf_of_process(view, process.pid, path, kind)))
     return confs
+
+
+def _conf_of_process(view: HostView, pid: int, path: str, kind: str) -> ConfFile:
+    # A process in a container names a path below its own root.
+    below_process_root = f"/proc/{pid}/root{path}"
+    host_path = below_process_root if view.exists(below_process_root) else path
+    link = None if view.live else host_path
+    return ConfFile(path, local_path(view, host_path), kind, link)
 
 
 def local_path_unresolved(view: HostView, path: str) -> Path:
@@ -69,12 +76,12 @@ def local_path_unresolved(view: HostView, path: str) -> Path:
 
 
 def lookup(view: HostView) -> PathLookup:
-    """Looks up paths of the host, the path itself not followed."""
+    """Returns a function that tells whether a path of the host exists, and its target if it is a symbolic link."""
 
     def look(path: str) -> PathInfo:
         try:
-            at = local_path_unresolved(view, path)
-            target = shown(view, str(view.path(path))) if at.is_symlink() else None
+            unresolved = local_path_unresolved(view, path)
+            target = shown(view, str(view.path(path))) if unresolved.is_symlink() else None
             return PathInfo(exists=view.exists(path), symlink_target=target)
         except (CannotTellError, OSError, ValueError, RuntimeError):
             return PathInfo(exists=False)
@@ -95,10 +102,11 @@ async def memcache_target(context: CheckContext) -> tuple[str, bool]:
     version = settings.meta.version if settings is not None else None
     series = settings.node.series if settings is not None else "auto"
     if inventory is not None:
-        version = version or next(
-            (i.memcache_version for i in inventory.memcache if i.memcache_version), None
-        )
-        series = (detect_series(inventory.npus).series or "auto") if series == "auto" else series
+        installed = [install.memcache_version for install in inventory.memcache if install.memcache_version]
+        if not version and installed:
+            version = installed[0]
+        if series == "auto":
+            series = detect_series(inventory.npus).series or "auto"
     return version or ASSUMED_VERSION, series == "A3"
 
 
@@ -116,37 +124,42 @@ def check_file(view: HostView, conf: ConfFile, version: str, *, a3: bool) -> lis
     look = lookup(view)
     try:
         problems = check_conf_file(conf.path, conf.kind, version, look=look, a3=a3, opener=opener)
-        problems = (*(check_conf_path(conf.link, look) if conf.link else ()), *problems)
+        if conf.link:
+            problems = (*check_conf_path(conf.link, look), *problems)
     except KvtierError as error:
         return [unknown(f"{conf.place}: {shown(view, error.message)}", error.hint)]
     outcomes = [_outcome(view, conf, problem) for problem in problems]
-    outcomes.sort(key=lambda outcome: outcome.severity != "fail")
-    rest = len(outcomes) - _SHOWN_OF_FILE
-    return outcomes if rest <= 0 else [*outcomes[:_SHOWN_OF_FILE], fail(f"{conf.place}: {rest} more")]
+    outcomes.sort(key=lambda outcome: outcome.severity != "fail")  # failures first
+    omitted_count = len(outcomes) - _MAX_PROBLEMS_PER_FILE
+    if omitted_count <= 0:
+        return outcomes
+    return [*outcomes[:_MAX_PROBLEMS_PER_FILE], fail(f"{conf.place}: {omitted_count} more")]
 
 
 def _outcome(view: HostView, conf: ConfFile, problem: ConfProblem) -> Outcome:
-    at = f"{conf.place}:{problem.line}" if problem.line else conf.place
+    location = f"{conf.place}:{problem.line}" if problem.line else conf.place
     key = f"{problem.key}: " if problem.key and problem.key not in problem.message else ""
-    text = f"{at}: {key}{shown(view, problem.message)}"
+    text = f"{location}: {key}{shown(view, problem.message)}"
     return fail(text, problem.hint) if problem.severity == "error" else warn(text, problem.hint)
 
 
 def merge_outcomes(outcomes: list[Outcome], good: str) -> Outcome:
     """Merges outcomes: the worst severity, a limited number of its messages, and a count of the others."""
     for severity, make in (("fail", fail), ("warn", warn), ("unknown", unknown), ("note", note)):
-        chosen = [o.found for o in outcomes if o.severity == severity]
-        if not chosen:
+        worst = [outcome for outcome in outcomes if outcome.severity == severity]
+        if not worst:
             continue
-        rest = len(outcomes) - min(len(chosen), _SHOWN)
-        text = "; ".join(chosen[:_SHOWN]) + (f"; and {rest} more" if rest else "")
-        first = next(o for o in outcomes if o.severity == severity)
-        return make(text, first.fix if len(chosen) == 1 else "")
+        messages = [outcome.found for outcome in worst[:_MAX_MERGED_MESSAGES]]
+        omitted_count = len(outcomes) - len(messages)
+        if omitted_count:
+            messages.append(f"and {omitted_count} more")
+        fix = worst[0].fix if len(worst) == 1 else ""
+        return make("; ".join(messages), fix)
     return Outcome("ok", good)
 
 
 def values(conf: ConfFile) -> dict[str, str]:
-    """Key -> value of a readable file, the names of SGLang's JSON as in a conf file; empty when it is not readable."""
+    """The file's values by key; empty if it is unreadable. Names in SGLang's JSON that kvtierd checks become conf keys."""
     try:
         with open(conf.path, "rb", opener=opener) as stream:
             data = stream.read(MAX_FILE_BYTES)
@@ -154,14 +167,14 @@ def values(conf: ConfFile) -> dict[str, str]:
         return {}
     if conf.kind in {"sglang-meta", "sglang-storage"}:
         try:
-            read = json.loads(data)
+            document = json.loads(data)
         except ValueError:
             return {}
-        items: dict[str, object] = read if isinstance(read, dict) else {}
-        return {_JSON_NAMES.get(name, name): str(value) for name, value in items.items()}
+        items: dict[str, object] = document if isinstance(document, dict) else {}
+        return {_CONF_KEY_BY_JSON_NAME.get(name, name): str(value) for name, value in items.items()}
     return {entry.key: entry.value.partition("#")[0].strip() for entry in parse_conf(data).entries}
 
 
 def is_link(view: HostView, path: str) -> bool:
-    """Whether the path itself is a symbolic link: links above it MemCache follows (tried with 1.3.0)."""
+    """Whether the path itself is a symbolic link. MemCache does follow links in its parents (tried with 1.3.0)."""
     return present(view, path) and local_path_unresolved(view, path.rstrip("/")).is_symlink()

@@ -121,7 +121,8 @@ class Observer:
         self._log = _MetaLogReader(state_dir / POSITIONS_FILE if state_dir is not None else None)
         self.npus = NpuWatch(self._view)
         self._host: HostSnapshot | None = None
-        self._state: tuple[PoolState | None, float | None] = (None, None)
+        self._pool_state: PoolState | None = None
+        self._pool_state_at_seconds: float | None = None
         self._polls = {
             "meta": _Poller(meta_seconds),
             "log": _Poller(0.0),
@@ -209,13 +210,15 @@ class Observer:
         pool = self._read_source("pool", self._sources.pool, None)
         self._meta.select(pool)
         if pool is None:
-            self._state = (None, None)
+            self._pool_state = None
+            self._pool_state_at_seconds = None
             return None
-        if pool.state is not self._state[0]:
-            self._state = (pool.state, now if pool.state is not None else None)
+        if pool.state is not self._pool_state:
+            self._pool_state = pool.state
+            self._pool_state_at_seconds = now if pool.state is not None else None
         return dataclasses.replace(
             pool,
-            state_at_seconds=self._state[1],
+            state_at_seconds=self._pool_state_at_seconds,
             metrics=self._meta.metrics,
             metrics_at_seconds=self._meta.at_seconds,
             metrics_problem=self._meta.problem,
@@ -283,7 +286,8 @@ class _MetaScraper:
         self.at_seconds: float | None = None
         self.problem = ""
         self._instance: str | None = None
-        self._parsed: tuple[str, MetaMetrics] | None = None
+        self._parsed_text = ""
+        self._parsed: MetaMetrics | None = None
 
     def select(self, pool: PoolSample | None) -> None:
         """Discards the metrics if the instance has changed."""
@@ -299,15 +303,16 @@ class _MetaScraper:
         try:
             text = await client.metrics_text()
             at_seconds = clock()
-            if self._parsed is None or self._parsed[0] != text:
+            if self._parsed is None or self._parsed_text != text:
                 # In a thread: a malformed body can be slow to parse.
-                self._parsed = text, await asyncio.to_thread(read_meta_metrics, text)
+                self._parsed = await asyncio.to_thread(read_meta_metrics, text)
+                self._parsed_text = text
         except KvtierError as error:
             if instance == self._instance:
                 self.problem = ": ".join(filter(None, (error.message, error.why)))
             return
         if instance == self._instance:  # it may have restarted during the scrape
-            self.metrics = self._parsed[1]
+            self.metrics = self._parsed
             self.at_seconds = at_seconds
             self.problem = ""
 

@@ -107,14 +107,14 @@ class PolicyController:
 
     def add_facts(self, facts: NodeFacts) -> NodeFacts:
         """Returns the heartbeat's facts with the groups added in which this node disturbs an engine."""
-        pending = self.decider.limits.pending.values()
-        # A restart of an engine counts once it has begun: two nodes whose requests wait would wait for each other.
-        busy = self._node.restarts.busy_groups() | {
-            f.proposal.group
-            for f in pending
-            if f.proposal.disruptive
-            and not (isinstance(f.proposal.action, RestartUnit) and f.proposal.action.rolling)
-        }
+        busy = set(self._node.restarts.busy_groups())
+        for pending in self.decider.limits.pending.values():
+            proposal = pending.proposal
+            # A rolling restart counts only once the queue has begun it. If it counted while it waits, two nodes
+            # could each queue one, each see the other as busy, and wait for each other.
+            is_rolling_restart = isinstance(proposal.action, RestartUnit) and proposal.action.rolling
+            if proposal.disruptive and not is_rolling_restart:
+                busy.add(proposal.group)
         return dataclasses.replace(facts, busy_groups=tuple(sorted(busy)))
 
     def _busy_peer_groups(self) -> frozenset[str]:
@@ -128,11 +128,9 @@ class PolicyController:
 
         def over_budget(unit: str) -> str:
             blocked = self.decider.limits.over_budget(_recovery(unit), boottime_seconds())
-            return (
-                f"{blocked.why}; kvtierctl restart {unit} restarts it outside the budget"
-                if blocked is not None
-                else ""
-            )
+            if blocked is None:
+                return ""
+            return f"{blocked.why}; kvtierctl restart {unit} restarts it outside the budget"
 
         return Constraints(self._node.paused is not None, self._busy_peer_groups(), over_budget)
 
@@ -249,7 +247,8 @@ class PolicyController:
             await self._actions.adjust(
                 functools.partial(Adjustments.with_engine_bytes, unit=unit, dram_bytes=None)
             )
-            if (after_bytes := self._actions.planned_bytes(unit)) and after_bytes != before_bytes:
+            after_bytes = self._actions.planned_bytes(unit)
+            if after_bytes and after_bytes != before_bytes:
                 self._node.queue_restart(Restart(unit, "settings", "kvtierctl policy reset", "policy reset"))
                 did(f"{unit} restarts with {format_size(after_bytes)} of the pool, as the settings say")
         if saved.evict_high is not None or saved.evict_low is not None:

@@ -155,12 +155,10 @@ class Decider:
             return self._explanation(finding, verdict)
         if finding.state == "between":
             since = self._since.get(name)
-            verdict = (
-                f"below the firing level; its hold time keeps running ({format_duration(now - since)})"
-                if since is not None
-                else ""
-            )
-            return self._explanation(finding, verdict or "below the firing level")
+            verdict = "below the firing level"
+            if since is not None:
+                verdict += f"; its hold time keeps running ({format_duration(now - since)})"
+            return self._explanation(finding, verdict)
         since = self._since.setdefault(name, now)
         if finding.proposal is None:
             return self._explanation(finding, finding.waiting or "nothing can be done", finding.until_seconds)

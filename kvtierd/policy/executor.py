@@ -170,22 +170,22 @@ class Executor:
         )
         if answer is not None and not logged_before and answer.told_thresholds == (high, low):
             return f"in force: the MetaService applied {high}/{low}, according to its log"
-        back = {"evict_high": before.evict_high, "evict_low": before.evict_low}
+        old_thresholds = {"evict_high": before.evict_high, "evict_low": before.evict_low}
         if answer is not None:
-            await self._roll_back(back, f"the MetaService refused the thresholds {high}/{low}")
+            await self._roll_back(old_thresholds, f"the MetaService refused the thresholds {high}/{low}")
             raise UndoneError(f"the MetaService refused the thresholds {high}/{low}")
-        was = _use_percent(pool_before)
-        use = _use_percent(self._pool())
-        if use is None or was is None:
+        percent_before = _use_percent(pool_before)
+        percent_now = _use_percent(self._pool())
+        if percent_now is None or percent_before is None:
             return f"written; that {high}/{low} are in force cannot be seen: the use of the pool is not known"
-        if use > high + 1:
+        if percent_now > high + 1:
             # It should evict now. Roll back, so that the file holds no thresholds that are not in effect.
-            problem = f"the pool is still {use:.0f} % full {LIVE_SECONDS:.0f} s after {high}/{low}"
-            await self._roll_back(back, problem)
+            problem = f"the pool is still {percent_now:.0f} % full {LIVE_SECONDS:.0f} s after {high}/{low}"
+            await self._roll_back(old_thresholds, problem)
             raise UndoneError(problem)
-        if was > high:
-            return f"in force: the pool has gone from {was:.0f} to {use:.0f} % of use"
-        return f"written; at {use:.0f} % of use nothing shows yet that {high}/{low} are in force"
+        if percent_before > high:
+            return f"in force: the pool has gone from {percent_before:.0f} to {percent_now:.0f} % of use"
+        return f"written; at {percent_now:.0f} % of use nothing shows yet that {high}/{low} are in force"
 
     async def _roll_back(self, before: dict[str, int | None], problem: str) -> None:
         try:
@@ -294,7 +294,8 @@ class Executor:
 
     async def _resize_on(self, action: ResizeEngine, dram_bytes: int, proposal: Proposal) -> int:
         if action.node == self._actions.node:
-            return (await self._holders.resize_engine(action.unit, dram_bytes, proposal.reason))[1]
+            _, memory_bytes = await self._holders.resize_engine(action.unit, dram_bytes, proposal.reason)
+            return memory_bytes
         with _remote_errors(action.node):
             _, memory_bytes = await self._actions.change_remote_holder(
                 action.node,

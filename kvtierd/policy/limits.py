@@ -170,8 +170,10 @@ class Limits:
         needs_master = rule.needs_master and not isinstance(proposal.action, DetachL3)
         if needs_master and (context.no_master or not master):
             return Blocked("the cluster has no master")
-        if isinstance(proposal.action, RestartUnit) and (why := context.restart_waits(proposal)):
-            return Blocked(why)
+        if isinstance(proposal.action, RestartUnit):
+            why = context.restart_waits(proposal)
+            if why:
+                return Blocked(why)
         return (
             self._conflict(proposal, rule, context)
             or self._too_soon(proposal, rule, now)
@@ -231,13 +233,14 @@ class Limits:
         spare = 1 if isinstance(proposal.action, AttachL3) else 0
         for spent, budget, what in budgets:
             allowed = max(0, budget - spare)
-            if len(spent) >= allowed:
-                until = (
-                    sorted(d.at_seconds for d in spent)[len(spent) - allowed] + HOUR_SECONDS
-                    if allowed
-                    else None
-                )
-                return Blocked(f"budget: {len(spent)} of {budget} {what} within the hour", until)
+            if len(spent) < allowed:
+                continue
+            why = f"budget: {len(spent)} of {budget} {what} within the hour"
+            if not allowed:
+                return Blocked(why)
+            # There is room again when the oldest of the last ``allowed`` actions is an hour old.
+            start_times = sorted(action.at_seconds for action in spent)
+            return Blocked(why, start_times[-allowed] + HOUR_SECONDS)
         return None
 
     # -- persistence
@@ -260,10 +263,8 @@ class Limits:
         """
         try:
             self.done = [from_stored(ChargedAction, d) for d in stored["done"]]
-            self.pending = {
-                proposal.id: PendingAction(float(at), proposal)
-                for at, proposal in ((at, proposal_from_json(p)) for at, p in stored["flights"])
-            }
+            pending = [PendingAction(float(at), proposal_from_json(saved)) for at, saved in stored["flights"]]
+            self.pending = {action.proposal.id: action for action in pending}
             self.failures = {(rule, target): int(n) for rule, target, n in stored["failures"]}
             self.advice = {
                 (rule, key): Advised(float(at), bool(over)) for rule, key, at, over in stored["advice"]

@@ -1,7 +1,7 @@
 """Grows and shrinks a pool that the engines hold, one engine at a time.
 
-Each step restarts an engine and loses its blocks. So it is taken only on the word of the hit-rate curve, and it is
-as large as the curve and the engine's limit allow.
+An engine's share is the memory that it gives to the pool. Changing it restarts the engine and loses its blocks. So a
+share grows only when the hit-rate curve predicts a gain, and then by as much as is useful and allowed.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 
+from kvtierd.mmc_conf.sizes import align_up
 from kvtierd.observe.curve import FACTORS, POINTS_PER_POOL, PoolCurve
 from kvtierd.observe.snapshot import HostSnapshot
 from kvtierd.plan.shares import EngineShare
@@ -36,130 +37,229 @@ class EngineGrowth:
     gain: float = 0.0
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Candidate:
+    """An engine that can be restarted now with up to ``room_bytes`` more."""
+
+    node: str
+    share: EngineShare
+    room_bytes: int
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _HostSize:
+    """A larger ``[pool] dram`` to advise for a host."""
+
+    host: HostSnapshot
+    dram_bytes: int
+
+    @property
+    def added_bytes(self) -> int:
+        return self.dram_bytes - _held_bytes(self.host)
+
+    @property
+    def fits_running_pool(self) -> bool:
+        return self.dram_bytes <= sum(share.ceiling_bytes for share in self.host.shares)
+
+
 def grow_engines(
     hosts: Sequence[HostSnapshot], curve: PoolCurve, policy: PolicySettings, history: ActionHistory
 ) -> EngineGrowth:
-    """The next restart that pays, else advice with the size to write."""
-    spare_bytes = sum(host.room_bytes or 0 for host in hosts)
-    steps = _possible_steps(hosts, history)
-    wanted_bytes = _worthwhile_bytes(curve, sum(s.bytes - s.before_bytes for s, _ in steps), policy)
-    added_bytes = 0
-    for count, (step, _) in enumerate(steps, 1):
-        added_bytes = min(wanted_bytes, added_bytes + step.bytes - step.before_bytes)
-        if _gain(curve, added_bytes) >= count * policy.grow_gain and added_bytes:
-            first, share = steps[0]
-            size_bytes = min(first.bytes, -align_down(-(first.before_bytes + wanted_bytes), share.step_bytes))
-            text = _prediction(curve, added_bytes) + (f" in {count} restarts" if count > 1 else "")
-            gain = _gain(curve, size_bytes - first.before_bytes)
-            return EngineGrowth(dataclasses.replace(first, bytes=size_bytes), text, gain)
-    if wanted_bytes := _worthwhile_bytes(curve, spare_bytes, policy):
-        sizes = _host_sizes(hosts, wanted_bytes / curve.capacity_bytes)
-        added_bytes = sum(size - _part_bytes(host) for host, size in sizes)
-        if _gain(curve, added_bytes) >= policy.grow_gain:
-            return EngineGrowth(
-                Advise(_advice(sizes, hosts, has_steps=bool(steps))), _prediction(curve, added_bytes)
-            )
-    most_bytes = int((FACTORS[-1] - 1) * curve.capacity_bytes)
-    if wanted_bytes := _worthwhile_bytes(curve, most_bytes, policy):
-        advice = f"the pool is too small, and the hosts have only {format_size(spare_bytes)} to spare"
+    """Returns the next restart that pays, else advice with the size to write, else why the pool stays as it is."""
+    candidates = _candidates(hosts, history)
+    restart = _next_restart(candidates, curve, policy)
+    if restart is not None:
+        return restart
+    advice = _advise_larger_setting(hosts, curve, policy, has_candidates=bool(candidates))
+    if advice is not None:
+        return advice
+    return _explain_no_growth(hosts, curve, policy)
+
+
+def shrink_engine(host: HostSnapshot, hosts: Sequence[HostSnapshot]) -> ResizeEngine | Advise | None:
+    """Takes back from one engine of the host what the policy has added; ``None`` if it has added nothing."""
+    grown_shares = [share for share in host.shares if share.added_bytes > 0]
+    if not grown_shares:
+        return None
+    grown_shares.sort(key=lambda share: share.added_bytes, reverse=True)
+    for share in grown_shares:
+        if _can_restart(share, hosts):
+            return ResizeEngine(host.node, share.unit, share.dram_bytes, share.min_bytes)
+    return Advise(
+        f"{host.node} is short of memory, and no other engine could take the requests of one that has grown:"
+        " kvtierctl policy reset there gives it back"
+    )
+
+
+# -- restarts
+
+
+def _can_restart(share: EngineShare, hosts: Sequence[HostSnapshot]) -> bool:
+    """Whether the engine serves, and another one of its group does too."""
+    if not share.serving or not share.group:
+        return False
+    group = [member for host in hosts for member in host.shares if member.group == share.group]
+    return sum(member.serving for member in group) > 1
+
+
+def _candidates(hosts: Sequence[HostSnapshot], history: ActionHistory) -> list[_Candidate]:
+    """The engines that can grow now, the one with the most room first.
+
+    A host's room is handed out only once, beginning with the engine that is furthest below its limit.
+    """
+    candidates = []
+    for host in hosts:
+        if host.node in history.short_nodes:
+            continue  # it was short of memory lately
+        host_room_bytes = host.room_bytes or 0
+        for share in sorted(host.shares, key=_bytes_below_limit, reverse=True):
+            allowed_bytes = min(_bytes_below_limit(share), host_room_bytes)
+            room_bytes = align_down(allowed_bytes, share.step_bytes)
+            if room_bytes > 0 and _can_restart(share, hosts):
+                host_room_bytes -= room_bytes
+                candidates.append(_Candidate(host.node, share, room_bytes))
+    return sorted(candidates, key=lambda candidate: candidate.room_bytes, reverse=True)
+
+
+def _bytes_below_limit(share: EngineShare) -> int:
+    return share.max_bytes - share.dram_bytes
+
+
+def _next_restart(
+    candidates: Sequence[_Candidate], curve: PoolCurve, policy: PolicySettings
+) -> EngineGrowth | None:
+    """The first restart of the shortest series that gains ``grow_gain`` per restart, if there is such a series.
+
+    A series is judged as a whole, because the curve may be flat at first and rise only after several restarts.
+    """
+    room_bytes = sum(candidate.room_bytes for candidate in candidates)
+    wanted_bytes = _worthwhile_bytes(curve, room_bytes, policy)
+    if not wanted_bytes:
+        return None
+    series_bytes = 0
+    for restarts, candidate in enumerate(candidates, 1):
+        series_bytes = min(wanted_bytes, series_bytes + candidate.room_bytes)
+        series_pays = _gain(curve, series_bytes) >= restarts * policy.grow_gain
+        if series_pays:
+            action = _resize(candidates[0], wanted_bytes)
+            text = _prediction(curve, series_bytes)
+            if restarts > 1:
+                text += f" in {restarts} restarts"
+            return EngineGrowth(action, text, _gain(curve, action.bytes - action.before_bytes))
+    return None
+
+
+def _resize(candidate: _Candidate, added_bytes: int) -> ResizeEngine:
+    """The action that adds this much to the engine, rounded up to its step, as far as it has room."""
+    share = candidate.share
+    wanted_bytes = align_up(share.dram_bytes + added_bytes, share.step_bytes)
+    largest_bytes = share.dram_bytes + candidate.room_bytes
+    return ResizeEngine(candidate.node, share.unit, share.dram_bytes, min(wanted_bytes, largest_bytes))
+
+
+# -- reading the curve
+
+
+def _hit_rate(curve: PoolCurve, added_bytes: int) -> float:
+    """The predicted hit rate with this much more memory. Beyond its last point, the curve counts as flat."""
+    size_factor = 1 + added_bytes / curve.capacity_bytes
+    return curve.at(min(size_factor, FACTORS[-1])) or 0.0
+
+
+def _gain(curve: PoolCurve, added_bytes: int) -> float:
+    return _hit_rate(curve, added_bytes) - _hit_rate(curve, 0)
+
+
+def _worthwhile_bytes(curve: PoolCurve, most_bytes: int, policy: PolicySettings) -> int:
+    """The least memory that gains nearly as much as ``most_bytes`` would; 0 if that gains too little."""
+    best_gain = _gain(curve, most_bytes)
+    if best_gain <= 0 or best_gain < policy.grow_gain:
+        return 0
+    sufficient_gain = max(policy.grow_gain, best_gain - policy.grow_gain / 2)
+    step_bytes = max(1, curve.capacity_bytes // POINTS_PER_POOL)
+    for added_bytes in range(step_bytes, most_bytes, step_bytes):
+        if _gain(curve, added_bytes) >= sufficient_gain:
+            return added_bytes
+    return most_bytes
+
+
+def _prediction(curve: PoolCurve, added_bytes: int) -> str:
+    return prediction(format_size(added_bytes), _hit_rate(curve, 0), _hit_rate(curve, added_bytes))
+
+
+# -- advice
+
+
+def _advise_larger_setting(
+    hosts: Sequence[HostSnapshot], curve: PoolCurve, policy: PolicySettings, *, has_candidates: bool
+) -> EngineGrowth | None:
+    """Advises a larger ``[pool] dram``, if the hosts have room for one that gains enough."""
+    wanted_bytes = _worthwhile_bytes(curve, _spare_bytes(hosts), policy)
+    if not wanted_bytes:
+        return None
+    sizes = _host_sizes(hosts, wanted_bytes / curve.capacity_bytes)
+    added_bytes = sum(size.added_bytes for size in sizes)
+    if _gain(curve, added_bytes) < policy.grow_gain:
+        return None
+    advice = _advice_text(sizes, hosts, has_candidates=has_candidates)
+    return EngineGrowth(Advise(advice), _prediction(curve, added_bytes))
+
+
+def _explain_no_growth(
+    hosts: Sequence[HostSnapshot], curve: PoolCurve, policy: PolicySettings
+) -> EngineGrowth:
+    """Says whether memory is lacking, it is too early to tell, or more memory would not help."""
+    bytes_to_end_of_curve = int((FACTORS[-1] - 1) * curve.capacity_bytes)
+    wanted_bytes = _worthwhile_bytes(curve, bytes_to_end_of_curve, policy)
+    if wanted_bytes:
+        advice = f"the pool is too small, and the hosts have only {format_size(_spare_bytes(hosts))} to spare"
         return EngineGrowth(Advise(advice), _prediction(curve, wanted_bytes))
-    if curve.settled_factor < FACTORS[-2]:
+    too_early_to_tell = curve.settled_factor < FACTORS[-2]
+    if too_early_to_tell:
         return EngineGrowth(None, "a larger pool would not have gained enough so far")
     advice = "the pool is not grown: prefixes repeat too rarely, or too far apart"
     return EngineGrowth(Advise(advice), _prediction(curve, curve.capacity_bytes))
 
 
-def shrink_engine(host: HostSnapshot, hosts: Sequence[HostSnapshot]) -> ResizeEngine | Advise | None:
-    """Takes back from one engine of the host what the policy has added; ``None`` if it has added nothing."""
-    grown = sorted((s for s in host.shares if s.added_bytes > 0), key=lambda s: -s.added_bytes)
-    if share := next((s for s in grown if _can_restart(s, hosts)), None):
-        return ResizeEngine(host.node, share.unit, share.dram_bytes, share.min_bytes)
-    advice = (
-        f"{host.node} is short of memory, and no other engine could take the requests of one that has grown"
-    )
-    return Advise(f"{advice}: kvtierctl policy reset there gives it back") if grown else None
+def _spare_bytes(hosts: Sequence[HostSnapshot]) -> int:
+    return sum(host.room_bytes or 0 for host in hosts)
 
 
-def _can_restart(share: EngineShare, hosts: Sequence[HostSnapshot]) -> bool:
-    """Whether the engine serves, and another one of its group does too."""
-    serving = sum(s.serving and s.group == share.group for host in hosts for s in host.shares)
-    return bool(share.serving and share.group and serving > 1)
-
-
-def _possible_steps(
-    hosts: Sequence[HostSnapshot], history: ActionHistory
-) -> list[tuple[ResizeEngine, EngineShare]]:
-    """Each engine that can grow now, with its largest size; the largest step first."""
-    steps = []
-    for host in hosts:
-        room_bytes = 0 if host.node in history.short_nodes else host.room_bytes or 0
-        for share in sorted(host.shares, key=lambda s: s.dram_bytes - s.max_bytes):
-            added_bytes = align_down(
-                max(0, min(share.max_bytes - share.dram_bytes, room_bytes)), share.step_bytes
-            )
-            if added_bytes and _can_restart(share, hosts):
-                room_bytes -= added_bytes
-                action = ResizeEngine(host.node, share.unit, share.dram_bytes, share.dram_bytes + added_bytes)
-                steps.append((action, share))
-    return sorted(steps, key=lambda step: step[0].before_bytes - step[0].bytes)
-
-
-def _rate(curve: PoolCurve, added_bytes: int) -> float:
-    return curve.at(min(1 + added_bytes / curve.capacity_bytes, FACTORS[-1])) or 0.0
-
-
-def _gain(curve: PoolCurve, added_bytes: int) -> float:
-    return _rate(curve, added_bytes) - _rate(curve, 0)
-
-
-def _worthwhile_bytes(curve: PoolCurve, most_bytes: int, policy: PolicySettings) -> int:
-    """The least memory that gains nearly as much as ``most_bytes`` would; 0 if that gains too little."""
-    best = _gain(curve, most_bytes)
-    if best <= 0 or best < policy.grow_gain:
-        return 0
-    step_bytes = max(1, curve.capacity_bytes // POINTS_PER_POOL)
-    enough = max(policy.grow_gain, best - policy.grow_gain / 2)
-    return next(
-        (size for size in range(step_bytes, most_bytes, step_bytes) if _gain(curve, size) >= enough),
-        most_bytes,
-    )
-
-
-def _prediction(curve: PoolCurve, added_bytes: int) -> str:
-    return prediction(format_size(added_bytes), _rate(curve, 0), _rate(curve, added_bytes))
-
-
-def _part_bytes(host: HostSnapshot) -> int:
+def _held_bytes(host: HostSnapshot) -> int:
+    """How much of the pool the host's engines hold."""
     return sum(share.dram_bytes for share in host.shares)
 
 
-def _host_sizes(hosts: Sequence[HostSnapshot], growth: float) -> list[tuple[HostSnapshot, int]]:
-    """The new ``[pool] dram`` of each host that can grow, if all grow by this share as far as they have room."""
+def _host_sizes(hosts: Sequence[HostSnapshot], growth_fraction: float) -> list[_HostSize]:
+    """The new size of each host that can grow, if all grow by this fraction as far as they have room."""
     sizes = []
-    for host in (host for host in hosts if host.shares):
-        part_bytes = _part_bytes(host)
+    for host in hosts:
+        if not host.shares:
+            continue
+        held_bytes = _held_bytes(host)
         step_bytes = sum(share.step_bytes for share in host.shares)
-        wanted_bytes = -align_down(-int(part_bytes * (1 + growth)), step_bytes)
-        size_bytes = min(wanted_bytes, align_down(part_bytes + (host.room_bytes or 0), step_bytes))
-        if size_bytes > part_bytes:
-            sizes.append((host, size_bytes))
+        wanted_bytes = align_up(int(held_bytes * (1 + growth_fraction)), step_bytes)
+        largest_bytes = align_down(held_bytes + (host.room_bytes or 0), step_bytes)
+        size_bytes = min(wanted_bytes, largest_bytes)
+        if size_bytes > held_bytes:
+            sizes.append(_HostSize(host, size_bytes))
     return sizes
 
 
-def _advice(
-    sizes: Sequence[tuple[HostSnapshot, int]], hosts: Sequence[HostSnapshot], *, has_steps: bool
-) -> str:
+def _advice_text(sizes: Sequence[_HostSize], hosts: Sequence[HostSnapshot], *, has_candidates: bool) -> str:
     """Says what to write and what that costs."""
-    named = [f'"{size_setting(size)}" on {host.node}' for host, size in sizes[:MAX_NAMED_HOSTS]]
-    more = f" and as much more on {len(sizes) - len(named)} further hosts" if len(sizes) > len(named) else ""
-    advice = f"write [pool] dram = {', '.join(named)}{more}"
-    if any(size > sum(share.ceiling_bytes for share in host.shares) for host, size in sizes):
+    values = [f'"{size_setting(size.dram_bytes)}" on {size.host.node}' for size in sizes[:MAX_NAMED_HOSTS]]
+    advice = f"write [pool] dram = {', '.join(values)}"
+    if len(sizes) > MAX_NAMED_HOSTS:
+        advice += f" and as much more on {len(sizes) - MAX_NAMED_HOSTS} further hosts"
+    if not all(size.fits_running_pool for size in sizes):
         return f"{advice}; the running pool takes no rank that large, so that needs a restart of all engines at once"
-    shares = [share for host, _ in sizes for share in host.shares]
-    alone = [share.unit for share in shares if not _can_restart(share, hosts)]
+    shares = [share for size in sizes for share in size.host.shares]
     engines = "the engine" if len(shares) == 1 else f"{len(shares)} engines, one at a time,"
     advice += f" and run kvtierctl apply, which restarts {engines} and loses the cached blocks there"
-    if alone:
-        return f"{advice}; no other engine takes the requests of {alone[0]} meanwhile"
-    has_limit = has_steps or any(share.max_bytes > share.min_bytes for share in shares)
-    return f"{advice}; or {'raise' if has_limit else 'write'} dram_max, and kvtierd does it"
+    for share in shares:
+        if not _can_restart(share, hosts):
+            return f"{advice}; no other engine takes the requests of {share.unit} meanwhile"
+    has_dram_max = has_candidates or any(share.max_bytes > share.min_bytes for share in shares)
+    verb = "raise" if has_dram_max else "write"
+    return f"{advice}; or {verb} dram_max, and kvtierd does it"
