@@ -124,10 +124,10 @@ class Observer:
         self._pool_state: PoolState | None = None
         self._pool_state_at_seconds: float | None = None
         self._polls = {
-            "meta": _Poller(meta_seconds),
-            "log": _Poller(0.0),
-            **{name: _Poller(poll.interval_seconds) for name, poll in sources.polls.items()},
-            "host": _Poller(host_seconds),
+            "meta": _Poller("meta", meta_seconds),
+            "log": _Poller("log", 0.0),
+            **{name: _Poller(name, poll.interval_seconds) for name, poll in sources.polls.items()},
+            "host": _Poller("host", host_seconds),
         }
 
     async def step(self) -> Snapshot:
@@ -255,11 +255,12 @@ class Observer:
 class _Poller:
     """A periodic poll that never overlaps itself. ``fault`` is the error of its last run, or ""."""
 
-    def __init__(self, interval_seconds: float) -> None:
+    def __init__(self, name: str, interval_seconds: float) -> None:
+        self._name = name
         self.fault = ""
         self._interval_seconds = interval_seconds
         self._next_seconds = float("-inf")
-        self.job = Job("poll")
+        self.job = Job(f"polling {name}")
 
     def start_if_due(self, now_seconds: float, poll: Callable[[], Awaitable[None]]) -> list[Job]:
         """Starts the poll if it is due; returns its job if it did."""
@@ -273,7 +274,7 @@ class _Poller:
             await poll()
         except Exception as error:  # noqa: BLE001 - polling must continue
             self.fault = f"{type(error).__name__}: {error}"
-            log.warning("observe.poll-failed", error=self.fault)
+            log.warning("observe.poll-failed", source=self._name, error=self.fault)
         else:
             self.fault = ""
 

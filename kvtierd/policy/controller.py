@@ -22,7 +22,7 @@ from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.events import Severity
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import DECIDER
-from kvtierd.base.tasks import Job, next_tick, write_in_thread
+from kvtierd.base.tasks import Job, next_tick, spawn, suppressed, surviving, write_in_thread
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.errors import ActionError, KvtierError
@@ -153,17 +153,21 @@ class PolicyController:
         self._stepping.start(self._guarded_step)
 
     async def _guarded_step(self) -> None:
+        with surviving("evaluating the policy"):
+            await self._step_and_report_fault()
+        if self._fault:
+            await asyncio.sleep(SAVE_SECONDS)  # keeps the job busy, which delays the next attempt
+
+    async def _step_and_report_fault(self) -> None:
         try:
             await self.step()
         except Exception as error:
-            log.exception("policy.step-failed")
             fault = f"internal error: {type(error).__name__}: {error}"
             if fault != self._fault:  # once, not in every step
                 self._node.events.add("error", "policy.internal", fault)
             self._fault = fault
-            await asyncio.sleep(SAVE_SECONDS)
-        else:
-            self._fault = ""
+            raise
+        self._fault = ""
 
     async def step(self) -> None:
         """Takes one snapshot and handles the decider's proposals."""
@@ -209,7 +213,8 @@ class PolicyController:
         node.events.add(proposal.severity, "policy.acts", f"{reason}; {proposal.action.text}", unit=unit)
         if proposal.disruptive:
             self._node.membership.send_heartbeats()  # announces the busy group
-        self._acting[proposal.id] = task = asyncio.create_task(self._act(proposal, unit))
+        task = spawn(f"the policy's action on {proposal.target}", self._act(proposal, unit))
+        self._acting[proposal.id] = task
         task.add_done_callback(lambda _: self._acting.pop(proposal.id, None))
 
     async def _act(self, proposal: Proposal, unit: str) -> None:
@@ -323,7 +328,7 @@ class PolicyController:
         return self.decider.save(self._boot)
 
     def _write(self, saved: dict[str, Any]) -> None:
-        with contextlib.suppress(KvtierError):  # a full disk: tried again
+        with suppressed("saving the policy's decisions", KvtierError):
             encoded = DECIDER.encode(saved)
             self._written = b""  # if the write fails, as on a full disk, the next save tries again
             self._file.write(saved)

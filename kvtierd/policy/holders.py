@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
+from kvtierd.base.tasks import spawn
 from kvtierd.base.wording import state_sentence
 from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.errors import ActionError, KvtierError
@@ -67,7 +68,8 @@ class PoolSizer:
             except BaseException as error:
                 # Roll back after any failure, cancellation included.
                 if not self.closing:
-                    await asyncio.shield(asyncio.ensure_future(self._undo(adjusting, added, error)))
+                    rollback = spawn("rolling back an added pool holder", self._undo(adjusting, added, error))
+                    await asyncio.shield(rollback)
                 raise
             return unit, memory_bytes
 
