@@ -33,21 +33,21 @@ def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
     rule = "zero-hits"
     for engine in snapshot.engines:
         why = engine_problem(engine, snapshot, policy)
-        queried_tokens, hit = tokens(tier_of(engine, HOUR_SECONDS, "L3"))
+        queried, hit = tokens(tier_of(engine, HOUR_SECONDS, "L3"))
         if not engine.uses_pool or engine.l3_detached:
             yield Finding(rule, engine.unit, "clear", "it does not use L3 now")
             continue
-        if why or queried_tokens is None or hit is None:
+        if why or queried is None or hit is None:
             yield Finding(
                 rule, engine.unit, "unknown", why or "it has not been watched for an hour, or has no counters"
             )
             continue
-        text = f"L3 was asked for {queried_tokens:.0f} tokens within an hour and had {hit:.0f} of them"
-        if hit > 0 or queried_tokens < policy.zero_hits_tokens / 2:
+        text = f"L3 was asked for {queried:.0f} tokens within an hour and had {hit:.0f} of them"
+        if hit > 0 or queried < policy.zero_hits_tokens / 2:
             yield Finding(rule, engine.unit, "clear", text)
             continue
         repeats = _repeats(engine)
-        if queried_tokens < policy.zero_hits_tokens or repeats is None or repeats < policy.repeat_hit_rate:
+        if queried < policy.zero_hits_tokens or repeats is None or repeats < policy.repeat_hit_rate:
             repetition = "are not known to repeat" if repeats is None else f"repeat at {repeats:.0%}"
             yield Finding(rule, engine.unit, "between", f"{text}; prefixes {repetition}")
             continue
@@ -64,7 +64,7 @@ def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
                 Advise(f"{engine.unit} never hits in L3: {cause}"),
                 text,
                 group=unit_group(engine),
-                numbers={"query_tokens": int(queried_tokens), "repeat_hit_rate": repeats},
+                numbers={"query_tokens": int(queried), "repeat_hit_rate": repeats},
                 expected="hits in L3 within minutes",
             ),
         )

@@ -43,8 +43,11 @@ def actions(fired):
 
 def test_a_condition_acts_when_it_has_held_long_enough_and_not_again_within_the_cool_down():
     fired = actions(play(Decider(policy()), SMALL, 2 * HOUR))
-    assert [t for t, _ in fired] == [300.0, 1200.0, 2100.0, 3000.0][: len(fired)]
-    assert fired[0][1] == AddHolder("b", 16 * GIB)
+    # There is no third growth, since the first two did not raise the hit rate.
+    assert fired == [(300.0, AddHolder("b", 16 * GIB)), (1200.0, AddHolder("b", 16 * GIB))]
+    # Measuring a growth takes as long as the default cool-down, so only a longer one shows its own effect.
+    fired = actions(play(Decider(policy(cooldown="30m")), SMALL, 2 * HOUR))
+    assert [t for t, _ in fired] == [300.0, 2100.0]
 
 
 def test_it_is_explained_all_the_way():

@@ -14,6 +14,7 @@ from unittest import mock
 
 import pytest
 
+from kvtierd.base import tasks
 from kvtierd.base.state_formats import DECIDER
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.peers.facts import NodeFacts
@@ -330,6 +331,7 @@ async def test_a_fault_is_said_once_and_does_not_end_the_loop(
 ) -> None:
     monkeypatch.setattr(controller_module, "SAVE_SECONDS", 0.0)
     set_settings(driver.node, observe={"interval": "100ms"})
+    monkeypatch.setattr(tasks, "_failures", {})
     driver.sight.fault = ZeroDivisionError("by zero")
 
     async def rounds(count: int) -> None:
@@ -342,8 +344,10 @@ async def test_a_fault_is_said_once_and_does_not_end_the_loop(
     assert event_messages(driver.node, "policy.internal") == [
         InOrder("internal", "ZeroDivisionError", "by zero")
     ]
+    assert [(f.name, f.count) for f in tasks.repeated_failures()] == [("evaluating the policy", 3)]
     driver.sight.fault, driver.sight.scene = None, FAILING
     await rounds(1)
+    assert tasks.repeated_failures() == []
     assert driver.actions.calls or driver.controller.acting
     driver.sight.fault = ZeroDivisionError("by zero")
     await rounds(2)
