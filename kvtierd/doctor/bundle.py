@@ -251,8 +251,8 @@ class _Collector:
         result = await self._context.run(*argv, seconds=5.0)
         if result.error:
             raise KvtierError(result.error)
-        output = result.describe()
-        return (f"# {output}\n" if output else "") + result.stdout + result.stderr
+        problem = result.describe()
+        return (f"# {problem}\n" if problem else "") + result.stdout + result.stderr
 
     def _logs_and_confs(self) -> list[tuple[Path, str]]:
         """Log files by age, newest first, and MemCache's rendered files. No links are followed."""

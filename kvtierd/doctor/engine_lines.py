@@ -48,12 +48,12 @@ async def planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:
 
 
 async def _engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
-    found = [read_line(context.engine_argv, "the command line", "given")]
-    found += [
+    candidates = [read_line(context.engine_argv, "the command line", "given")]
+    candidates += [
         read_line(unit.argv, f"engine {unit.name}", "plan", unit.env)
         for unit in await planned_engines(context)
     ]
-    lines = [line for line in found if line is not None]
+    lines = [line for line in candidates if line is not None]
     return tuple([await _with_versions(context, line) for line in lines])
 
 

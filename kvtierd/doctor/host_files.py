@@ -101,9 +101,9 @@ def mounts(view: HostView) -> list[Mount]:
     return entries
 
 
-def mount_of(found: list[Mount], path: str) -> Mount | None:
+def mount_of(table: list[Mount], path: str) -> Mount | None:
     """The mount that a path is on: the longest directory above it, of those the last."""
-    above = [m for m in found if m.directory == "/" or f"{path}/".startswith(m.directory.rstrip("/") + "/")]
+    above = [m for m in table if m.directory == "/" or f"{path}/".startswith(m.directory.rstrip("/") + "/")]
     longest = max((len(m.directory) for m in above), default=0)
     return next((m for m in reversed(above) if len(m.directory) == longest), None)
 

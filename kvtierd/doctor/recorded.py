@@ -42,7 +42,8 @@ class DirectoryRunner:
         """Returns the recorded result of this command."""
         words = tuple(argv)
         file = self._directory / recording_name(argv)
-        if not file.exists() and "@" in (name_words := file.name.split(" ")):
+        name_words = file.name.split(" ")
+        if not file.exists() and "@" in name_words:
             file = self._directory / " ".join(name_words[: name_words.index("@") + 1])
         about: dict[str, object] = {}
         try:

@@ -73,7 +73,7 @@ async def examine(
     calls = DeadlineCalls()
     chosen = tuple(checks)
     deadline = asyncio.get_running_loop().time() + all_seconds
-    tasks = [asyncio.create_task(_one(context, check, calls, deadline)) for check in chosen]
+    tasks = [asyncio.create_task(_outcome_of(context, check, calls, deadline)) for check in chosen]
     outcomes = await asyncio.gather(*tasks)
     return tuple(CheckResult(check, _redacted(o)) for check, o in zip(chosen, outcomes, strict=True))
 
@@ -85,7 +85,7 @@ def _redacted(outcome: Outcome) -> Outcome:
     return fail(redacted_text, fix, units=units) if units else Outcome(outcome.severity, redacted_text, fix)
 
 
-async def _one(context: CheckContext, check: Check, calls: DeadlineCalls, deadline: float) -> Outcome:
+async def _outcome_of(context: CheckContext, check: Check, calls: DeadlineCalls, deadline: float) -> Outcome:
     if check.group == "memcache" and context.settings is not None and not context.settings.has_pool:
         return absent("the settings have no [pool]")
     loop = asyncio.get_running_loop()

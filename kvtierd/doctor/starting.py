@@ -68,11 +68,7 @@ class StartChecks:
         """Why this unit may not start now; asks for a new run when the last one is old."""
         if kind not in self._kinds:
             return None
-        blocking = [
-            result
-            for result in self._failed
-            if kind in result.check.blocks and unit_id in (units_at_fault(result.outcome) or {unit_id})
-        ]
+        blocking = [result for result in self._failed if _blocks(result, kind, unit_id)]
         self._refresh(AGAIN_SECONDS if blocking else FRESH_SECONDS)
         if blocking:
             first = blocking[0]
@@ -108,3 +104,11 @@ class StartChecks:
             self._emit("info", "doctor.mended", f"{name}: passes again")
         self._failed = failed
         self._ended_at = self._now()
+
+
+def _blocks(failure: CheckResult, kind: str, unit_id: str) -> bool:
+    """Whether a failed check blocks this unit. One that names no units blocks all units of its kinds."""
+    if kind not in failure.check.blocks:
+        return False
+    faulty_units = units_at_fault(failure.outcome)
+    return not faulty_units or unit_id in faulty_units

@@ -61,9 +61,10 @@ def read_unit(view: HostView, name: str, drop_in_directories: Iterable[str] = ()
                 if entry.endswith(".conf"):
                     drop_ins.setdefault(entry, f"{directory}/{below}/{entry}")
     ordered = tuple(path for _, path in sorted(drop_ins.items()))
-    assignments = [
-        a for path in ((file,) if file else ()) + ordered for a in parse(path, view.text(path) or "")
-    ]
+    paths = (file, *ordered) if file else ordered
+    assignments = []
+    for path in paths:
+        assignments += parse(path, view.text(path) or "")
     return Unit(file, ordered, tuple(assignments))
 
 

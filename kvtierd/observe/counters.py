@@ -141,14 +141,11 @@ class Counters:
         if restarted or self._at_seconds == -math.inf:
             self._began_seconds = at_seconds
         self._at_seconds = at_seconds
-        if (
-            not restarted
-            and values == self._valid_values
-            and _NUMBER_TYPES.issuperset(map(type, values.values()))
-        ):
+        is_unchanged = values == self._valid_values and _NUMBER_TYPES.issuperset(map(type, values.values()))
+        if is_unchanged and not restarted:
             self._add_point()
             return dict.fromkeys(self._totals, 0.0)
-        flagged = self.flagged
+        flagged_before = self.flagged
         increase: dict[str, float] = {}
         new_totals: dict[str, float] = {}
         for name, value in values.items():
@@ -165,7 +162,8 @@ class Counters:
                     continue
                 counter = self._counters[name] = _RunningTotal(raw)
                 if name in lazy and at_seconds - self._began_seconds >= LATE_SECONDS:
-                    increase[name] = counter.total = raw
+                    counter.total = raw
+                    increase[name] = raw
                     self._late.add(name)
             else:
                 before = counter.total
@@ -181,7 +179,7 @@ class Counters:
                     counter.before = None
         if new_totals != self._totals:  # the points of an idle source share one mapping
             self._totals = new_totals
-        self._valid_values = dict(values) if self.flagged == flagged else None
+        self._valid_values = dict(values) if self.flagged == flagged_before else None
         self._add_point()
         return increase
 

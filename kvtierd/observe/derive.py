@@ -184,9 +184,20 @@ class _EngineHistory:
     def snapshot(self, engine: EngineSnapshot, now_seconds: float, problems: list[str]) -> EngineSnapshot:
         counters = self._counters
         problems += [f"{engine.unit}: {flag}" for flag in counters.flags]
-        changes = {
-            w: change for w in WINDOWS_SECONDS if (change := counters.over(w, now_seconds)) is not None
-        }
+        changes = {}
+        tier_windows = {}
+        failed_loads_windows = {}
+        for seconds in WINDOWS_SECONDS:
+            change = counters.over(seconds, now_seconds)
+            if change is None:
+                continue
+            changes[seconds] = change
+            tiers = _tiers(change, engine.unit, problems)
+            if tiers:
+                tier_windows[seconds] = tiers
+            failed_loads = change.whole(_FAILED_LOADS)
+            if failed_loads is not None:
+                failed_loads_windows[seconds] = failed_loads
         ttft = _buckets(changes.get(TTFT_WINDOW_SECONDS), _TTFT)
         fresh = engine.instance is not None and self._scraped_instance == engine.instance
         newest = (self._newest if fresh else None) or EngineObservation()
@@ -194,15 +205,9 @@ class _EngineHistory:
             engine,
             at_seconds=counters.at_seconds if fresh else None,
             since_start=_since_start(newest),
-            windows={
-                w: tiers for w, change in changes.items() if (tiers := _tiers(change, engine.unit, problems))
-            },
+            windows=tier_windows,
             failed_loads=counters.total(_FAILED_LOADS),
-            failed_loads_windows={
-                w: count
-                for w, change in changes.items()
-                if (count := change.whole(_FAILED_LOADS)) is not None
-            },
+            failed_loads_windows=failed_loads_windows,
             ttft_p50_seconds=quantile(ttft, 0.5),
             ttft_p95_seconds=quantile(ttft, 0.95),
             l3_load_p95_seconds=quantile(_buckets(changes.get(TTFT_WINDOW_SECONDS), _LOAD), 0.95),
@@ -243,7 +248,10 @@ class _AllocationFailures:
         if not math.isfinite(refused):
             return counters
         logged = log.failed_allocations if log else 0
-        self._failed += logged - self._logged if log and log.readable else refused - self._refused
+        if log and log.readable:
+            self._failed += logged - self._logged
+        else:
+            self._failed += refused - self._refused
         self._logged = logged
         self._refused = refused
         return {**counters, "failed_allocations": min(refused, self._failed), "refused_allocations": refused}

@@ -52,7 +52,8 @@ class SsdHistory:
     def _record(self, pool: PoolSnapshot) -> None:
         if pool.stored_keys is None or pool.metrics_at_seconds is None:
             return
-        before, self._stored_keys = self._stored_keys, pool.stored_keys
+        before = self._stored_keys
+        self._stored_keys = pool.stored_keys
         if before is not None and pool.stored_keys >= before / 2:  # a larger drop is a purge or a lost holder
             self._moves["up" if pool.stored_keys > before else "down"] += abs(pool.stored_keys - before)
         self._counters.take(pool.metrics_at_seconds, pool.instance, self._moves)

@@ -68,6 +68,7 @@ class ActionHistory:
 
     def record_success(self, proposal: Proposal, policy: PolicySettings, now: float) -> None:
         action = proposal.action
+        hit_rate = proposal.numbers.get("hit_rate")  # a rule leaves it out when the growth needs no trial
         if isinstance(action, DetachL3):
             before = self.detached.get(action.engine)
             self.detached[action.engine] = Detached(now, (before.times if before else 0) + 1)
@@ -76,11 +77,8 @@ class ActionHistory:
         elif isinstance(action, SetThresholds) and proposal.direction == "lower":
             self.refused_high_percent = int(proposal.numbers["high_percent"])
             self.refused_at_seconds = now
-        elif (
-            isinstance(action, AddHolder | ResizeEngine)
-            and (rate := proposal.numbers.get("hit_rate")) is not None
-        ):
-            self.trial = GrowthTrial(now, float(rate), _trial_seconds(proposal, action, policy))
+        elif isinstance(action, AddHolder | ResizeEngine) and hit_rate is not None:
+            self.trial = GrowthTrial(now, float(hit_rate), _trial_seconds(proposal, action, policy))
         elif isinstance(action, RemoveHolder | Rebalance | ResizeEngine) and proposal.rule == "host-short":
             removed = action.remove if isinstance(action, Rebalance) else action
             self.short_nodes[removed.node] = now

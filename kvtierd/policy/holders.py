@@ -51,6 +51,8 @@ class PoolSizer:
                 added[:] = [holder]
                 return after
 
+            # A cancellation can arrive while the plan is being applied, which then goes on. The rollback waits for
+            # this task; otherwise it would find no holder yet, and the holder would appear afterwards.
             adjusting = asyncio.ensure_future(self._actions.adjust(with_holder))
             try:
                 await asyncio.shield(adjusting)
@@ -126,9 +128,10 @@ class PoolSizer:
         """
         async with self._lock:
             actions = self._actions
-            adjusted = actions.adjustments().engine_bytes.get(unit)
+            adjustment_before = actions.adjustments().engine_bytes.get(unit)
             before_bytes = actions.planned_bytes(unit)
-            instance = (now := actions.unit(unit)) and now.instance
+            condition = actions.unit(unit)
+            instance_before = condition.instance if condition else None
             await actions.adjust(lambda a: a.with_engine_bytes(unit, dram_bytes))
             try:
                 memory_bytes = actions.planned_bytes(unit)
@@ -138,14 +141,22 @@ class PoolSizer:
                         hint="check [pool] dram_max",
                         code="act.no-room",
                     )
-                if memory_bytes > (before_bytes or 0) and (shortage := actions.shortage()):
+                grows = memory_bytes > (before_bytes or 0)
+                shortage = actions.shortage() if grows else ""
+                if shortage:
                     raise ActionError(f"not enough hugepages: {shortage}", code="act.hugepages")
                 await self._restart_engine(unit, reason)
             except (KvtierError, TimeoutError) as error:
                 problem = describe_error(error)
                 try:
-                    await actions.adjust(lambda a: a.with_engine_bytes(unit, adjusted))
-                    if (now := actions.unit(unit)) and now.instance != instance and now.state != "stopped":
+                    await actions.adjust(lambda a: a.with_engine_bytes(unit, adjustment_before))
+                    # The instance from before still has the old size, and a stopped engine stays stopped.
+                    condition = actions.unit(unit)
+                    if (
+                        condition
+                        and condition.instance != instance_before
+                        and condition.state != UnitState.STOPPED
+                    ):
                         await self._restart_engine(unit, f"back to its old size: {problem}")
                 except (KvtierError, OSError) as rollback_error:
                     raise PartiallyAppliedError(
@@ -169,11 +180,15 @@ class PoolSizer:
 
     async def _until_ready(self, unit: str) -> None:
         deadline = time.monotonic() + self._join_seconds
-        while (now := self._actions.unit(unit)) is None or now.state != UnitState.READY:
-            if now is not None and now.state == "failed":
-                raise ActionError(f"{unit} has failed", why=now.reason, code="act.holder-failed")
+        while (condition := self._actions.unit(unit)) is None or condition.state != UnitState.READY:
+            if condition is not None and condition.state == "failed":
+                raise ActionError(f"{unit} has failed", why=condition.reason, code="act.holder-failed")
             if time.monotonic() >= deadline:
-                why = state_sentence("it", now.state, now.reason) if now is not None else "it was not started"
+                why = (
+                    state_sentence("it", condition.state, condition.reason)
+                    if condition is not None
+                    else "it was not started"
+                )
                 raise ActionError(
                     f"{unit} did not join within {self._join_seconds:.0f} s", why=why, code="act.holder-late"
                 )

@@ -162,8 +162,11 @@ class ActionJournal:
 
     def last(self, count: int = 100, *, target: str = "") -> list[JournaledAction]:
         """The newest entries, oldest first; of one target when given. Empty when the file cannot be read."""
-        where, values = ("WHERE target = ?", (target,)) if target else ("", ())
-        return self._read(f"{where} ORDER BY id DESC LIMIT ?", (*values, count))[::-1]
+        if target:
+            newest_first = self._read("WHERE target = ? ORDER BY id DESC LIMIT ?", (target, count))
+        else:
+            newest_first = self._read("ORDER BY id DESC LIMIT ?", (count,))
+        return newest_first[::-1]
 
     def get(self, entry_id: int) -> JournaledAction | None:
         return next(iter(self._read("WHERE id = ?", (entry_id,))), None)

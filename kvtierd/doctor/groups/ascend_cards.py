@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 from kvtierd.checks import (
     CannotTellError,
@@ -171,9 +172,12 @@ async def cards(context: CheckContext) -> Outcome:
     listed = {npu.bus_id.lower() for npu in inventory.npus if npu.bus_id}
     on_bus = set(accelerators(context.view))
     outcomes = []
-    if lost := sorted(on_bus - listed) if listed else []:
+    lost = sorted(on_bus - listed)
+    if listed and lost:
         outcomes.append(warn(f"on the PCI bus and not in npu-smi: {', '.join(lost)}"))
-    files = {int(n[7:]) for n in context.view.names("/dev") if re.fullmatch(r"davinci\d+", n)}
+    files = {
+        int(n.removeprefix("davinci")) for n in context.view.names("/dev") if re.fullmatch(r"davinci\d+", n)
+    }
     if files and len(files) < len(inventory.npus):
         outcomes.append(note(f"{len(inventory.npus)} dies and {len(files)} files /dev/davinci*"))
     wanted = {device for unit in await _engines(context) for device in unit.devices}
@@ -195,7 +199,7 @@ async def devices(context: CheckContext) -> Outcome:
     """The device files that this series needs exist."""
     shared, wanted = await _device_files(context)
     names = set(context.view.names("/dev"))
-    dies = sorted(int(n[7:]) for n in names if re.fullmatch(r"davinci\d+", n))
+    dies = sorted(int(n.removeprefix("davinci")) for n in names if re.fullmatch(r"davinci\d+", n))
     missing = [f"/dev/{name}" for name in shared if name not in names]
     if not dies:
         missing.insert(0, "/dev/davinciN")
@@ -220,10 +224,10 @@ async def device_access(context: CheckContext) -> Outcome:
     if not engines:
         return absent("no engine is planned")
     listing = await context.run("ls", "-ln", "/dev")
-    files = {row[-1]: row for row in (line.split() for line in listing.stdout.splitlines()) if len(row) > 4}
+    files = _parse_listing(listing.stdout)
     shared, dies = await _device_files(context)
     device_files = [files[name] for name in (*shared, *dies) if name in files]
-    device_files = [row for row in device_files if not (row[-1] in UB_DEVICES and row[0].startswith("d"))]
+    device_files = [row for row in device_files if not (row.name in UB_DEVICES and row.mode.startswith("d"))]
     if not device_files:
         raise CannotTellError(listing.describe() or "ls lists none of the device files")
     outcomes = []
@@ -234,10 +238,10 @@ async def device_access(context: CheckContext) -> Outcome:
         if identity is None:
             outcomes.append(warn(f"{user} is not in /etc/passwd"))
             continue
-        closed = sorted({f"/dev/{row[-1]}" for row in device_files if not _may_open(row, *identity)})
+        closed = sorted({f"/dev/{row.name}" for row in device_files if not _may_open(row, *identity)})
         if closed:
             outcomes.append(fail(f"{user} may not open {', '.join(closed)}"))
-    plain = sorted(f"/dev/{row[-1]}" for row in device_files if not row[0].startswith("c"))
+    plain = sorted(f"/dev/{row.name}" for row in device_files if not row.mode.startswith("c"))
     if plain:
         outcomes.append(fail(f"not a device: {', '.join(plain)} (check the source of the bind mount)"))
     return worst(
@@ -274,9 +278,9 @@ async def _engines(context: CheckContext) -> tuple[UnitSpec, ...]:
     return () if plan is None else tuple(unit for unit in plan.units if unit.kind == "engine")
 
 
-def _all_of(found: Sequence[Outcome], good: str) -> Outcome:
+def _all_of(outcomes: Sequence[Outcome], good: str) -> Outcome:
     """Like ``worst``, but names every card, also those that are less bad."""
-    return worst(found, good)._replace(found="; ".join(outcome.found for outcome in found) or good)
+    return worst(outcomes, good)._replace(found="; ".join(outcome.found for outcome in outcomes) or good)
 
 
 def _names(npus: Iterable[Npu]) -> str:
@@ -297,11 +301,30 @@ def _identity(context: CheckContext, user: str) -> tuple[int, frozenset[int]] | 
     return int(mine[2]), frozenset(groups)
 
 
-def _may_open(row: list[str], uid: int, groups: frozenset[int]) -> bool:
+class _ListedFile(NamedTuple):
+    """The columns of ``ls -ln`` that decide access. ``mode`` looks like ``crw-rw----``."""
+
+    name: str
+    mode: str
+    uid: str
+    gid: str
+
+
+def _parse_listing(text: str) -> dict[str, _ListedFile]:
+    files = {}
+    for line in text.splitlines():
+        columns = line.split()
+        if len(columns) > 4:
+            mode, _links, uid, gid, *_, name = columns
+            files[name] = _ListedFile(name, mode, uid, gid)
+    return files
+
+
+def _may_open(row: _ListedFile, uid: int, groups: frozenset[int]) -> bool:
     """Checks access against an ``ls -ln`` line. The first matching class (owner, group, other) decides, as in the kernel."""
-    mode = row[0]
-    if row[2] == str(uid):
+    mode = row.mode
+    if row.uid == str(uid):
         return mode[1:3] == "rw"
-    if row[3].isdecimal() and int(row[3]) in groups:
+    if row.gid.isdecimal() and int(row.gid) in groups:
         return mode[4:6] == "rw"
     return mode[7:9] == "rw"

@@ -281,9 +281,9 @@ async def core_dumps(context: CheckContext) -> Outcome:
     if pattern is None:
         return unknown("/proc/sys/kernel/core_pattern cannot be read")
     if pattern.startswith("|"):
-        return ok(
-            f"cores go to {pattern[1:].split()[0].rpartition('/')[2] if pattern[1:].split() else 'nobody'}"
-        )
+        handler_argv = pattern.removeprefix("|").split()
+        handler = handler_argv[0].rpartition("/")[2] if handler_argv else "nobody"
+        return ok(f"cores go to {handler}")
     if not pattern.startswith("/"):
         return note(f"cores go to the working directory ({pattern or 'core'}), which is / for units")
     directory = nearest(context.view, pattern.rpartition("/")[0] or "/")

@@ -65,9 +65,9 @@ async def _plugins(context: CheckContext) -> PluginSet:
     return plugins
 
 
-def _combined(found: Sequence[Outcome], does_not_apply: str) -> Outcome:
-    passed_texts = dict.fromkeys(outcome.found for outcome in found if outcome.severity == "ok")
-    return worst(found, "; ".join(passed_texts)) if found else absent(does_not_apply)
+def _combined(outcomes: Sequence[Outcome], does_not_apply: str) -> Outcome:
+    passed_texts = dict.fromkeys(outcome.found for outcome in outcomes if outcome.severity == "ok")
+    return worst(outcomes, "; ".join(passed_texts)) if outcomes else absent(does_not_apply)
 
 
 @GROUP.check(
@@ -228,13 +228,9 @@ async def port(context: CheckContext) -> Outcome:
             outcomes.append(fail(f"{detail} is the MetaService's HTTP port in {metrics[number]}"))
         if line.source == "given" and number in listening:
             outcomes.append(fail(f"{detail} is taken"))
-        if (
-            line.source == "given"
-            and plan is None
-            and not metrics
-            and line.uses_memcache
-            and number == METRICS_DEFAULT
-        ):
+        meta_port_is_unknown = plan is None and not metrics
+        may_collide = line.uses_memcache and number == METRICS_DEFAULT
+        if line.source == "given" and meta_port_is_unknown and may_collide:
             outcomes.append(warn(f"{detail} is also the default of the MetaService's HTTP service"))
     return worst(outcomes, ", ".join(f"{line.who}: {line.port}" for line in lines))
 

@@ -114,16 +114,17 @@ async def certificate(context: CheckContext) -> Outcome:
     cert = local_path(context.view, cert_file)
     key = local_path(context.view, key_file)
     try:
-        times = await context.look("gateway.certificate", lambda: _server_validity(cert, key))
+        start_unix, end_unix = await context.look("gateway.certificate", lambda: _server_validity(cert, key))
     except ssl.SSLError:
         return fail(f"{cert_file} and {key_file} are not a server certificate and its unencrypted key (PEM)")
     except OSError as error:
         return unknown(f"{cert_file} or {key_file} cannot be read: {error.strerror}")
-    start, end = (time.strftime("%F", time.gmtime(time_unix)) for time_unix in times)
-    if not times[0] <= context.now_unix <= times[1]:
+    start = time.strftime("%F", time.gmtime(start_unix))
+    end = time.strftime("%F", time.gmtime(end_unix))
+    if not start_unix <= context.now_unix <= end_unix:
         return fail(f"{cert_file} is valid only from {start} to {end}")
     detail = f"{cert_file} expires on {end}"
-    return warn(detail) if times[1] - context.now_unix < EXPIRES_SOON_SECONDS else ok(detail)
+    return warn(detail) if end_unix - context.now_unix < EXPIRES_SOON_SECONDS else ok(detail)
 
 
 def _server_validity(cert: Path, key: Path) -> tuple[float, float]:
@@ -136,11 +137,12 @@ def _server_validity(cert: Path, key: Path) -> tuple[float, float]:
     client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | X509_V_FLAG_NO_CHECK_TIME
     up = ssl.MemoryBIO()
     down = ssl.MemoryBIO()
-    sides = client.wrap_bio(down, up), server.wrap_bio(up, down, server_side=True)
-    for side in sides * 3:
+    client_side = client.wrap_bio(down, up)
+    server_side = server.wrap_bio(up, down, server_side=True)
+    for side in (client_side, server_side) * 3:  # each turn reads what the other side has written
         with contextlib.suppress(ssl.SSLWantReadError):
             side.do_handshake()
-    return validity(sides[0].getpeercert() or {})
+    return validity(client_side.getpeercert() or {})
 
 
 @GROUP.check(

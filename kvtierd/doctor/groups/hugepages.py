@@ -248,9 +248,8 @@ def _settings(context: CheckContext) -> list[_Setting]:
     at_boot = _boot_pages(view.text("/proc/cmdline") or "", default_bytes)
     page_settings = [_Setting("the kernel command line", pages) for pages in at_boot]
     files: dict[str, str] = {}
-    for (
-        directory
-    ) in DIRECTORIES:  # a file in an earlier directory overrides one of the same name in a later one
+    # A file in an earlier directory overrides one of the same name in a later one.
+    for directory in DIRECTORIES:
         for name in view.names(directory):
             if name.endswith(".conf"):
                 files.setdefault(name, f"{directory}/{name}")

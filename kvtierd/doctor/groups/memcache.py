@@ -174,10 +174,10 @@ async def per_rank(context: CheckContext) -> Outcome:
     if not files:
         return absent("no hand-written mmc-local.conf is given")
     inventory = await context.inventory()
-    read = await context.look("memcache.per-rank", lambda: {conf: values(conf) for conf in files})
+    by_file = await context.look("memcache.per-rank", lambda: {conf: values(conf) for conf in files})
     outcomes = []
     sizes = {}
-    for conf, entries in read.items():
+    for conf, entries in by_file.items():
         try:
             if text := entries.get(DRAM):
                 sizes[conf] = parse_mmc_size(text)
@@ -190,7 +190,8 @@ async def per_rank(context: CheckContext) -> Outcome:
         same_pool = [
             other_size
             for other, other_size in sizes.items()
-            if read[other].get(META_URL) == read[conf].get(META_URL) and "standalone" not in other.path.name
+            if by_file[other].get(META_URL) == by_file[conf].get(META_URL)
+            and "standalone" not in other.path.name
         ]
         # No key marks a standalone process. It shows in engines that contribute nothing, or else in the file's name.
         standalone = 0 in same_pool or "standalone" in conf.path.name
@@ -213,9 +214,8 @@ def _fits_memory(detail: str, total: int, inventory: Inventory) -> Outcome:
     memory = inventory.memory_total_bytes
     if total > memory:
         return fail(f"{detail}, and the host has {format_size(memory)}")
-    if total > inventory.memory_available_bytes + sum(
-        p.free_pages * p.page_size_bytes for p in inventory.hugepages
-    ):
+    free_hugepage_bytes = sum(pool.free_pages * pool.page_size_bytes for pool in inventory.hugepages)
+    if total > inventory.memory_available_bytes + free_hugepage_bytes:
         return warn(f"{detail}, more than is free")
     return ok(detail)
 
@@ -328,9 +328,9 @@ def _is_ours(context: CheckContext, process: Process) -> bool:
     kvtierd_directories = (
         (settings.paths.state, settings.paths.runtime) if settings else ("/var/lib/kvtierd", "/run/kvtierd")
     )
-    return any("kvtierd" in word and "run_meta" in word for word in process.argv) or any(
-        given.startswith(f"{directory}/") for directory in kvtierd_directories
-    )
+    runs_our_wrapper = any("kvtierd" in word and "run_meta" in word for word in process.argv)
+    reads_our_conf = any(given.startswith(f"{directory}/") for directory in kvtierd_directories)
+    return runs_our_wrapper or reads_our_conf
 
 
 @GROUP.check(
@@ -386,9 +386,9 @@ async def tls(context: CheckContext) -> Outcome:
         cluster_tls = settings.cluster.tls
         sets["[meta] tls"] = (cluster_tls.ca, cluster_tls.cert, cluster_tls.key)
     for conf in named_confs(context):
-        read = await context.look(str(conf.path), lambda conf=conf: values(conf))  # type: ignore[misc]
-        if read.get(f"{TLS}.enable") == "true":
-            sets[conf.place] = tuple(read.get(f"{TLS}.{n}.path", "") for n in ("ca", "cert", "key"))  # type: ignore[assignment]
+        entries = await context.look(str(conf.path), lambda conf=conf: values(conf))  # type: ignore[misc]
+        if entries.get(f"{TLS}.enable") == "true":
+            sets[conf.place] = tuple(entries.get(f"{TLS}.{n}.path", "") for n in ("ca", "cert", "key"))  # type: ignore[assignment]
     if not sets:
         return absent("MemCache's TLS is off")
     outcomes: list[Outcome] = []
@@ -452,10 +452,10 @@ async def exposed(context: CheckContext) -> Outcome:
     outcomes = []
     passed = []
     for conf in files:
-        read = await context.look(str(conf.path), lambda conf=conf: values(conf).get(METRICS_URL))  # type: ignore[misc]
-        url = _url(read)
-        if read and url is None:
-            outcomes.append(unknown(f"{conf.place}: metrics_url {read!r} is not a valid address"))
+        url_text = await context.look(str(conf.path), lambda conf=conf: values(conf).get(METRICS_URL))  # type: ignore[misc]
+        url = _url(url_text)
+        if url_text and url is None:
+            outcomes.append(unknown(f"{conf.place}: metrics_url {url_text!r} is not a valid address"))
         elif url is not None and url.reach in {"any", "public"}:
             outcomes.append(fail(f"{conf.place}: {url} is open to everybody in the network"))
         elif url is not None and url.reach != "loopback":

@@ -284,7 +284,8 @@ async def hccn_tls(context: CheckContext) -> Outcome:
     if all("no certificate found" in (a.stdout + a.stderr).lower() for a in answers.values()):
         return ok("no card has a certificate")
     states = {device: hccn.parse_tls(answer.stdout) for device, answer in answers.items()}
-    on, off = ([str(d) for d, state in states.items() if state is wanted] for wanted in (True, False))
+    on = [str(device) for device, state in states.items() if state is True]
+    off = [str(device) for device, state in states.items() if state is False]
     if on and off:
         fewer, switch = (on, 0) if len(on) <= len(off) else (off, 1)
         # Where the pool does not use the cards' ports, HCCL still may.
@@ -326,9 +327,8 @@ async def mtu(context: CheckContext) -> Outcome:
     size = next(iter(sizes))
     wanted = context.settings.node.nic if context.settings else None
     nics = [n for n in (await context.inventory()).nics if n.up and n.name != "lo"]
-    nic = next(
-        (n for n in nics if n.name == wanted), max(nics, key=lambda n: n.speed_mbit or 0, default=None)
-    )
+    fastest = max(nics, key=lambda n: n.speed_mbit or 0, default=None)
+    nic = next((n for n in nics if n.name == wanted), fastest)
     host = context.view.integer(f"/sys/class/net/{nic.name}/mtu") if nic else None
     if nic is None or host is None:
         return ok(f"{size} on every card")

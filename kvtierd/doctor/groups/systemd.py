@@ -108,7 +108,8 @@ def sandbox(context: CheckContext) -> Outcome:
 def _sandbox_problems(unit: Unit) -> list[Outcome]:
     outcomes = []
     for key, harm in SWITCHES.items():
-        if is_on(assignment := unit.last(key)):
+        assignment = unit.last(key)
+        if is_on(assignment):
             outcomes.append(fail(_describe(assignment, harm)))
     for key, (bad, harm) in VALUES.items():
         assignment = unit.last(key)
@@ -248,18 +249,20 @@ def engine_sandbox(context: CheckContext) -> Outcome:
     if not context.view.exists("/run/systemd/system"):
         return absent("process 1 is not systemd")
     unit = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
-    outcomes = [
-        fail(_describe(a, SWITCHES[key])) for key in UNIT_SWITCHES if is_on(a := unit.last(key)) and a
-    ]
-    if is_on(private := unit.last("PrivateTmp")) and private:
-        outcomes.append(
-            warn(_describe(private, "hides the sockets and lock in /tmp that MetaService and engines share"))
-        )
-    outcomes += [
-        warn(_describe(a, "gives a unit a mount namespace, which takes all cards away from containers"))
-        for key in UNIT_NAMESPACES
-        if (a := unit.last(key)) and a.value.lower() not in {"", "no", "false", "off", "0"}
-    ]
+    outcomes = []
+    for key in UNIT_SWITCHES:
+        assignment = unit.last(key)
+        if is_on(assignment):
+            outcomes.append(fail(_describe(assignment, SWITCHES[key])))
+    private_tmp = unit.last("PrivateTmp")
+    if is_on(private_tmp):
+        harm = "hides the sockets and lock in /tmp that MetaService and engines share"
+        outcomes.append(warn(_describe(private_tmp, harm)))
+    for key in UNIT_NAMESPACES:
+        assignment = unit.last(key)
+        if assignment and assignment.value.lower() not in {"", "no", "false", "off", "0"}:
+            harm = "gives a unit a mount namespace, which takes all cards away from containers"
+            outcomes.append(warn(_describe(assignment, harm)))
     return worst(outcomes, f"{len(unit.drop_ins)} drop-in(s)" if unit.drop_ins else "no drop-ins")
 
 

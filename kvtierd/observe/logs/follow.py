@@ -76,15 +76,17 @@ class LogFollower:
         self.problem = ""
         self._path = path
         self._open: _OpenLog | None = None
-        self._later: list[_OpenLog] = []  # newer files, the oldest last: read after this one
-        self._pending = b""
-        self._inside = False
+        self._newer_files: list[_OpenLog] = []  # newer files, the oldest last: read after this one
+        self._partial_line = b""
+        self._skipping_long_line = False
         if position is not None:
             self._resume_at(position)
         elif not from_start and (opened := self._try_open(path)) is not None:
             opened.offset = os.fstat(opened.descriptor).st_size
             self._open = opened
-            self._inside = opened.offset > 0 and os.pread(opened.descriptor, 1, opened.offset - 1) != b"\n"
+            self._skipping_long_line = (
+                opened.offset > 0 and os.pread(opened.descriptor, 1, opened.offset - 1) != b"\n"
+            )
 
     def read(self) -> bytes:
         """New complete lines, each with its newline, about 256 KiB of them at most; empty when there is nothing new.
@@ -110,40 +112,43 @@ class LogFollower:
         if self._open is None:
             return None
         return Position(
-            self._open.inode, self._open.offset - len(self._pending), self._open.mark, self._inside
+            self._open.inode,
+            self._open.offset - len(self._partial_line),
+            self._open.mark,
+            self._skipping_long_line,
         )
 
     def close(self) -> None:
-        for opened in (self._open, *self._later):
+        for opened in (self._open, *self._newer_files):
             if opened is not None:
                 os.close(opened.descriptor)
         self._open = None
-        self._later = []
+        self._newer_files = []
 
     # -- lines
 
     def _lines_of(self, data: bytes) -> bytes:
-        if self._inside:
+        if self._skipping_long_line:
             _, end, data = data.partition(b"\n")
             if not end:
                 return b""
-            self._inside = False
-        buffer = self._pending + data if self._pending else data
+            self._skipping_long_line = False
+        buffer = self._partial_line + data if self._partial_line else data
         end_at = buffer.rfind(b"\n") + 1
         lines = buffer[:end_at]
-        self._pending = buffer[end_at:]
+        self._partial_line = buffer[end_at:]
         if len(lines) > MAX_LINE_BYTES:
             lines = self._truncate_long_lines(lines)
-        if len(self._pending) > MAX_LINE_BYTES:
-            lines += self._pending[:MAX_LINE_BYTES] + b"\n"
-            self._pending = b""
-            self._inside = True
+        if len(self._partial_line) > MAX_LINE_BYTES:
+            lines += self._partial_line[:MAX_LINE_BYTES] + b"\n"
+            self._partial_line = b""
+            self._skipping_long_line = True
             self.cut_lines += 1
         return lines
 
     def _truncate_long_lines(self, lines: bytes) -> bytes:
         parts: list[bytes] = []
-        done = at = 0
+        copied_until = at = 0
         while at + MAX_LINE_BYTES < len(lines):
             end = lines.rfind(b"\n", at, at + MAX_LINE_BYTES + 1)
             if end >= 0:
@@ -151,9 +156,9 @@ class LogFollower:
                 continue
             # The line that begins at ``at`` is too long: its beginning counts, its rest is left out.
             self.cut_lines += 1
-            parts += (lines[done : at + MAX_LINE_BYTES], b"\n")
-            done = at = lines.index(b"\n", at) + 1
-        return b"".join((*parts, lines[done:])) if parts else lines
+            parts += (lines[copied_until : at + MAX_LINE_BYTES], b"\n")
+            copied_until = at = lines.index(b"\n", at) + 1
+        return b"".join((*parts, lines[copied_until:])) if parts else lines
 
     # -- files
 
@@ -165,30 +170,33 @@ class LogFollower:
             if opened is None:
                 return None
         size = os.fstat(opened.descriptor).st_size
-        if size < opened.offset or (size > opened.offset and not opened.is_same()):
+        # A file that was truncated may have grown past our offset since; then only its first bytes tell.
+        was_rewritten = size > opened.offset and not opened.is_same()
+        if size < opened.offset or was_rewritten:
             self.truncations += 1
             opened.rewind()
-            self._pending = b""
-            self._inside = False
+            self._partial_line = b""
+            self._skipping_long_line = False
         data = os.pread(opened.descriptor, BLOCK_BYTES, opened.offset)
         if data:
             opened.offset += len(data)
             self.problem = ""
             return data
-        if self._later:
-            return self._switch_to(self._later.pop())
+        if self._newer_files:
+            return self._switch_to(self._newer_files.pop())
         if not self._is_current(opened):
             files = self._newer_than(opened)
             if files:
-                # What was written to the old file since our last read comes first.
+                # After our read found nothing, the writer may have added lines and then rotated the file.
+                # Switching now would lose them, so the old file is read once more.
                 rest = os.pread(opened.descriptor, BLOCK_BYTES, opened.offset)
                 if rest:
                     for file in files:
                         os.close(file.descriptor)
                     opened.offset += len(rest)
                     return rest
-                self._later = files
-                return self._switch_to(self._later.pop())
+                self._newer_files = files
+                return self._switch_to(self._newer_files.pop())
         return None
 
     def _switch_to(self, following: _OpenLog) -> bytes:
@@ -196,7 +204,7 @@ class LogFollower:
         assert self._open is not None
         os.close(self._open.descriptor)
         self._open = following
-        return b"\n" if self._pending or self._inside else self._first_of(following)
+        return b"\n" if self._partial_line or self._skipping_long_line else self._first_of(following)
 
     @staticmethod
     def _first_of(opened: _OpenLog) -> bytes:
@@ -240,9 +248,9 @@ class LogFollower:
                     self.truncations += 1
                 else:
                     file.offset = position.offset
-                    self._inside = position.inside
+                    self._skipping_long_line = position.inside
                 self._open = file
-                self._later = newer
+                self._newer_files = newer
                 return
             newer.append(file)
         # The file is gone: continue with the current one.
@@ -274,14 +282,16 @@ class _OpenLog:
         self._take_mark()
 
     def matches(self, mark: tuple[int, int]) -> bool:
-        head = os.pread(self.descriptor, mark[0], 0)
+        length_bytes, _ = mark
+        head = os.pread(self.descriptor, length_bytes, 0)
         return (len(head), zlib.crc32(head)) == mark
 
     def is_same(self) -> bool:
         """Whether the fingerprint still matches; extends it as the file grows."""
         if not self.matches(self.mark):
             return False
-        if self.mark[0] < _MARK_BYTES:
+        length_bytes, _ = self.mark
+        if length_bytes < _MARK_BYTES:
             self._take_mark()
         return True
 

@@ -86,11 +86,12 @@ class MetaLogCounts:
                 self.failed_allocations += bool(_FAILED_ALLOCATION.match(text))
 
     def _add_evicted(self, match: re.Match[bytes]) -> None:
-        if match[3] is not None and int(match[4]) > int(match[3]):  # 0 => 18446744073709551615
+        evicted, _, keys_before, keys_after = match.groups()
+        if keys_before is not None and int(keys_after) > int(keys_before):  # 0 => 18446744073709551615
             self.evictions += 1
             self.odd_evictions += 1
         else:
-            self._count(int(match[1]))
+            self._count(int(evicted))
 
     def _count(self, keys: int) -> None:
         self.evictions += 1

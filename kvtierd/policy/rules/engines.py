@@ -100,12 +100,12 @@ def _failing(snapshot: Snapshot, policy: PolicySettings) -> tuple[list[EngineSna
         for e in snapshot.engines
         if e.uses_pool and not e.l3_detached and not engine_problem(e, snapshot, policy)
     ]
-    bad = [
+    failing = [
         e
         for e in observed
         if (known(e.failed_loads_windows.get(policy.window_seconds)) or 0) >= policy.failed_loads_most
     ]
-    return bad, len(observed)
+    return failing, len(observed)
 
 
 def _spares_restart(engine: EngineSnapshot, policy: PolicySettings, failed: float) -> bool:
@@ -122,32 +122,34 @@ def _spares_restart(engine: EngineSnapshot, policy: PolicySettings, failed: floa
 def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
     """Reports the first failed load from L3, and acts when failures continue."""
     rule = "failed-loads"
-    bad, observed = _failing(snapshot, policy)
-    purge_instead = policy.failed_loads_everywhere == "purge" and len(bad) == observed > 1
+    failing, engine_count = _failing(snapshot, policy)
+    purge_instead = policy.failed_loads_everywhere == "purge" and len(failing) == engine_count > 1
     for engine in snapshot.engines:
-        first = f"{engine.unit} first"
+        first_failure_key = f"{engine.unit} first"
         why = engine_problem(engine, snapshot, policy)
         failed = known(engine.failed_loads_windows.get(policy.window_seconds))
         if not engine.uses_pool or engine.l3_detached:
             yield Finding(rule, engine.unit, "clear", "it does not use L3 now")
-            yield Finding(rule, engine.unit, "clear", "it does not use L3 now", key=first)
+            yield Finding(rule, engine.unit, "clear", "it does not use L3 now", key=first_failure_key)
             continue
         if why or failed is None:
             yield Finding(rule, engine.unit, "unknown", why or "its failed loads are not known")
-            yield Finding(rule, engine.unit, "unknown", why or "its failed loads are not known", key=first)
+            yield Finding(
+                rule, engine.unit, "unknown", why or "its failed loads are not known", key=first_failure_key
+            )
             continue
         text = (
             f"{failed:.0f} KV loads of {engine.unit} failed within {format_duration(policy.window_seconds)}"
         )
         numbers: dict[str, float | int | str] = {"failed_loads": int(failed)}
         if failed == 0:
-            yield Finding(rule, engine.unit, "clear", text, key=first)
+            yield Finding(rule, engine.unit, "clear", text, key=first_failure_key)
         else:
             advice = Advise(
                 f"{engine.unit} is degraded: a KV load failed. At {policy.failed_loads_most} within the window:"
                 f" {policy.failed_loads}"
             )
-            yield _finding(rule, engine, advice, text, numbers, key=first)
+            yield _finding(rule, engine, advice, text, numbers, key=first_failure_key)
         if failed <= policy.failed_loads_most / 4:
             yield Finding(rule, engine.unit, "clear", text)
         elif failed < policy.failed_loads_most or _spares_restart(engine, policy, failed):
@@ -177,17 +179,18 @@ def failed_loads_everywhere(
 ) -> Iterator[Finding]:
     """All engines' loads fail: the pool is at fault."""
     rule = "failed-loads-everywhere"
-    bad, observed = _failing(snapshot, policy)
-    if not observed:
+    failing, engine_count = _failing(snapshot, policy)
+    if not engine_count:
         yield Finding(rule, POOL, "unknown", "no engine that uses L3 can be seen")
         return
-    text = f"{len(bad)} of {observed} engines have {policy.failed_loads_most} failed KV loads or more in the window"
-    if observed < 2 or not bad:
+    text = f"{len(failing)} of {engine_count} engines have {policy.failed_loads_most} failed KV loads or more in the window"
+    if engine_count < 2 or not failing:
         yield Finding(rule, POOL, "clear", text)
-    elif len(bad) < observed:
+    elif len(failing) < engine_count:
         yield Finding(rule, POOL, "between", text)
     elif policy.failed_loads_everywhere == "purge" and snapshot.is_master:
-        if isinstance(pool := pool_of(snapshot, policy), str):
+        pool = pool_of(snapshot, policy)
+        if isinstance(pool, str):
             # Loads from a MetaService that does not answer fail as well, and what it holds is not at fault.
             yield Finding(rule, POOL, "unknown", f"{text}; but {pool}")
             return
@@ -203,7 +206,7 @@ def failed_loads_everywhere(
                 text,
                 severity="error",
                 urgent=True,
-                numbers={"engines": observed},
+                numbers={"engines": engine_count},
                 expected="loads succeed again, from an empty pool",
                 verified_by="no failed loads in the next window",
             ),
@@ -217,7 +220,7 @@ def failed_loads_everywhere(
             POOL,
             "holds",
             text,
-            Proposal(rule, POOL, advice, text, severity="error", numbers={"engines": observed}),
+            Proposal(rule, POOL, advice, text, severity="error", numbers={"engines": engine_count}),
         )
 
 

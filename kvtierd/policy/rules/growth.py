@@ -30,56 +30,59 @@ class GrowthForecast:
 
 def forecast_addition(snapshot: Snapshot, capacity_bytes: int, added_bytes: int) -> GrowthForecast | None:
     """Predicts what so much more memory would gain; ``None`` if there is no hit-rate curve for this pool."""
-    curve_and_rate = _curve_and_rate(snapshot, capacity_bytes)
-    return None if curve_and_rate is None else _forecast(*curve_and_rate, capacity_bytes + added_bytes)
+    curve = curve_of(snapshot, capacity_bytes)
+    return None if curve is None else _forecast(curve, capacity_bytes + added_bytes)
 
 
 def curve_of(snapshot: Snapshot, capacity_bytes: int) -> PoolCurve | None:
-    """The hit-rate curve, if there is one for a pool of this size."""
-    curve_and_rate = _curve_and_rate(snapshot, capacity_bytes)
-    return None if curve_and_rate is None else curve_and_rate[0]
-
-
-def _curve_and_rate(snapshot: Snapshot, capacity_bytes: int) -> tuple[PoolCurve, float] | None:
-    """The curve, if it is of a pool of this size, and the hit rate now."""
+    """The hit-rate curve, if there is one for a pool of this size and it knows the current hit rate."""
     curve = snapshot.curve
     if curve is None or not capacity_bytes or curve.capacity_bytes != capacity_bytes:
         return None
+    return None if _current_rate(curve) is None else curve
+
+
+def _current_rate(curve: PoolCurve) -> float | None:
     # What an SSD serves is a hit already.
-    now = known(curve.measured_hit_rate if curve.ssd else curve.at(1))
-    return None if now is None else (curve, now)
+    return known(curve.measured_hit_rate if curve.ssd else curve.at(1))
 
 
-def _forecast(curve: PoolCurve, now: float, size_bytes: float, steps: int = 0) -> GrowthForecast:
-    rate = max(now, known(curve.at(min(size_bytes / curve.capacity_bytes, FACTORS[-1]))) or 0.0)
-    added = format_size(int(size_bytes - curve.capacity_bytes)) + (f" in {steps} steps" if steps > 1 else "")
-    return GrowthForecast(steps, rate - now, prediction(added, now, rate))
+def _forecast(curve: PoolCurve, size_bytes: float, steps: int = 0) -> GrowthForecast:
+    current_rate = _current_rate(curve) or 0.0
+    size_factor = min(size_bytes / curve.capacity_bytes, FACTORS[-1])
+    new_rate = max(current_rate, known(curve.at(size_factor)) or 0.0)
+    added = format_size(int(size_bytes - curve.capacity_bytes))
+    if steps > 1:
+        added += f" in {steps} steps"
+    return GrowthForecast(steps, new_rate - current_rate, prediction(added, current_rate, new_rate))
 
 
-def prediction(added: str, now: float, rate: float) -> str:
-    return f"adding {added} would take the blocks' hit rate from {now:.0%} to {rate:.0%}"
+def prediction(added: str, current_rate: float, new_rate: float) -> str:
+    return f"adding {added} would take the blocks' hit rate from {current_rate:.0%} to {new_rate:.0%}"
 
 
 def forecast_growth(
     snapshot: Snapshot, policy: PolicySettings, history: ActionHistory, capacity_bytes: int
 ) -> GrowthForecast | None:
     """Predicts what a larger pool would gain; ``None`` if there is no hit-rate curve for this pool."""
-    usable = _curve_and_rate(snapshot, capacity_bytes)
-    if usable is None:
+    curve = curve_of(snapshot, capacity_bytes)
+    if curve is None:
         return None
-    curve, now = usable
+    current_rate = _current_rate(curve) or 0.0
     sizes = list(_reachable_sizes(snapshot, policy, history, capacity_bytes))
     sizes = sizes or [capacity_bytes + step_bytes(capacity_bytes, policy)]
     for steps, size_bytes in enumerate(sizes, 1):  # a cliff may lie several steps away
-        if (forecast := _forecast(curve, now, size_bytes, steps)).gain >= steps * policy.grow_gain:
+        forecast = _forecast(curve, size_bytes, steps)
+        if forecast.gain >= steps * policy.grow_gain:
             return forecast
     if sizes[0] > curve.settled_factor * capacity_bytes:
         return GrowthForecast(0, 0.0, "a larger pool would not have gained enough so far", settled=False)
-    first = _forecast(curve, now, sizes[0])
+    first = _forecast(curve, sizes[0])
     for factor in FACTORS[-2:]:
-        if (larger := _forecast(curve, now, factor * capacity_bytes)).gain >= first.gain + policy.grow_gain:
+        larger = _forecast(curve, factor * capacity_bytes)
+        if larger.gain >= first.gain + policy.grow_gain:
             return dataclasses.replace(
-                first, text=f"{first.text}, {factor:g} times the pool to {now + larger.gain:.0%}"
+                first, text=f"{first.text}, {factor:g} times the pool to {current_rate + larger.gain:.0%}"
             )
     return first
 

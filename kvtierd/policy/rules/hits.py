@@ -81,33 +81,28 @@ def _repeats(engine: EngineSnapshot) -> float | None:
 
 def zero_hits_cause(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySettings) -> str:
     """The most certain of the detectable causes, as text."""
-    parameters = _KeyParameters(
-        engine.unit, engine.group, engine.hash_seed, engine.model, engine.block_tokens
-    )
     others = list(_others(engine, snapshot))
-    if parameters.hash_seed in {"", "random"}:
+    if engine.hash_seed in {"", "random"}:
         return (
             "PYTHONHASHSEED is not set to a number in its process, so each process makes other keys; set the same number"
             " on every node"
         )
-    same_model = [o for o in others if parameters.model and o.model == parameters.model]
-    for other in same_model or [o for o in others if o.group and o.group == parameters.group]:
-        if parameters.hash_seed is not None and other.hash_seed not in {None, parameters.hash_seed}:
+    same_model = [o for o in others if engine.model and o.model == engine.model]
+    same_group = [o for o in others if o.group and o.group == engine.group]
+    for other in same_model or same_group:
+        if engine.hash_seed is not None and other.hash_seed not in {None, engine.hash_seed}:
             return (
-                f"PYTHONHASHSEED is {parameters.hash_seed} here and {other.hash_seed or 'not set'} on {other.where}; it must be the"
-                " same number everywhere"
+                f"PYTHONHASHSEED is {engine.hash_seed} here and {other.hash_seed or 'not set'} on {other.where};"
+                " it must be the same number everywhere"
             )
-    for other in others:
-        if (
-            other.group
-            and other.group == parameters.group
-            and parameters.model
-            and other.model not in {"", parameters.model}
-        ):
-            return f"its keys are of model {parameters.model}, those of {other.where} of {other.model}: one model, one name"
+    for other in same_group:
+        if engine.model and other.model not in {"", engine.model}:
+            return f"its keys are of model {engine.model}, those of {other.where} of {other.model}: one model, one name"
     for other in same_model:
-        if parameters.block_tokens and other.block_tokens not in {None, parameters.block_tokens}:
-            return f"its blocks have {parameters.block_tokens} tokens, those of {other.where} {other.block_tokens}"
+        if engine.block_tokens and other.block_tokens not in {None, engine.block_tokens}:
+            return (
+                f"its blocks have {engine.block_tokens} tokens, those of {other.where} {other.block_tokens}"
+            )
     return _cause_in_pool(snapshot, policy)
 
 

@@ -111,7 +111,9 @@ def tokens(window: TierWindow | None) -> tuple[float | None, float | None]:
 
 def hosts_of(snapshot: Snapshot, policy: PolicySettings) -> Iterator[HostSnapshot]:
     """The hosts that have a fresh sample, this one first."""
-    for host in (*((snapshot.host,) if snapshot.host else ()), *sorted(snapshot.peers, key=lambda p: p.node)):
+    hosts = [snapshot.host] if snapshot.host else []
+    hosts += sorted(snapshot.peers, key=lambda peer: peer.node)
+    for host in hosts:
         if not age_problem(host.node, host.at_seconds, snapshot, policy):
             yield host
 

@@ -74,7 +74,9 @@ def _lower(
         return Finding(RULE, POOL, "clear", text, key="lower")
     if failing < policy.failed_allocations:
         return Finding(RULE, POOL, "between", text, key="lower")
-    wanted = max(policy.evict_high_least, min(high - STEP_PERCENT, math.floor(100 - min(need, 99))))
+    highest_with_room = math.floor(100 - min(need, 99))
+    lowered = min(high - STEP_PERCENT, highest_with_room)
+    wanted = max(policy.evict_high_least, lowered)
     action: Action
     if wanted >= high:
         action = Advise(
@@ -116,7 +118,9 @@ def _raise(
         f"no allocation failed for an hour at {turnovers:.2f} turnovers; {100 - high} % are kept free and values need"
         f" {need:.1f} %"
     )
-    if failed or window.failed_allocations or wanted <= high or 100 - wanted < need * RAISE_MARGIN:
+    has_failures = failed or window.failed_allocations
+    leaves_too_little_room = 100 - wanted < need * RAISE_MARGIN
+    if has_failures or wanted <= high or leaves_too_little_room:
         refused = history.refused_high_percent
         detail = f"; at {refused} % they failed not long ago" if refused else ""
         return Finding(
