@@ -46,7 +46,7 @@ def test_a_condition_acts_when_it_has_held_long_enough_and_not_again_within_the_
     # There is no third growth, since the first two did not raise the hit rate.
     assert fired == [(300.0, AddHolder("b", 16 * GIB)), (1200.0, AddHolder("b", 16 * GIB))]
     # Measuring a growth takes as long as the default cool-down, so only a longer one shows its own effect.
-    fired = actions(play(Decider(policy(cooldown="30m")), SMALL, 2 * HOUR))
+    fired = actions(play(Decider(policy(cooldown=1800.0)), SMALL, 2 * HOUR))
     assert [t for t, _ in fired] == [300.0, 2100.0]
 
 
