@@ -7,7 +7,6 @@ done: stopped means that the container is gone.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -15,6 +14,7 @@ from typing import Any
 
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import CONTAINER_PROCESS
+from kvtierd.base.tasks import spawn, suppressed
 from kvtierd.errors import HostError, StateError
 from kvtierd.host import containers
 from kvtierd.host.docker_client import CHANGE_SECONDS, ContainerState
@@ -65,16 +65,18 @@ class ContainerWatch:
     def _begin(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         if self.task is not None:
             self.task.cancel()
-        self.task = asyncio.create_task(work, name=f"container of {self._spec.id}")
+        self.task = spawn(f"container of {self._spec.id}", work)
         self.task.add_done_callback(lambda _: self._on_change())
         return self.task
 
     async def _await_container(self) -> None:
         while True:
             await asyncio.sleep(AGAIN_SECONDS)
-            with contextlib.suppress(HostError):
-                if (state := await asyncio.to_thread(self._own_container)) is not None and state.pid:
-                    self._seen_running, self._note = True, self._discarded_limits(state)
+            with suppressed("asking docker", HostError):
+                state = await asyncio.to_thread(self._own_container)
+                if state is not None and state.pid:
+                    self._note = self._discarded_limits(state)
+                    self._seen_running = True
                     self._store_pid(state.pid)
                     return
 
@@ -126,7 +128,7 @@ class ContainerWatch:
 
     def _store_pid(self, pid: int) -> None:
         if (file := self._pid_file()) and (stat := procfs.read_stat(pid)):
-            with contextlib.suppress(StateError):
+            with suppressed("storing the pid of a container", StateError):
                 file.write({"instance": self.instance, "pid": pid, "start_ticks": stat.start_ticks})
 
     def _stored_pid(self) -> int:

@@ -380,7 +380,7 @@ class _Pass:
         conflict = self.sample.port_conflict
         gate = self.sample.gate if conflict is None else f"{conflict}; it starts when the port is free"
         if gate is not None:
-            if _DETAILS.sub("", status.reason) != _DETAILS.sub("", gate):
+            if without_details(status.reason) != without_details(gate):
                 self.emit("waiting", gate, "info" if conflict is None else "warning")
             self.enter(UnitState.PLANNED, gate)
             return self.done()
@@ -410,3 +410,8 @@ class _Pass:
 
     def done(self, action: Action | None = None) -> Transition:
         return Transition(self.status, action, tuple(self.events))
+
+
+def without_details(reason: str) -> str:
+    """The reason of a gate without the parts that change while the unit waits for the same thing."""
+    return _DETAILS.sub("", reason)

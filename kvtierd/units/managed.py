@@ -5,14 +5,19 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 
+import structlog
+
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import UnitProcess
 from kvtierd.units.container_watch import ContainerWatch
+from kvtierd.units.lifecycle import without_details
 from kvtierd.units.port_owner import PortOwnerCheck
 from kvtierd.units.probes import ProbeResult
 from kvtierd.units.progress import Progress
-from kvtierd.units.unit_state import ActionFailure, UnitState, UnitStatus
+from kvtierd.units.unit_state import ActionFailure, UnitSample, UnitState, UnitStatus
 from kvtierd.units.views import UnitView
+
+_log = structlog.get_logger(__name__)
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -60,6 +65,7 @@ class Managed:
     lines_of: tuple[str, bool] | None = None  # instance, ended
     progress: Progress = dataclasses.field(default_factory=Progress)
     cached_view: tuple[object, UnitView] | None = None  # with what it was built from
+    _logged_gates: dict[str, str | None] = dataclasses.field(default_factory=dict)
     _digest: tuple[UnitSpec, str] | None = None
 
     @property
@@ -115,17 +121,20 @@ class Managed:
 
     def set_status(self, status: UnitStatus, now_unix_seconds: float) -> None:
         """Sets the next status. An adopted state is dated from the start or exit of the process."""
-        before, self.status, process = self.status, status, self.process
+        self.log_state_change(status)
+        before = self.status
+        self.status = status
+        process = self.process
         if status.since == before.since and self.since_unix_seconds:
             return
         self.since_unix_seconds = now_unix_seconds
         if process is None:
             return
-        found = before.instance is None and before.state is UnitState.PLANNED
+        first_sight = before.instance is None and before.state is UnitState.PLANNED
         if process.exit is not None:
-            if found and status.state is not UnitState.STARTING:
+            if first_sight and status.state is not UnitState.STARTING:
                 self.since_unix_seconds = process.exit.at_unix_seconds or now_unix_seconds
-        elif status.adopted and status.cause is None and (found or before.state is UnitState.STARTING):
+        elif status.adopted and status.cause is None and (first_sight or before.state is UnitState.STARTING):
             self.since_unix_seconds = process.started_unix_seconds or now_unix_seconds
 
     def reset_port_conflict(self) -> None:
@@ -142,3 +151,45 @@ class Managed:
             self.sampling = None
         if self.probing is not None and self.probing.done():
             self.probing = None
+
+    def tasks(self) -> list[asyncio.Task[None]]:
+        """The tasks that work for this unit."""
+        tasks = [self.sampling, self.action, self.probing]
+        if self.container is not None:
+            tasks.append(self.container.task)
+        return [task for task in tasks if task is not None]
+
+    def set_probe(self, result: ProbeResult) -> None:
+        """Stores the result of a probe, and logs it if it differs from the last one."""
+        if result != self.probe:
+            _log.debug("unit.probe", unit=self.spec.id, ok=result.ok, reason=result.reason)
+        self.probe = result
+
+    def log_state_change(self, status: UnitStatus) -> None:
+        """Logs the next status if its state differs from the current one."""
+        if status.state is not self.status.state:
+            _log.debug(
+                "unit.state",
+                unit=self.spec.id,
+                before=self.status.state.value,
+                state=status.state.value,
+                reason=status.reason,
+            )
+
+    def log_gates(self, sample: UnitSample) -> None:
+        """Logs when a gate begins to hold the unit, holds it for another reason, or holds it no longer."""
+        if sample.busy:
+            return  # nothing was decided
+        waits_to_stop = self.status.state is UnitState.STOPPING and not self.status.stop_issued
+        self._log_gate("stop", sample.stop_gate if waits_to_stop else None)
+        waits_to_start = self.status.state is UnitState.PLANNED
+        start_reason = sample.port_conflict or sample.gate
+        self._log_gate("start", start_reason if waits_to_start else None)
+
+    def _log_gate(self, gate: str, reason: str | None) -> None:
+        summary = None if reason is None else without_details(reason)
+        if summary != self._logged_gates.get(gate):
+            self._logged_gates[gate] = summary
+            _log.debug(
+                "unit.gate", unit=self.spec.id, gate=gate, held=reason is not None, reason=reason or ""
+            )

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 
 import structlog
 
-from kvtierd.base.tasks import next_tick
+from kvtierd.base.tasks import next_tick, spawn
 from kvtierd.errors import KvtierError
 from kvtierd.plan.model import UnitKind, UnitSpec
 from kvtierd.units.backend import UnitBackend, UnitProcess
@@ -58,17 +58,13 @@ class Prober:
         if process is None or not process.running:
             return
         if managed.probed_instance != process.instance:
-            managed.probe, managed.probed_instance, managed.next_probe_at = (
-                None,
-                process.instance,
-                self._clock(),
-            )
+            managed.probe = None
+            managed.probed_instance = process.instance
+            managed.next_probe_at = self._clock()
         if not self._has_checks(managed.spec_to_probe()):
-            managed.probe = OK
+            managed.set_probe(OK)
         elif managed.probing is None and self._clock() >= managed.next_probe_at:
-            managed.probing = asyncio.create_task(
-                self._probe(managed, process), name=f"probe {managed.spec.id}"
-            )
+            managed.probing = spawn(f"probe {managed.spec.id}", self._probe(managed, process))
 
     def next_due(self, managed: Managed) -> float | None:
         """When the next probe is due, or ``None`` if none is scheduled."""
@@ -101,6 +97,7 @@ class Prober:
                         managed.port_check.conflict, spec, process.pid, running=self._running_units()
                     )
                 except KvtierError as error:
+                    _log.debug("error.suppressed", what="checking ports", unit=spec.id, error=error.message)
                     if result.ok and managed.status.in_start:  # this must not degrade a unit that is serving
                         result = ProbeResult(ok=False, reason=error.message)
             check = self._extra_checks.get(spec.kind)
@@ -110,7 +107,7 @@ class Prober:
             return
         changed = managed.probe is None or managed.probe.ok != result.ok
         starting = managed.status.state in {UnitState.PLANNED, UnitState.STARTING}
-        managed.probe = result
+        managed.set_probe(result)
         managed.port_conflict = conflict
         managed.next_probe_at = self._next_time(readiness.interval_seconds, starting=starting)
         if changed or starting:

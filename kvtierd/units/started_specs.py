@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import STARTED_SPEC
+from kvtierd.base.tasks import suppressed
 from kvtierd.errors import StateError
 from kvtierd.plan.model import UnitSpec
 
@@ -34,7 +34,7 @@ class StartedSpecs:
 
     def remove(self, unit_id: str) -> None:
         if (file := self._file(unit_id)) is not None:
-            with contextlib.suppress(StateError):
+            with suppressed(f"removing the started specification of {unit_id}", StateError):
                 file.remove()
 
     def _file(self, unit_id: str) -> StateFile | None:

@@ -1,4 +1,4 @@
-"""Reconciles units: samples each one, lets ``lifecycle`` decide, and executes the resulting action.
+"""Reconciles units: ``sampler`` and ``prober`` observe each one, ``lifecycle`` decides, and ``executor`` acts.
 
 Slow things (stops, starts, probes, sampling a unit whose shim hangs) run as tasks of their own and are collected in a
 later pass, so that no unit ever waits for another one.
@@ -8,40 +8,31 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import random
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 
-import structlog
-
-from kvtierd.base.secrets.redact import Redactor, secrets_in
-from kvtierd.base.tasks import Job, next_tick
-from kvtierd.errors import KvtierError, UnitError
-from kvtierd.plan.docker import container_of
+from kvtierd.base.tasks import Job, next_tick, spawn, suppressed, surviving
+from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitKind, UnitSpec
 from kvtierd.units.backend import UnitBackend, UnitProcess
-from kvtierd.units.container_watch import ContainerWatch
-from kvtierd.units.diagnosis import START_LINES
-from kvtierd.units.in_place import can_restart_in_place, restart_in_place
+from kvtierd.units.executor import Executor
 from kvtierd.units.intents import StopIntents
 from kvtierd.units.lifecycle import advance, start_ends_at
 from kvtierd.units.managed import Managed
 from kvtierd.units.prober import Prober
+from kvtierd.units.problems import UnitProblems
+from kvtierd.units.sampler import Sampler, redactor_for
 from kvtierd.units.started_specs import StartedSpecs
 from kvtierd.units.unit_state import (
-    Action,
-    ActionFailure,
     Cause,
-    KillTree,
     LifecycleEvent,
-    StartProcess,
-    StopProcess,
     UnitSample,
     UnitState,
     UnitStatus,
 )
+from kvtierd.units.view_builder import ViewBuilder
 from kvtierd.units.views import (
     ExplainCrash,
     ExtraCheck,
@@ -53,17 +44,12 @@ from kvtierd.units.views import (
 )
 
 SAMPLE_LIMIT_SECONDS = 1.0  # the longest that a pass waits for the backend to sample units
-LINES_SHOWN = 20
 LINES_AGE_SECONDS = 5.0  # of a ready unit, whose lines are read only on request
-LINES_AGE_UNREADY_SECONDS = 1.0
-MAX_CONCURRENT_STARTS = 4
 WAIT_FLOOR_SECONDS = 0.02
 # While all units are ready. An exit, a failed probe or a request causes a pass at once.
 IDLE_PASS_SECONDS = 2.0
 QUIET_PASS_SECONDS = 10.0  # once nothing has happened for this long
 WATCH_SECONDS = 3600.0
-
-_log = structlog.get_logger(__name__)
 
 
 class Supervisor:
@@ -104,8 +90,6 @@ class Supervisor:
         self._rng = rng or random.Random()
         self._gate = gate
         self._stop_gate = stop_gate
-        self._prepare = prepare
-        self._explain_crash = explain_crash
         self._on_event = on_event
         self._intents = StopIntents(state_dir)
         self._reported_intent_problem = ""
@@ -113,15 +97,34 @@ class Supervisor:
             state_dir, lambda text: self._emit("", LifecycleEvent("note", text, "warning"))
         )
         self._units: dict[str, Managed] = {}
-        self._problems: dict[str, dict[str, str]] = {}
-        self._outage_sources: set[str] = set()
-        self._sources_with_event: set[str] = set()
         self._wake = asyncio.Event()
         self._pass_at = self._event_at = clock()
         self._watching = Job("units change")
         self._unchanged: Sequence[UnitSpec] | None = None  # the last pass's plan, until something happens
         self._prober = Prober(backend, extra_checks or {}, clock, self._wake.set, self._running_units)
-        self._start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
+        self._problems = UnitProblems(wake=self._wake)
+        self._sampler = Sampler(
+            backend=self._backend,
+            problems=self._problems,
+            clock=self._clock,
+            wake=self._wake,
+            wanted=self._wanted,
+            running_units=self._running_units,
+            explain_crash=explain_crash,
+        )
+        self._executor = Executor(
+            backend=self._backend,
+            problems=self._problems,
+            sampler=self._sampler,
+            started=self._started,
+            clock=self._clock,
+            wall_clock=self._wall_clock,
+            wake=self._wake,
+            wanted=self._wanted,
+            emit=self._emit,
+            prepare=prepare,
+        )
+        self._views = ViewBuilder(problems=self._problems, intents=self._intents, clock=self._clock)
 
     # --- public interface ---
 
@@ -130,25 +133,26 @@ class Supervisor:
 
         Units that the first plan does not name are stopped then. Until there is one they go on, and can be stopped.
         """
-        found = tuple(await self._backend.list())
-        for process in found:
+        processes = tuple(await self._backend.list())
+        for process in processes:
             managed = self._units.setdefault(
                 process.unit_id, Managed(placeholder_spec(process.unit_id), planned=True)
             )
             managed.started_spec = self._started.load(process.unit_id)
             managed.set_process(process)
-        return tuple(process for process in found if process.running)
+        return tuple(process for process in processes if process.running)
 
     async def step(self, desired: Sequence[UnitSpec] | None) -> None:
         """One pass. Returns within about a second, whatever the units do. ``None``: there is no plan yet."""
-        self._unchanged, self._pass_at = desired, self._clock()
+        self._unchanged = desired
+        self._pass_at = self._clock()
         if desired is not None:
             self._set_plan(desired)
         await self._sample_all()
         for managed in list(self._units.values()):
-            self._follow_plan(managed)
+            self._executor.follow_plan(managed)
             self._prober.start_if_due(managed)
-            self._begin_restart_in_place(managed)
+            self._executor.begin_restart_in_place(managed)
             self._decide(managed)
         for managed in [unit for unit in self._units.values() if not unit.planned]:
             self._drop_if_gone(managed)
@@ -160,10 +164,11 @@ class Supervisor:
             managed.collect()
         units = self._units.values()
         now = self._clock()
-        idle = all(m.status.state is UnitState.READY and not m.busy for m in units)
-        quiet = now - self._event_at >= QUIET_PASS_SECONDS and all(m.settled for m in units)
+        idle = all(unit.status.state is UnitState.READY and not unit.busy for unit in units)
+        quiet = now - self._event_at >= QUIET_PASS_SECONDS and all(unit.settled for unit in units)
         due = now >= next_tick(self._pass_at, QUIET_PASS_SECONDS if quiet else IDLE_PASS_SECONDS)
-        if idle and not due and desired is self._unchanged and not self._wake.is_set():
+        nothing_happened = desired is self._unchanged and not self._wake.is_set()
+        if idle and nothing_happened and not due:
             for managed in units:
                 if now >= managed.next_probe_at:
                     self._prober.start_if_due(managed)
@@ -179,7 +184,8 @@ class Supervisor:
                 await self._wake.wait()
         if self._wake.is_set():
             await asyncio.sleep(0)  # waiting for an event that is set does not let other tasks run
-            self._unchanged, self._event_at = None, self._clock()
+            self._unchanged = None
+            self._event_at = self._clock()
         self._wake.clear()
 
     async def _wake_on_change(self) -> None:
@@ -191,24 +197,20 @@ class Supervisor:
 
     def views(self) -> tuple[UnitView, ...]:
         """All units, in the plan's order; units that are being removed come last."""
-        return tuple(self._view(managed) for managed in self._units.values())
+        return tuple(self._views.view(managed) for managed in self._units.values())
 
     async def refresh_lines(self) -> None:
         """Updates the ``last_lines`` of ready units, which no decision needs. Returns within about a second."""
         oldest = self._clock() - LINES_AGE_SECONDS
         outdated = [
-            m for m in self._units.values() if m.status.state is UnitState.READY and m.lines_at <= oldest
+            unit
+            for unit in self._units.values()
+            if unit.status.state is UnitState.READY and unit.lines_at <= oldest
         ]
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SAMPLE_LIMIT_SECONDS):
                 # A failure leaves the older lines; sampling reports what is wrong with a backend.
-                await asyncio.gather(*map(self._refresh_lines_of, outdated), return_exceptions=True)
-
-    async def _refresh_lines_of(self, managed: Managed) -> None:
-        managed.lines_at = asked_at = self._clock()
-        lines = await _redacted(managed, await self._backend.tail(managed.spec.id, LINES_SHOWN))
-        if managed.lines_at == asked_at:  # else a sample has read newer ones
-            managed.last_lines = lines
+                await asyncio.gather(*map(self._sampler.refresh_lines_of, outdated), return_exceptions=True)
 
     def states(self) -> list[UnitState]:
         """The state of each unit; cheaper than ``views``."""
@@ -216,12 +218,16 @@ class Supervisor:
 
     def running_digests(self) -> dict[str, str]:
         """Unit id -> the digest of the specification that its process was started with, for units that run."""
-        return {u: m.process.spec_digest for u, m in self._units.items() if m.process and m.process.running}
+        return {
+            unit_id: unit.process.spec_digest
+            for unit_id, unit in self._units.items()
+            if unit.process and unit.process.running
+        }
 
     def view(self, unit_id: str) -> UnitView | None:
         """One unit; ``None`` when there is none of this id."""
         managed = self._units.get(unit_id)
-        return None if managed is None else self._view(managed)
+        return None if managed is None else self._views.view(managed)
 
     def instance(self, unit_id: str) -> str | None:
         """The id of the unit's current or last run."""
@@ -294,14 +300,14 @@ class Supervisor:
         managed = self._units.get(unit_id)
         if managed is None:
             return
-        sign = (instance, _redactor(managed)(fatal)) if fatal is not None else None
+        sign = (instance, redactor_for(managed)(fatal)) if fatal is not None else None
         if sign != managed.fatal_sign:
             managed.fatal_sign = sign
             self._wake.set()
 
     def has_problem(self, unit_id: str, source: str) -> bool:
         """Whether ``set_problem`` has degraded the unit for this source."""
-        return source in self._problems.get(unit_id, ())
+        return source in self._problems.of(unit_id)
 
     def set_problem(
         self, unit_id: str, source: str, text: str | None, *, outage: bool = False, has_event: bool = False
@@ -310,34 +316,11 @@ class Supervisor:
 
         ``outage``: it cannot serve requests. ``has_event``: the source reports the problem by an event of its own.
         """
-        if has_event:
-            self._sources_with_event.add(source)
-        if outage:
-            self._outage_sources.add(source)
-        problems = self._problems.setdefault(unit_id, {})
-        if problems.get(source) == text:
-            return
-        if text is None:
-            del problems[source]
-        else:
-            problems[source] = text
-        if not problems:
-            del self._problems[unit_id]
-        self._wake.set()
+        self._problems.report(unit_id, source, text, outage=outage, has_event=has_event)
 
     async def close(self) -> None:
         """Cancels the supervisor's tasks. Units keep running; the backend completes stops in progress."""
-        tasks = [
-            task
-            for unit in self._units.values()
-            for task in (
-                unit.sampling,
-                unit.action,
-                unit.probing,
-                unit.container.task if unit.container else None,
-            )
-            if task is not None
-        ]
+        tasks = [task for unit in self._units.values() for task in unit.tasks()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, self._watching.close(), return_exceptions=True)
@@ -345,7 +328,8 @@ class Supervisor:
     # --- one pass ---
 
     def _set_plan(self, desired: Sequence[UnitSpec]) -> None:
-        old, self._units = self._units, {}
+        old = self._units
+        self._units = {}
         for spec in desired:
             managed = old.pop(spec.id, None) or Managed(spec, planned=True)
             managed.spec = spec
@@ -355,194 +339,57 @@ class Supervisor:
             managed.planned = False
             self._units[unit_id] = managed
 
-    def _follow_plan(self, managed: Managed) -> None:
-        """Applies changes that need no restart, such as timeouts, to a running unit."""
-        spec = managed.spec
-        process = managed.process
-        changed = spec is not managed.started_spec and managed.action is None
-        if changed and process is not None and process.spec_digest == spec.digest:
-            self._set_started_spec(managed, spec)
-
-    def _begin_restart_in_place(self, managed: Managed) -> None:
-        spec = managed.spec
-        process = managed.process
-        reason = managed.restart_requested
-        if managed.failed_restart_digest and (
-            not managed.running or managed.failed_restart_digest != spec.digest
-        ):
-            self._set_restart_error(managed, spec, None)
-        if reason is None or process is None or managed.busy or managed.in_place_declined:
-            return
-        status = managed.status
-        working = process.running and status.state is not UnitState.STOPPING and status.failing_since is None
-        if (
-            working
-            and not status.in_start
-            and self._wanted(managed)
-            and can_restart_in_place(managed.run_spec, spec)
-        ):
-            managed.sampled = False
-            managed.restart_requested = None
-            managed.action = asyncio.create_task(
-                self._restart_in_place(managed, spec, process, reason), name=f"restart {spec.id}"
-            )
-
-    async def _restart_in_place(
-        self, managed: Managed, spec: UnitSpec, process: UnitProcess, reason: str
-    ) -> None:
-        """Updates the status together with the instance, since callers take a new instance for the outcome."""
-        try:
-            replaced = await restart_in_place(spec, process.pid)
-        except UnitError as error:
-            self._set_restart_error(managed, spec, error.message)
-            self._emit(spec.id, LifecycleEvent("degraded", error.message, "error"))
-            managed.status = dataclasses.replace(
-                managed.status, state=UnitState.DEGRADED, reason=error.message
-            )
-        else:
-            if not replaced:
-                managed.restart_requested = reason
-                managed.in_place_declined = True
-                return
-            self._set_started_spec(managed, spec)
-            managed.set_process(process)
-            self._set_restart_error(managed, spec, None)
-            self._emit(spec.id, LifecycleEvent("ready", f"restarted in place: {reason}", "info"))
-            status = dataclasses.replace(
-                managed.status,
-                state=UnitState.READY,
-                reason="",
-                stale=False,
-                since=self._clock(),
-                restarts=managed.status.restarts + 1,
-            )
-            managed.set_status(status, self._wall_clock())
-        finally:
-            self._wake.set()
-        managed.in_place_restarts += 1
-
-    def _set_restart_error(self, managed: Managed, spec: UnitSpec, error: str | None) -> None:
-        managed.failed_restart_digest = spec.digest if error else ""
-        self.set_problem(spec.id, "restart", error)
-
-    def _set_started_spec(self, managed: Managed, spec: UnitSpec) -> None:
-        if spec != managed.started_spec:
-            self._started.save(spec)
-        managed.started_spec = spec
-
     async def _sample_all(self) -> None:
         for managed in self._units.values():
             managed.collect()
             if managed.action is None and managed.sampling is None:
-                managed.sampling = asyncio.create_task(
-                    self._sample(managed), name=f"sampling {managed.spec.id}"
-                )
+                managed.sampling = spawn(f"sampling {managed.spec.id}", self._sampler.sample(managed))
         samplings = {managed.sampling for managed in self._units.values() if managed.sampling is not None}
         if samplings:
             await asyncio.wait(samplings, timeout=SAMPLE_LIMIT_SECONDS)
         for managed in self._units.values():
             managed.collect()
 
-    async def _sample(self, managed: Managed) -> None:
-        unit_id = managed.spec.id
-        try:
-            process = await self._with_container(managed, await self._backend.find(unit_id))
-            await self._read_lines(managed, process)
-            if process is None or not process.running:
-                managed.port_conflict = await self._held_port(managed)
-        except KvtierError as error:
-            self.set_problem(unit_id, "backend", error.message)
-            return
-        except Exception as error:  # noqa: BLE001 - shown as the unit's problem; the loop goes on
-            _log.exception("sampling a unit failed", unit=unit_id)
-            self.set_problem(unit_id, "backend", f"{type(error).__name__}: {error}")
-            return
-        managed.set_process(process)
-        managed.sampled = True
-        self.set_problem(unit_id, "backend", None)
-
-    async def _with_container(self, managed: Managed, process: UnitProcess | None) -> UnitProcess | None:
-        """A unit runs for as long as its container does."""
-        spec = managed.started_spec or managed.spec
-        if process is None or container_of(spec.argv) is None:
-            return process
-        if managed.container is None or managed.container.instance != process.instance:
-            managed.container = ContainerWatch(spec, process.instance, self._wake.set)
-        process = await managed.container.corrected(process)
-        self.set_problem(spec.id, "container", managed.container.problem, outage=True)
-        return process
-
-    async def _held_port(self, managed: Managed) -> str | None:
-        """The port conflict that blocks the unit's start, if any."""
-        asked = managed.start_requested or managed.restart_requested is not None
-        given_up = managed.status.state is UnitState.FAILED and not asked
-        if not managed.spec.ports or given_up or not self._wanted(managed):
-            return None
-        # It may bind more addresses than the one that it is probed at.
-        refused = any("address already in use" in line.lower() for line in managed.output)
-        return await asyncio.to_thread(
-            managed.port_check.conflict,
-            managed.spec,
-            None,
-            any_address=refused,
-            running=self._running_units(),
-        )
-
-    async def _read_lines(self, managed: Managed, process: UnitProcess | None) -> None:
-        if process is None:
-            return
-        run = (process.instance, not process.running)
-        unready = managed.status.state is not UnitState.READY
-        due = unready and self._clock() >= next_tick(managed.lines_at, LINES_AGE_UNREADY_SECONDS)
-        if run != managed.lines_of or (process.running and due):
-            lines = await self._backend.tail(managed.spec.id, LINES_SHOWN if process.running else START_LINES)
-            managed.output = await _redacted(managed, lines)
-            managed.crash = ""
-            if (
-                self._explain_crash
-                and process.exit
-                and (managed.status.saw_fatal_sign or not process.exit.requested)
-            ):
-                crash = await self._explain_crash(managed.run_spec, process, lines)
-                (managed.crash,) = await _redacted(managed, [crash])
-            # A retry that has written nothing yet does not hide what the failed run wrote.
-            if lines or not (process.running and unready and managed.status.failures):
-                managed.last_lines = managed.output[-LINES_SHOWN:]
-            managed.lines_of, managed.lines_at = run, self._clock()
-            managed.progress.read(process.instance, managed.output, managed.lines_at)
-        if process.running and managed.status.state is UnitState.STARTING:
-            await managed.progress.sample(process, self._clock())
-
-    def _decide(self, managed: Managed) -> None:
+    def _lifecycle_input(self, managed: Managed) -> UnitSample:
+        """Everything that the state machine needs to know about the unit now."""
         spec = managed.spec
         process = managed.process
-        now = self._clock()
-        busy = managed.busy
         desired_run = self._wanted(managed)
-        sample = UnitSample(
-            now=now,
+
+        age_seconds = 0.0
+        probe = None
+        fatal_sign = None
+        if process is not None:
+            age_seconds = self._wall_clock() - process.started_unix_seconds
+            # Probes and output are read in the background, so they may be those of the run before a restart.
+            if managed.probed_instance == process.instance:
+                probe = managed.probe
+            if managed.fatal_sign is not None:
+                instance, text = managed.fatal_sign
+                if instance == process.instance:
+                    fatal_sign = text
+
+        start_gate = None
+        if desired_run and not managed.running:
+            start_gate = self._why_not_start(spec)
+        stop_gate = None
+        if not desired_run or managed.status.cause is Cause.WANTED:
+            stop_gate = self._stop_gate(spec.id) or self._still_used_by(spec.id)
+
+        return UnitSample(
+            now=self._clock(),
             desired="run" if desired_run else "stop",
             process=process,
-            process_age_seconds=self._wall_clock() - process.started_unix_seconds
-            if process is not None
-            else 0.0,
-            probe=managed.probe
-            if process is not None and managed.probed_instance == process.instance
-            else None,
-            busy=busy,
-            gate=self._why_not_start(spec) if desired_run and not managed.running else None,
+            process_age_seconds=age_seconds,
+            probe=probe,
+            busy=managed.busy,
+            gate=start_gate,
             port_conflict=managed.port_conflict,
             spec_digest=managed.spec_digest,
             run_spec=managed.spec_to_probe(),
-            stop_gate=None
-            if desired_run and managed.status.cause is not Cause.WANTED
-            else self._stop_gate(spec.id) or self._still_used_by(spec.id),
-            problems=tuple(self._problems.get(spec.id, {}).values()),
-            fatal_sign=managed.fatal_sign[1]
-            if managed.fatal_sign is not None
-            and process is not None
-            and managed.fatal_sign[0] == process.instance
-            else None,
+            stop_gate=stop_gate,
+            problems=tuple(self._problems.of(spec.id).values()),
+            fatal_sign=fatal_sign,
             last_lines=managed.output,
             crash=managed.crash,
             # For kvtierd's and MemCache's own processes, probe results are more informative than logs.
@@ -553,57 +400,34 @@ class Supervisor:
             failure=managed.failure,
             random=self._rng.random(),
         )
+
+    def _decide(self, managed: Managed) -> None:
+        spec = managed.spec
+        sample = self._lifecycle_input(managed)
         step = advance(spec, managed.status, sample)
         managed.set_status(step.status, self._wall_clock())
-        if not busy:
+        managed.log_gates(sample)
+        # A request or a failure that arrives during an action or a sample is kept for a later pass.
+        if not sample.busy:
             managed.failure = None
             managed.restart_requested = None
             managed.start_requested = False
         for event in step.events:
-            told = [self._problems.get(spec.id, {}).get(source) for source in self._sources_with_event]
-            if event.message not in told:
+            if not self._problems.has_own_event(spec.id, event.message):
                 self._emit(spec.id, event)
         if step.action is not None:
             name = f"{type(step.action).__name__} {spec.id}"
             managed.sampled = False
-            managed.action = asyncio.create_task(self._execute(managed, step.action), name=name)
-
-    async def _execute(self, managed: Managed, action: Action) -> None:
-        spec = managed.spec
-        try:
-            match action:
-                case StartProcess():
-                    self._set_started_spec(managed, spec)
-                    if self._prepare is not None:
-                        spec = await self._prepare(spec)
-                    async with self._start_slots:
-                        managed.process = await self._backend.start(spec)
-                    managed.in_place_restarts = 0
-                    managed.in_place_declined = False
-                case StopProcess():
-                    stop = managed.run_spec.stop
-                    ended = await self._backend.stop(
-                        spec.id, signal=stop.signal, timeout_seconds=stop.timeout_seconds
-                    )
-                    managed.process = await self._with_container(managed, ended)
-                case KillTree():
-                    await self._backend.kill(spec.id)
-        except UnitError as error:
-            message = error.message_with_reason()
-            managed.failure = ActionFailure(
-                message, fatal=error.stable_code == "unit.exec", hint=error.hint or ""
-            )
-        except Exception as error:  # noqa: BLE001 - shown as the unit's problem; the loop goes on
-            _log.exception("an action on a unit failed", unit=spec.id, action=type(action).__name__)
-            managed.failure = ActionFailure(f"{type(error).__name__}: {error}")
-        finally:
-            managed.next_probe_at = self._clock()
-            self._wake.set()
+            managed.action = spawn(name, self._executor.execute(managed, step.action))
 
     # --- helpers ---
 
     def _running_units(self) -> list[tuple[UnitSpec, int]]:
-        return [(m.run_spec, m.process.pid) for m in self._units.values() if m.process and m.running]
+        return [
+            (unit.run_spec, unit.process.pid)
+            for unit in self._units.values()
+            if unit.process and unit.running
+        ]
 
     def _wanted(self, managed: Managed) -> bool:
         stopped = managed.stopped_for_now or bool(managed.suspended) or managed.spec.id in self._intents
@@ -628,18 +452,20 @@ class Supervisor:
             return
 
         async def forget() -> None:
-            with contextlib.suppress(UnitError):
+            with suppressed(f"forgetting {managed.spec.id}", UnitError):
                 await self._backend.forget(managed.spec.id)
-            managed.process, managed.status, managed.since_unix_seconds = None, UnitStatus(), 0.0
+            managed.process = None
+            managed.status = UnitStatus()
+            managed.since_unix_seconds = 0.0
             self._wake.set()
 
         if managed.process is None:
             del self._units[managed.spec.id]
             self._started.remove(managed.spec.id)
-            self._problems.pop(managed.spec.id, None)
+            self._problems.forget(managed.spec.id)
         else:
             managed.sampled = False
-            managed.action = asyncio.create_task(forget(), name=f"forget {managed.spec.id}")
+            managed.action = spawn(f"forget {managed.spec.id}", forget())
 
     def _seconds_until_due(self) -> float:
         now = self._clock()
@@ -662,78 +488,20 @@ class Supervisor:
                 due.append(status.retry_stop_at)
         return max(0.0, min(due) - now)
 
-    def _view(self, managed: Managed) -> UnitView:
-        """Reuses the view of a ready unit without problems while all that it is built from stays the same."""
-        if managed.status.state is not UnitState.READY or self._problems.get(managed.spec.id):
-            return self._build_view(managed)
-        inputs = (
-            managed.spec,
-            managed.status,
-            managed.process,
-            managed.since_unix_seconds,
-            managed.last_lines,
-            managed.automatic_requests,
-            managed.in_place_restarts,
-            managed.restart_requested,
-        )
-        cached = managed.cached_view
-        view = cached[1] if cached is not None and cached[0] == inputs else self._build_view(managed)
-        managed.cached_view = inputs, view
-        return view
-
-    def _build_view(self, managed: Managed) -> UnitView:
-        status = managed.status
-        process = managed.process
-        next_try = status.next_try_at if status.state is UnitState.BACKOFF else None
-        return UnitView(
-            id=managed.spec.id,
-            kind=managed.spec.kind,
-            name=managed.spec.name,
-            group=managed.spec.group,
-            state=status.state,
-            reason=self._reason(managed),
-            pid=process.pid if process is not None and process.running else None,
-            since_unix_seconds=managed.since_unix_seconds,
-            restarts=status.restarts,
-            automatic_restarts=status.failure_restarts + managed.automatic_requests,
-            next_try_in_seconds=None if next_try is None else max(0.0, next_try - self._clock()),
-            last_lines=managed.last_lines,
-            stale=status.stale,
-            instance=managed.instance,
-            last_exit=status.last_exit,
-            serving=status.state in {UnitState.READY, UnitState.DEGRADED}
-            and status.failing_since is None
-            and managed.restart_requested is None
-            and self._outage_sources.isdisjoint(self._problems.get(managed.spec.id, ())),
-            port_held=status.state is UnitState.PLANNED
-            and managed.port_conflict is not None
-            and managed.port_conflict in status.reason,
-        )
-
-    def _reason(self, managed: Managed) -> str:
-        problems = self._problems.get(managed.spec.id, {})
-        problem = problems.get("backend") or problems.get("container")
-        if problem is not None:
-            return problem
-        if managed.status.state is not UnitState.STOPPED:
-            return managed.status.reason
-        requested = "stop requested" if managed.spec.id in self._intents else ""  # also of an earlier daemon
-        return managed.suspended or managed.status.reason or requested
-
     def _get(self, unit_id: str) -> Managed:
         managed = self._units.get(unit_id)
         if managed is None or not managed.planned:
-            known = ", ".join(unit.spec.id for unit in self._units.values() if unit.planned) or "none"
-            raise UnitError(f"there is no unit {unit_id}", hint=f"Units are: {known}.", code="unit.unknown")
+            unit_ids = ", ".join(unit.spec.id for unit in self._units.values() if unit.planned) or "none"
+            raise UnitError(
+                f"there is no unit {unit_id}", hint=f"Units are: {unit_ids}.", code="unit.unknown"
+            )
         return managed
 
     def _emit(self, unit_id: str, event: LifecycleEvent) -> None:
         if self._on_event is None:
             return
-        try:
+        with surviving("recording an event of a unit"):
             self._on_event(UnitEvent(self._wall_clock(), unit_id, event.kind, event.message, event.severity))
-        except Exception:  # noqa: BLE001 - a listener may not stop the loop
-            _log.exception("the event listener failed", unit=unit_id, kind=event.kind)
 
     def _report_intent_problem(self) -> None:
         problem = self._intents.problem
@@ -741,16 +509,3 @@ class Supervisor:
             self._reported_intent_problem = problem
             if problem:
                 self._emit("", LifecycleEvent("intents", problem, "warning"))
-
-
-def _redactor(managed: Managed) -> Redactor:
-    specs = (managed.spec, managed.run_spec)
-    return Redactor(secret for spec in specs for secret in secrets_in((spec.argv, spec.env)))
-
-
-async def _redacted(managed: Managed, lines: Sequence[str]) -> tuple[str, ...]:
-    """The lines without the unit's secrets: engines print their options."""
-    redact = _redactor(managed)
-    if len(lines) > LINES_SHOWN:
-        return await asyncio.to_thread(lambda: tuple(map(redact, lines)))
-    return tuple(map(redact, lines))

@@ -20,6 +20,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.tasks import spawn, suppressed
 from kvtierd.base.wording import counted
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import LogProbe, UnitSpec
@@ -154,7 +155,7 @@ class ShimBackend:
             if process is None or not process.running:
                 return
             await self._replace_hanging_shim(unit_id)
-            with contextlib.suppress(NoAnswerError):
+            with suppressed("asking a shim", NoAnswerError):
                 await ask(self._directory(unit_id), request, ANSWER_LIMIT_SECONDS)
                 return
         raise UnitError(f"the shim of {unit_id} does not answer", code="unit.no-answer")
@@ -208,7 +209,7 @@ class ShimBackend:
         if record is None:
             return []
         if unit_id in self._live:
-            with contextlib.suppress(NoAnswerError):
+            with suppressed("asking a shim", NoAnswerError):
                 answer = await ask(
                     self._directory(unit_id), {"do": "recent", "lines": lines}, ANSWER_LIMIT_SECONDS
                 )
@@ -290,7 +291,7 @@ class ShimBackend:
         while True:
             record = shim_record.read_record(directory)
             if record is None:
-                with contextlib.suppress(NoAnswerError):  # a damaged record: its shim knows it
+                with suppressed("asking a shim", NoAnswerError):  # a damaged record: its shim knows it
                     return await self._follow_shim(unit_id)
                 return None
             if record["exit"] is not None:
@@ -394,7 +395,7 @@ class ShimBackend:
             self._stop_following(unit_id)
             self._live[unit_id] = status
             follower = self._keep_following(unit_id, reader, writer)
-            self._followers[unit_id] = asyncio.create_task(follower, name=f"follow {unit_id}")
+            self._followers[unit_id] = spawn(f"follow {unit_id}", follower)
         else:
             writer.close()
         return status

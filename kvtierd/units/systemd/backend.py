@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.tasks import suppressed
 from kvtierd.base.wording import counted
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitSpec
@@ -103,7 +104,7 @@ class SystemdBackend:
             try:
                 result = await self._watch.wait_job(spec.id, job)
             except UnitError:
-                with contextlib.suppress(SystemdRefusedError, UnitError):
+                with suppressed(f"killing {service}", SystemdRefusedError, UnitError):
                     await self._watch.bus.manager("KillUnit", "ssi", service, "all", int(signals.SIGKILL))
                 raise
             now = await self._watch.read(spec.id)
@@ -375,7 +376,7 @@ class SystemdBackend:
 
 async def _count_killed(instance: str) -> int:
     """How many processes systemd had to kill after the main process of this run had ended, by what it logged."""
-    with contextlib.suppress(UnitError):
+    with suppressed("counting killed processes", UnitError):
         said = await journal.read(
             ["--lines=500", "_PID=1", f"INVOCATION_ID={instance}"], journal.SYNC_LIMIT_SECONDS
         )

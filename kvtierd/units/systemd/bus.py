@@ -7,7 +7,6 @@ bus is back, and the listener is then notified that it may have missed signals.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -18,6 +17,7 @@ from dbus_fast.errors import AuthError, DBusError
 from dbus_fast.message import Message
 from dbus_fast.unpack import unpack_variants
 
+from kvtierd.base.tasks import spawn, suppressed
 from kvtierd.errors import UnitError
 
 SYSTEMD = "org.freedesktop.systemd1"
@@ -120,7 +120,8 @@ class SystemdBus:
             else:
                 if reply.message_type is not MessageType.ERROR:
                     return list(unpack_variants(reply.body))
-                name, text = reply.error_name or "", str(reply.body[0]) if reply.body else ""
+                name = reply.error_name or ""
+                text = str(reply.body[0]) if reply.body else ""
                 if name not in _TRANSIENT_ERRORS:
                     raise SystemdRefusedError(name, text)
                 transient = text or name
@@ -161,7 +162,7 @@ class SystemdBus:
                 return self._bus
             if self._keeping is None:
                 await self._connect_now()
-                self._keeping = asyncio.create_task(self._keep_connected(), name="systemd bus")
+                self._keeping = spawn("systemd bus", self._keep_connected())
         if self._bus is None or not self._bus.connected:
             raise _no_bus(self._why)
         return self._bus
@@ -204,7 +205,7 @@ class SystemdBus:
         while True:
             bus = self._bus
             if bus is not None and bus.connected:
-                with contextlib.suppress(Exception):
+                with suppressed("the connection to the message bus", Exception):
                     await bus.wait_for_disconnect()  # type: ignore[no-untyped-call]
                 self._why = "the message bus ended the connection"
                 _log.warning("the message bus is disconnected; units keep running")
@@ -222,7 +223,9 @@ class SystemdBus:
                 self._on_gap()
 
     def _drop(self) -> None:
-        bus, self._bus, self._owner = self._bus, None, ""
+        bus = self._bus
+        self._bus = None
+        self._owner = ""
         self._watched.clear()
         if bus is not None:
             bus.disconnect()
@@ -245,13 +248,13 @@ class SystemdBus:
                 self._owner = str(message.body[2])
                 self._on_gap()
                 if self._owner and self._bus is not None:
-                    self._subscribing = asyncio.ensure_future(self._subscribe_again(self._bus))
+                    self._subscribing = spawn("subscribing to systemd", self._subscribe_again(self._bus))
             return
         if message.sender == self._owner and self._owner and message.path and message.member:
             self._on_signal(message.path, message.member, list(unpack_variants(message.body)))
 
     async def _subscribe_again(self, bus: MessageBus) -> None:
-        with contextlib.suppress(TimeoutError, OSError, EOFError, DBusError):
+        with suppressed("subscribing to systemd", TimeoutError, OSError, EOFError, DBusError):
             async with asyncio.timeout(CALL_LIMIT_SECONDS):
                 await self._subscribe(bus)
         self._on_gap()

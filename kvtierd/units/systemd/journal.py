@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import structlog
 
+from kvtierd.base.tasks import spawn, suppressed
 from kvtierd.errors import UnitError
 from kvtierd.units.backend import UnitProcess
 
@@ -68,7 +69,8 @@ def parse_entry(line: bytes) -> JournalEntry | None:
         if isinstance(message, list) and message and isinstance(message[0], str | list):
             message = message[0]  # a field that occurs more than once
         text = message if isinstance(message, str) else bytes(message).decode(errors="replace")
-        cursor, instance = entry.get("__CURSOR", ""), entry.get("_SYSTEMD_INVOCATION_ID", "")
+        cursor = entry.get("__CURSOR", "")
+        instance = entry.get("_SYSTEMD_INVOCATION_ID", "")
     except (ValueError, KeyError, TypeError):
         return None
     if not isinstance(cursor, str) or not isinstance(instance, str):
@@ -225,7 +227,7 @@ async def follow(matches: Sequence[str], lines: int) -> AsyncIterator[str]:
 
 async def synchronize() -> None:
     """Waits briefly for journald to store pending output. A timeout is not an error."""
-    with contextlib.suppress(UnitError, TimeoutError):
+    with suppressed("journalctl --sync", UnitError, TimeoutError):
         async with asyncio.timeout(SYNC_LIMIT_SECONDS), _running(["journalctl", "--sync"]) as process:
             await process.wait()
 
@@ -312,7 +314,7 @@ class LastLines:
         if count <= 0:
             return []
         if self._following is None:
-            self._following = asyncio.create_task(self._follow(), name="journal of all units")
+            self._following = spawn("journal of all units", self._follow())
         run = self._run(instance)
         if not run.complete:
             run.put_before(await last_lines(instance, KEPT_LINES))

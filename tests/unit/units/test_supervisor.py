@@ -792,3 +792,43 @@ async def test_idle_passes_become_rare_but_none_is_skipped_after_an_exit(
     await world.supervisor.wait(1)
     await world.supervisor.step_if_needed(world.plan)
     assert world.view().state is UnitState.BACKOFF
+
+
+async def test_the_debug_log_explains_a_restart_by_changes_only(make_world, monkeypatch):
+    gates = {}
+    world = make_world(gate=lambda *_: gates.get("start"), stop_gate=lambda _: gates.get("stop"))
+    world.plan = [spec(readiness=Readiness(probes=(LogProbe(contains="up"),), deadline_seconds=300))]
+    unit_id = world.plan[0].id
+    world.backend.lines[unit_id] = ["up"]
+    await world.steps(6)
+    log = mock.Mock()
+    monkeypatch.setattr("kvtierd.units.managed._log", log)
+
+    gates.update(stop="draining", start="no pool")
+    world.supervisor.request_restart(unit_id, "a test")
+    await world.steps()
+    gates["stop"] = None
+    await world.steps()
+    gates["start"] = "no memory"
+    await world.steps()
+    gates["start"] = None
+    for lines in ([], [], ["up"], ["up"]):
+        world.backend.lines[unit_id] = lines
+        await world.steps(after=5)
+
+    events = [call.kwargs for call in log.debug.call_args_list]
+    assert {event["unit"] for event in events} == {unit_id}
+    assert [event["state"] for event in events if "state" in event] == [
+        "stopping",
+        "planned",
+        "starting",
+        "ready",
+    ]
+    assert [event["reason"] for event in events if "gate" in event] == [
+        "draining",
+        "",
+        "no pool",
+        "no memory",
+        "",
+    ]
+    assert [event["ok"] for event in events if "ok" in event] == [False, True]

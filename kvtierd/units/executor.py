@@ -1,0 +1,168 @@
+"""Starts, stops and kills units, and restarts them in place."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import Awaitable, Callable
+
+import structlog
+
+from kvtierd.base.tasks import spawn
+from kvtierd.errors import UnitError
+from kvtierd.plan.model import UnitSpec
+from kvtierd.units.backend import UnitBackend, UnitProcess
+from kvtierd.units.in_place import can_restart_in_place, restart_in_place
+from kvtierd.units.managed import Managed
+from kvtierd.units.problems import UnitProblems
+from kvtierd.units.sampler import Sampler
+from kvtierd.units.started_specs import StartedSpecs
+from kvtierd.units.unit_state import (
+    Action,
+    ActionFailure,
+    KillTree,
+    LifecycleEvent,
+    StartProcess,
+    StopProcess,
+    UnitState,
+)
+
+MAX_CONCURRENT_STARTS = 4
+
+_log = structlog.get_logger(__name__)
+
+
+class Executor:
+    """Carries out what the supervisor has decided, stores the outcome in ``Managed`` and sets ``wake``."""
+
+    def __init__(
+        self,
+        *,
+        backend: UnitBackend,
+        problems: UnitProblems,
+        sampler: Sampler,
+        started: StartedSpecs,
+        clock: Callable[[], float],
+        wall_clock: Callable[[], float],
+        wake: asyncio.Event,
+        wanted: Callable[[Managed], bool],
+        emit: Callable[[str, LifecycleEvent], None],
+        prepare: Callable[[UnitSpec], Awaitable[UnitSpec]] | None,
+    ) -> None:
+        self._backend = backend
+        self._problems = problems
+        self._sampler = sampler
+        self._started = started
+        self._clock = clock
+        self._wall_clock = wall_clock
+        self._wake = wake
+        self._wanted = wanted
+        self._emit = emit
+        self._prepare = prepare
+        self._start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
+
+    async def execute(self, managed: Managed, action: Action) -> None:
+        spec = managed.spec
+        try:
+            match action:
+                case StartProcess():
+                    self._set_started_spec(managed, spec)
+                    if self._prepare is not None:
+                        spec = await self._prepare(spec)
+                    async with self._start_slots:
+                        managed.process = await self._backend.start(spec)
+                    managed.in_place_restarts = 0
+                    managed.in_place_declined = False
+                case StopProcess():
+                    stop = managed.run_spec.stop
+                    ended = await self._backend.stop(
+                        spec.id, signal=stop.signal, timeout_seconds=stop.timeout_seconds
+                    )
+                    managed.process = await self._sampler.with_container(managed, ended)
+                case KillTree():
+                    await self._backend.kill(spec.id)
+        except UnitError as error:
+            message = error.message_with_reason()
+            managed.failure = ActionFailure(
+                message, fatal=error.stable_code == "unit.exec", hint=error.hint or ""
+            )
+        except Exception as error:  # noqa: BLE001 - shown as the unit's problem; the loop goes on
+            _log.exception("an action on a unit failed", unit=spec.id, action=type(action).__name__)
+            managed.failure = ActionFailure(f"{type(error).__name__}: {error}")
+        finally:
+            managed.next_probe_at = self._clock()
+            self._wake.set()
+
+    def follow_plan(self, managed: Managed) -> None:
+        """Applies changes that need no restart, such as timeouts, to a running unit."""
+        spec = managed.spec
+        process = managed.process
+        changed = spec is not managed.started_spec and managed.action is None
+        if changed and process is not None and process.spec_digest == spec.digest:
+            self._set_started_spec(managed, spec)
+
+    def begin_restart_in_place(self, managed: Managed) -> None:
+        spec = managed.spec
+        process = managed.process
+        reason = managed.restart_requested
+        error_is_outdated = not managed.running or managed.failed_restart_digest != managed.spec_digest
+        if managed.failed_restart_digest and error_is_outdated:
+            self._set_restart_error(managed, spec, None)
+        if reason is None or process is None or managed.busy or managed.in_place_declined:
+            return
+        status = managed.status
+        working = process.running and status.state is not UnitState.STOPPING and status.failing_since is None
+        if (
+            working
+            and not status.in_start
+            and self._wanted(managed)
+            and can_restart_in_place(managed.run_spec, spec)
+        ):
+            managed.sampled = False
+            managed.restart_requested = None
+            managed.action = spawn(
+                f"restart {spec.id}", self._restart_in_place(managed, spec, process, reason)
+            )
+
+    async def _restart_in_place(
+        self, managed: Managed, spec: UnitSpec, process: UnitProcess, reason: str
+    ) -> None:
+        """Updates the status together with the instance, since callers take a new instance for the outcome."""
+        try:
+            replaced = await restart_in_place(spec, process.pid)
+        except UnitError as error:
+            self._set_restart_error(managed, spec, error.message)
+            self._emit(spec.id, LifecycleEvent("degraded", error.message, "error"))
+            degraded = dataclasses.replace(managed.status, state=UnitState.DEGRADED, reason=error.message)
+            managed.log_state_change(degraded)
+            managed.status = degraded
+        else:
+            if not replaced:
+                managed.restart_requested = reason
+                managed.in_place_declined = True
+                return
+            self._set_started_spec(managed, spec)
+            managed.set_process(process)
+            self._set_restart_error(managed, spec, None)
+            self._emit(spec.id, LifecycleEvent("ready", f"restarted in place: {reason}", "info"))
+            status = dataclasses.replace(
+                managed.status,
+                state=UnitState.READY,
+                reason="",
+                stale=False,
+                since=self._clock(),
+                restarts=managed.status.restarts + 1,
+            )
+            managed.set_status(status, self._wall_clock())
+        finally:
+            self._wake.set()
+        managed.in_place_restarts += 1
+
+    def _set_restart_error(self, managed: Managed, spec: UnitSpec, error: str | None) -> None:
+        managed.failed_restart_digest = spec.digest if error else ""
+        self._problems.report(spec.id, "restart", error)
+
+    def _set_started_spec(self, managed: Managed, spec: UnitSpec) -> None:
+        if spec != managed.started_spec:
+            self._started.save(spec)
+        managed.started_spec = spec
