@@ -9,67 +9,38 @@ from __future__ import annotations
 
 import codecs
 import contextlib
-import importlib
 import io
-import itertools
 import json
 import re
-import shlex
-import zlib
 from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from kvtierd.base.text_source import HEAD_BYTES, Progress, TextFileError, TextSource, is_clearly_utf8, slices
 from kvtierd.errors import KvtierError
+
+__all__ = [
+    "CHUNK_BYTES",
+    "MAX_TEXT_BYTES",
+    "BadLine",
+    "Progress",
+    "TextFileError",
+    "encoding_hint",
+    "errors_as",
+    "json_start",
+    "parse_json",
+    "read_chunks",
+    "read_json",
+    "read_lines",
+    "read_text",
+    "split_lines",
+]
 
 MAX_TEXT_BYTES: Final = 64 * 1024 * 1024
 """The default limit for a file that is read whole, and for one line of a stream."""
 
 CHUNK_BYTES: Final = 1024 * 1024
 MAX_GREETING_LINES: Final = 200
-
-_HEAD_BYTES: Final = 4096
-_BOM: Final = codecs.BOM_UTF8
-_LFS: Final = b"version https://git-lfs.github.com/spec/"
-_WIDE_ENCODINGS: Final = (
-    (rb"\xff\xfe\0\0|\0\0\xfe\xff", "UTF-32"),
-    (rb"\xff\xfe|\xfe\xff", "UTF-16"),
-    (rb"(?:[^\0]\0\0\0){2}", "UTF-32LE"),
-    (rb"(?:\0\0\0[^\0]){2}", "UTF-32BE"),
-    (rb"(?:[^\0]\0){2}", "UTF-16LE"),
-    (rb"(?:\0[^\0]){2}", "UTF-16BE"),
-)
-_ARCHIVES: Final = (
-    (rb"\xfd7zXZ\0", "an xz archive", "xz -dk"),
-    (rb"BZh\d1AY&SY", "a bzip2 archive", "bzip2 -dk"),
-    (rb"PK\x03\x04", "a zip archive (or a spreadsheet: save that as CSV UTF-8)", "unzip"),
-    (rb"(?s).{257}ustar(?:\0|  \0)", "a tar archive", "tar -xf"),
-)
-
-Progress = Callable[[int], None]
-"""Called with the number of bytes read from the file so far, before decompression."""
-
-
-class TextFileError(KvtierError):
-    """A file, or one line of it, cannot be read as text. Its code is ``file.<kind>``.
-
-    Attributes:
-        kind: ``missing``, ``unreadable``, ``too-large``, ``long-line``, ``encoding`` (binary files too),
-            ``lfs-pointer``, ``damaged``, ``missing-package`` or ``not-json``.
-        problem: The message without the place, such as "is not UTF-8 text".
-        line: Counts from 1; ``None`` if the whole file is meant.
-    """
-
-    def __init__(
-        self, path: Path, kind: str, problem: str, *, line: int | None = None, why: str = "", hint: str = ""
-    ) -> None:
-        place = path if line is None else f"{path}:{line}"
-        super().__init__(f"{place} {problem}", why=why, hint=hint, code=f"file.{kind}")
-        self.path = path
-        self.kind = kind
-        self.problem = problem
-        self.line = line
-
 
 BadLine = Callable[[TextFileError], None]
 """Receives each line's error (``encoding`` or ``long-line``); the line is then read as empty. May raise it."""
@@ -89,7 +60,7 @@ def errors_as(
 
 def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES) -> str:
     """The whole text, with CRLF as LF. Zero bytes are an error here: a part of the document may be lost."""
-    source = _Source(path)
+    source = TextSource(path, CHUNK_BYTES)
     data = bytearray()
     for block in source.blocks():
         data += block
@@ -100,7 +71,8 @@ def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES) -> str:
                 f"is larger than {max_bytes:,} bytes",
                 hint="check that it is the right file",
             )
-    if (zero := data.find(0)) >= 0:
+    zero = data.find(0)
+    if zero >= 0:
         raise TextFileError(
             path,
             "damaged",
@@ -117,9 +89,9 @@ def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES) -> str:
 
 def encoding_hint(data: bytes, path: Path) -> str:
     """How to convert a file that the caller has read itself; empty if it is UTF-8."""
-    source = _Source(path)
+    source = TextSource(path, CHUNK_BYTES)
     try:
-        source.check_is_text(data[:_HEAD_BYTES])
+        source.check_is_text(data[:HEAD_BYTES])
         data.decode()
     except TextFileError as error:
         return error.hint
@@ -140,19 +112,19 @@ def parse_json(text: str, path: Path) -> Any:
         return json.loads(text[start:])
     except json.JSONDecodeError as error:
         line: int | None = text.count("\n", 0, start) + error.lineno
-        found = error.doc[error.pos : error.pos + 1]
+        character = error.doc[error.pos : error.pos + 1]
         why = f"{error.msg.removesuffix(' at')} at column {error.colno}"
         if not text.strip():
             line = None
             why = "it is empty"
             hint = "check the command that wrote it"
-        elif not found:
+        elif not character:
             why = "it ends inside the document"
             hint = "it was cut off: copy or write it again"
         elif error.msg == "Extra data":
             hint = "keep one document in the file and remove what follows it"
-        elif not found.isascii():
-            hint = f"replace {found!r} (U+{ord(found):04X}) with its ASCII form"
+        elif not character.isascii():
+            hint = f"replace {character!r} (U+{ord(character):04X}) with its ASCII form"
         else:
             hint = "JSON has double quotes, true, false and null, no comments and no comma before ] or }"
     except (ValueError, RecursionError):
@@ -164,6 +136,7 @@ def parse_json(text: str, path: Path) -> Any:
 
 def json_start(text: str) -> int:
     """The offset of the line that opens a JSON object or array below a greeting; 0 if there is no greeting."""
+    # The start of a document; a log prefix such as "[INFO]" does not match.
     opening = re.compile(r'\s*(?:\[\s*)*(?:\{\s*["}]|[\[{][ \t\r]*$|\[\s*"|\[\][ \t\r]*$)', re.MULTILINE)
     member = re.compile(r'"\s*:\s*[\[{"\d]')
     at = 0
@@ -198,7 +171,7 @@ def read_chunks(
         split_long_lines: Delivers a line longer than a chunk in pieces of whole characters, whatever its length:
             for a JSON array on one line.
     """
-    source = _Source(path, progress)
+    source = TextSource(path, CHUNK_BYTES, progress)
     number = 1
     for piece in _cut_at_line_ends(source.blocks(), None if split_long_lines else max_line_bytes):
         if piece is None:
@@ -210,7 +183,7 @@ def read_chunks(
         if chunk.isascii():
             yield number, chunk
         else:
-            chunk = chunk.removeprefix(_BOM).replace(b"\n" + _BOM, b"\n")
+            chunk = chunk.removeprefix(codecs.BOM_UTF8).replace(b"\n" + codecs.BOM_UTF8, b"\n")
             yield from _valid_parts(chunk, number, source, on_bad_line)
         number += _count_lines(chunk)
 
@@ -219,9 +192,11 @@ def _count_lines(chunk: bytes) -> int:
     """``find`` is several times as fast as ``count`` on long lines, as datasets have them."""
     at = 0
     tries = len(chunk) // 4096
-    for found in range(tries):
-        if not (at := chunk.find(b"\n", at) + 1):
-            return found
+    for line_count in range(tries):
+        line_end = chunk.find(b"\n", at)
+        if line_end < 0:
+            return line_count
+        at = line_end + 1
     return tries + chunk.count(b"\n", at)
 
 
@@ -254,49 +229,54 @@ def _report(error: TextFileError, on_bad_line: BadLine | None) -> None:
 
 
 def _valid_parts(
-    chunk: bytes, first: int, source: _Source, on_bad_line: BadLine | None
+    chunk: bytes, first: int, source: TextSource, on_bad_line: BadLine | None
 ) -> Iterator[tuple[int, bytes]]:
     try:
         chunk.decode()
-        source.has_utf8 = source.has_utf8 or _has_utf8(chunk[:_HEAD_BYTES])
+        source.has_utf8 = source.has_utf8 or is_clearly_utf8(chunk[:HEAD_BYTES])
     except UnicodeDecodeError:
-        good: list[bytes] = []
+        valid_lines: list[bytes] = []
         for number, line in enumerate(io.BytesIO(chunk), first):
             try:
                 line.decode()
-                good.append(line)
-                source.has_utf8 = source.has_utf8 or _has_utf8(line)
+                valid_lines.append(line)
+                source.has_utf8 = source.has_utf8 or is_clearly_utf8(line)
             except UnicodeDecodeError as error:
-                if good:
-                    yield first, b"".join(good)
+                if valid_lines:
+                    yield first, b"".join(valid_lines)
                 _report(source.not_utf8(error, number), on_bad_line)
-                first, good = number, [b"\n"] if line.endswith(b"\n") else []
-        chunk = b"".join(good)
+                # Only the end of the bad line is kept, so that later lines keep their numbers.
+                first = number
+                valid_lines = [b"\n"] if line.endswith(b"\n") else []
+        chunk = b"".join(valid_lines)
     if chunk:
         yield first, chunk
 
 
 def _cut_at_line_ends(blocks: Iterator[bytes], max_line_bytes: int | None) -> Iterator[bytes | None]:
-    """Regroups blocks into whole lines, with ``None`` in place of the content of a line that is too long."""
+    """Regroups blocks into whole lines, with ``None`` in place of the content of a line that is too long.
+
+    Without a limit, a line longer than a chunk comes in pieces of whole characters.
+    """
     # No slice is longer than the limit, so only a line that spans slices can exceed it.
     step = min(max_line_bytes or CHUNK_BYTES, CHUNK_BYTES)
-    pending = bytearray()
-    skipping = False
-    for raw in (whole[at : at + step] for whole in blocks for at in range(0, len(whole), step)):
+    pending = bytearray()  # the start of a line whose end has not come yet
+    skipping = False  # inside a line that was reported as too long
+    for raw in slices(blocks, step):
         block = raw.translate(None, b"\0") if b"\0" in raw else raw
         if pending.endswith(b"\r"):  # perhaps half of a CRLF
             block = b"\r" + block
             pending.pop()
-        if max_line_bytes and (skipping or len(pending) + len(block) > max_line_bytes):
-            rest = min((at for end in b"\n\r" if (at := block.find(end)) >= 0), default=len(block))
-            if skipping or len(pending) + rest > max_line_bytes:
-                if not skipping:
-                    yield None
-                pending.clear()
-                block = block[rest:]
-                skipping = not block
-        cut = block.rfind(b"\n") + 1
-        cut = block.rfind(b"\r", cut, -1) + 1 or cut
+        if max_line_bytes and not skipping:
+            room_bytes = max_line_bytes - len(pending)
+            if len(block) > room_bytes and _first_line_bytes(block) > room_bytes:
+                yield None
+                skipping = True
+        if skipping:
+            pending.clear()
+            block = block[_first_line_bytes(block) :]
+            skipping = not block  # the line goes on in the next block
+        cut = _whole_lines_bytes(block)
         if cut:
             yield b"".join((pending, memoryview(block)[:cut]))
             pending.clear()
@@ -309,157 +289,22 @@ def _cut_at_line_ends(blocks: Iterator[bytes], max_line_bytes: int | None) -> It
         yield last
 
 
+def _first_line_bytes(block: bytes) -> int:
+    """The length up to the first CR or LF, or of the whole block."""
+    line_ends = (block.find(b"\n"), block.find(b"\r"))
+    return min((offset for offset in line_ends if offset >= 0), default=len(block))
+
+
+def _whole_lines_bytes(block: bytes) -> int:
+    """The length through the last line end. A CR in the last byte does not count, since an LF may follow."""
+    after_last_lf = block.rfind(b"\n") + 1
+    after_last_cr = block.rfind(b"\r", after_last_lf, -1) + 1
+    return max(after_last_lf, after_last_cr)
+
+
 def _whole_characters(data: bytearray) -> bytes:
+    """The data without a last character that is cut off."""
     tail = bytes(data[-3:])
-    incomplete = len(tail) - codecs.utf_8_decode(tail, "ignore", False)[1]
+    _, consumed_bytes = codecs.utf_8_decode(tail, "ignore", False)
+    incomplete = len(tail) - consumed_bytes
     return bytes(data[: len(data) - incomplete])
-
-
-class _Source:
-    """The decompressed bytes of one file, and the advice for converting it."""
-
-    def __init__(self, path: Path, progress: Progress | None = None) -> None:
-        self._path = path
-        self._progress = progress
-        self._compression = ""
-        self.has_utf8 = False
-
-    def blocks(self) -> Iterator[bytes]:
-        blocks = self._stored_blocks()
-        head = next(blocks, b"")
-        if head.startswith((b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18")):  # the last: pzstd
-            self._compression = "gzip" if head.startswith(b"\x1f") else "zstd"
-            blocks = self._decompress(itertools.chain([head], blocks))
-            head = b""
-            while len(head) < _HEAD_BYTES and (more := next(blocks, b"")):
-                head += more
-        self.check_is_text(head[:_HEAD_BYTES])
-        self.has_utf8 = head.startswith(_BOM)
-        yield head
-        yield from blocks
-
-    def not_utf8(self, error: UnicodeDecodeError, first_line: int) -> TextFileError:
-        data = bytes(error.object)
-        line = first_line + data.count(b"\n", 0, error.start)
-        start = data.rfind(b"\n", 0, error.start) + 1
-        why = f"byte {error.start - start + 1} of the line is 0x{data[error.start]:02x}"
-        encoding = _likely_encoding(data[start : error.start + _HEAD_BYTES])
-        hint = f"if its encoding is {encoding}, convert it: {self._iconv(f'-f {encoding}')}"
-        if self.has_utf8 or _has_utf8(data[: error.start]):  # converting it all would garble the rest
-            why += ", although other text in the file is UTF-8"
-            hint = f"correct that line, or drop the invalid bytes: {self._iconv('-c -f UTF-8')}"
-        return TextFileError(self._path, "encoding", "is not UTF-8 text", line=line, why=why, hint=hint)
-
-    def _iconv(self, options: str) -> str:
-        path = self._path
-        command = f"iconv {options} -t UTF-8"
-        if not path.is_file() or path.parent in (Path("/dev"), Path("/dev/fd")):
-            return f"... | {command} | ..."
-        name = shlex.quote(str(path))
-        if self._compression:
-            command = f"{self._compression} -dc < {name} | {command}"
-            path = path.with_suffix("") if path.suffix in (".gz", ".zst") else path
-        else:
-            command = f"{command} < {name}"
-        return f"{command} > {shlex.quote(str(path.with_suffix(f'.utf8{path.suffix}')))}"
-
-    def _stored_blocks(self) -> Iterator[bytes]:
-        path = self._path
-        position = 0
-        try:
-            with path.open("rb") as stream:
-                while block := stream.read(CHUNK_BYTES):
-                    yield block
-                    position += len(block)
-                    if self._progress is not None:
-                        self._progress(position)
-        except OSError as error:
-            kind = "unreadable"
-            hint = "check the path and its permissions"
-            if isinstance(error, FileNotFoundError):
-                kind = "missing"
-                hint = "check the path" if path.parent.is_dir() else f"there is no directory {path.parent}"
-            elif isinstance(error, IsADirectoryError):
-                hint = "name a file in it"
-            raise TextFileError(path, kind, f"cannot be read: {error.strerror}", hint=hint) from None
-
-    def _decompress(self, blocks: Iterator[bytes]) -> Iterator[bytes]:
-        """Reads all frames. Small steps bound the output: gzip expands 1,000 times at most, zstd 32,000 times."""
-        zstandard = self._import_zstandard() if self._compression == "zstd" else None
-        step, failure = (2048, zstandard.ZstdError) if zstandard else (32768, zlib.error)
-        frame: Any = None
-        try:
-            for piece in (block[at : at + step] for block in blocks for at in range(0, len(block), step)):
-                packed = piece
-                while packed := packed if frame else packed.lstrip(b"\0"):
-                    frame = frame or (
-                        zstandard.ZstdDecompressor().decompressobj() if zstandard else zlib.decompressobj(31)
-                    )
-                    if data := frame.decompress(packed):
-                        yield data
-                    packed, frame = (frame.unused_data, None) if frame.eof else (b"", frame)
-            if frame is None:
-                return
-            why = f"the {self._compression} data ends before its end marker"
-        except failure as error:
-            why = str(error)
-        hint = f"compare its size or checksum with the source; {self._compression} -t tests an archive"
-        raise TextFileError(self._path, "damaged", "is damaged or cut off", why=why, hint=hint)
-
-    def _import_zstandard(self) -> Any:
-        try:
-            return importlib.import_module("zstandard")
-        except ImportError:
-            from kvtierd.base.extras import install_hint
-
-            problem = "is compressed with zstd, which needs the Python package zstandard"
-            raise TextFileError(
-                self._path, "missing-package", problem, hint=install_hint("workload")
-            ) from None
-
-    def check_is_text(self, head: bytes) -> None:
-        path = self._path
-        if head.startswith(_LFS):
-            raise TextFileError(
-                path,
-                "lfs-pointer",
-                "is a Git LFS pointer, not the file itself",
-                why="the repository was cloned without its large files",
-                hint="git lfs pull, in that repository",
-            )
-        for pattern, what, command in _ARCHIVES:
-            if re.match(pattern, head):
-                hint = f"unpack it: {command} {shlex.quote(str(path))}"
-                raise TextFileError(path, "encoding", f"is not UTF-8 text but {what}", hint=hint)
-        for pattern, encoding in _WIDE_ENCODINGS:
-            if re.match(pattern, head):
-                hint = f"convert it: {self._iconv(f'-f {encoding}')}"
-                raise TextFileError(path, "encoding", f"is not UTF-8 text but {encoding}", line=1, hint=hint)
-        if head.startswith(b"PAR1\x15"):
-            script = "import sys, pandas; _, a, b = sys.argv; "
-            script += "pandas.read_parquet(a).to_json(b, orient='records', lines=True)"
-            names = shlex.join([str(path), f"{path}.jsonl"])
-            hint = f'convert it with pandas and pyarrow: python3 -c "{script}" {names}'
-            raise TextFileError(path, "encoding", "is not UTF-8 text but a Parquet file", hint=hint)
-        # Truncation leaves a few long runs of zero bytes; binary data has many short ones.
-        if len(re.findall(rb"\0+", head)) > 4:
-            hint = "check that it is the right file; of archives only gzip and zstd are read"
-            raise TextFileError(path, "encoding", "is not UTF-8 text but binary data", hint=hint)
-
-
-def _has_utf8(valid: bytes) -> bool:
-    """Whether valid UTF-8 has characters that GBK or Latin-1 text is unlikely to form by chance."""
-    pattern = rb"(?:[\xe2-\xef][\x80-\xbf]{2}){2}|[a-z]\xc3[\x80-\xbf][a-z]"
-    return not valid.isascii() and re.search(pattern, valid) is not None
-
-
-def _likely_encoding(sample: bytes) -> str:
-    """The encoding to suggest. Chinese has pairs of high bytes; Western text has single ones among ASCII."""
-    runs = re.findall(rb"[\x80-\xff]+", sample)
-    in_words = len(re.findall(rb"[A-Za-z][\xdf-\xff]{2}[a-z]", sample))
-    paired = (sum(len(run) > 1 for run in runs) - in_words) * 2 > len(runs)
-    for encoding in ("GB18030", "WINDOWS-1252") if paired else ("WINDOWS-1252", "GB18030"):
-        with contextlib.suppress(UnicodeDecodeError):
-            codecs.getincrementaldecoder(encoding)().decode(sample)
-            return encoding
-    return "ISO-8859-1"

@@ -1,4 +1,8 @@
-"""The messages of MemCache 1.3.0's config store, which tells ranks of each other. Pure."""
+"""The messages of MemCache 1.3.0's config store, which tells ranks of each other. Pure.
+
+A frame is the common header, ``_START``, a list of keys and a list of values. A list is a count, and then the size
+and the bytes of each item. Counts and sizes are little-endian and have 64 bits.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from kvtierd.memcache.framing import HEADER, HEADER_BYTES
 
 HELLO = struct.Struct("<4xB3xII")  # whether it reconnects, rank, world size
 UNSPECIFIED = 0xFFFF_FFFF
+# The kinds of message.
 SET = 0
 GET_PREFIX = 2
 CONTROL = 13
@@ -26,7 +31,8 @@ PROVIDER_ROLE = b"\0"  # the last byte of a rank's description in JOIN and REPOR
 
 _START = struct.Struct("<Qq8sh")  # size, rank, request id, kind
 _COUNT = struct.Struct("<Q")
-_RANK = struct.Struct("<IQ")  # and the size of what follows
+_RANK = struct.Struct("<IQ")  # rank, size of its description
+_LINK = struct.Struct("<IB")  # rank of the peer, state of the link
 
 
 class StoreMessage(NamedTuple):
@@ -41,14 +47,17 @@ class StoreMessage(NamedTuple):
 
     @property
     def operation(self) -> bytes:
-        operation = self.keys[0] if self.kind == CONTROL and self.keys else b""
-        return operation if self.values or operation == LEAVE else b""  # all others need a value
+        """What a control message asks for; empty for another kind or an incomplete message."""
+        if self.kind != CONTROL or not self.keys:
+            return b""
+        operation = self.keys[0]
+        needs_value = operation != LEAVE
+        if needs_value and not self.values:
+            return b""
+        return operation
 
     def encode(self) -> bytes:
-        lists = b"".join(
-            _COUNT.pack(len(items)) + b"".join(_COUNT.pack(len(item)) + item for item in items)
-            for items in (self.keys, self.values)
-        )
+        lists = _encode_list(self.keys) + _encode_list(self.values)
         size = _START.size + len(lists)
         start = _START.pack(size, self.rank, self.request_id, self.kind)
         return HEADER.pack(0, 0, size, self.sequence, 0) + start + lists
@@ -56,18 +65,17 @@ class StoreMessage(NamedTuple):
 
 def decode(frame: bytes) -> StoreMessage:
     """The message of a whole frame; only its sequence number if the body has another layout."""
-    unknown = StoreMessage(sequence=HEADER.unpack_from(frame)[3])
+    _, _, _, sequence, _ = HEADER.unpack_from(frame)
+    unknown = StoreMessage(sequence=sequence)
     try:
         _, rank, request_id, kind = _START.unpack_from(frame, HEADER_BYTES)
         keys, offset = _read_list(frame, HEADER_BYTES + _START.size)
         values, offset = _read_list(frame, offset)
     except (struct.error, OverflowError):
         return unknown
-    return (
-        StoreMessage(kind, keys, values, rank, unknown.sequence, request_id)
-        if offset == len(frame)
-        else unknown
-    )
+    if offset != len(frame):
+        return unknown
+    return StoreMessage(kind, keys, values, rank, sequence, request_id)
 
 
 def added_ranks(message: StoreMessage) -> set[int]:
@@ -78,7 +86,8 @@ def added_ranks(message: StoreMessage) -> set[int]:
     offset = _COUNT.size
     ranks = set()
     try:
-        for _ in range(_COUNT.unpack_from(value)[0]):
+        (count,) = _COUNT.unpack_from(value)
+        for _ in range(count):  # each entry is a rank, its description, and a list that is skipped
             rank, description_bytes = _RANK.unpack_from(value, offset)
             _, offset = _read_list(value, offset + _RANK.size + description_bytes)
             if description_bytes:
@@ -96,7 +105,7 @@ def removal(recipient: int, ranks: Collection[int], request_id: bytes) -> bytes:
 
 def link_report(rank: int, description: bytes, peers: Collection[int], state: int, sequence: int) -> bytes:
     """Tells the store the state of a rank's links. It ignores peers that are not connected."""
-    links = _COUNT.pack(len(peers)) + b"".join(struct.pack("<IB", peer, state) for peer in sorted(peers))
+    links = _COUNT.pack(len(peers)) + b"".join(_LINK.pack(peer, state) for peer in sorted(peers))
     return StoreMessage(CONTROL, (REPORT,), (description, links), rank, sequence).encode()
 
 
@@ -106,11 +115,17 @@ def empty_provider(rank: int) -> bytes:
 
 
 def _read_list(data: bytes, offset: int) -> tuple[tuple[bytes, ...], int]:
+    """The list at the offset, and the offset behind it. The caller checks that this is within the data."""
     items = []
     (count,) = _COUNT.unpack_from(data, offset)
     offset += _COUNT.size
     for _ in range(count):
         start = offset + _COUNT.size
-        offset = start + _COUNT.unpack_from(data, offset)[0]
+        (item_bytes,) = _COUNT.unpack_from(data, offset)
+        offset = start + item_bytes
         items.append(data[start:offset])
     return tuple(items), offset
+
+
+def _encode_list(items: tuple[bytes, ...]) -> bytes:
+    return _COUNT.pack(len(items)) + b"".join(_COUNT.pack(len(item)) + item for item in items)
