@@ -98,12 +98,12 @@ async def http_request(
     headers = {**(headers or {}), **({} if method == "GET" else {"Content-Type": "application/json"})}
     if bearer is not None:
         headers["Authorization"] = f"Bearer {bearer}"
-    kept = _kept.get(None) if keep else None
+    kept_connections = _kept.get(None) if keep else None
     try:
         async with (
             asyncio.timeout(timeout_seconds),
-            contextlib.nullcontext(kept)
-            if kept is not None and not kept.closed
+            contextlib.nullcontext(kept_connections)
+            if kept_connections is not None and not kept_connections.closed
             else _new_session() as session,
             session.request(
                 method,
@@ -116,7 +116,7 @@ async def http_request(
             ) as response,
         ):
             # An unread body would end a kept connection.
-            wanted = kept is not None or body_of_status in {None, response.status}
+            wanted = kept_connections is not None or body_of_status in {None, response.status}
             return HttpAnswer(response.status, await _read_body(response, max_body_bytes) if wanted else b"")
     except TimeoutError as error:
         if timeout_seconds is None:
@@ -167,7 +167,9 @@ def _current_context(url: str, tls: TlsFiles) -> ssl.SSLContext:
         return tls_context(url, tls)  # it says what is wrong
     origin = "/".join(url.split("/")[:3])
     return _cached_context(
-        origin, tls, tuple((each.st_ino, each.st_ctime_ns, each.st_size) for each in stats)
+        origin,
+        tls,
+        tuple((file_stat.st_ino, file_stat.st_ctime_ns, file_stat.st_size) for file_stat in stats),
     )
 
 

@@ -96,10 +96,10 @@ class StateFormat:
             raise ValueError(f"{version!r} is no format version")
         if self.sealed and version > self.version:
             raise ValueError(f"a newer kvtierd wrote it: format {version}, this one knows {self.version}")
-        found: Content = content
+        loaded: Content = content
         for migrate in self.migrations[version - 1 :]:
-            found = migrate(found)
-        return found
+            loaded = migrate(loaded)
+        return loaded
 
 
 class StateFile:
@@ -157,14 +157,15 @@ class StateFile:
         ``default`` is given when there is no file, and also for one that cannot be used unless there is ``if_damaged``.
         """
         try:
-            found = self.read(parse)
+            loaded = self.read(parse)
             problem = ""
         except StateError as error:
-            found, problem = if_damaged, f"{error.message} ({error.why}): {self.kind.when_lost}"
+            loaded = if_damaged
+            problem = f"{error.message} ({error.why}): {self.kind.when_lost}"
         if problem and problem != self.problem:
             self._say(problem)
         self.problem = problem
-        return default if found is None else found
+        return default if loaded is None else loaded
 
     def write(self, content: Content) -> None:
         """Replaces the file durably. On ``StateError`` the old content remains."""
@@ -199,8 +200,8 @@ def as_stored(content: Content) -> Content:
 
 def from_stored(kind: type[T], values: Mapping[str, Any]) -> T:
     """A dataclass from stored values, without the fields that this release does not know."""
-    known = kind.__dataclass_fields__  # type: ignore[attr-defined]
-    return kind(**{name: value for name, value in values.items() if name in known})
+    field_names = kind.__dataclass_fields__  # type: ignore[attr-defined]
+    return kind(**{name: value for name, value in values.items() if name in field_names})
 
 
 def _sealed(text: str) -> str:

@@ -33,7 +33,9 @@ def state_sentence(subject: str, state: str, reason: str = "") -> str:
 
 def counted(number: int, noun: str) -> str:
     """The number with its noun, which has a regular plural: ``1 process``, ``2 processes``."""
-    ending = "" if number == 1 else "es" if noun.endswith("s") else "s"
+    if number == 1:
+        return f"{number} {noun}"
+    ending = "es" if noun.endswith("s") else "s"
     return f"{number} {noun}{ending}"
 
 

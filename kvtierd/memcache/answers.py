@@ -207,11 +207,11 @@ def capacity_of(segments: Sequence[Segment]) -> Capacity:
     """The sums of the segments, for a MetaService that does not report its capacity."""
 
     def usage(medium: str) -> MediumUsage:
-        own = [segment for segment in segments if segment.medium == medium]
+        of_medium = [segment for segment in segments if segment.medium == medium]
         return MediumUsage(
-            total_bytes=sum(segment.total_bytes for segment in own),
-            used_bytes=sum(segment.used_bytes for segment in own),
-            free_bytes=sum(segment.remaining_bytes for segment in own),
+            total_bytes=sum(segment.total_bytes for segment in of_medium),
+            used_bytes=sum(segment.used_bytes for segment in of_medium),
+            free_bytes=sum(segment.remaining_bytes for segment in of_medium),
         )
 
     return Capacity(dram=usage("DRAM"), hbm=usage("HBM"))

@@ -26,13 +26,15 @@ def listening_addresses(pid: int) -> frozenset[tuple[str, int]]:
         return frozenset()
     inodes: set[int] = set()
     for member in family:
-        own = socket_inodes(member.pid)
-        if own is None:
+        member_inodes = socket_inodes(member.pid)
+        if member_inodes is None:
             raise MemcacheError(
                 f"cannot see on which ports process {member.pid} listens",
                 why="it belongs to another user",
                 hint="run kvtierd as root or as the user that runs MemCache",
                 code="memcache.listening",
             )
-        inodes |= own
-    return frozenset((one.address, one.port) for one in listeners_on(ALL_PORTS) if one.inode in inodes)
+        inodes |= member_inodes
+    return frozenset(
+        (listener.address, listener.port) for listener in listeners_on(ALL_PORTS) if listener.inode in inodes
+    )

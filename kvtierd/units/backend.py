@@ -31,8 +31,8 @@ class ProcessExit:
     def describe(self) -> str:
         """Display text: ``exit 1`` or ``killed by SIGKILL``."""
         if self.signal is not None:
-            known = self.signal in signals.valid_signals()
-            return f"killed by {signals.Signals(self.signal).name if known else f'signal {self.signal}'}"
+            is_valid_signal = self.signal in signals.valid_signals()
+            return f"killed by {signals.Signals(self.signal).name if is_valid_signal else f'signal {self.signal}'}"
         if self.code is not None:
             return f"exit {self.code}"
         return "ended, exit status unknown"

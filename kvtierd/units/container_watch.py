@@ -135,8 +135,8 @@ class ContainerWatch:
         """The first process that an earlier daemon found for this run, if it lives; else 0."""
 
         def living(stored: dict[str, Any]) -> int:
-            found = procfs.find_process(stored["pid"], stored["start_ticks"])
-            return found.pid if found and stored["instance"] == self.instance else 0
+            process = procfs.find_process(stored["pid"], stored["start_ticks"])
+            return process.pid if process and stored["instance"] == self.instance else 0
 
         file = self._pid_file()
         return file.load(living, 0) if file else 0

@@ -91,19 +91,22 @@ def diagnose(
 def advice(spec: UnitSpec, reason: str, hint: str = "") -> str:
     """Advice for a permanently failed unit; ``hint`` is the error's own remedy, if it has one."""
     name = unit_name(spec.id)
-    known = next((remedy for pattern, remedy in _REMEDIES if pattern.search(reason)), "")
-    remedy = hint[:1].lower() + hint[1:].rstrip(".") or known or f"fix the cause (kvtierctl logs {name})"
+    usual_remedy = next((remedy for pattern, remedy in _REMEDIES if pattern.search(reason)), "")
+    remedy = (
+        hint[:1].lower() + hint[1:].rstrip(".") or usual_remedy or f"fix the cause (kvtierctl logs {name})"
+    )
     return f"{remedy}, then kvtierctl start {name}"
 
 
 def _cannot_launch(spec: UnitSpec, end: ProcessExit, cause: str) -> bool:
     """Exit statuses that mean the same for every driver: of a shell, argparse, and kvtierd's own launchers."""
-    return (
-        end.code in {126, 127}
-        or (end.code == 2 and _BAD_OPTION.search(cause) is not None)
-        or (end.code == 77 and spec.namespace is not None)
-        or (end.code == 78 and container_of(spec.argv) is not None)
-    )
+    if end.code == 2:
+        return _BAD_OPTION.search(cause) is not None
+    if end.code == 77:
+        return spec.namespace is not None
+    if end.code == 78:
+        return container_of(spec.argv) is not None
+    return end.code in {126, 127}
 
 
 def _is_serious(line: str) -> bool:
@@ -117,18 +120,20 @@ def _prepared(output: Sequence[str]) -> list[str]:
     for index, line in enumerate(lines):
         if re.search(r"validation errors? for \w+$", line):
             below = (
-                LOG_PREFIX.sub("", one).partition(" [type=")[0].strip()
-                for one in lines[index + 1 : index + 3]
+                LOG_PREFIX.sub("", detail).partition(" [type=")[0].strip()
+                for detail in lines[index + 1 : index + 3]
             )
-            lines[index] = ": ".join((line, *(one for one in below if not one.startswith("For further"))))
+            lines[index] = ": ".join(
+                (line, *(detail for detail in below if not detail.startswith("For further")))
+            )
     return lines
 
 
 def _newest(pattern: re.Pattern[str], lines: Sequence[str]) -> str:
     for line in reversed(lines):
-        found = pattern.search(line)
-        if found and not REFERS_BACK.search(line):
-            return _excerpt(line, found[0])
+        match = pattern.search(line)
+        if match and not REFERS_BACK.search(line):
+            return _excerpt(line, match[0])
     return ""
 
 

@@ -69,8 +69,8 @@ class FirstError:
         self._sign = self._sign or fatal or ""
         self._read_exception(process, text)
         for kind, pattern in enumerate(_CANN):
-            if found := pattern.search(text):
-                self._cann.setdefault(kind, shortened(found[1]))
+            if match := pattern.search(text):
+                self._cann.setdefault(kind, shortened(match[1]))
                 self._ordinary_lines = 0
 
     @property
@@ -115,6 +115,6 @@ class FirstError:
 def shortened(text: str) -> str:
     """The text, readable on a terminal. A long one is cut after a whole word."""
     if len(text) > MAX_CAUSE_CHARS:
-        kept = text[: MAX_CAUSE_CHARS - 4]
-        text = f"{kept.rpartition(' ')[0] or kept} ..."
+        shortened = text[: MAX_CAUSE_CHARS - 4]
+        text = f"{shortened.rpartition(' ')[0] or shortened} ..."
     return readable(text)

@@ -130,11 +130,11 @@ class _Pass:
             self.update(note=process.note)
 
     def compare_specification(self, process: UnitProcess) -> None:
-        known = bool(self.spec.argv)  # without a plan nothing can be compared
+        has_plan = bool(self.spec.argv)  # without a plan nothing can be compared
         changed = process.spec_digest != self.sample.spec_digest and not self.spec.accepts(
             process.spec_digest
         )
-        stale = known and changed and self.sample.desired == "run"
+        stale = has_plan and changed and self.sample.desired == "run"
         if stale and not self.status.stale:
             self.emit("stale", "it runs with older settings until its next restart")
         if stale != self.status.stale:
@@ -357,11 +357,15 @@ class _Pass:
     def consider_requests(self) -> None:
         """An operator request clears failed and backoff; a changed specification clears failed."""
         state = self.status.state
-        asked = self.sample.start_requested or self.sample.restart_requested is not None
-        if state is UnitState.FAILED and not asked and self.status.failed_digest != self.spec.digest:
-            asked = True
+        start_requested = self.sample.start_requested or self.sample.restart_requested is not None
+        if (
+            state is UnitState.FAILED
+            and not start_requested
+            and self.status.failed_digest != self.spec.digest
+        ):
+            start_requested = True
             self.emit("retry", "its settings changed, so it is tried again")
-        if asked and state in {UnitState.FAILED, UnitState.BACKOFF}:
+        if start_requested and state in {UnitState.FAILED, UnitState.BACKOFF}:
             self.update(failures=0, after_failure=False, next_try_at=None, failed_digest=None)
             self.enter(UnitState.PLANNED, "start requested")
         elif state is UnitState.STOPPED:

@@ -47,11 +47,13 @@ class PortOwnerCheck:
         Raises:
             UnitError: ``unit.port-owner``: docker does not name the processes of a running unit.
         """
-        found = [one for one in listeners_on(spec.ports) if any_address or _overlaps(one, spec)]
-        if not found:
+        listeners = [
+            listener for listener in listeners_on(spec.ports) if any_address or _overlaps(listener, spec)
+        ]
+        if not listeners:
             return None
-        if self._last[0] != (pid, found):
-            self._last = ((pid, found), _find_conflict(spec, pid, found, running))
+        if self._last[0] != (pid, listeners):
+            self._last = ((pid, listeners), _find_conflict(spec, pid, listeners, running))
         return self._last[1]
 
 
@@ -78,19 +80,19 @@ def _find_conflict(
             f"docker does not report a process for the container of {spec.id}", code="unit.port-owner"
         )
     table = procfs.process_table()
-    own = unit_processes(spec.id, pid, table) | unit_processes(spec.id, root, table)
-    own_sockets = [socket_inodes(member) for member in own]
+    members = unit_processes(spec.id, pid, table) | unit_processes(spec.id, root, table)
+    own_sockets = [socket_inodes(member) for member in members]
     outside = [one for one in listeners if not any(one.inode in (sockets or ()) for sockets in own_sockets)]
     own_ports = {one.port for one in listeners if one not in outside}
-    script = own.get(pid) if pid is not None and root == pid and spec.kind == "engine" else None
+    script = members.get(pid) if pid is not None and root == pid and spec.kind == "engine" else None
     for listener in outside:
-        others = (table[other] for other in sorted(table.keys() - own.keys()))
+        others = (table[other] for other in sorted(table.keys() - members.keys()))
         holder = next((stat for stat in others if listener.inode in (socket_inodes(stat.pid) or ())), None)
         unit = _unit_of(holder, running, table)
         if (
             script is not None
             and listener.port not in own_ports
-            and _is_wrapped_container(holder, script, own)
+            and _is_wrapped_container(holder, script, members)
             and not unit
         ):
             continue

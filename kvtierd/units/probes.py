@@ -60,8 +60,8 @@ async def run_probe(
                 case TcpProbe():
                     return await _tcp(probe)
                 case LogProbe():
-                    found = await has_logged(probe.contains)
-                    return OK if found else _failed(f"it has not logged {probe.contains!r} yet")
+                    is_logged = await has_logged(probe.contains)
+                    return OK if is_logged else _failed(f"it has not logged {probe.contains!r} yet")
     except TimeoutError:
         return _failed(f"{_target(probe)} did not answer within {timeout_seconds:g} s")
     except OSError as error:

@@ -27,9 +27,9 @@ def unit_processes(unit_id: str, root: int | None, table: procfs.ProcessTable) -
     parent = table[root].ppid
     under_shim = parent in table and table[parent].comm == "kvtierd-shim"
     in_service = is_in_service(root, unit_id)
-    found = {root: table[root]}
+    members = {root: table[root]}
     for pid, stat in table.items():
         orphan = stat.ppid == parent and (under_shim or (in_service and is_in_service(pid, unit_id)))
         if (orphan or stat.session == root) and not stat.ended:
-            found[pid] = stat
-    return found | {stat.pid: stat for stat in procfs.descendants(found, table)}
+            members[pid] = stat
+    return members | {stat.pid: stat for stat in procfs.descendants(members, table)}

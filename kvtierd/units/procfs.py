@@ -119,8 +119,8 @@ def namespace(pid: int) -> str:
 
 def process_table() -> ProcessTable:
     """All processes that can be seen, by id."""
-    found = (read_stat(int(name)) for name in os.listdir("/proc") if name.isdigit())  # noqa: PTH208
-    return {stat.pid: stat for stat in found if stat is not None}
+    stats = (read_stat(int(name)) for name in os.listdir("/proc") if name.isdigit())  # noqa: PTH208
+    return {stat.pid: stat for stat in stats if stat is not None}
 
 
 def ancestry_table(pids: Iterable[int]) -> ProcessTable:

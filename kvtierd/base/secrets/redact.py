@@ -53,14 +53,14 @@ redact: Final = Redactor()
 
 def secrets_in(value: Any) -> set[str]:
     """The secrets in JSON values, recognised by their key or option names."""
-    found = set()
+    secret_values = set()
 
     def note(secret: str) -> str:
-        found.add(secret)
+        secret_values.add(secret)
         return MASK
 
     _replaced(value, "", note, str)
-    return found
+    return secret_values
 
 
 def _replaced(value: Any, name: str, secret: Callable[[str], str], text: Callable[[str], str]) -> Any:

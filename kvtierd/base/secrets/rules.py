@@ -108,9 +108,8 @@ def is_spaced(name: str) -> bool:
 
 def is_harmless(name: str, value: str) -> bool:
     """Whether this value is no secret, although its name means one."""
-    return (
-        not value
-        or _HARMLESS.fullmatch(value) is not None
-        or (_COUNTED.fullmatch(name) is not None and _COUNT.fullmatch(value) is not None)
-        or (value.startswith("/") and _words(name) in DIRECTORY_NAMES)
-    )
+    if not value or _HARMLESS.fullmatch(value):
+        return True
+    if _COUNTED.fullmatch(name) and _COUNT.fullmatch(value):
+        return True
+    return value.startswith("/") and _words(name) in DIRECTORY_NAMES

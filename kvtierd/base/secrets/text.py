@@ -55,10 +55,10 @@ def mask_named_values(text: str) -> str:
     parts = []
     done = 0
     at = 0
-    while named := _NAMED.search(text, at):
-        at = named.end()
-        if means_secret((named["dash"] or "") + named["name"]):
-            end, shown = _values(text, named)
+    while name_match := _NAMED.search(text, at):
+        at = name_match.end()
+        if means_secret((name_match["dash"] or "") + name_match["name"]):
+            end, shown = _values(text, name_match)
             parts += [text[done:at], shown]
             done = at = end
     return "".join([*parts, text[done:]])
@@ -73,12 +73,17 @@ def _values(text: str, named: re.Match[str]) -> tuple[int, str]:
         block = re.compile(_BLOCK % (len(first), len(first))).match(text, at)
         if block:
             return block.end(), block["before"] + MASK
-    found = _LIST.match(text, at)
-    if found and named["outer"] and not named["shut"] and _value(text, named, at)[2] > found.end():
-        found = None  # in "NAME=[a] b" the value goes on to the closing quote
-    if found:
-        empty = not found[0].strip("""[](){}"'*, \t\n""")
-        return (at, "") if empty else (found.end(), f'{text[at]}"{MASK}"{found[0][-1]}')
+    value_match = _LIST.match(text, at)
+    if (
+        value_match
+        and named["outer"]
+        and not named["shut"]
+        and _value(text, named, at)[2] > value_match.end()
+    ):
+        value_match = None  # in "NAME=[a] b" the value goes on to the closing quote
+    if value_match:
+        empty = not value_match[0].strip("""[](){}"'*, \t\n""")
+        return (at, "") if empty else (value_match.end(), f'{text[at]}"{MASK}"{value_match[0][-1]}')
     start, stop, end = _value(text, named, at)
     spaced = start == at and not named["shut"] and (first is not None or is_spaced(name))
     between = _BLANKS if spaced or (named["dash"] and not named["item"]) else _COMMA

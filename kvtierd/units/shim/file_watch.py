@@ -8,7 +8,9 @@ import ctypes
 import os
 from pathlib import Path
 
-_IN_MODIFY, _IN_ATTRIB, _IN_MOVE_SELF = 0x2, 0x4, 0x800  # deleting an open file is IN_ATTRIB
+_IN_MODIFY = 0x2
+_IN_MOVE_SELF = 0x800
+_IN_ATTRIB = 0x4  # deleting an open file is IN_ATTRIB
 _libc = ctypes.CDLL(None)
 
 

@@ -73,12 +73,12 @@ class OutputLog:
 
     def write(self, data: bytes) -> bool:
         """Writes output of any length. Returns True if a watched text appeared for the first time."""
-        found = False
+        text_appeared = False
         if self._hide:
             data = self._without_secrets(data)
         for start in range(0, len(data), MAX_LINE_BYTES):
-            found |= self._take(data[start : start + MAX_LINE_BYTES])
-        return found
+            text_appeared |= self._take(data[start : start + MAX_LINE_BYTES])
+        return text_appeared
 
     def finish(self) -> None:
         """Ends an unfinished line and closes the file, so that the next run starts on a line of its own."""
@@ -98,7 +98,7 @@ class OutputLog:
         return [line[:longest] for line in lines[-count:]] if count > 0 else []
 
     def _take(self, data: bytes) -> bool:
-        found = self._look_for_texts(data)
+        text_appeared = self._look_for_texts(data)
         line_was_open = self._line_bytes > 0
         data = self._split_long_line(data)
         self._recent = (self._recent + data)[-RECENT_BYTES:]
@@ -113,7 +113,7 @@ class OutputLog:
             if end_of_line:
                 self._rotate()
                 self._append(data[end_of_line:])
-        return found
+        return text_appeared
 
     def _without_secrets(self, data: bytes) -> bytes:
         """Masks secrets in the stream, buffering a suffix that could be the start of one."""

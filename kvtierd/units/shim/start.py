@@ -155,7 +155,8 @@ def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
     if not (request["adopt"] or become_subreaper()):
         request["note"] = "; ".join(filter(None, (request["note"], NO_SUBREAPER)))
     try:
-        listener, fifo = listen(), open_fifo(keep_existing=request["adopt"])
+        listener = listen()
+        fifo = open_fifo(keep_existing=request["adopt"])
         record = adopted_record() if request["adopt"] else start_unit(request, fifo)
         answer: Answer = {"ok": True, "record": record}
     except StartRefused as refused:

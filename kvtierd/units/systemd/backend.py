@@ -159,16 +159,16 @@ class SystemdBackend:
     async def find(self, unit_id: str) -> UnitProcess | None:
         """The unit's current or last run. Asks systemd only when a signal said that something is new."""
         service_name(unit_id)
-        seen = self._watch.last_seen(unit_id)
-        if seen is not None and self._watch.is_fresh(unit_id):
-            marker = marker_of(seen, self._owner)
+        last_seen = self._watch.last_seen(unit_id)
+        if last_seen is not None and self._watch.is_fresh(unit_id):
+            marker = marker_of(last_seen, self._owner)
             if (
                 marker is not None
-                and seen.get("ActiveState") in {"active", "activating"}
-                and not has_ended(seen)
+                and last_seen.get("ActiveState") in {"active", "activating"}
+                and not has_ended(last_seen)
             ):
-                return process_of(unit_id, seen, marker)
-            if not seen:  # not loaded
+                return process_of(unit_id, last_seen, marker)
+            if not last_seen:  # not loaded
                 return self._records.ended(unit_id)
         async with self._lock(unit_id):
             before = self._watch.last_seen(unit_id) or {}
@@ -377,8 +377,8 @@ class SystemdBackend:
 async def _count_killed(instance: str) -> int:
     """How many processes systemd had to kill after the main process of this run had ended, by what it logged."""
     with suppressed("counting killed processes", UnitError):
-        said = await journal.read(
+        entries = await journal.read(
             ["--lines=500", "_PID=1", f"INVOCATION_ID={instance}"], journal.SYNC_LIMIT_SECONDS
         )
-        return len({found[1] for entry in said if (found := _KILLED.search(entry.text))})
+        return len({found[1] for entry in entries if (found := _KILLED.search(entry.text))})
     return 0

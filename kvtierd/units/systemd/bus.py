@@ -81,8 +81,8 @@ class SystemdBus:
 
     async def properties(self, path: str) -> dict[str, Any]:
         """All properties of all interfaces of this object."""
-        (found,) = await self.call(path, "org.freedesktop.DBus.Properties", "GetAll", "s", [""])
-        return dict(found)
+        (properties,) = await self.call(path, "org.freedesktop.DBus.Properties", "GetAll", "s", [""])
+        return dict(properties)
 
     async def call(
         self,

@@ -155,19 +155,19 @@ async def _entries(stream: asyncio.StreamReader) -> AsyncIterator[JournalEntry]:
 
 async def read(arguments: Sequence[str], limit_seconds: float = READ_LIMIT_SECONDS) -> list[JournalEntry]:
     """What journalctl finds now. Raises ``UnitError`` (``unit.journal``) when it takes too long."""
-    found: list[JournalEntry] = []
+    entries: list[JournalEntry] = []
     try:
         async with asyncio.timeout(limit_seconds), _running(_arguments(*arguments)) as process:
             assert process.stdout is not None
             async for entry in _entries(process.stdout):
-                found.append(entry)  # noqa: PERF401 - keeps what was read when the time is up
+                entries.append(entry)  # noqa: PERF401 - keeps what was read when the time is up
     except TimeoutError:
         raise UnitError(
             f"journalctl did not end within {limit_seconds:.0f} s",
             hint="A large journal on a slow disk: bound it with SystemMaxUse= in journald.conf.",
             code="unit.journal",
         ) from None
-    return found
+    return entries
 
 
 async def last_lines(instance: str, count: int) -> list[JournalEntry]:

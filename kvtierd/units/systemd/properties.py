@@ -93,12 +93,12 @@ def service_name(unit_id: str) -> str:
 
 def object_path(service: str) -> str:
     """The unit's D-Bus path: everything but letters and digits is written as ``_xx``, a leading digit too."""
-    escaped = "".join(
-        chr(byte)
-        if chr(byte).isascii() and chr(byte).isalnum() and not (index == 0 and chr(byte).isdigit())
-        else f"_{byte:02x}"
-        for index, byte in enumerate(service.encode())
-    )
+    escaped = ""
+    for index, byte in enumerate(service.encode()):
+        character = chr(byte)
+        is_leading_digit = index == 0 and character.isdigit()
+        is_plain = character.isascii() and character.isalnum() and not is_leading_digit
+        escaped += character if is_plain else f"_{byte:02x}"
     return f"/org/freedesktop/systemd1/unit/{escaped}"
 
 
