@@ -38,9 +38,8 @@ from kvtierd.units.unit_state import (
 STOP_ORDER_LIMIT_SECONDS = 120.0  # the longest that a stop waits for the units that depend on this one
 STOP_RETRY_SECONDS = 2.0
 NEVER_READY = "it cannot become ready"
-_DETAILS = re.compile(
-    r"\([^()]*\)"
-)  # of what a unit waits for, such as a state; they change without an event
+# The details of what a unit waits for, such as a state, are in brackets. They change without an event.
+_DETAILS = re.compile(r"\([^()]*\)")
 
 
 def advance(spec: UnitSpec, status: UnitStatus, sample: UnitSample) -> Transition:

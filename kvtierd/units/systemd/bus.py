@@ -17,7 +17,7 @@ from dbus_fast.errors import AuthError, DBusError
 from dbus_fast.message import Message
 from dbus_fast.unpack import unpack_variants
 
-from kvtierd.base.tasks import spawn, suppressed
+from kvtierd.base.tasks import spawn, suppressed, surviving
 from kvtierd.errors import UnitError
 
 SYSTEMD = "org.freedesktop.systemd1"
@@ -203,24 +203,31 @@ class SystemdBus:
     async def _keep_connected(self) -> None:
         backoff = FIRST_BACKOFF_SECONDS
         while True:
-            bus = self._bus
-            if bus is not None and bus.connected:
-                with suppressed("the connection to the message bus", Exception):
-                    await bus.wait_for_disconnect()  # type: ignore[no-untyped-call]
-                self._why = "the message bus ended the connection"
-                _log.warning("the message bus is disconnected; units keep running")
-                self._drop()
-                self._on_gap()
-            try:
-                async with self._connecting:
-                    await self._connect_now()
-            except UnitError:
+            reconnected = False
+            with surviving("reconnecting to the message bus"):
+                await self._wait_for_disconnect()
+                with suppressed("connecting to the message bus", UnitError):
+                    async with self._connecting:
+                        await self._connect_now()
+                    reconnected = True
+                if reconnected:
+                    _log.info("the message bus is back")
+                    self._on_gap()
+            if reconnected:
+                backoff = FIRST_BACKOFF_SECONDS
+            else:
                 await asyncio.sleep(backoff)
                 backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
-            else:
-                backoff = FIRST_BACKOFF_SECONDS
-                _log.info("the message bus is back")
-                self._on_gap()
+
+    async def _wait_for_disconnect(self) -> None:
+        bus = self._bus
+        if bus is not None and bus.connected:
+            with suppressed("the connection to the message bus", Exception):
+                await bus.wait_for_disconnect()  # type: ignore[no-untyped-call]
+            self._why = "the message bus ended the connection"
+            _log.warning("the message bus is disconnected; units keep running")
+            self._drop()
+            self._on_gap()
 
     def _drop(self) -> None:
         bus = self._bus

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import structlog
 
-from kvtierd.base.tasks import spawn, suppressed
+from kvtierd.base.tasks import spawn, suppressed, surviving
 from kvtierd.errors import UnitError
 from kvtierd.units.backend import UnitProcess
 
@@ -347,15 +347,16 @@ class LastLines:
         while True:
             # From a little earlier: between its start and its first read nothing may be missed.
             since = f"--since=@{time.time() - OVERLAP_SECONDS:.0f}"
-            try:
-                async with _running(_arguments("--follow", "--no-tail", since, *match)) as process:
-                    assert process.stdout is not None
-                    async for entry in _entries(process.stdout):
-                        backoff = BACKOFF_SECONDS
-                        if entry.instance in self._runs:
-                            self._runs[entry.instance].add(entry)
-            except UnitError as error:
-                _log.warning("the journal cannot be followed", why=error.message)
+            with surviving("following the journal"):
+                try:
+                    async with _running(_arguments("--follow", "--no-tail", since, *match)) as process:
+                        assert process.stdout is not None
+                        async for entry in _entries(process.stdout):
+                            backoff = BACKOFF_SECONDS
+                            if entry.instance in self._runs:
+                                self._runs[entry.instance].add(entry)
+                except UnitError as error:
+                    _log.warning("the journal cannot be followed", why=error.message)
             for run in self._runs.values():
                 run.complete = False
             await asyncio.sleep(backoff)

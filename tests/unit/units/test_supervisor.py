@@ -805,9 +805,11 @@ async def test_the_debug_log_explains_a_restart_by_changes_only(make_world, monk
     monkeypatch.setattr("kvtierd.units.managed._log", log)
 
     gates.update(stop="draining", start="no pool")
-    world.supervisor.request_restart(unit_id, "a test")
+    world.supervisor.request_stop(unit_id, persist=False)
     await world.steps()
     gates["stop"] = None
+    await world.steps()
+    world.supervisor.request_start(unit_id)
     await world.steps()
     gates["start"] = "no memory"
     await world.steps()
@@ -820,6 +822,7 @@ async def test_the_debug_log_explains_a_restart_by_changes_only(make_world, monk
     assert {event["unit"] for event in events} == {unit_id}
     assert [event["state"] for event in events if "state" in event] == [
         "stopping",
+        "stopped",
         "planned",
         "starting",
         "ready",
