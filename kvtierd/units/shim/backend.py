@@ -292,8 +292,8 @@ class ShimBackend:
             record = shim_record.read_record(directory)
             if record is None:
                 with suppressed("asking a shim", NoAnswerError):  # a damaged record: its shim knows it
-                    return await self._follow_shim(unit_id)
-                return None
+                    record = await self._follow_shim(unit_id)
+                return record
             if record["exit"] is not None:
                 return record
             if record["boot_id"] != procfs.boot_id():

@@ -376,9 +376,10 @@ class SystemdBackend:
 
 async def _count_killed(instance: str) -> int:
     """How many processes systemd had to kill after the main process of this run had ended, by what it logged."""
+    entries = []
     with suppressed("counting killed processes", UnitError):
         entries = await journal.read(
             ["--lines=500", "_PID=1", f"INVOCATION_ID={instance}"], journal.SYNC_LIMIT_SECONDS
         )
-        return len({found[1] for entry in entries if (found := _KILLED.search(entry.text))})
-    return 0
+    matches = (_KILLED.search(entry.text) for entry in entries)
+    return len({match[1] for match in matches if match})
