@@ -293,7 +293,7 @@ class ShimBackend:
             if record is None:
                 with suppressed("asking a shim", NoAnswerError):  # a damaged record: its shim knows it
                     record = await self._follow_shim(unit_id)
-                return record
+                return record  # noqa: RET504 - still None if the shim did not answer
             if record["exit"] is not None:
                 return record
             if record["boot_id"] != procfs.boot_id():
