@@ -1,6 +1,7 @@
 """The unit files: what must be in them, and how much the sandbox leaves open."""
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -146,6 +147,7 @@ def test_nothing_is_enabled_by_the_package():
     assert [line for line in lines if not line.startswith("#")] == ["disable kvtierd.service"]
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs CAP_CHOWN, to give the directories to their users")
 def test_systemd_takes_the_users_and_the_directories(tmp_path):
     for tool, name in (("systemd-sysusers", "kvtierd.sysusers"), ("systemd-tmpfiles", "kvtierd.tmpfiles")):
         if not shutil.which(tool):
