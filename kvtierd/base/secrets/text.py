@@ -13,30 +13,32 @@ from typing import Final
 from kvtierd.base.secrets.files import MASK
 from kvtierd.base.secrets.rules import is_harmless, is_spaced, means_secret
 
-# Repetitions are possessive or bounded: a line of 64 KiB must not take a minute.
+# Repetitions are possessive or bounded: a line of 64 KiB must not take a minute. A group is repeated as (?>(?:...)*),
+# because (?:...)*+ matches too much before Python 3.11.5, and Debian 12 has 3.11.2.
 OPTION: Final = r"""(?:--[A-Za-z]|-[A-Za-z][a-z-]*+\d{0,3}+(?![^\s=.:"'\\]))"""
 """How an option begins; a secret may begin with a dash too."""
-_STRING: Final = r"""(?:"(?:[^"\\\n]|\\.)*+"|'(?:[^'\\\n]|\\.)*+')"""
+_STRING: Final = r"""(?:"(?>(?:[^"\\\n]|\\.)*)"|'(?>(?:[^'\\\n]|\\.)*)')"""
 _NAMED: Final = re.compile(  # NAME=, NAME: , "NAME": , --name= , --name , "--name",
     rf"""(?P<first>^[ \t]*+(?:(?:-|\#+|export)[ \t]++)?)?  # what may stand before it at the beginning of its line
     (?P<outer>(?<!\\)\\{{0,3}}+["'])?  # opened just before it: "NAME=VALUE"
     (?<![\w.-])(?<!/etc/)(?P<dash>--?)?(?P<name>[A-Za-z_][\w.-]*+)
-    (?(dash)(?:=|(?:(?P<item>\\*+["']\s*+,\s*+(?=\\*+["']))|(?:[ \t]|\\\r?\n)++)(?!\\*+["']?{OPTION}))
+    (?(dash)(?:=|(?:(?P<item>\\*+["']\s*+,\s*+(?=\\*+["']))|(?>(?:[ \t]|\\\r?\n)+))(?!\\*+["']?{OPTION}))
     |(?P<shut>\\*+["'])?[ \t]*+(?:=[=>]?|:(?!//|:))[ \t]*+)""",
     re.MULTILINE | re.VERBOSE,
 )
 
 _BLOCK: Final = (
-    r"""(?:[|>][-+\d]*)?[ \t\r]*(?P<before>\n[ \t]{%d}(?:-?[ \t])[ \t]*).*(?:\n[ \t]{%d}(?:-?[ \t]).*)*+"""
+    r"""(?:[|>][-+\d]*)?[ \t\r]*(?P<before>\n[ \t]{%d}(?:-?[ \t])[ \t]*).*(?>(?:\n[ \t]{%d}(?:-?[ \t]).*)*)"""
 )
 _LIST: Final = re.compile(
-    rf"""[\[({{](?:\s|\#.*)*+  # over several lines, with comments, as TOML has it
-    (?:(?:{_STRING}|\\.|[^\s,\[\](){{}}"'\\])++[ \t]*+(?:,(?:\s|\#.*)*+)?+)*+\s*+[\])}}](?=,?(?:[\s;)\]}}"']|\Z))""",
+    rf"""[\[({{](?>(?:\s|\#.*)*)  # over several lines, with comments, as TOML has it
+    (?>(?:(?>(?:{_STRING}|\\.|[^\s,\[\](){{}}"'\\])+)[ \t]*+(?>(?:,(?>(?:\s|\#.*)*))?))*)
+    \s*+[\])}}](?=,?(?:[\s;)\]}}"']|\Z))""",
     re.VERBOSE,
 )
 _QUOTE: Final = re.compile(r"""\\*+(?:"{3}|'{3}|["'])""")
-_GLUED: Final = re.compile(rf"""(?:{_STRING}|\\'|[^\s,;:)\]}}"'&|<>\\])*+""")  # 'it'"'"'s'
-_BARE: Final = re.compile(r"""(?:(?!\\{0,3}["'](?:[\s,;)\]}]|\Z))\S)*+""")
+_GLUED: Final = re.compile(rf"""(?>(?:{_STRING}|\\'|[^\s,;:)\]}}"'&|<>\\])*)""")  # 'it'"'"'s'
+_BARE: Final = re.compile(r"""(?>(?:(?!\\{0,3}["'](?:[\s,;)\]}]|\Z))\S)*)""")
 _BARE_FIRST: Final = re.compile(r"\S*+")
 _BARE_IN_JSON: Final = re.compile(r"[^\s,)\]}]*+")
 _BARE_IN_ADDRESS: Final = re.compile(r"""[^\s&#"'<>]*+""")
@@ -47,7 +49,7 @@ _COMMA: Final = re.compile(
     |,[ \t]*+(?=[^\s"'\\])(?!{OPTION}|[A-Za-z_][\w.-]*+(?:[ \t]*+:|[ \t]++=|=(?![=,;\s]|\Z)))""",
     re.VERBOSE,
 )
-_BLANKS: Final = re.compile(rf"(?:[ \t,;]|\\\r?\n)++(?=\S)(?!{OPTION}|(?:&&|\|\|?|\d?>>?|<|\\)(?:\s|\Z))")
+_BLANKS: Final = re.compile(rf"(?>(?:[ \t,;]|\\\r?\n)+)(?=\S)(?!{OPTION}|(?:&&|\|\|?|\d?>>?|<|\\)(?:\s|\Z))")
 
 
 def mask_named_values(text: str) -> str:
@@ -122,7 +124,7 @@ def _value(text: str, named: re.Match[str], at: int) -> tuple[int, int, int]:
 def _up_to(quote: str, or_else: str = "") -> re.Pattern[str]:
     """All up to this quote, or to the end of the line where it is missing."""
     flags = re.DOTALL if quote in {3 * "'", 3 * '"'} else re.NOFLAG
-    return re.compile(rf"(?:(?!{re.escape(quote)}{or_else})\\?.)*+", flags)
+    return re.compile(rf"(?>(?:(?!{re.escape(quote)}{or_else})\\?.)*)", flags)
 
 
 def _end(pattern: re.Pattern[str], text: str, at: int) -> int:
