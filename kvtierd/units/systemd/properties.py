@@ -1,4 +1,4 @@
-"""Converts a unit specification to transient service properties, and service properties to a run. Pure.
+"""Converts a unit specification to transient service properties, and service properties to a run.
 
 Property names and types are those of ``org.freedesktop.systemd1.Unit`` and ``.Service`` (systemd 243 and later).
 """
