@@ -128,6 +128,7 @@ def test_it_starts_in_order_and_status_tells(host: Host, started: dict[str, int]
 
 def test_hugepages_and_the_sandbox_leave_no_complaint(host: Host, started: dict[str, int]) -> None:
     assert host.hugepages() == PAGES
+    host.run("kvtierctl", "purge", "--yes")  # it runs MemCache's client inside the sandbox
     said = host.run("journalctl", "-q", "-u", "kvtierd", "-u", "kvtierd-hugepages")
     assert "EPERM" not in said
     assert "Permission denied" not in said
