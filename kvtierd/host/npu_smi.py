@@ -7,6 +7,7 @@ their columns. What is not there is ``None``. "MB" in these tables is 1024 * 102
 
 from __future__ import annotations
 
+import enum
 import itertools
 import re
 from collections.abc import Iterable
@@ -24,6 +25,13 @@ _HEADER_WORDS = {
     "processid", "processname", "processmemory", "processidincontainer",
 }  # fmt: skip
 _BUS_ID = re.compile(r"[0-9A-Fa-f]{4}:[0-9A-Fa-f]{2}:[0-9A-Fa-f]{2}\.[0-7]")
+
+
+class _Table(enum.StrEnum):
+    """The tables that ``npu-smi info`` prints."""
+
+    NPU = "npu"
+    PROCESS = "process"
 
 
 class NpuReport(Record):
@@ -58,7 +66,7 @@ def parse_info(text: str) -> NpuReport:
         lines = lines[:MAX_LINES]
     version = None
     headers: list[list[list[str]]] = []
-    table = ""  # "npu", "process" or "" (none yet, or one we do not know)
+    table: _Table | None = None  # until the first known header
     in_header = False
     npu_records: list[dict[str, str]] = []
     processes: list[NpuProcess] = []
@@ -79,18 +87,18 @@ def parse_info(text: str) -> NpuReport:
         names = [_header_names(cell) for cell in cells]
         header_words = {name for cell in names for name in cell if name in _HEADER_WORDS}
         if header_words >= {"npu", "health"} or header_words >= {"npuid", "health"}:
-            table = "npu"
+            table = _Table.NPU
             headers = [names]
             in_header = True
             position = 0
         elif "processid" in header_words:
-            table = "process"
+            table = _Table.PROCESS
             headers = [names]
             in_header = True
             position = 0
         elif in_header:
             headers.append(names)
-        elif table == "npu":
+        elif table is _Table.NPU:
             row = position % len(headers)
             if row == 0:
                 if len(npu_records) >= MAX_NPUS:
@@ -100,7 +108,7 @@ def parse_info(text: str) -> NpuReport:
             position += 1
             if npu_records:
                 npu_records[-1].update(_row_values(headers[row], cells))
-        elif table == "process" and len(processes) < MAX_PROCESSES:
+        elif table is _Table.PROCESS and len(processes) < MAX_PROCESSES:
             process = _process(_row_values(headers[0], cells))
             if process is not None:
                 processes.append(process)

@@ -37,7 +37,7 @@ from kvtierd.policy.executor import ActionOutcome, Executor
 from kvtierd.policy.holders import HolderRequests, PoolSizer
 from kvtierd.policy.journal import ActionJournal
 from kvtierd.policy.limits import DecisionContext
-from kvtierd.policy.proposals import Proposal, RestartUnit
+from kvtierd.policy.proposals import ActionState, Proposal, RestartUnit
 from kvtierd.policy.recorded import snapshot_line
 from kvtierd.quantities import format_size
 from kvtierd.units.procfs import boot_id
@@ -200,15 +200,15 @@ class PolicyController:
             node.events.add(
                 proposal.severity, "policy.advice", f"{reason}; {proposal.action.text}", unit=unit
             )
-            self.counts[proposal.rule, "said"] += 1
-            await asyncio.to_thread(self.journal.note, proposal, "said", proposal.action.text)
+            self.counts[proposal.rule, ActionState.SAID] += 1
+            await asyncio.to_thread(self.journal.note, proposal, ActionState.SAID, proposal.action.text)
             return
         if proposal.dry_run:
             node.events.add(
                 proposal.severity, "policy.dry-run", f"{reason}; would {proposal.action.text}", unit=unit
             )
-            self.counts[proposal.rule, "dry run"] += 1
-            await asyncio.to_thread(self.journal.note, proposal, "dry run")
+            self.counts[proposal.rule, ActionState.DRY_RUN] += 1
+            await asyncio.to_thread(self.journal.note, proposal, ActionState.DRY_RUN)
             return
         node.events.add(proposal.severity, "policy.acts", f"{reason}; {proposal.action.text}", unit=unit)
         if proposal.disruptive:
@@ -222,7 +222,7 @@ class PolicyController:
             outcome = await self._executor.carry_out(proposal)
         except Exception as error:
             log.exception("act.failed")
-            outcome = ActionOutcome("failed", f"internal error: {type(error).__name__}: {error}")
+            outcome = ActionOutcome(ActionState.FAILED, f"internal error: {type(error).__name__}: {error}")
         self.counts[proposal.rule, outcome.state] += 1
         self._node.events.add(
             _severity_of(outcome),
@@ -349,7 +349,7 @@ class PolicyController:
 def _severity_of(outcome: ActionOutcome) -> Severity:
     if outcome.ok:
         return "info"
-    return "error" if outcome.state == "half done" else "warning"
+    return "error" if outcome.state == ActionState.HALF_DONE else "warning"
 
 
 def _recovery(unit: str) -> Proposal:

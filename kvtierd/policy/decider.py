@@ -14,10 +14,11 @@ from typing import Any
 
 from kvtierd.errors import StateError
 from kvtierd.observe.snapshot import Snapshot
-from kvtierd.policy.finding import Finding, Rule, State
+from kvtierd.policy.finding import Finding, FindingState, Rule
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.limits import Advised, DecisionContext, Limits
 from kvtierd.policy.proposals import (
+    ActionState,
     Proposal,
     proposal_from_json,
     proposal_to_json,
@@ -26,6 +27,8 @@ from kvtierd.policy.rules.readings import hit_rate, pool_of
 from kvtierd.policy.rules.registry import RULES
 from kvtierd.quantities import format_duration
 from kvtierd.settings.policy import PolicySettings
+
+_FIRES = "fires"  # every other verdict is free text that says why not
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -44,16 +47,20 @@ class Explanation:
 
     rule: str
     key: str
-    state: State | str
+    state: FindingState
     text: str
     verdict: str
     next_seconds: float | None = None
     proposal: Proposal | None = None
 
+    @property
+    def fires(self) -> bool:
+        return self.verdict == _FIRES
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Decision:
-    """A fired proposal and its outcome: ``under way``, ``done``, ``failed``, ``said`` (advice) or ``dry run``."""
+    """A fired proposal and its outcome, which is an ``ActionState`` or its stored value."""
 
     at_seconds: float
     proposal: Proposal
@@ -96,13 +103,15 @@ class Decider:
         finding_names: set[tuple[str, str]] = set()
         for name, rule in RULES.items():
             if name in self.policy.off:
-                explanations.append(Explanation(name, "", "off", "switched off by [policy] off", "off"))
+                explanations.append(
+                    Explanation(name, "", FindingState.OFF, "switched off by [policy] off", "off")
+                )
                 continue
             for finding in rule.evaluate(snapshot, self.policy, self._history):
                 finding_names.add(finding.name)
                 explanation = self._evaluate(rule, finding, snapshot, context)
                 explanations.append(explanation)
-                if explanation.verdict == "fires" and explanation.proposal is not None:
+                if explanation.fires and explanation.proposal is not None:
                     fired.append(self._fire(finding, explanation.proposal, now))
         self._since = {name: at for name, at in self._since.items() if name in finding_names}
         self._explained = tuple(explanations)
@@ -114,7 +123,9 @@ class Decider:
         if proposal is None:
             return
         if self.last is not None and self.last.proposal.id == proposal_id:
-            self.last = dataclasses.replace(self.last, outcome="done" if ok else "failed", text=text)
+            self.last = dataclasses.replace(
+                self.last, outcome=ActionState.DONE if ok else ActionState.FAILED, text=text
+            )
         if ok:
             self._history.record_success(proposal, self.policy, now_seconds)
 
@@ -127,7 +138,7 @@ class Decider:
         waiting = [
             e
             for e in self._explained
-            if e.next_seconds is not None and e.state == "holds" and e.verdict != "fires"
+            if e.next_seconds is not None and e.state == FindingState.HOLDS and not e.fires
         ]
         return min(waiting, key=lambda e: e.next_seconds or 0.0, default=None)
 
@@ -146,14 +157,14 @@ class Decider:
     ) -> Explanation:
         now = snapshot.now_seconds
         name = finding.name
-        if finding.state in {"unknown", "clear"}:
+        if finding.state in {FindingState.UNKNOWN, FindingState.CLEAR}:
             self._since.pop(name, None)
-            if finding.state == "clear" and name in self.limits.advice:
+            if finding.state == FindingState.CLEAR and name in self.limits.advice:
                 given = self.limits.advice[name]
                 self.limits.advice[name] = Advised(given.at_seconds, over=True)
-            verdict = "not known" if finding.state == "unknown" else "no reason to act"
+            verdict = "not known" if finding.state == FindingState.UNKNOWN else "no reason to act"
             return self._explanation(finding, verdict)
-        if finding.state == "between":
+        if finding.state == FindingState.BETWEEN:
             since = self._since.get(name)
             verdict = "below the firing level"
             if since is not None:
@@ -174,7 +185,7 @@ class Decider:
             return self._explanation(finding, verdict, later)
         if blocked is not None:
             return self._explanation(finding, blocked.why, blocked.until_seconds)
-        return self._explanation(finding, "fires", now)
+        return self._explanation(finding, _FIRES, now)
 
     @staticmethod
     def _explanation(finding: Finding, verdict: str, next_seconds: float | None = None) -> Explanation:
@@ -195,10 +206,10 @@ class Decider:
         self._since.pop(finding.name, None)
         if proposal.is_advice:
             self.limits.advice[finding.name] = Advised(now)
-            self.last = Decision(now, proposal, "said")
+            self.last = Decision(now, proposal, ActionState.SAID)
         else:
             self.limits.begun(proposal, now)
-            self.last = Decision(now, proposal, "dry run" if dry else "under way")
+            self.last = Decision(now, proposal, ActionState.DRY_RUN if dry else ActionState.UNDER_WAY)
         return proposal
 
     def save(self, boot: str) -> dict[str, Any]:

@@ -11,7 +11,7 @@ import contextlib
 import dataclasses
 import time
 from collections.abc import Callable, Iterator
-from typing import Literal, Protocol
+from typing import Protocol
 
 import structlog
 
@@ -22,6 +22,7 @@ from kvtierd.plan.adjustments import Adjustments
 from kvtierd.policy.holders import RESIZE_SECONDS, PoolSizer
 from kvtierd.policy.interface import ActionInterface, PartiallyAppliedError, UndoneError, describe_error
 from kvtierd.policy.proposals import (
+    ActionState,
     AddHolder,
     AttachL3,
     DetachL3,
@@ -37,7 +38,6 @@ from kvtierd.quantities import format_size
 
 log = structlog.get_logger(__name__)
 
-State = Literal["done", "failed", "undone", "half done"]
 
 LIVE_SECONDS = 20.0  # MemCache reads its thresholds every 5 s, and a sample is a few seconds old
 CAPACITY_SECONDS = 60.0  # until the MetaService reports that a segment was added or removed
@@ -49,14 +49,14 @@ MAX_KEYS_SHARE = 0.1  # of the keys before, which may be there again after a pur
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ActionOutcome:
-    """How an action ended. ``done``: verified; ``undone``: rolled back; ``half done``: partially applied."""
+    """How an action ended."""
 
-    state: State
+    state: ActionState
     text: str
 
     @property
     def ok(self) -> bool:
-        return self.state == "done"
+        return self.state == ActionState.DONE
 
 
 class ActionLog(Protocol):
@@ -66,7 +66,7 @@ class ActionLog(Protocol):
         """Records the start of an action and returns the entry's id."""
         ...
 
-    def end(self, entry_id: int, state: State, outcome: str) -> None: ...
+    def end(self, entry_id: int, state: ActionState, outcome: str) -> None: ...
 
 
 class Executor:
@@ -105,21 +105,21 @@ class Executor:
         try:
             async with asyncio.timeout(seconds):
                 text = await self._execute(proposal)
-            outcome = ActionOutcome("done", text)
+            outcome = ActionOutcome(ActionState.DONE, text)
         except UndoneError as error:
-            outcome = ActionOutcome("undone", describe_error(error))
+            outcome = ActionOutcome(ActionState.UNDONE, describe_error(error))
         except PartiallyAppliedError as error:
-            outcome = ActionOutcome("half done", describe_error(error))
+            outcome = ActionOutcome(ActionState.HALF_DONE, describe_error(error))
         except TimeoutError:  # before OSError, of which it is one
-            outcome = ActionOutcome("half done", f"it did not end within {seconds:.0f} s")
+            outcome = ActionOutcome(ActionState.HALF_DONE, f"it did not end within {seconds:.0f} s")
         except (KvtierError, OSError) as error:
-            outcome = ActionOutcome("failed", describe_error(error))
+            outcome = ActionOutcome(ActionState.FAILED, describe_error(error))
         except asyncio.CancelledError:
-            self._record.end(entry, "half done", "kvtierd was stopped meanwhile")
+            self._record.end(entry, ActionState.HALF_DONE, "kvtierd was stopped meanwhile")
             raise
         except Exception as error:  # a bug: the action's progress is unknown
             log.exception("act.failed", action=proposal.action.text)
-            outcome = ActionOutcome("half done", f"internal error: {type(error).__name__}: {error}")
+            outcome = ActionOutcome(ActionState.HALF_DONE, f"internal error: {type(error).__name__}: {error}")
         await asyncio.to_thread(self._record.end, entry, outcome.state, outcome.text)
         return outcome
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 from collections.abc import Callable, Iterator
-from typing import Literal
 
 from kvtierd.observe.snapshot import (
     Snapshot,
@@ -13,8 +13,15 @@ from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import Proposal
 from kvtierd.settings.policy import PolicySettings
 
-State = Literal["holds", "between", "clear", "unknown"]
-"""A condition with hysteresis: past the firing threshold, between the thresholds, past the clearing one, or no data."""
+
+class FindingState(enum.StrEnum):
+    """The state of a rule's condition, which has hysteresis."""
+
+    HOLDS = "holds"  # past the firing threshold
+    BETWEEN = "between"  # between the two thresholds
+    CLEAR = "clear"  # past the clearing threshold
+    UNKNOWN = "unknown"  # there is no data
+    OFF = "off"  # the settings switch the rule off, so it is not evaluated
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -34,7 +41,7 @@ class Finding:
 
     rule: str
     target: str
-    state: State
+    state: FindingState
     text: str
     proposal: Proposal | None = None
     key: str = ""

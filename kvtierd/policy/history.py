@@ -11,6 +11,7 @@ from kvtierd.policy.proposals import (
     AddHolder,
     AttachL3,
     DetachL3,
+    Direction,
     Proposal,
     Rebalance,
     RemoveHolder,
@@ -74,7 +75,7 @@ class ActionHistory:
             self.detached[action.engine] = Detached(now, (before.times if before else 0) + 1)
         elif isinstance(action, AttachL3) and action.engine in self.detached:
             self.detached[action.engine] = Detached(now, self.detached[action.engine].times, attached=True)
-        elif isinstance(action, SetThresholds) and proposal.direction == "lower":
+        elif isinstance(action, SetThresholds) and proposal.direction == Direction.LOWER:
             self.refused_high_percent = int(proposal.numbers["high_percent"])
             self.refused_at_seconds = now
         elif isinstance(action, AddHolder | ResizeEngine) and hit_rate is not None:

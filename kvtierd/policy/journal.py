@@ -19,12 +19,12 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Literal
+from typing import Any
 
 import structlog
 
 from kvtierd.base.files import aside_name
-from kvtierd.policy.proposals import Proposal, proposal_to_json
+from kvtierd.policy.proposals import ActionState, Proposal, proposal_to_json
 
 log = structlog.get_logger(__name__)
 
@@ -36,7 +36,6 @@ _BUSY_SECONDS = 1.0
 _MAX_TEXT = 4000  # characters of a text; a longer one is cut
 _REOPEN_SECONDS = 30.0
 
-State = Literal["under way", "done", "failed", "undone", "half done", "dry run", "said"]
 
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS actions (
@@ -75,7 +74,7 @@ class JournaledAction:
         why: The reason, with the measurements.
         proposal: All of the proposal, as JSON values.
         precondition: The pool's state before the action.
-        state: Running, or how it ended; ``said`` is advice.
+        state: The value of an ``ActionState``, as this or another release stored it.
         step: A column of the stored format that kvtierd leaves empty.
         outcome: The result as text.
         undo: Left empty, like ``step``.
@@ -91,7 +90,7 @@ class JournaledAction:
     why: str
     proposal: Mapping[str, Any]
     precondition: str
-    state: State
+    state: str
     step: str
     outcome: str
     undo: str
@@ -145,13 +144,13 @@ class ActionJournal:
 
     def begin(self, proposal: Proposal, *, precondition: str = "") -> int:
         """Records the start of an action. Returns the entry's id, or 0 if it could not be written."""
-        return self._insert(proposal, "under way", precondition=precondition)
+        return self._insert(proposal, ActionState.UNDER_WAY, precondition=precondition)
 
-    def note(self, proposal: Proposal, state: State, outcome: str = "") -> int:
+    def note(self, proposal: Proposal, state: ActionState, outcome: str = "") -> int:
         """Records an entry without a duration: a dry run, advice or a refused action."""
         return self._insert(proposal, state, outcome=outcome, ended=True)
 
-    def end(self, entry_id: int, state: State, outcome: str) -> None:
+    def end(self, entry_id: int, state: ActionState, outcome: str) -> None:
         self._update(entry_id, state=state, outcome=outcome, ended_unix_seconds=self._now())
 
     def close(self) -> None:
@@ -176,7 +175,7 @@ class ActionJournal:
     def _insert(
         self,
         proposal: Proposal,
-        state: State,
+        state: ActionState,
         *,
         precondition: str = "",
         outcome: str = "",

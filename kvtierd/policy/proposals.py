@@ -7,6 +7,7 @@ it interrupts an engine or the MetaService, or discards keys. ``text`` describes
 from __future__ import annotations
 
 import dataclasses
+import enum
 from collections.abc import Mapping
 from typing import Any
 
@@ -154,15 +155,38 @@ Action = (
 
 DISRUPTIVE = (RemoveHolder, Rebalance, ResizeEngine, RestartUnit, Purge)
 
-_DIRECTIONS: dict[type, str] = {
-    AddHolder: "grow",
-    RemoveHolder: "shrink",
+
+class ActionState(enum.StrEnum):
+    """How far a fired proposal has come. The values are stored, and appear in events and metrics."""
+
+    UNDER_WAY = "under way"
+    DONE = "done"  # its effect was verified
+    FAILED = "failed"
+    UNDONE = "undone"  # rolled back
+    HALF_DONE = "half done"  # partially applied
+    DRY_RUN = "dry run"  # reported, but not executed
+    SAID = "said"  # advice was given
+
+
+class Direction(enum.StrEnum):
+    """Which way an action changes its target. Saved state holds the plain values, so compare with ``==``."""
+
+    NONE = ""  # the action has no opposite
+    GROW = "grow"  # the pool's memory
+    SHRINK = "shrink"
+    LOWER = "lower"  # the eviction thresholds
+    RAISE = "raise"
+
+
+_DIRECTIONS: dict[type, Direction] = {
+    AddHolder: Direction.GROW,
+    RemoveHolder: Direction.SHRINK,
 }
-_OPPOSITES = {
-    "grow": "shrink",
-    "shrink": "grow",
-    "lower": "raise",
-    "raise": "lower",
+_OPPOSITES: dict[str, Direction] = {
+    Direction.GROW: Direction.SHRINK,
+    Direction.SHRINK: Direction.GROW,
+    Direction.LOWER: Direction.RAISE,
+    Direction.RAISE: Direction.LOWER,
 }
 
 
@@ -181,7 +205,7 @@ class Proposal:
         numbers: The measurements behind the reason, by name.
         expected: What is better afterwards.
         verified_by: How to see, from observation, that it worked.
-        direction: Used to detect reversals: ``grow``, ``lower``, ...; "" for none.
+        direction: A ``Direction`` or its stored value. It is used to detect reversals.
         id: Given by the decider; 0 before.
         dry_run: Report it without executing it.
     """
@@ -196,7 +220,7 @@ class Proposal:
     numbers: Mapping[str, float | int | str] = dataclasses.field(default_factory=dict)
     expected: str = ""
     verified_by: str = ""
-    direction: str = ""
+    direction: str = Direction.NONE
     id: int = 0
     dry_run: bool = False
 
@@ -209,18 +233,18 @@ class Proposal:
         return isinstance(self.action, Advise)
 
 
-def direction_of(action: Action, *, high_now_percent: int | None = None) -> str:
-    """The action's direction; "" if it has no opposite."""
+def direction_of(action: Action, *, high_now_percent: int | None = None) -> Direction:
     if isinstance(action, SetThresholds):
-        return "lower" if high_now_percent is None or action.high_percent < high_now_percent else "raise"
+        lowers = high_now_percent is None or action.high_percent < high_now_percent
+        return Direction.LOWER if lowers else Direction.RAISE
     if isinstance(action, ResizeEngine):
-        return "grow" if action.bytes > action.before_bytes else "shrink"
-    return _DIRECTIONS.get(type(action), "")
+        return Direction.GROW if action.bytes > action.before_bytes else Direction.SHRINK
+    return _DIRECTIONS.get(type(action), Direction.NONE)
 
 
-def opposite_of(direction: str) -> str:
-    """The direction that reverses this one; "" if there is none."""
-    return _OPPOSITES.get(direction, "")
+def opposite_of(direction: str) -> Direction:
+    """The direction that reverses this one."""
+    return _OPPOSITES.get(direction, Direction.NONE)
 
 
 # -- as JSON, for the journal and for the decider's saved state

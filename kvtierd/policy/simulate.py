@@ -12,6 +12,7 @@ from typing import Any
 
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.policy.decider import Decider
+from kvtierd.policy.finding import FindingState
 from kvtierd.policy.limits import DecisionContext
 from kvtierd.policy.proposals import Proposal, action_to_json
 from kvtierd.policy.recorded import read_line
@@ -77,7 +78,7 @@ def replay(
             decided.append(Simulated(snapshot.now_seconds, proposal))
             decider.outcome(proposal.id, ok=True, text="taken to succeed", now_seconds=snapshot.now_seconds)
         for explanation in decider.explain():
-            if explanation.state == "holds" and explanation.verdict != "fires":
+            if explanation.state == FindingState.HOLDS and not explanation.fires:
                 why = explanation.verdict.partition(":")[0].partition(" for ")[0]
                 counts = kept_back.setdefault(explanation.rule, {})
                 counts[why] = counts.get(why, 0) + 1

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 from collections.abc import Mapping, Sequence
-from typing import Final, Literal
+from typing import Final
 
 from kvtierd.engines.hangs.probe_filter import MAX_PROBE_TOKENS
 from kvtierd.observe.quantiles import quantile
@@ -12,12 +13,29 @@ from kvtierd.observe.snapshot import sum_known
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
 
-Verdict = Literal["good", "bad", "unproven", "ready", "unchanged"]
 MIN_FAILURES: Final = 3  # above the number expected from the rate before
 MIN_P95_REQUESTS: Final = 200  # ten above the quantile
 TTFT_NOISE_SECONDS: Final = 0.02
 HIT_RATE_NOISE: Final = 0.02
 PROBE_SECONDS: Final = 10.0  # short prompts that are this rare count as idle probes
+
+
+class Verdict(enum.StrEnum):
+    """What ``apply --wait`` concludes about a change."""
+
+    GOOD = "good"
+    BAD = "bad"
+    UNPROVEN = "unproven"
+    READY = "ready"
+    UNCHANGED = "unchanged"
+
+
+class CheckResult(enum.StrEnum):
+    """The result of one criterion."""
+
+    PASS = "pass"  # noqa: S105 - not a password
+    FAIL = "fail"
+    UNKNOWN = "unknown"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -64,7 +82,7 @@ class RolloutCheck:
     """One criterion and its result. ``name`` is stable, ``detail`` is for people."""
 
     name: str
-    result: Literal["pass", "fail", "unknown"]
+    result: CheckResult
     detail: str
     before: float | None = None
     after: float | None = None
@@ -118,7 +136,9 @@ def check_failures(
 ) -> RolloutCheck:
     """Compares failure rates. It can fail on few requests, and without any before."""
     if after.failure_rate is None:
-        return RolloutCheck(name, "unknown", "not in the metrics" if after.requests else "no requests")
+        return RolloutCheck(
+            name, CheckResult.UNKNOWN, "not in the metrics" if after.requests else "no requests"
+        )
     base = before.failure_rate or 0.0
     limit = base + limits.max_failure_increase
     worse = after.failure_rate > limit and (after.failed or 0) >= base * after.requests + MIN_FAILURES
@@ -126,7 +146,12 @@ def check_failures(
         f"{before.failed or 0} of {before.requests} -> {after.failed} of {after.requests} (limit {limit:.1%})"
     )
     return RolloutCheck(
-        name, "fail" if worse else "pass", detail, before.failure_rate, after.failure_rate, limit
+        name,
+        CheckResult.FAIL if worse else CheckResult.PASS,
+        detail,
+        before.failure_rate,
+        after.failure_rate,
+        limit,
     )
 
 
@@ -141,10 +166,12 @@ def judge_traffic(
     after = windows[-1]
     failures = check_failures("failed_requests", before, sum_traffic(windows), limits)
     warmed_up = (len(windows) - 1) * limits.window_seconds >= limits.warmup_seconds
-    final = failures.result == "fail" or warmed_up
+    final = failures.result == CheckResult.FAIL or warmed_up
     served = min(before.served, after.served)
     detail = f"{before.served} -> {after.served} served in {limits.window_seconds:g} s (at least {limits.min_requests})"
-    traffic = RolloutCheck("requests", "pass", detail, before.served, after.served, limits.min_requests)
+    traffic = RolloutCheck(
+        "requests", CheckResult.PASS, detail, before.served, after.served, limits.min_requests
+    )
     if served < limits.min_requests:
         checks = [_unknown(traffic, "too few to compare TTFT and hit rate"), failures]
         return checks, final or before.served < limits.min_requests
@@ -152,17 +179,17 @@ def judge_traffic(
         _check_ttft(p, before, after, limits) for p in ((50, 95) if served >= MIN_P95_REQUESTS else (50,))
     ]
     cache.append(_check_hit_rate(before, after, limits))
-    final = final or all(check.result != "fail" for check in cache)
+    final = final or all(check.result != CheckResult.FAIL for check in cache)
     if cold := _why_cold(before, windows, limits, blocks_lost=blocks_lost):
-        cache = [_unknown(check, cold) if check.result == "fail" else check for check in cache]
+        cache = [_unknown(check, cold) if check.result == CheckResult.FAIL else check for check in cache]
     return [traffic, failures, *cache], final
 
 
-def verdict_of(checks: Sequence[RolloutCheck], passed: Verdict = "good") -> Verdict:
+def verdict_of(checks: Sequence[RolloutCheck], passed: Verdict = Verdict.GOOD) -> Verdict:
     results = {check.result for check in checks}
-    if "fail" in results:
-        return "bad"
-    return "unproven" if "unknown" in results else passed
+    if CheckResult.FAIL in results:
+        return Verdict.BAD
+    return Verdict.UNPROVEN if CheckResult.UNKNOWN in results else passed
 
 
 def _why_cold(
@@ -189,21 +216,23 @@ def _check_ttft(
     old = quantile(before.ttft_buckets, percentile / 100)
     new = quantile(after.ttft_buckets, percentile / 100)
     if old is None or new is None:
-        return RolloutCheck(name, "unknown", "not in the metrics")
+        return RolloutCheck(name, CheckResult.UNKNOWN, "not in the metrics")
     limit = max(old * limits.max_ttft_ratio, old + TTFT_NOISE_SECONDS)
     detail = f"{old:.3f} -> {new:.3f} (limit {limit:.3f})"
-    return RolloutCheck(name, "fail" if new > limit else "pass", detail, old, new, limit)
+    return RolloutCheck(name, CheckResult.FAIL if new > limit else CheckResult.PASS, detail, old, new, limit)
 
 
 def _check_hit_rate(before: WindowTraffic, after: WindowTraffic, limits: Thresholds) -> RolloutCheck:
     old = before.hit_rate
     new = after.hit_rate
     if old is None or new is None:
-        return RolloutCheck("hit_rate", "unknown", "not in the metrics")
+        return RolloutCheck("hit_rate", CheckResult.UNKNOWN, "not in the metrics")
     limit = max(0.0, old - limits.max_hit_rate_drop)
     detail = f"{old:.1%} -> {new:.1%} (at least {limit:.1%})"
-    return RolloutCheck("hit_rate", "fail" if new < limit else "pass", detail, old, new, limit)
+    return RolloutCheck(
+        "hit_rate", CheckResult.FAIL if new < limit else CheckResult.PASS, detail, old, new, limit
+    )
 
 
 def _unknown(check: RolloutCheck, why: str) -> RolloutCheck:
-    return dataclasses.replace(check, result="unknown", detail=f"{check.detail}: {why}")
+    return dataclasses.replace(check, result=CheckResult.UNKNOWN, detail=f"{check.detail}: {why}")

@@ -18,6 +18,7 @@ from kvtierd.cli.rollout.readiness import (
     watched_units,
 )
 from kvtierd.cli.rollout.verdict import (
+    CheckResult,
     RolloutCheck,
     Thresholds,
     Verdict,
@@ -83,23 +84,23 @@ class RolloutWatch:
         """The verdict and its checks."""
         plan = self._plan()
         status, checks = self._wait_ready(plan)
-        if verdict_of(checks) == "bad" or not _changes(self._change):
-            return verdict_of(checks, "unchanged"), checks
+        if verdict_of(checks) == Verdict.BAD or not _changes(self._change):
+            return verdict_of(checks, Verdict.UNCHANGED), checks
         if not self._limits.window_seconds:
-            return "ready", checks
+            return Verdict.READY, checks
         changed = changed_units(self._change)
         if stopped := [
             u.id for u in status.units if u.id in changed and (u.kind, u.state) == ("engine", "stopped")
         ]:
             detail = f"{', '.join(stopped)} is stopped, so its change was not tried"
-            return "unproven", [RolloutCheck("units", "unknown", detail)]
+            return Verdict.UNPROVEN, [RolloutCheck("units", CheckResult.UNKNOWN, detail)]
         ready = watched_units(self._before, self._change, status)
         traffic = self._compare(plan, ready)
         if ended := crashed(ready, self._status()):
-            return "bad", [ended]
-        if verdict_of(traffic) != "bad":
+            return Verdict.BAD, [ended]
+        if verdict_of(traffic) != Verdict.BAD:
             _, checks = self._wait_ready(plan)  # a unit may have become degraded meanwhile
-        return verdict_of(checks + traffic, "good" if traffic else "ready"), checks + traffic
+        return verdict_of(checks + traffic, Verdict.GOOD if traffic else Verdict.READY), checks + traffic
 
     def _wait_ready(self, plan: NodePlan) -> tuple[pb.StatusReply, list[RolloutCheck]]:
         deadline = time.monotonic() + self._limits.timeout_seconds
@@ -108,14 +109,14 @@ class RolloutWatch:
             status = self._status()
             checks = [check_units(self._before, self._change, status, [u.id for u in plan.units])]
             engines = workers & {u.id for u in watched_units(self._before, self._change, status)}
-            if engines and checks[0].result == "pass":
+            if engines and checks[0].result == CheckResult.PASS:
                 checks.append(check_routing(engines, status))
             last = checks[-1]
-            if last.result != "unknown":
+            if last.result != CheckResult.UNKNOWN:
                 return status, checks
             if time.monotonic() >= deadline:
                 detail = f"after {self._limits.timeout_seconds:g} s, {last.detail}"
-                return status, [*checks[:-1], RolloutCheck(last.name, "fail", detail)]
+                return status, [*checks[:-1], RolloutCheck(last.name, CheckResult.FAIL, detail)]
             self._say(last.detail)
             time.sleep(POLL_SECONDS)
 
@@ -136,7 +137,7 @@ class RolloutWatch:
         start = last = self._scrape(plan)
         final = not engines and not gateway
         while not final:
-            pending = "".join(f"; {c.name}: {c.detail}" for c in checks if c.result != "pass")
+            pending = "".join(f"; {c.name}: {c.detail}" for c in checks if c.result != CheckResult.PASS)
             self._say(f"measuring window {len(windows) + 1} after the change{pending}")
             if ended := self._watch_window(ready):
                 return [ended]
@@ -152,11 +153,11 @@ class RolloutWatch:
                 checks, final = judge_traffic(before, windows, limits, blocks_lost=lost)
             for unit in sorted(engines - last.engines.keys()):
                 why = self._scraper.problems.get(unit, "it has no metrics, or kvtierctl lacks its plugin")
-                checks.append(RolloutCheck("metrics", "unknown", f"{unit}: {why}"))
+                checks.append(RolloutCheck("metrics", CheckResult.UNKNOWN, f"{unit}: {why}"))
             if gateway:
                 after = gateway_traffic(start.gateway, last.gateway)
                 checks.append(check_failures("gateway_failures", self._gateway_baseline, after, limits))
-            final = final or verdict_of(checks) == "bad"
+            final = final or verdict_of(checks) == Verdict.BAD
         return checks
 
     def _watch_window(self, ready: list[pb.Unit]) -> RolloutCheck | None:

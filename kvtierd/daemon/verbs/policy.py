@@ -20,6 +20,7 @@ from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID, pool_id
 from kvtierd.policy.controller import PolicyController
 from kvtierd.policy.decider import Decider, Explanation
+from kvtierd.policy.finding import FindingState
 from kvtierd.policy.journal import JournaledAction
 from kvtierd.policy.proposals import POOL
 
@@ -37,7 +38,13 @@ _POOL_RULES = frozenset(
         "alloc-failing",
     }
 )  # their keys name hosts and directions, not units
-_ORDER = {"holds": 0, "between": 1, "unknown": 2, "clear": 3, "off": 4}
+_ORDER = {
+    FindingState.HOLDS: 0,
+    FindingState.BETWEEN: 1,
+    FindingState.UNKNOWN: 2,
+    FindingState.CLEAR: 3,
+    FindingState.OFF: 4,
+}
 
 
 class PolicyVerbs:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from kvtierd.engines.benefit.report import advise, summarize
 from kvtierd.observe.snapshot import Snapshot
-from kvtierd.policy.finding import Finding
+from kvtierd.policy.finding import Finding, FindingState
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import Advise, Proposal
 from kvtierd.policy.rules.readings import unit_group
@@ -19,17 +19,18 @@ def pool_harms(snapshot: Snapshot, _policy: PolicySettings, _history: ActionHist
     for engine in snapshot.engines:
         benefit = engine.benefit
         if benefit is None or not engine.uses_pool or engine.l3_detached:
-            yield Finding(rule, engine.unit, "clear", "no requests use L3 now")
+            yield Finding(rule, engine.unit, FindingState.CLEAR, "no requests use L3 now")
             continue
         text = summarize(benefit)
         if benefit.verdict != "harms":
-            yield Finding(rule, engine.unit, "unknown" if benefit.verdict == "unknown" else "clear", text)
+            state = FindingState.UNKNOWN if benefit.verdict == "unknown" else FindingState.CLEAR
+            yield Finding(rule, engine.unit, state, text)
             continue
         advice = Advise(f"the pool slows {engine.unit} down; {advise(engine, benefit, {})}")
         yield Finding(
             rule,
             engine.unit,
-            "holds",
+            FindingState.HOLDS,
             text,
             Proposal(rule, engine.unit, advice, text, group=unit_group(engine)),
         )

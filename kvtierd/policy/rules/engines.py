@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from kvtierd.base.events import Severity
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
-from kvtierd.policy.finding import Finding
+from kvtierd.policy.finding import Finding, FindingState
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import (
     POOL,
@@ -41,16 +41,19 @@ def engine_unregistered(
     for engine in snapshot.engines:
         why = engine_problem(engine, snapshot, policy)
         if not engine.uses_pool or engine.l3_detached:
-            yield Finding(rule, engine.unit, "clear", "it does not use L3 now")
+            yield Finding(rule, engine.unit, FindingState.CLEAR, "it does not use L3 now")
         elif why:
-            yield Finding(rule, engine.unit, "unknown", why)
+            yield Finding(rule, engine.unit, FindingState.UNKNOWN, why)
         elif engine.registered is None:
-            yield Finding(rule, engine.unit, "unknown", "whether it is registered cannot be seen")
+            yield Finding(rule, engine.unit, FindingState.UNKNOWN, "whether it is registered cannot be seen")
         elif engine.registered:
-            yield Finding(rule, engine.unit, "clear", "it is registered with the MetaService")
+            yield Finding(rule, engine.unit, FindingState.CLEAR, "it is registered with the MetaService")
         elif _pool_problem(snapshot):
             yield Finding(
-                rule, engine.unit, "unknown", f"it is not registered; but {_pool_problem(snapshot)}"
+                rule,
+                engine.unit,
+                FindingState.UNKNOWN,
+                f"it is not registered; but {_pool_problem(snapshot)}",
             )
         else:
             text = f"{engine.unit} is ready and has no registration with the MetaService"
@@ -129,13 +132,19 @@ def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
         why = engine_problem(engine, snapshot, policy)
         failed = known(engine.failed_loads_windows.get(policy.window_seconds))
         if not engine.uses_pool or engine.l3_detached:
-            yield Finding(rule, engine.unit, "clear", "it does not use L3 now")
-            yield Finding(rule, engine.unit, "clear", "it does not use L3 now", key=first_failure_key)
+            yield Finding(rule, engine.unit, FindingState.CLEAR, "it does not use L3 now")
+            yield Finding(
+                rule, engine.unit, FindingState.CLEAR, "it does not use L3 now", key=first_failure_key
+            )
             continue
         if why or failed is None:
-            yield Finding(rule, engine.unit, "unknown", why or "its failed loads are not known")
+            yield Finding(rule, engine.unit, FindingState.UNKNOWN, why or "its failed loads are not known")
             yield Finding(
-                rule, engine.unit, "unknown", why or "its failed loads are not known", key=first_failure_key
+                rule,
+                engine.unit,
+                FindingState.UNKNOWN,
+                why or "its failed loads are not known",
+                key=first_failure_key,
             )
             continue
         text = (
@@ -143,7 +152,7 @@ def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
         )
         numbers: dict[str, float | int | str] = {"failed_loads": int(failed)}
         if failed == 0:
-            yield Finding(rule, engine.unit, "clear", text, key=first_failure_key)
+            yield Finding(rule, engine.unit, FindingState.CLEAR, text, key=first_failure_key)
         else:
             advice = Advise(
                 f"{engine.unit} is degraded: a KV load failed. At {policy.failed_loads_most} within the window:"
@@ -151,12 +160,15 @@ def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
             )
             yield _finding(rule, engine, advice, text, numbers, key=first_failure_key)
         if failed <= policy.failed_loads_most / 4:
-            yield Finding(rule, engine.unit, "clear", text)
+            yield Finding(rule, engine.unit, FindingState.CLEAR, text)
         elif failed < policy.failed_loads_most or _spares_restart(engine, policy, failed):
-            yield Finding(rule, engine.unit, "between", text)
+            yield Finding(rule, engine.unit, FindingState.BETWEEN, text)
         elif purge_instead:
             yield Finding(
-                rule, engine.unit, "clear", f"{text}; all engines are affected: see failed-loads-everywhere"
+                rule,
+                engine.unit,
+                FindingState.CLEAR,
+                f"{text}; all engines are affected: see failed-loads-everywhere",
             )
         else:
             yield _finding(
@@ -181,23 +193,23 @@ def failed_loads_everywhere(
     rule = "failed-loads-everywhere"
     failing, engine_count = _failing(snapshot, policy)
     if not engine_count:
-        yield Finding(rule, POOL, "unknown", "no engine that uses L3 can be seen")
+        yield Finding(rule, POOL, FindingState.UNKNOWN, "no engine that uses L3 can be seen")
         return
     text = f"{len(failing)} of {engine_count} engines have {policy.failed_loads_most} failed KV loads or more in the window"
     if engine_count < 2 or not failing:
-        yield Finding(rule, POOL, "clear", text)
+        yield Finding(rule, POOL, FindingState.CLEAR, text)
     elif len(failing) < engine_count:
-        yield Finding(rule, POOL, "between", text)
+        yield Finding(rule, POOL, FindingState.BETWEEN, text)
     elif policy.failed_loads_everywhere == "purge" and snapshot.is_master:
         pool = pool_of(snapshot, policy)
         if isinstance(pool, str):
             # Loads from a MetaService that does not answer fail as well, and what it holds is not at fault.
-            yield Finding(rule, POOL, "unknown", f"{text}; but {pool}")
+            yield Finding(rule, POOL, FindingState.UNKNOWN, f"{text}; but {pool}")
             return
         yield Finding(
             rule,
             POOL,
-            "holds",
+            FindingState.HOLDS,
             text,
             Proposal(
                 rule,
@@ -218,7 +230,7 @@ def failed_loads_everywhere(
         yield Finding(
             rule,
             POOL,
-            "holds",
+            FindingState.HOLDS,
             text,
             Proposal(rule, POOL, advice, text, severity="error", numbers={"engines": engine_count}),
         )
@@ -231,13 +243,13 @@ def l3_attach(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory
         detached = history.detached.get(engine.unit)
         why = engine_problem(engine, snapshot, policy)
         if detached is None or detached.attached or not engine.l3_detached:
-            yield Finding(rule, engine.unit, "clear", "no rule has detached its L3")
+            yield Finding(rule, engine.unit, FindingState.CLEAR, "no rule has detached its L3")
             continue
         if why or not engine.can_switch_l3 or _pool_problem(snapshot):
             yield Finding(
                 rule,
                 engine.unit,
-                "unknown",
+                FindingState.UNKNOWN,
                 why or _pool_problem(snapshot) or "its L3 cannot be switched while it runs",
             )
             continue
@@ -246,7 +258,7 @@ def l3_attach(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory
         text = f"{engine.unit} has been without L3 for {format_duration(max(elapsed, 0.0))} of {format_duration(wait)}"
         failed = known(engine.failed_loads_windows.get(policy.window_seconds))
         if elapsed < wait or failed:
-            yield Finding(rule, engine.unit, "between", text)
+            yield Finding(rule, engine.unit, FindingState.BETWEEN, text)
         else:
             yield _finding(
                 rule,
@@ -285,4 +297,4 @@ def _finding(
         expected=expected,
         verified_by=verified_by,
     )
-    return Finding(rule, engine.unit, "holds", text, proposal, key=key)
+    return Finding(rule, engine.unit, FindingState.HOLDS, text, proposal, key=key)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvtierd.observe.snapshot import Snapshot
-from kvtierd.policy.finding import Finding
+from kvtierd.policy.finding import Finding, FindingState
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import Proposal, RestartUnit
 from kvtierd.policy.rules.readings import unit_group
@@ -17,9 +17,9 @@ def engine_hung(snapshot: Snapshot, _policy: PolicySettings, _history: ActionHis
     rule = "engine-hung"
     for engine in snapshot.engines:
         if engine.instance is None:
-            yield Finding(rule, engine.unit, "unknown", "it does not run")
+            yield Finding(rule, engine.unit, FindingState.UNKNOWN, "it does not run")
         elif not engine.hung:
-            yield Finding(rule, engine.unit, "clear", "it shows no sign of a hang")
+            yield Finding(rule, engine.unit, FindingState.CLEAR, "it shows no sign of a hang")
         else:
             text = f"{engine.unit} is hung: {engine.hung}"
             proposal = Proposal(
@@ -33,4 +33,4 @@ def engine_hung(snapshot: Snapshot, _policy: PolicySettings, _history: ActionHis
                 expected="it serves requests again",
                 verified_by="its new run generates a token",
             )
-            yield Finding(rule, engine.unit, "holds", text, proposal)
+            yield Finding(rule, engine.unit, FindingState.HOLDS, text, proposal)

@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import Iterable, Iterator
 
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
-from kvtierd.policy.finding import Finding
+from kvtierd.policy.finding import Finding, FindingState
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import Advise, Proposal
 from kvtierd.policy.rules.readings import engine_problem, known, pool_of, tier_of, tokens, unit_group
@@ -35,28 +35,31 @@ def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
         why = engine_problem(engine, snapshot, policy)
         queried, hit = tokens(tier_of(engine, HOUR_SECONDS, "L3"))
         if not engine.uses_pool or engine.l3_detached:
-            yield Finding(rule, engine.unit, "clear", "it does not use L3 now")
+            yield Finding(rule, engine.unit, FindingState.CLEAR, "it does not use L3 now")
             continue
         if why or queried is None or hit is None:
             yield Finding(
-                rule, engine.unit, "unknown", why or "it has not been watched for an hour, or has no counters"
+                rule,
+                engine.unit,
+                FindingState.UNKNOWN,
+                why or "it has not been watched for an hour, or has no counters",
             )
             continue
         text = f"L3 was asked for {queried:.0f} tokens within an hour and had {hit:.0f} of them"
         if hit > 0 or queried < policy.zero_hits_tokens / 2:
-            yield Finding(rule, engine.unit, "clear", text)
+            yield Finding(rule, engine.unit, FindingState.CLEAR, text)
             continue
         repeats = _repeats(engine)
         if queried < policy.zero_hits_tokens or repeats is None or repeats < policy.repeat_hit_rate:
             repetition = "are not known to repeat" if repeats is None else f"repeat at {repeats:.0%}"
-            yield Finding(rule, engine.unit, "between", f"{text}; prefixes {repetition}")
+            yield Finding(rule, engine.unit, FindingState.BETWEEN, f"{text}; prefixes {repetition}")
             continue
         cause = zero_hits_cause(engine, snapshot, policy)
         text = f"{text}, though its own tiers hit {repeats:.0%}"
         yield Finding(
             rule,
             engine.unit,
-            "holds",
+            FindingState.HOLDS,
             text,
             Proposal(
                 rule,
@@ -141,7 +144,7 @@ def l2_costs(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
     pool = pool_of(snapshot, policy)
     for engine in snapshot.engines:
         if not engine.l2_capacity_bytes:
-            yield Finding(rule, engine.unit, "clear", "it has no L2, or its size is not known")
+            yield Finding(rule, engine.unit, FindingState.CLEAR, "it has no L2, or its size is not known")
             continue
         why = engine_problem(engine, snapshot, policy)
         queried_tokens, hit = tokens(tier_of(engine, HOUR_SECONDS, "L2"))
@@ -149,14 +152,17 @@ def l2_costs(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
         capacity = None if isinstance(pool, str) else known(pool.capacity_bytes)
         if why or queried_tokens is None or hit is None or pool_hit is None or not capacity:
             yield Finding(
-                rule, engine.unit, "unknown", why or "an hour of hits in L2 and L3, or the pool, is not known"
+                rule,
+                engine.unit,
+                FindingState.UNKNOWN,
+                why or "an hour of hits in L2 and L3, or the pool, is not known",
             )
             continue
         if queried_tokens < policy.zero_hits_tokens:
             yield Finding(
                 rule,
                 engine.unit,
-                "clear",
+                FindingState.CLEAR,
                 f"{queried_tokens:.0f} tokens looked up in L2 within an hour are too few to judge",
             )
             continue
@@ -168,9 +174,9 @@ def l2_costs(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
             f" tokens per GiB and hour, the pool {pool_per_gib:.0f}"
         )
         if rate >= 2 * policy.l2_hit_rate or pool_per_gib < l2_per_gib:
-            yield Finding(rule, engine.unit, "clear", text)
+            yield Finding(rule, engine.unit, FindingState.CLEAR, text)
         elif rate >= policy.l2_hit_rate or pool_per_gib < policy.l2_ratio * l2_per_gib or pool_per_gib == 0:
-            yield Finding(rule, engine.unit, "between", text)
+            yield Finding(rule, engine.unit, FindingState.BETWEEN, text)
         else:
             advice = Advise(
                 f"L2 of {engine.unit} costs more than it gives: leave out l2 and give its"
@@ -179,7 +185,7 @@ def l2_costs(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
             yield Finding(
                 rule,
                 engine.unit,
-                "holds",
+                FindingState.HOLDS,
                 text,
                 Proposal(
                     rule,

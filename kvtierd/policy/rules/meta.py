@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.units import META_ID
-from kvtierd.policy.finding import Finding
+from kvtierd.policy.finding import Finding, FindingState
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import POOL, Advise, Proposal, RestartUnit
 from kvtierd.policy.rules.readings import known, share, watched_pool
@@ -31,18 +31,18 @@ def meta_hung(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
         why = (
             "the MetaService has not answered yet" if snapshot.is_master else "no MetaService is wanted here"
         )
-        yield Finding(rule, POOL, "unknown", why)
+        yield Finding(rule, POOL, FindingState.UNKNOWN, why)
     elif hung == 0:
-        yield Finding(rule, POOL, "clear", "the MetaService answers")
+        yield Finding(rule, POOL, FindingState.CLEAR, "the MetaService answers")
     else:
         text = f"the MetaService runs and has not answered for {format_duration(hung)}"
         if hung < policy.meta_hung:
-            yield Finding(rule, POOL, "between", text)
+            yield Finding(rule, POOL, FindingState.BETWEEN, text)
             return
         yield Finding(
             rule,
             POOL,
-            "holds",
+            FindingState.HOLDS,
             text,
             Proposal(
                 rule,
@@ -63,33 +63,33 @@ def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: ActionHi
     rule = "alloc-failing"
     watched = watched_pool(snapshot, policy, policy.window_seconds)
     if isinstance(watched, str):
-        yield Finding(rule, POOL, "unknown", watched)
+        yield Finding(rule, POOL, FindingState.UNKNOWN, watched)
         return
     pool, window = watched
     capacity = known(pool.capacity_bytes)
     allocations = known(window.allocations)
     failed = known(window.failed_allocations)
     if capacity is None or allocations is None or failed is None:
-        yield Finding(rule, POOL, "unknown", "capacity or allocations are not known")
+        yield Finding(rule, POOL, FindingState.UNKNOWN, "capacity or allocations are not known")
         return
     if allocations < MIN_ALLOCATIONS:
-        yield Finding(rule, POOL, "clear", f"{allocations:.0f} allocations in the window")
+        yield Finding(rule, POOL, FindingState.CLEAR, f"{allocations:.0f} allocations in the window")
         return
     failing = share(failed, allocations) or 0.0
     text = f"{failing:.0%} of {allocations:.0f} allocations failed"
     numbers: dict[str, float | int | str] = {"failed_share": failing, "capacity_bytes": int(capacity)}
     if failing < policy.alloc_failing / 2:
-        yield Finding(rule, POOL, "clear", text)
+        yield Finding(rule, POOL, FindingState.CLEAR, text)
         return
     if failing < policy.alloc_failing:
-        yield Finding(rule, POOL, "between", text)
+        yield Finding(rule, POOL, FindingState.BETWEEN, text)
         return
     if not capacity:
         advice = Advise("the pool has no memory: no pool holder has joined; see kvtierctl status for why")
         yield Finding(
             rule,
             POOL,
-            "holds",
+            FindingState.HOLDS,
             text,
             Proposal(
                 rule,
@@ -104,18 +104,21 @@ def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: ActionHi
     use = share(pool.used_bytes, pool.capacity_bytes)
     low = pool.evict_low_percent or DEFAULT_LOW_PERCENT
     if use is None:
-        yield Finding(rule, POOL, "unknown", f"{text}; how full the pool is is not known")
+        yield Finding(rule, POOL, FindingState.UNKNOWN, f"{text}; how full the pool is is not known")
         return
     text = f"{text} at {use:.0%} use"
     if 100 * use >= low * ROOM_SHARE:
         yield Finding(
-            rule, POOL, "clear", f"{text}: for lack of room, which the rules thresholds and pool-small handle"
+            rule,
+            POOL,
+            FindingState.CLEAR,
+            f"{text}: for lack of room, which the rules thresholds and pool-small handle",
         )
         return
     yield Finding(
         rule,
         POOL,
-        "holds",
+        FindingState.HOLDS,
         text,
         Proposal(
             rule,

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 
 from kvtierd.base.events import Severity
 from kvtierd.observe.snapshot import HostSnapshot, PoolSnapshot, Snapshot
-from kvtierd.policy.finding import Finding
+from kvtierd.policy.finding import Finding, FindingState
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import (
     POOL,
@@ -45,7 +45,7 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
     rule = "pool-small"
     watched = watched_pool(snapshot, policy, policy.window_seconds)
     if isinstance(watched, str):
-        yield Finding(rule, POOL, "unknown", watched)
+        yield Finding(rule, POOL, FindingState.UNKNOWN, watched)
         return
     pool, window = watched
     hour = pool.windows.get(HOUR_SECONDS) if policy.window_seconds < HOUR_SECONDS else None
@@ -55,10 +55,12 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
     rate = hit_rate(window)
     capacity = known(pool.capacity_bytes)
     if turnovers is None or queries is None or not capacity:
-        yield Finding(rule, POOL, "unknown", "turnovers, lookups or capacity are not known")
+        yield Finding(rule, POOL, FindingState.UNKNOWN, "turnovers, lookups or capacity are not known")
         return
     if queries < policy.min_queries or rate is None:
-        yield Finding(rule, POOL, "clear", f"{queries:.0f} key lookups are too few to judge the hit rate")
+        yield Finding(
+            rule, POOL, FindingState.CLEAR, f"{queries:.0f} key lookups are too few to judge the hit rate"
+        )
         return
     before = hit_rate(hour)
     drop = 0.0 if before is None else before - rate
@@ -78,16 +80,16 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
         poor = True
         fine = False
     if turnovers < policy.grow_turnovers / 2 or fine:
-        yield Finding(rule, POOL, "clear", text)
+        yield Finding(rule, POOL, FindingState.CLEAR, text)
     elif turnovers < policy.grow_turnovers or not poor:
-        yield Finding(rule, POOL, "between", text)
+        yield Finding(rule, POOL, FindingState.BETWEEN, text)
     elif known(window.turnovers_per_hour) == 0:
-        yield Finding(rule, POOL, "between", f"{text}, but nothing is evicted now")
+        yield Finding(rule, POOL, FindingState.BETWEEN, f"{text}, but nothing is evicted now")
     elif history.trial is not None:
         yield Finding(
             rule,
             POOL,
-            "holds",
+            FindingState.HOLDS,
             text,
             waiting="the effect of the last growth is still being measured",
             until_seconds=history.trial.at_seconds + history.trial.wait_seconds,
@@ -123,14 +125,18 @@ def _grow_engines(
         reason = snapshot.curve.reason if snapshot.curve is not None else ""
         if reason in {"", "little-traffic"} and snapshot.curve is not None:
             return Finding(
-                "pool-small", POOL, "holds", text, waiting="there is no prediction for this size yet"
+                "pool-small",
+                POOL,
+                FindingState.HOLDS,
+                text,
+                waiting="there is no prediction for this size yet",
             )
         advice = "a larger [pool] dram may help, but its gain cannot be predicted, so no engine is restarted for it"
         return _finding("pool-small", Advise(advice), text, numbers=numbers)
     growth = grow_engines(list(hosts_of(snapshot, policy)), curve, policy, history)
     text = f"{text}; {growth.text}"
     if growth.action is None:
-        return Finding("pool-small", POOL, "holds", text, waiting=UNFILLED)
+        return Finding("pool-small", POOL, FindingState.HOLDS, text, waiting=UNFILLED)
     numbers["predicted_gain"] = growth.gain
     if growth.gain < policy.grow_gain:
         del numbers["hit_rate"]  # no trial: a step towards a cliff gains nothing by itself
@@ -153,7 +159,7 @@ def _add_holder(
     if forecast is not None:
         text = f"{text}; {forecast.text}"
         if not forecast.settled:
-            return Finding("pool-small", POOL, "holds", text, waiting=UNFILLED)
+            return Finding("pool-small", POOL, FindingState.HOLDS, text, waiting=UNFILLED)
         numbers["predicted_gain"] = forecast.gain
         if forecast.steps > 1:
             del numbers["hit_rate"]  # no trial: a step towards a cliff gains nothing by itself
@@ -170,7 +176,7 @@ def _add_holder(
         elif any(h.room_bytes is not None for h in hosts_of(snapshot, policy)):
             action = Advise(_no_room_advice(hosts_of(snapshot, policy), step, place))
         else:
-            return Finding("pool-small", POOL, "unknown", f"{text}; but {place}")
+            return Finding("pool-small", POOL, FindingState.UNKNOWN, f"{text}; but {place}")
     return _finding(
         "pool-small",
         action,
@@ -197,20 +203,20 @@ def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
     rule = "pool-idle"
     watched = watched_pool(snapshot, policy, HOUR_SECONDS)
     if isinstance(watched, str):
-        yield Finding(rule, POOL, "unknown", watched)
+        yield Finding(rule, POOL, FindingState.UNKNOWN, watched)
         return
     pool, window = watched
     use = share(pool.used_bytes, pool.capacity_bytes)
     turnovers = known(window.turnovers_per_hour)
     if use is None or turnovers is None:
-        yield Finding(rule, POOL, "unknown", "use or turnovers are not known")
+        yield Finding(rule, POOL, FindingState.UNKNOWN, "use or turnovers are not known")
         return
     text = f"{use:.0%} of the pool is used and it turns over {turnovers:.2f} times an hour"
     if use > policy.idle_use + 0.1 or turnovers > 2 * IDLE_TURNOVERS:
-        yield Finding(rule, POOL, "clear", text)
+        yield Finding(rule, POOL, FindingState.CLEAR, text)
         return
     if use > policy.idle_use or turnovers > IDLE_TURNOVERS:
-        yield Finding(rule, POOL, "between", text)
+        yield Finding(rule, POOL, FindingState.BETWEEN, text)
         return
     victims = (holder for host in hosts_of(snapshot, policy) for holder in holders_of(host, pool))
     victim = min((v for v in victims if v.bytes), key=lambda v: (v.used_bytes, v.unit), default=None)
@@ -223,7 +229,9 @@ def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
     used = pool.used_bytes or 0
     after = share(used, capacity - victim.bytes)
     if after is None or after > IDLE_USE_AFTER:
-        yield Finding(rule, POOL, "holds", f"{text}; but without {victim.unit} it would be too full")
+        yield Finding(
+            rule, POOL, FindingState.HOLDS, f"{text}; but without {victim.unit} it would be too full"
+        )
         return
     yield _finding(
         rule,
@@ -241,21 +249,23 @@ def host_short(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
     rule = "host-short"
     pool = pool_of(snapshot, policy)
     if isinstance(pool, str):
-        yield Finding(rule, POOL, "unknown", pool)
+        yield Finding(rule, POOL, FindingState.UNKNOWN, pool)
         return
     for host in hosts_of(snapshot, policy):
         available = known(host.available_bytes)
         if available is None:
-            yield Finding(rule, POOL, "unknown", f"{host.node}: its memory is not known", key=host.node)
+            yield Finding(
+                rule, POOL, FindingState.UNKNOWN, f"{host.node}: its memory is not known", key=host.node
+            )
             continue
         text = (
             f"{host.node} has {format_size(int(available))} available, {format_size(host.headroom_bytes)}"
             " must stay available"
         )
         if available >= host.headroom_bytes * SHORT_CLEAR:
-            yield Finding(rule, POOL, "clear", text, key=host.node)
+            yield Finding(rule, POOL, FindingState.CLEAR, text, key=host.node)
         elif available >= host.headroom_bytes:
-            yield Finding(rule, POOL, "between", text, key=host.node)
+            yield Finding(rule, POOL, FindingState.BETWEEN, text, key=host.node)
         else:
             yield _finding(
                 rule,
@@ -297,7 +307,7 @@ def idle_memory(snapshot: Snapshot, policy: PolicySettings, _history: ActionHist
     rule = "idle-memory"
     watched = watched_pool(snapshot, policy, HOUR_SECONDS)
     if isinstance(watched, str):
-        yield Finding(rule, POOL, "unknown", watched)
+        yield Finding(rule, POOL, FindingState.UNKNOWN, watched)
         return
     pool, window = watched
     turnovers = known(window.turnovers_per_hour)
@@ -306,7 +316,11 @@ def idle_memory(snapshot: Snapshot, policy: PolicySettings, _history: ActionHist
         room_share = share(host.room_bytes, host.total_bytes)
         if turnovers is None or room is None or room_share is None:
             yield Finding(
-                rule, POOL, "unknown", f"{host.node}: room or turnovers are not known", key=host.node
+                rule,
+                POOL,
+                FindingState.UNKNOWN,
+                f"{host.node}: room or turnovers are not known",
+                key=host.node,
             )
             continue
         text = (
@@ -318,9 +332,9 @@ def idle_memory(snapshot: Snapshot, policy: PolicySettings, _history: ActionHist
             text = f"{text}; {forecast.text}"
         futile = forecast is not None and forecast.gain < policy.grow_gain
         if futile or turnovers < policy.grow_turnovers / 8 or room_share < policy.idle_room / 2:
-            yield Finding(rule, POOL, "clear", text, key=host.node)
+            yield Finding(rule, POOL, FindingState.CLEAR, text, key=host.node)
         elif turnovers < policy.grow_turnovers / 4 or room_share < policy.idle_room:
-            yield Finding(rule, POOL, "between", text, key=host.node)
+            yield Finding(rule, POOL, FindingState.BETWEEN, text, key=host.node)
         else:
             yield _finding(
                 rule,
@@ -358,4 +372,4 @@ def _finding(
         verified_by=verified_by,
         direction=direction_of(action),
     )
-    return Finding(rule, POOL, "holds", text, proposal, key=key)
+    return Finding(rule, POOL, FindingState.HOLDS, text, proposal, key=key)

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 from kvtierd.base.events import Severity
 from kvtierd.observe.snapshot import PoolSnapshot, PoolWindow, Snapshot
-from kvtierd.policy.finding import Finding
+from kvtierd.policy.finding import Finding, FindingState
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import POOL, Action, Advise, Proposal, SetThresholds, direction_of
 from kvtierd.policy.rules.readings import known, share, watched_pool
@@ -31,7 +31,7 @@ def thresholds(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
     """Lowers the thresholds when allocations fail, and raises them when they leave more free than is needed."""
     watched = watched_pool(snapshot, policy, policy.window_seconds)
     if isinstance(watched, str):
-        yield Finding(RULE, POOL, "unknown", watched, key="lower")
+        yield Finding(RULE, POOL, FindingState.UNKNOWN, watched, key="lower")
         return
     pool, window = watched
     high = pool.evict_high_percent
@@ -39,7 +39,11 @@ def thresholds(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
     need = _need_percent(pool, policy)
     if high is None or low is None or need is None or not 0 < low < high < 100:
         yield Finding(
-            RULE, POOL, "unknown", "thresholds, size of values or segments are not known", key="lower"
+            RULE,
+            POOL,
+            FindingState.UNKNOWN,
+            "thresholds, size of values or segments are not known",
+            key="lower",
         )
         return
     yield _lower(pool, window, policy, high, low, need)
@@ -63,17 +67,19 @@ def _lower(
     failing = share(window.failed_allocations, window.allocations or window.failed_allocations)
     use = share(pool.used_bytes, pool.capacity_bytes)
     if allocations is None or use is None or (failing is None and allocations > 0):
-        return Finding(RULE, POOL, "unknown", "allocations or use are not known", key="lower")
+        return Finding(RULE, POOL, FindingState.UNKNOWN, "allocations or use are not known", key="lower")
     if failing is None or allocations < MIN_ALLOCATIONS:
-        return Finding(RULE, POOL, "clear", f"{allocations:.0f} allocations in the window", key="lower")
+        return Finding(
+            RULE, POOL, FindingState.CLEAR, f"{allocations:.0f} allocations in the window", key="lower"
+        )
     text = (
         f"{failing:.1%} of {allocations:.0f} allocations failed at {use:.0%} use; eviction begins at {high} %, values of"
         f" {format_size(int(pool.mean_value_bytes or 0))} need {need:.1f} % above it"
     )
     if failing == 0 or 100 * use < low - need:
-        return Finding(RULE, POOL, "clear", text, key="lower")
+        return Finding(RULE, POOL, FindingState.CLEAR, text, key="lower")
     if failing < policy.failed_allocations:
-        return Finding(RULE, POOL, "between", text, key="lower")
+        return Finding(RULE, POOL, FindingState.BETWEEN, text, key="lower")
     highest_with_room = math.floor(100 - min(need, 99))
     lowered = min(high - STEP_PERCENT, highest_with_room)
     wanted = max(policy.evict_high_least, lowered)
@@ -105,13 +111,19 @@ def _raise(
     need: float,
 ) -> Finding:
     if pool.totals.get("flushed_bytes"):
-        return Finding(RULE, POOL, "clear", "blocks that are read from the SSD need the room", key="raise")
+        return Finding(
+            RULE, POOL, FindingState.CLEAR, "blocks that are read from the SSD need the room", key="raise"
+        )
     hour = pool.windows.get(HOUR_SECONDS)
     turnovers = known(hour.turnovers_per_hour) if hour else None
     failed = known(hour.failed_allocations) if hour else None
     if turnovers is None or failed is None or known(window.failed_allocations) is None:
         return Finding(
-            RULE, POOL, "unknown", "a whole hour of evictions and failures is not known yet", key="raise"
+            RULE,
+            POOL,
+            FindingState.UNKNOWN,
+            "a whole hour of evictions and failures is not known yet",
+            key="raise",
         )
     wanted = min(policy.evict_high_most, high + STEP_PERCENT, (history.refused_high_percent or 100) - 1)
     text = (
@@ -126,12 +138,12 @@ def _raise(
         return Finding(
             RULE,
             POOL,
-            "clear",
+            FindingState.CLEAR,
             f"{100 - high} % are kept free; values need {need:.1f} %{detail}",
             key="raise",
         )
     if turnovers < RAISE_TURNOVERS:
-        return Finding(RULE, POOL, "between", text, key="raise")
+        return Finding(RULE, POOL, FindingState.BETWEEN, text, key="raise")
     return _finding(
         SetThresholds(wanted, wanted - min(high - low, wanted - 1)),
         "raise",
@@ -164,4 +176,4 @@ def _finding(
         verified_by="the MetaService evicts at the new threshold; failed allocations in the next window",
         direction=direction_of(action, high_now_percent=high),
     )
-    return Finding(RULE, POOL, "holds", text, proposal, key=key)
+    return Finding(RULE, POOL, FindingState.HOLDS, text, proposal, key=key)
