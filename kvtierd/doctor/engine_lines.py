@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import re
 from typing import Final
 
+from kvtierd.base.tasks import suppressed
 from kvtierd.checks import CannotTellError, CheckContext
 from kvtierd.command_lines.docker import read_docker_line
 from kvtierd.command_lines.engine import EngineLine, read_line
@@ -15,9 +15,11 @@ from kvtierd.host.interpreters import probe_interpreter
 from kvtierd.models.layers import is_hybrid
 from kvtierd.plan.inventory import MemcacheInstall
 from kvtierd.plan.model import UnitSpec
+from kvtierd.settings.engine import EngineSettings
 
 PACKAGES: Final = ("sglang", "vllm", "vllm-ascend")
-_PATH: Final = ("/usr/local/bin", "/usr/bin", "/bin", "/usr/local/sbin")
+_PROBE_SECONDS: Final = 4.0
+_SERVICE_PATH: Final = ("/usr/local/bin", "/usr/bin", "/bin", "/usr/local/sbin")
 
 
 async def engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
@@ -28,14 +30,14 @@ async def engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
 
 async def running_lines(context: CheckContext) -> tuple[EngineLine, ...]:
     """Engines that run on the host, without their versions. Raises ``CannotTellError``: there is no /proc."""
-    lines = [
-        (read_line(p.argv, p.shown, "running", p.env or {}), p.container)
-        for p in (await host_processes(context)).values()
-        if p.is_server
-    ]
-    return tuple(
-        dataclasses.replace(line, container=container) for line, container in lines if line is not None
-    )
+    lines = []
+    for process in (await host_processes(context)).values():
+        if not process.is_server:
+            continue
+        line = read_line(process.argv, process.shown, "running", process.env or {})
+        if line is not None:
+            lines.append(dataclasses.replace(line, container=process.container))
+    return tuple(lines)
 
 
 async def planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:
@@ -53,58 +55,78 @@ async def _engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
         read_line(unit.argv, f"engine {unit.name}", "plan", unit.env)
         for unit in await planned_engines(context)
     ]
-    lines = [line for line in candidates if line is not None]
-    return tuple([await _with_versions(context, line) for line in lines])
+    lines = []
+    for candidate in candidates:
+        if candidate is not None:
+            line = await _with_model_kind(context, candidate)
+            lines.append(await _with_versions(context, line))
+    return tuple(lines)
+
+
+async def _with_model_kind(context: CheckContext, line: EngineLine) -> EngineLine:
+    """Adds whether the model is hybrid, if it is a directory with a readable config.json."""
+    if not line.model.startswith("/"):
+        return line
+    config = await context.look(line.model, lambda: context.view.text(f"{line.model}/config.json"))
+    return dataclasses.replace(line, hybrid_by_config=is_hybrid(config) if config else None)
 
 
 async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:
-    if line.model.startswith("/"):
-        config = await context.look(line.model, lambda: context.view.text(f"{line.model}/config.json"))
-        line = dataclasses.replace(line, hybrid_by_config=is_hybrid(config) if config else None)
-    if line.source == "given" and (docker := read_docker_line(context.engine_argv)):
+    """Adds the interpreter and its packages' versions. A version in the settings overrides the installed one."""
+    docker = read_docker_line(context.engine_argv) if line.source == "given" else None
+    if docker is not None:
         # What is installed on the host says nothing about the image.
         return dataclasses.replace(line, python=None, versions=docker.versions, docker=docker)
     python = line.python
     if python is None or "/" not in python:
         program = python or line.kind
         python = await context.look(f"programs named {program}", lambda: _interpreter_of(context, program))
-    engines = context.settings.engine if context.settings else ()
-    configured = next((engine for engine in engines if line.who == f"engine {engine.name}"), None)
+    configured = _settings_of(context, line)
     user = configured.user if configured else None
     install = await _install(context, python, user) if python else None
     versions = dict(install.packages) if install else {}
     if configured is not None and configured.version is not None:
-        package = {"vllm-ascend": "vllm-ascend", "sglang": "sglang"}.get(configured.plugin, "vllm")
+        package = configured.plugin if configured.plugin in PACKAGES else "vllm"
         versions[package] = configured.version
     memcache = install.memcache_version if install else None
     return dataclasses.replace(line, python=python, versions=versions, memcache=memcache)
 
 
+def _settings_of(context: CheckContext, line: EngineLine) -> EngineSettings | None:
+    """The ``[[engine]]`` that the line was planned from, if any."""
+    engines = context.settings.engine if context.settings else ()
+    for engine in engines:
+        if line.who == f"engine {engine.name}":
+            return engine
+    return None
+
+
 async def _install(context: CheckContext, python: str, user: str | None) -> MemcacheInstall | None:
+    """What the interpreter has installed. It is asked only if the inventory lists none of its packages."""
     inventoried = None
-    with contextlib.suppress(CannotTellError):
+    with suppressed("taking the inventory", CannotTellError):
         inventoried = (await context.inventory()).install_in(python)
     if inventoried is not None and inventoried.packages:
         return inventoried
 
-    async def asking() -> MemcacheInstall:
+    async def probe() -> MemcacheInstall:
         return await probe_interpreter(
-            context.view, python, packages=PACKAGES, timeout_seconds=4.0, user=user
+            context.view, python, packages=PACKAGES, timeout_seconds=_PROBE_SECONDS, user=user
         )
 
-    install: MemcacheInstall = await context.once(("interpreter", python), asking)
+    install: MemcacheInstall = await context.once(("interpreter", python), probe)
     return install if install.packages or install.memcache_version else inventoried
 
 
 def _interpreter_of(context: CheckContext, program: str) -> str | None:
     """The interpreter of a program found on a service's PATH: itself, or the first line of the script."""
-    for directory in _PATH:
+    for directory in _SERVICE_PATH:
         path = f"{directory}/{program}"
         if not context.view.exists(path):
             continue
         if program.startswith("python"):
             return path
         text = context.view.text(path) or ""
-        match = re.match(r"#!\s*(/\S*python[\d.]*)\s", text)
-        return match[1] if match else None
+        shebang = re.match(r"#!\s*(/\S*python[\d.]*)\s", text)
+        return shebang[1] if shebang else None
     return None

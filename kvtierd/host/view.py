@@ -14,7 +14,7 @@ import os
 import platform
 import signal
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -195,34 +195,6 @@ class _Collector(asyncio.SubprocessProtocol):
 
     def text(self, fd: int) -> str:
         return self._data[fd].decode("utf-8", "replace")
-
-
-class RecordedRunner:
-    """Replays recorded commands, for tests and for inspecting a support bundle.
-
-    A command without a recording answers like one that is not installed. A recording with ``timed_out``
-    answers at once, as if the limit had passed.
-    """
-
-    def __init__(self, results: Iterable[CommandResult] = ()) -> None:
-        self._results = {result.argv: result for result in results}
-        self.asked: list[tuple[str, ...]] = []
-
-    async def run(
-        self,
-        argv: Sequence[str],
-        *,
-        timeout_seconds: float,
-        env: Mapping[str, str] | None = None,
-        user: str | None = None,
-    ) -> CommandResult:
-        """The recording for exactly this ``argv``."""
-        words = tuple(argv)
-        self.asked.append(words)
-        result = self._results.get(words)
-        if result is None:
-            return CommandResult.not_installed(words)
-        return dataclasses.replace(result, code=None, seconds=timeout_seconds) if result.timed_out else result
 
 
 class HostView:

@@ -166,17 +166,18 @@ def _plan_workers(
         name = served.names.get(engine.name, "")
         why = _why_no_worker(planned, settings.model, disaggregated=disaggregated)
         has_other_weights = bool(name) and served.models[name] != engine.model
-        if not why and has_other_weights and not settings.mixed_weights:
+        if why is None and has_other_weights and not settings.mixed_weights:
             why = other_weights(engine.model, name, served.models[name])
             node.remarks.note("gateway.model", f"engine {engine.name} stays out of the gateway: {why}")
-        if local_only and not why:
+        if local_only and why is None:
             problem = (
                 f"it listens on {engine.host}, which the gateway on {', '.join(remote_gateways)} cannot reach;"
                 ' set host = "0.0.0.0" in its [[engine]]'
             )
             node.remarks.note("gateway.loopback", f"engine {engine.name}: {problem}")
-            why = "" if node.name in nodes else problem
-        if why:
+            if node.name not in nodes:
+                why = problem
+        if why is not None:
             excluded[unit_id] = why
             continue
         del excluded[unit_id]
@@ -221,7 +222,7 @@ def other_weights(model: str, name: str, served_model: str) -> str:
     return f"its model is {model!r}, and {name!r} is {served_model!r}; [gateway] mixed_weights allows both"
 
 
-def _why_no_worker(planned: PlannedEngine, model: str | None, *, disaggregated: bool) -> str:
+def _why_no_worker(planned: PlannedEngine, model: str | None, *, disaggregated: bool) -> str | None:
     engine = planned.settings
     if model not in {None, engine.model}:
         return f"its model is {engine.model!r}, and the gateway serves {model!r}"
@@ -231,7 +232,7 @@ def _why_no_worker(planned: PlannedEngine, model: str | None, *, disaggregated: 
         return "the gateway pairs prefill and decode engines, and its role is both"
     if not disaggregated and engine.role != "both":
         return f"its role is {engine.role}, and no engine has the other role"
-    return ""
+    return None
 
 
 def _model(node: NodeContext, settings: GatewaySettings, served: ServedModels) -> str | None:

@@ -93,9 +93,10 @@ class ClusterSettings(Section):
         None, description="name of the master node (mode static)", examples=["host-a"]
     )
     peers: tuple[PeerSettings, ...] = Field(
-        (), description="all nodes of the cluster, this one included",
+        (),
+        description="all nodes of the cluster, this one included",
         examples=[[{"name": "host-a", "address": "10.0.0.1"}]],
-    )  # fmt: skip
+    )
     lease: Duration = Field(
         6.0,
         ge=1.0,

@@ -55,16 +55,19 @@ class EngineSettings(RunnerSettings):
         examples=["/etc/kvtierd/gateway.key"],
     )
     group: UnitName | None = Field(
-        None, description="name of a group of interchangeable engines; a rolling restart keeps one of them ready",
+        None,
+        description="name of a group of interchangeable engines; a rolling restart keeps one of them ready",
         examples=["chat"],
-    )  # fmt: skip
+    )
     role: Literal["both", "prefill", "decode"] = Field(
         "both", description="role in prefill/decode disaggregation", examples=["both", "prefill"]
     )
     version: str | None = Field(
-        None, pattern=r"^\d+(\.\d+)*[\w.+-]*$", description="version of the engine; default: as installed",
+        None,
+        pattern=r"^\d+(\.\d+)*[\w.+-]*$",
+        description="version of the engine; default: as installed",
         examples=["0.13.0"],
-    )  # fmt: skip
+    )
     l2: Size | None = Field(
         None,
         description="total host memory for the engine's own L2 cache",

@@ -102,16 +102,18 @@ class PoolSettings(Section):
         "host_urma",
     ] = Field("auto", description="MemCache's transport; auto: by series", examples=["auto", "device_rdma"])
     ssd: tuple[str, ...] = Field(
-        (), max_length=16,
+        (),
+        max_length=16,
         description="block devices of this host for an SSD tier below the pool; each needs kvtierctl ssd prepare,"
         " and is overwritten",
         examples=[["/dev/nvme1n1"]],
-    )  # fmt: skip
+    )
     ssd_memory: Size = Field(
-        "10GiB", validate_default=True,
+        "10GiB",
+        validate_default=True,
         description="buffer memory of each pool holder that has an SSD, in addition to dram; whole GiB, at least 5",
         examples=["10GiB"],
-    )  # fmt: skip
+    )
     evict_high: int = Field(
         90,
         ge=1,
@@ -145,11 +147,12 @@ class PoolSettings(Section):
         4 * 1024**3, description="hugepage memory to reserve in addition to the pool", examples=["4GiB"]
     )
     host_free: Size = Field(
-        "4GiB", validate_default=True,
+        "4GiB",
+        validate_default=True,
         description="minimum available memory at run time: below it the policy removes an added pool holder, and it"
         " adds one only if twice as much remains",
         examples=["4GiB"],
-    )  # fmt: skip
+    )
     host_reserve: Size | None = Field(
         None,
         description="memory that the plan leaves to the host; default: the larger of 16 GiB and 10 % of all memory",
@@ -221,13 +224,15 @@ class MetaSettings(RunnerSettings):
         6000, description="port engines reach the config store at", examples=[6000]
     )
     metrics_port: Port | None = Field(
-        None, description="HTTP port of the MetaService, loopback only; default 8000 or the next free one",
+        None,
+        description="HTTP port of the MetaService, loopback only; default 8000 or the next free one",
         examples=[8000],
-    )  # fmt: skip
+    )
     backend_port: Port | None = Field(
-        None, description="port of the MetaService behind the endpoint; default: port + 1",
+        None,
+        description="port of the MetaService behind the endpoint; default: port + 1",
         examples=[5001],
-    )  # fmt: skip
+    )
     backend_config_store_port: Port | None = Field(
         None,
         description="port of the config store behind the endpoint; default: config_store_port + 1",

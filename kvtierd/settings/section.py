@@ -67,9 +67,10 @@ class RunnerSettings(Section):
         description="where it runs; host: as a process; docker: in a container (for [meta], not in modes lease and etcd)",
     )
     image: str | None = Field(
-        None, description="container image (runner = docker)",
+        None,
+        description="container image (runner = docker)",
         examples=["quay.io/ascend/vllm-ascend:releases-v0.13.0-openeuler"],
-    )  # fmt: skip
+    )
     mounts: tuple[str, ...] = Field(
         (),
         description="further bind mounts, source:target[:ro] (runner = docker)",

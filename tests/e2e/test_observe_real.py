@@ -11,13 +11,14 @@ import pytest
 from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.exporter import Exporter
 from kvtierd.errors import KvtierError
-from kvtierd.host.view import HostView, RecordedRunner
+from kvtierd.host.view import HostView
 from kvtierd.memcache.health import PoolState
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.observe.derive import PoolSample
 from kvtierd.observe.observer import Observer, Sources
 from kvtierd.observe.snapshot import Snapshot
 from tests.support.real_tier import RawClient, RealTier
+from tests.support.recorded_runner import RecordedRunner
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real

@@ -30,16 +30,21 @@ INSTALL_CANN: Final = (
     f' {DEFAULT_HOME}/cann, then run kvtierctl reload; if CANN is only in your images, set runner = "docker"'
     " and image under [meta] and each [[engine]], and version under [meta]"
 )
+_MOUNT_INSTALL_INFO: Final = (
+    "mount /etc/ascend_install.info into the container"
+    " (docker run -v /etc/ascend_install.info:/etc/ascend_install.info:ro)"
+)
+_DRIVER_PATHS: Final = (INSTALL_INFO, f"{DEFAULT_HOME}/driver", "/dev/davinci_manager", "/dev/davinci0")
+_VERSION_RANGE: Final = re.compile(r"\[\s*([^,\]\s]+)\s*,\s*([^,\]\s]+)\s*\]")  # [lowest, highest]
+_SERIES_WITH_SAME_CHIPS: Final = frozenset({"300I-A2", "800I-A2"})
 
 
 def no_npus(context: CheckContext) -> str:
     """The reason why the Ascend checks do not apply to this host; empty when they do."""
-    settings = context.settings
-    view = context.view
-    if settings is not None and settings.node.series == "emulated":
+    configured_series = _configured_series(context)
+    if configured_series == "emulated":
         return "the series is emulated"
-    marks = (INSTALL_INFO, f"{DEFAULT_HOME}/driver", "/dev/davinci_manager", "/dev/davinci0")
-    if (settings is None or settings.node.series == "auto") and not any(view.exists(m) for m in marks):
+    if configured_series == "auto" and not any(context.view.exists(path) for path in _DRIVER_PATHS):
         return "no NPU was detected"
     return ""
 
@@ -55,16 +60,14 @@ def no_npus(context: CheckContext) -> str:
 )
 def driver(context: CheckContext) -> Outcome:
     """The driver is where MemCache looks for it."""
-    view = context.view
     ascend = find_ascend(context.view)
-    about = [p for p in ascend.problems if "CANN" not in p]
-    if about:
-        mounts = "mount /etc/ascend_install.info into the container (docker run -v /etc/ascend_install.info:/etc/ascend_install.info:ro)"
-        return fail("; ".join(about), "" if view.exists(INSTALL_INFO) else mounts)
-    install = ascend.install
-    return ok(
-        f"{install.driver_version or 'version unknown'} ({install.driver_inner_version}) in {install.driver_home}/driver"
-    )
+    driver_problems = [problem for problem in ascend.problems if "CANN" not in problem]
+    if driver_problems:
+        fix = "" if context.view.exists(INSTALL_INFO) else _MOUNT_INSTALL_INFO
+        return fail("; ".join(driver_problems), fix)
+    installation = ascend.install
+    version = installation.driver_version or "version unknown"
+    return ok(f"{version} ({installation.driver_inner_version}) in {installation.driver_home}/driver")
 
 
 @GROUP.check(
@@ -77,7 +80,7 @@ def driver(context: CheckContext) -> Outcome:
 )
 def install(context: CheckContext) -> Outcome:
     """/etc/ascend_install.info records a complete installation at an existing path."""
-    values = _install_info(context)
+    values = _read_info(context, INSTALL_INFO)
     home = values.get("Driver_Install_Path_Param", "")
     mode = values.get("Driver_Install_Mode", "")
     outcomes = []
@@ -118,17 +121,17 @@ def firmware(context: CheckContext) -> Outcome:
     home = find_ascend(context.view).install.driver_home
     if home is None:
         raise CannotTellError("there is no driver")
-    ranges = re.findall(
-        r"\[\s*([^,\]\s]+)\s*,\s*([^,\]\s]+)\s*\]",
-        _values(context, f"{home}/driver/version.info").get("compatible_version_fw", ""),
-    )
-    place = _firmware_home(context, home)
-    version = _values(context, f"{place}/firmware/version.info").get("Version", "")
-    if not ranges or not version:
-        return unknown("the driver names no firmware versions" if version else "the firmware has no version")
-    numbers = _numbers(version)
+    driver_info = _read_info(context, f"{home}/driver/version.info")
+    ranges = _VERSION_RANGE.findall(driver_info.get("compatible_version_fw", ""))
+    firmware_home = _firmware_home(context, home)
+    version = _read_info(context, f"{firmware_home}/firmware/version.info").get("Version", "")
+    if not version:
+        return unknown("the firmware has no version")
+    if not ranges:
+        return unknown("the driver names no firmware versions")
+    numbers = _version_numbers(version)
     detail = " or ".join(f"{low} to {high}" for low, high in ranges)
-    if any(_numbers(low) <= numbers <= _numbers(high) for low, high in ranges):
+    if any(_version_numbers(low) <= numbers <= _version_numbers(high) for low, high in ranges):
         return ok(f"{version}, within {detail}")
     return warn(f"the firmware is {version}; the driver works with {detail}")
 
@@ -144,17 +147,19 @@ def firmware(context: CheckContext) -> Outcome:
 def cann(context: CheckContext) -> Outcome:
     """CANN for this architecture is installed, unless all units run in containers."""
     ascend = find_ascend(context.view)
-    about = [p for p in ascend.problems if "CANN" in p]
+    cann_problems = "; ".join(problem for problem in ascend.problems if "CANN" in problem)
     home = ascend.install.cann_home
     version = ascend.install.cann_version
     if home is not None:
-        return note("; ".join(about)) if about else ok(f"{version} in {home}")
+        return note(cann_problems) if cann_problems else ok(f"{version} in {home}")
     settings = context.settings
-    runners = [settings.meta.runner, *(e.runner for e in settings.engine)] if settings else ["host"]
-    if set(runners) == {"docker"}:
+    detail = cann_problems or "no CANN toolkit was found"
+    if settings is None:
+        return warn(detail)
+    runners = {settings.meta.runner, *(engine.runner for engine in settings.engine)}
+    if runners == {"docker"}:
         return ok("none on the host: MemCache and engines run in containers")
-    detail = "; ".join(about) or "no CANN toolkit was found"
-    return fail(detail) if settings is not None else warn(detail)
+    return fail(detail)
 
 
 @GROUP.check(
@@ -171,13 +176,13 @@ def cann_driver(context: CheckContext) -> Outcome:
     if installation.cann_home is None or not installation.driver_inner_version:
         raise CannotTellError("CANN or the driver's version is missing")
     text = context.view.text(f"{installation.cann_home}/{context.view.machine}-linux/{TOOLKIT_INFO}") or ""
-    names = re.findall(r"\[([A-Z0-9]+)\]", parse_info(text).get("compatible_version", ""))
-    if not names:
+    drivers = re.findall(r"\[([A-Z0-9]+)\]", parse_info(text).get("compatible_version", ""))
+    if not drivers:
         return absent(f"CANN {installation.cann_version} names no drivers")
-    if any(installation.driver_inner_version.startswith(name) for name in names):
+    if any(installation.driver_inner_version.startswith(name) for name in drivers):
         return ok(f"CANN {installation.cann_version}, driver {installation.driver_inner_version}")
     return warn(
-        f"the driver is {installation.driver_inner_version}; CANN {installation.cann_version} was made for {', '.join(names)}"
+        f"the driver is {installation.driver_inner_version}; CANN {installation.cann_version} was made for {', '.join(drivers)}"
     )
 
 
@@ -195,7 +200,7 @@ async def home_path(context: CheckContext) -> Outcome:
     plan = await context.plan()
     if plan is None:
         return absent("no valid settings")
-    installed = (await context.inventory()).ascend.cann_home
+    cann_home = (await context.inventory()).ascend.cann_home
     outcomes = []
     homes = set()
     for unit in plan.units:
@@ -203,11 +208,11 @@ async def home_path(context: CheckContext) -> Outcome:
             continue
         home = unit.env.get("ASCEND_HOME_PATH")
         if home is None:
-            fix = f'set ASCEND_HOME_PATH = "{installed}" in [engine.env]' if installed else INSTALL_CANN
+            fix = f'set ASCEND_HOME_PATH = "{cann_home}" in [engine.env]' if cann_home else INSTALL_CANN
             outcomes.append(fail(f"{unit.id} has no ASCEND_HOME_PATH", fix))
         elif not context.view.exists(home):
-            then = f"kvtierd then uses {installed}" if installed else INSTALL_CANN
-            fix = f"remove ASCEND_HOME_PATH from [engine.env]; {then}"
+            next_step = f"kvtierd then uses {cann_home}" if cann_home else INSTALL_CANN
+            fix = f"remove ASCEND_HOME_PATH from [engine.env]; {next_step}"
             outcomes.append(fail(f"{unit.id}: ASCEND_HOME_PATH is {home}, which does not exist", fix))
         else:
             homes.add(home)
@@ -230,14 +235,14 @@ async def series(context: CheckContext) -> Outcome:
     if not inventory.npus:
         raise CannotTellError("no NPU is listed")
     guess = detect_series(inventory.npus)
-    wanted = context.settings.node.series if context.settings else "auto"
+    wanted = _configured_series(context)
     if wanted == "auto":
         if guess.series is None:
             return note(str(guess.note), "MemCache's device protocols need A2, A3 or A5 (950)")
         return ok(guess.series)
     if guess.series is None:
         return warn(f"the settings say {wanted}; {guess.note}")
-    if guess.series == wanted or {guess.series, wanted} == {"300I-A2", "800I-A2"}:
+    if guess.series == wanted or {guess.series, wanted} == _SERIES_WITH_SAME_CHIPS:
         return ok(f"{wanted}, {len(inventory.npus)} dies")
     return fail(
         f"the settings say {wanted}, the chips ({inventory.npus[0].name}) are those of {guess.series}"
@@ -258,25 +263,26 @@ async def protocol(context: CheckContext) -> Outcome:
     settings = context.settings
     if settings is None:
         return absent("no valid settings")
-    detected_series = detect_series((await context.inventory()).npus).series
-    real = detected_series or (settings.node.series if settings.node.series != "auto" else None)
-    if real is None:
+    host_series = detect_series((await context.inventory()).npus).series
+    if host_series is None and settings.node.series != "auto":
+        host_series = settings.node.series
+    if host_series is None:
         raise CannotTellError("the hardware series is not known")
-    facts = series_defaults(real)
+    defaults = series_defaults(host_series)
     wanted = settings.pool.protocol
-    if wanted in {"auto", facts.protocol}:
-        return ok(f"{facts.protocol} on {real}")
-    if wanted not in facts.protocols:
-        return fail(f"{wanted} does not work on {real} (it has {', '.join(facts.protocols)})")
-    return note(f"{wanted} on {real}, where {facts.protocol} is the native protocol")
+    if wanted in {"auto", defaults.protocol}:
+        return ok(f"{defaults.protocol} on {host_series}")
+    if wanted not in defaults.protocols:
+        return fail(f"{wanted} does not work on {host_series} (it has {', '.join(defaults.protocols)})")
+    return note(f"{wanted} on {host_series}, where {defaults.protocol} is the native protocol")
 
 
-def _install_info(context: CheckContext) -> dict[str, str]:
-    return _values(context, INSTALL_INFO)
+def _configured_series(context: CheckContext) -> str:
+    return context.settings.node.series if context.settings else "auto"
 
 
-def _values(context: CheckContext, name: str) -> dict[str, str]:
-    return parse_info(context.read(name))
+def _read_info(context: CheckContext, path: str) -> dict[str, str]:
+    return parse_info(context.read(path))
 
 
 def _firmware_home(context: CheckContext, driver_home: str) -> str:
@@ -284,5 +290,5 @@ def _firmware_home(context: CheckContext, driver_home: str) -> str:
     return values.get("Firmware_Install_Path_Param", "").rstrip("/") or driver_home
 
 
-def _numbers(version: str) -> tuple[int, ...]:
+def _version_numbers(version: str) -> tuple[int, ...]:
     return tuple(int(number) for number in re.findall(r"\d+", version)[:6])

@@ -8,10 +8,11 @@ import time
 from kvtierd.checks import CheckContext, Outcome
 from kvtierd.doctor.registry import built_in
 from kvtierd.doctor.run import examine
-from kvtierd.host.view import CommandResult, HostView, RecordedRunner
+from kvtierd.host.view import CommandResult, HostView
 from kvtierd.plan.inventory import Inventory, Nic, Npu
 from kvtierd.plan.model import NodePlan, PoolPlan, UnitSpec
 from kvtierd.settings import Settings
+from tests.support.recorded_runner import RecordedRunner
 from tests.support.waiting import PATIENCE_SECONDS
 
 GIB = 1024**3

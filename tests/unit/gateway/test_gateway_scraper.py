@@ -2,11 +2,12 @@ import itertools
 
 from kvtierd.gateway.scraper import GatewayScraper, GatewayTarget
 from kvtierd.gateway.smg import SmgDriver
-from kvtierd.host.view import HostView, RecordedRunner
+from kvtierd.host.view import HostView
 from kvtierd.observe import observer as module
 from kvtierd.plan.gateway import GatewayPlan
 from kvtierd.policy.recorded import read_line, snapshot_line
 from tests.support.full_snapshot import full
+from tests.support.recorded_runner import RecordedRunner
 from tests.unit.daemon.exported import samples, value
 from tests.unit.observe.metrics_server import Meta, http
 

@@ -3,9 +3,10 @@
 import pytest
 
 from kvtierd.host.inventory import read_npus
-from kvtierd.host.view import CommandResult, HostView, RecordedRunner
+from kvtierd.host.view import CommandResult, HostView
 from kvtierd.plan.inventory import NpuOwner
 from kvtierd.plan.series import detect_series
+from tests.support.recorded_runner import RecordedRunner
 from tests.unit.host.tree import plant
 
 OCCUPIED = CommandResult(("npu-smi", "info"), 172, "dcmi model initialized failed. ret is -8020\n")

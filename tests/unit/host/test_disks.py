@@ -6,10 +6,11 @@ from pathlib import Path
 import pytest
 
 from kvtierd.host.disks import inspect_disk, mount_points
-from kvtierd.host.view import CommandResult, HostView, RecordedRunner
+from kvtierd.host.view import CommandResult, HostView
 from kvtierd.plan.disks import refusal
 from kvtierd.pool.ssd.health import DiskHealth, life_left_days
 from kvtierd.pool.ssd.smart import SMARTCTL_OPTIONS, parse_health, read_health
+from tests.support.recorded_runner import RecordedRunner
 
 SMART = Path(__file__).parents[2] / "fixtures/smartctl"
 SDB = "sys/class/block/sdb"

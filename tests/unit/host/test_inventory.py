@@ -9,10 +9,11 @@ import pytest
 
 from kvtierd.errors import HostError
 from kvtierd.host.inventory import read_npus, take_inventory
-from kvtierd.host.view import CommandResult, HostView, RecordedRunner
+from kvtierd.host.view import CommandResult, HostView
 from kvtierd.plan.inventory import Inventory, MemcacheInstall
 from kvtierd.plan.series import detect_series
 from tests.support.mentions import Mentions
+from tests.support.recorded_runner import RecordedRunner
 from tests.support.waiting import PATIENCE_SECONDS
 from tests.unit.any_machine import MEMORY
 from tests.unit.host.tree import DRIVER_INFO, DRIVER_VERSION, FIXTURES, plant, toolkit_info

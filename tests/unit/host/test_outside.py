@@ -7,7 +7,8 @@ import sys
 import pytest
 
 from kvtierd.host import outside
-from kvtierd.host.view import HostView, RecordedRunner
+from kvtierd.host.view import HostView
+from tests.support.recorded_runner import RecordedRunner
 
 
 @pytest.mark.parametrize(

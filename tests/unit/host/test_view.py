@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvtierd.base.liveness import is_running
-from kvtierd.host.view import OUTPUT_LIMIT_BYTES, CommandResult, HostView, RecordedRunner, SystemRunner
+from kvtierd.host.view import OUTPUT_LIMIT_BYTES, CommandResult, HostView, SystemRunner
+from tests.support.recorded_runner import RecordedRunner
 from tests.support.waiting import PATIENCE_SECONDS, until
 from tests.unit.host.tree import plant
 

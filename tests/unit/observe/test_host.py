@@ -3,9 +3,10 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.host.view import CommandResult, HostView, RecordedRunner
+from kvtierd.host.view import CommandResult, HostView
 from kvtierd.observe.host import NPU_MAX_SECONDS, NpuWatch, read_host
 from kvtierd.observe.snapshot import NumaSnapshot
+from tests.support.recorded_runner import RecordedRunner
 from tests.support.waiting import PATIENCE_SECONDS, until
 
 SMI = Path(__file__).parents[2] / "fixtures" / "host" / "npu-smi"

@@ -4,12 +4,13 @@ import os
 
 import pytest
 
-from kvtierd.host.view import HostView, RecordedRunner
+from kvtierd.host.view import HostView
 from kvtierd.observe import observer as module
 from kvtierd.observe.derive import EngineSample, PoolSample
 from kvtierd.observe.observer import Observer, Sources
 from kvtierd.observe.snapshot import EngineSnapshot
 from kvtierd.plan.engine import EngineObservation
+from tests.support.recorded_runner import RecordedRunner
 from tests.support.virtual_time import Gate
 from tests.support.waiting import PATIENCE_SECONDS, until
 from tests.unit.observe.metrics_server import METRICS, Meta, http

@@ -6,11 +6,12 @@ from itertools import pairwise
 import pytest
 
 from kvtierd.host.inventory import read_npus
-from kvtierd.host.view import CommandResult, HostView, RecordedRunner
+from kvtierd.host.view import CommandResult, HostView
 from kvtierd.plan.docker import IMAGE_CANN_HOME, container_of, query_argv
 from kvtierd.plan.inventory import AscendInstall
 from kvtierd.settings.section import RunnerSettings
 from tests.support.plan_lab import TOOLS, FakeDriver, configured, engine, host, plan
+from tests.support.recorded_runner import RecordedRunner
 
 
 def unit(inventory=None, drivers=None, **fields):

@@ -3,9 +3,10 @@
 import pytest
 
 from kvtierd.host.memory import read_pools
-from kvtierd.host.view import HostView, RecordedRunner
+from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import HugepagePool
 from tests.support import plan_lab
+from tests.support.recorded_runner import RecordedRunner
 from tests.unit.doctor.fake_host import GIB, examined, written
 
 
