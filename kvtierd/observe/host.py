@@ -10,7 +10,8 @@ import os
 from collections.abc import Callable
 from typing import Final
 
-from kvtierd.base.tasks import Job
+from kvtierd.base.tasks import FORGET_FAILURES_SECONDS, Job
+from kvtierd.errors import KvtierError
 from kvtierd.host.inventory import read_npus
 from kvtierd.host.memory import SHM, parse_meminfo, read_nodes, read_pools
 from kvtierd.host.view import HostView
@@ -19,6 +20,9 @@ from kvtierd.observe.snapshot import HostSnapshot, NpuSnapshot, NumaSnapshot
 NPU_SECONDS: Final = 60.0
 NPU_MAX_SECONDS: Final = 3600.0
 NPU_TIMEOUT_SECONDS: Final = 10.0
+# After an exception the next poll must come before that failure is forgotten, or it would leave the status.
+NPU_MAX_RETRY_SECONDS: Final = FORGET_FAILURES_SECONDS / 2
+MAX_PROBLEM_CHARS: Final = 500
 NO_NUMA: Final = 0
 
 
@@ -94,7 +98,7 @@ class NpuWatch:
         self._timeout_seconds = timeout_seconds
         self._pause_seconds = NPU_SECONDS
         self._next_seconds = float("-inf")
-        self._job = Job("npu-smi")
+        self._job = Job("polling npu-smi")
 
     def step(self, now_seconds: float) -> None:
         """Starts a background poll if one is due and none is running."""
@@ -109,12 +113,14 @@ class NpuWatch:
     async def _poll(self, now_seconds: float) -> None:
         try:
             npus, problems, _, fault = await read_npus(self._view, timeout_seconds=self._timeout_seconds)
-        except Exception as error:  # noqa: BLE001 - polling must continue
-            npus = ()
-            problems = (f"cannot run npu-smi: {type(error).__name__}: {error}",)
-            fault = "failed"
+        except Exception as error:
+            self.problem = f"cannot run npu-smi: {type(error).__name__}: {error}"[:MAX_PROBLEM_CHARS]
+            self._pause(now_seconds, min(NPU_MAX_RETRY_SECONDS, 2 * self._pause_seconds))
+            if not isinstance(error, KvtierError):
+                raise  # the job logs and counts it, so the status shows a poll that keeps failing
+            return
         absent = fault == "missing"
-        self.problem = "" if absent else "; ".join(problems)[:500]
+        self.problem = "" if absent else "; ".join(problems)[:MAX_PROBLEM_CHARS]
         if problems and not any(npu.health for npu in npus):
             npus = ()  # they are from /dev, or have no figures
         if npus:
@@ -125,5 +131,8 @@ class NpuWatch:
             )
         # A hung npu-smi leaves an unkillable process: polling every minute would pile them up.
         longer = NPU_MAX_SECONDS if absent else min(NPU_MAX_SECONDS, 2 * self._pause_seconds)
-        self._pause_seconds = NPU_SECONDS if npus else longer
+        self._pause(now_seconds, NPU_SECONDS if npus else longer)
+
+    def _pause(self, now_seconds: float, pause_seconds: float) -> None:
+        self._pause_seconds = pause_seconds
         self._next_seconds = now_seconds + self._pause_seconds

@@ -151,7 +151,8 @@ class Observer:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_SECONDS):
                 for job in started:
-                    await job.wait()
+                    with contextlib.suppress(Exception):  # the job has logged it
+                        await job.wait()
         self._collect_faults()
         self.snapshot = self.current()
         return self.snapshot
@@ -272,8 +273,10 @@ class _Poller:
     async def _run(self, poll: Callable[[], Awaitable[None]]) -> None:
         try:
             await poll()
-        except Exception as error:  # noqa: BLE001 - polling must continue
+        except Exception as error:
             self.fault = f"{type(error).__name__}: {error}"
+            if not isinstance(error, KvtierError):
+                raise  # the job logs and counts it, so the status shows a poll that keeps failing
             log.warning("observe.poll-failed", source=self._name, error=self.fault)
         else:
             self.fault = ""
