@@ -6,41 +6,84 @@ written. Within a request the last block counts as used first and the first bloc
 tail leaves before the head; with that order a block is never there without those before it. The cache evicts one block at
 a time, the one that was used longest ago. Two prompts share a block only when everything before it is equal too.
 
-Method. Blocks that a request has in common with earlier ones form a few runs, each last used by one earlier request p; a run
-begins exactly where p's surviving blocks begin. So the depth of a run's first block in the LRU stack is the number of
-blocks last used by requests after p, and the next blocks of the run lie one deeper each. "Blocks used after p" is all
-blocks of those requests less what later requests have reused, which is a sum over earlier runs: counted for all runs
-at once, bit by bit of p. The number of runs grows with the requests and not with the blocks (it is that of a
-link-cut tree's preferred paths), which is what makes 30 million block references a matter of seconds.
+Method. A reference is one use of a block by a request. Its depth is the number of blocks above that block in the LRU
+stack when the request arrives, and it hits in every cache that is larger than its depth.
+
+1. ``_last_users`` finds, for each reference, the earlier request that last used its block.
+2. ``_reused_runs`` joins neighbouring references with the same last user into a run. The blocks of a run lie directly
+   below each other in the stack. The number of runs grows with the requests and not with the blocks, which makes 30
+   million references a matter of seconds.
+3. ``_depths`` computes the depth of each run's first block.
+
+Example. After the requests ``a b c`` and ``a d``, the stack is ``a d b c``. A third request ``a b c`` has two runs:
+``a`` at depth 0, and ``b c`` from depth 2 on. A cache of three blocks gives it two hits.
 
 Sampling keeps a block by the hash of its prefix; ``kvtierd.observe.shards`` has its arithmetic, which the live curve shares.
+
+numpy is optional. Import this module only for type checking, or after ``need("numpy", ...)`` as ``read_trace`` does.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Sequence
+from typing import Final, cast
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
 
 from kvtierd.observe.shards import GROUPS, DepthDistribution, sampling_error
-from kvtierd.workload.needs import need
 
-if TYPE_CHECKING:
-    import numpy as np
-    from numpy.typing import NDArray
-
-    Ints = NDArray[np.int64]
-    Hashes = NDArray[np.uint64]
+Ints = NDArray[np.int64]
+SmallInts = NDArray[np.int32]  # half the memory, for arrays as long as the trace
+Hashes = NDArray[np.uint64]
+Mask = NDArray[np.bool_]
 
 MAX_REFERENCES: Final = 36_000_000
 """Block references kept in memory (about 20 bytes each); beyond that the trace is sampled."""
 
+# Three choices are made by a block's hash. Each reads other bits, so that they are independent: the highest bits decide
+# whether it is sampled, the lowest its group for the sampling error, and the second byte its part for sorting.
 _SAMPLE_BITS: Final = 24
-_SPARE: Final = 1 << 21  # headroom: the limit is checked after a batch is added
-_PART: Final = 1 << 21  # references that are sorted at a time
+_KEEP_ALL: Final = 1 << _SAMPLE_BITS  # the threshold at which every block is sampled
+_MAX_PARTS: Final = 256
+_PART_REFERENCES: Final = 1 << 21  # sorted at a time, which bounds the memory for sorting
+_SPARE_REFERENCES: Final = 1 << 21  # the limit is checked only after a batch is added
+_NO_USER: Final = -1
 
 
-def _numpy() -> Any:
-    return need("numpy", "compute hit rates against pool sizes")
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Requests:
+    """The block references of consecutive requests.
+
+    Attributes:
+        hashes: The prefix hash of every reference, request after request.
+        lengths: For each request, its number of references.
+        countable: For each request, how many of them, from the first on, could be hits.
+    """
+
+    hashes: Hashes
+    lengths: SmallInts
+    countable: SmallInts
+
+    def only(self, is_chosen: Mask) -> _Requests:
+        """The same requests with only the chosen references, in the same order."""
+        chosen_before = np.zeros(len(is_chosen) + 1, np.int32)
+        np.cumsum(is_chosen, out=chosen_before[1:])
+        offsets = _offsets(self.lengths)
+        starts = offsets[:-1]
+        ends = offsets[1:]
+        return _Requests(
+            hashes=self.hashes[is_chosen],
+            lengths=chosen_before[ends] - chosen_before[starts],
+            countable=chosen_before[starts + self.countable] - chosen_before[starts],
+        )
+
+    def sampled(self, threshold: int) -> _Requests:
+        """Keeps the blocks whose highest hash bits are below the threshold."""
+        if threshold >= _KEEP_ALL:
+            return self
+        return self.only(self.hashes < np.uint64(threshold << (64 - _SAMPLE_BITS)))
 
 
 class BlockTrace:
@@ -53,17 +96,17 @@ class BlockTrace:
     """
 
     def __init__(self, *, rate: float | None = None, max_references: int = MAX_REFERENCES) -> None:
-        self._np = _numpy()
         if rate is not None and not 0 < rate <= 1:
             raise ValueError(f"a sampling rate is above 0 and at most 1, not {rate}")
-        self._fixed = rate is not None
-        self._threshold = round((rate or 1.0) * (1 << _SAMPLE_BITS)) or 1
+        self._rate_is_fixed = rate is not None
+        self._threshold = _KEEP_ALL if rate is None else max(1, round(rate * _KEEP_ALL))
         self._max_references = max_references
-        # One array, downsampled in place. Untouched pages take no memory.
-        self._hashes: Hashes = self._np.empty(min(max_references, MAX_REFERENCES) + _SPARE, self._np.uint64)
-        self._lengths: list[Any] = []
-        self._countable: list[Any] = []
-        self._held = 0
+        # One array for all batches, thinned out in place. Untouched pages take no memory.
+        self._hashes: Hashes = np.empty(min(max_references, MAX_REFERENCES) + _SPARE_REFERENCES, np.uint64)
+        self._stored_references = 0  # the used part of that array
+        self._batch_lengths: list[SmallInts] = []
+        self._batch_countable: list[SmallInts] = []
+        # These count the whole trace, including what sampling has dropped.
         self.requests = 0
         self.references = 0
         self.countable_references = 0
@@ -72,7 +115,7 @@ class BlockTrace:
     @property
     def rate(self) -> float:
         """Share of the blocks that is kept now."""
-        return self._threshold / (1 << _SAMPLE_BITS)
+        return self._threshold / _KEEP_ALL
 
     def add(self, ids: Hashes, lengths: Ints, countable: Ints, prompt_tokens: int) -> None:
         """Appends a batch of requests.
@@ -84,97 +127,113 @@ class BlockTrace:
                 since an engine computes at least one token.
             prompt_tokens: Tokens of all these prompts.
         """
-        hashes = _prefix_hashes(self._np, ids, lengths)
+        hashes = _prefix_hashes(ids, lengths)
         self.requests += len(lengths)
         self.references += len(ids)
         self.countable_references += int(countable.sum())
         self.prompt_tokens += prompt_tokens
-        kept = self._sampled(hashes, lengths, countable)
-        self._keep(*kept)
-        while not self._fixed and self._held > self._max_references:
-            self._threshold //= 2
-            chunks = list(zip(self._lengths, self._countable, strict=True))
-            self._lengths = []
-            self._countable = []
-            self._held = 0
-            at = 0
-            for held_lengths, held_countable in chunks:
-                end = at + int(held_lengths.sum(dtype=self._np.int64))
-                self._keep(*self._sampled(self._hashes[at:end], held_lengths, held_countable))
-                at = end
+        batch = _Requests(hashes, lengths.astype(np.int32), countable.astype(np.int32))
+        self._store(batch.sampled(self._threshold))
+        while not self._rate_is_fixed and self._stored_references > self._max_references:
+            self._halve_rate()
 
-    def _keep(self, hashes: Hashes, lengths: Any, countable: Any) -> None:
-        end = self._held + len(hashes)
+    def _halve_rate(self) -> None:
+        """Samples the stored batches anew, in place. A batch only shrinks, so it never overwrites an unread one."""
+        self._threshold //= 2
+        batches = list(zip(self._batch_lengths, self._batch_countable, strict=True))
+        self._forget_batches()
+        start = 0
+        for lengths, countable in batches:
+            end = start + int(lengths.sum(dtype=np.int64))
+            batch = _Requests(self._hashes[start:end], lengths, countable)
+            self._store(batch.sampled(self._threshold))
+            start = end
+
+    def _forget_batches(self) -> None:
+        self._batch_lengths = []
+        self._batch_countable = []
+        self._stored_references = 0
+
+    def _store(self, batch: _Requests) -> None:
+        start = self._stored_references
+        end = start + len(batch.hashes)
         if end > len(self._hashes):
-            larger = self._np.empty(end + end // 2, self._np.uint64)
-            larger[: self._held] = self._hashes[: self._held]
+            larger = np.empty(end + end // 2, np.uint64)
+            larger[:start] = self._hashes[:start]
             self._hashes = larger
-        self._hashes[self._held : end] = hashes
-        self._held = end
-        self._lengths.append(lengths)
-        self._countable.append(countable)
+        self._hashes[start:end] = batch.hashes
+        self._stored_references = end
+        self._batch_lengths.append(batch.lengths)
+        self._batch_countable.append(batch.countable)
 
-    def _sampled(self, hashes: Hashes, lengths: Any, countable: Any) -> tuple[Hashes, Any, Any]:
-        np = self._np
-        if self._threshold >= 1 << _SAMPLE_BITS:
-            return hashes, lengths.astype(np.int32), countable.astype(np.int32)
-        chosen = (hashes >> np.uint64(64 - _SAMPLE_BITS)) < np.uint64(self._threshold)
-        return _only(np, chosen, hashes, lengths, countable)
+    def _stored_requests(self) -> _Requests:
+        """All batches as one. The hashes are not copied."""
+        empty = np.zeros(0, np.int32)  # concatenate needs at least one array
+        return _Requests(
+            hashes=self._hashes[: self._stored_references],
+            lengths=np.concatenate([empty, *self._batch_lengths]),
+            countable=np.concatenate([empty, *self._batch_countable]),
+        )
 
     def sample(self, max_references: int) -> tuple[list[tuple[list[int], int]], float]:
-        """Each request's sampled blocks and how many of them could be hits; and the sampling rate."""
-        np = self._np
-        hashes = self._hashes[: self._held]
-        if not self._held:
+        """Draws a sample of about ``max_references`` at most, and leaves the trace as it is.
+
+        Returns:
+            For each request with sampled blocks, those blocks and how many of them could be hits; and the sampling rate.
+        """
+        if not self._stored_references:
             return [], self.rate
-        threshold = max(1, int(self._threshold * min(1.0, max_references / self._held)))
-        chosen = hashes <= np.uint64((threshold << (64 - _SAMPLE_BITS)) - 1)
-        kept, lengths, countable = _only(
-            np, chosen, hashes, np.concatenate(self._lengths), np.concatenate(self._countable)
-        )
-        rows = zip(np.cumsum(lengths), lengths, countable, strict=True)
-        return [(kept[end - n : end].tolist(), int(c)) for end, n, c in rows if n], threshold / (
-            1 << _SAMPLE_BITS
-        )
+        share_to_keep = min(1.0, max_references / self._stored_references)
+        threshold = max(1, int(self._threshold * share_to_keep))
+        sample = self._stored_requests().sampled(threshold)
+        starts = _offsets(sample.lengths)[:-1]
+        requests = []
+        for start, length, countable in zip(starts, sample.lengths, sample.countable, strict=True):
+            if length:
+                blocks = sample.hashes[start : start + length].tolist()
+                requests.append((blocks, int(countable)))
+        return requests, threshold / _KEEP_ALL
 
     def curve(self) -> HitCurve:
         """Computes the hit curve. Consumes the trace and frees its memory."""
-        np = self._np
-        lengths = np.concatenate(self._lengths) if self._lengths else np.zeros(0, np.int32)
-        countable = np.concatenate(self._countable) if self._countable else np.zeros(0, np.int32)
-        hashes = self._hashes[: self._held]
+        requests = self._stored_requests()
         self._hashes = np.empty(0, np.uint64)
-        self._lengths = []
-        self._countable = []
-        self._held = 0
-        rate = self.rate
-        scatter = self._sampling_error(hashes, lengths, countable) if rate < 1 else None
-        before = _last_users(np, hashes, lengths)
-        del hashes  # frees memory for the next step
-        whole = _depths(np, before, lengths, countable, rate, self.countable_references)
+        self._forget_batches()
+        error_blocks = self._sampling_error(requests) if self.rate < 1 else None
+        last_users = _last_users(requests)
+        lengths = requests.lengths
+        countable = requests.countable
+        del requests  # the hashes are the largest array, and the next step needs their memory
+        depths = _depths(last_users, lengths, countable, self.rate, self.countable_references)
+        if error_blocks is not None:
+            error_blocks += abs(depths.missing) / self.rate
         return HitCurve(
             requests=self.requests,
             references=self.references,
             prompt_tokens=self.prompt_tokens,
-            rate=rate,
-            whole=whole,
-            error=None if scatter is None else scatter + abs(whole.missing) / rate,
+            rate=self.rate,
+            depths=depths,
+            error=error_blocks,
         )
 
-    def _sampling_error(self, hashes: Hashes, lengths: Any, countable: Any) -> float:
-        """The largest 95 % sampling error over many sizes, in blocks."""
-        np = self._np
-        rate = self.rate / GROUPS
-        largest = max(2.0, len(hashes) / self.rate)
-        sizes = np.concatenate((np.geomspace(1, largest, 200), np.linspace(1, largest, 200)))
-        group_of = (hashes & np.uint64(GROUPS - 1)).astype(np.uint8)
-        hits = []
-        for group in range(GROUPS):
-            some, some_lengths, some_countable = _only(np, group_of == group, hashes, lengths, countable)
-            before = _last_users(np, some, some_lengths)
-            depths = _depths(np, before, some_lengths, some_countable, rate, self.countable_references)
-            hits.append(depths.hits(sizes))
-        return sampling_error(hits)
+    def _sampling_error(self, requests: _Requests) -> float:
+        """The largest 95 % sampling error over many sizes, in blocks.
+
+        The sample is split into groups, each a smaller sample of its own. The error follows from how their curves differ.
+        """
+        group_rate = self.rate / GROUPS
+        largest_size = max(2.0, len(requests.hashes) / self.rate)
+        sizes = np.concatenate((np.geomspace(1, largest_size, 200), np.linspace(1, largest_size, 200)))
+        group_numbers = (requests.hashes & np.uint64(GROUPS - 1)).astype(np.uint8)
+        curves = []
+        for number in range(GROUPS):
+            group = requests.only(group_numbers == number)
+            last_users = _last_users(group)
+            depths = _depths(
+                last_users, group.lengths, group.countable, group_rate, self.countable_references
+            )
+            curves.append(depths.hits(sizes).tolist())
+        return sampling_error(curves)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -189,57 +248,66 @@ class HitCurve:
     references: int
     prompt_tokens: int
     rate: float
-    whole: _Depths
+    depths: _Depths
     error: float | None = None
 
     @property
     def distinct(self) -> int:
-        return round(self.whole.distinct / self.rate)
+        return round(self.depths.distinct / self.rate)
 
     @property
     def saturation_blocks(self) -> int:
         """The smallest size that has all the hits that an unbounded pool would have; at least 1."""
-        return max(1, round(self.whole.deepest / self.rate))
+        return max(1, round(self.depths.deepest / self.rate))
 
     @property
     def max_hits(self) -> float:
         """Blocks that an unbounded pool would have hit."""
-        return float(self.whole.hits((self.whole.deepest + 1) / self.rate))
+        return float(self.depths.hits((self.depths.deepest + 1) / self.rate))
 
-    def hits(self, sizes: Any) -> Any:
+    def hits(self, sizes: ArrayLike) -> NDArray[np.float64]:
         """Blocks hit with each of these sizes (blocks)."""
-        return self.whole.hits(sizes)
+        return self.depths.hits(sizes)
 
 
 class _Depths:
-    """Runs of hits by their depth in the LRU stack: hits(C) = sum over runs of min(length, blocks of it above C)."""
+    """The runs of possible hits, by their depth in the LRU stack.
 
-    def __init__(
-        self, np: Any, first: Ints, length: Ints, rate: float, missing: float, distinct: int
-    ) -> None:
-        self.missing = missing  # references that the sample has too few, all taken for hits at depth zero
+    Attributes:
+        missing: How many references the sample has fewer than its rate promises. They count as hits at depth zero.
+        distinct: The number of different blocks in the sample.
+        deepest: The depth at which the deepest run ends.
+    """
+
+    def __init__(self, first_depths: Ints, lengths: Ints, rate: float, missing: float, distinct: int) -> None:
+        self.missing = missing
         self.distinct = distinct
-        ends = first + length
-        self.deepest = int(ends.max()) if len(ends) else 0
-        depths = np.sort(np.concatenate(([0], first, ends)))
-        begun, ended = (np.searchsorted(np.sort(v), depths[:-1], side="right") for v in (first, ends))
-        within = np.concatenate(([0], np.cumsum((begun - ended) * np.diff(depths))))
-        # Blocks hit with caches of these sizes (blocks of the whole trace).
-        self.hits = np.vectorize(DepthDistribution(depths, within, missing, rate).hits, otypes=[float])
+        end_depths = first_depths + lengths
+        self.deepest = int(end_depths.max(initial=0))
+        # One more block of cache gives one more hit for each run that covers that depth. So the curve is a straight
+        # line between its corners, the depths at which a run begins or ends.
+        corners = np.sort(np.concatenate(([0], first_depths, end_depths)))
+        runs_begun = np.searchsorted(np.sort(first_depths), corners[:-1], side="right")
+        runs_ended = np.searchsorted(np.sort(end_depths), corners[:-1], side="right")
+        hits_between_corners = (runs_begun - runs_ended) * np.diff(corners)
+        hits_at_corners = np.concatenate(([0], np.cumsum(hits_between_corners)))
+        # The arrays serve as sequences, since lists would take several times the memory.
+        distribution = DepthDistribution(
+            cast("Sequence[float]", corners), cast("Sequence[float]", hits_at_corners), missing, rate
+        )
+        self._hits_by_size = np.vectorize(distribution.hits, otypes=[float])
+
+    def hits(self, sizes: ArrayLike) -> NDArray[np.float64]:
+        """Blocks hit with caches of these sizes. Both are in blocks of the whole trace."""
+        return np.asarray(self._hits_by_size(sizes), np.float64)
 
 
-def _only(np: Any, chosen: Any, hashes: Hashes, lengths: Any, countable: Any) -> tuple[Hashes, Any, Any]:
-    """The chosen blocks of each request: a chain of fewer blocks in the same order."""
-    counts = np.zeros(len(chosen) + 1, np.int32)
-    np.cumsum(chosen, out=counts[1:])
-    offsets = np.concatenate((np.zeros(1, np.int64), np.cumsum(lengths, dtype=np.int64)))
-    begin = counts[offsets[:-1]]
-    end = counts[offsets[1:]]
-    could_hit = counts[offsets[:-1] + countable] - begin
-    return hashes[chosen], (end - begin).astype(np.int32), could_hit.astype(np.int32)
+def _offsets(lengths: SmallInts) -> Ints:
+    """The index of each request's first reference, followed by the number of all references."""
+    return np.concatenate((np.zeros(1, np.int64), np.cumsum(lengths, dtype=np.int64)))
 
 
-def _mixed(np: Any, values: Hashes) -> Hashes:
+def _mixed(values: Hashes) -> Hashes:
     """Finalizer of SplitMix64: every bit of the result depends on every bit of the value."""
     values = (values ^ (values >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     values = (values ^ (values >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
@@ -247,101 +315,129 @@ def _mixed(np: Any, values: Hashes) -> Hashes:
     return mixed
 
 
-def _prefix_hashes(np: Any, ids: Hashes, lengths: Ints) -> Hashes:
+def _prefix_hashes(ids: Hashes, lengths: Ints) -> Hashes:
     """For each block a hash over it and all blocks before it in its request."""
     starts = np.repeat(np.cumsum(lengths) - lengths, lengths)
     positions = (np.arange(1, len(ids) + 1) - starts).view(np.uint64)
     # A running sum of hashes of (block, position) needs no loop, however long a prompt is.
-    terms = _mixed(np, _mixed(np, ids) + positions * np.uint64(0x9E3779B97F4A7C15))
+    terms = _mixed(_mixed(ids) + positions * np.uint64(0x9E3779B97F4A7C15))
     sums = np.cumsum(terms)
-    return _mixed(np, sums - (sums - terms)[starts])
+    sums_of_earlier_requests = (sums - terms)[starts]  # all arithmetic wraps around at 2**64
+    return _mixed(sums - sums_of_earlier_requests)
+
+
+def _last_users(requests: _Requests) -> SmallInts:
+    """For each reference, the number of the last earlier request that used its block, or ``_NO_USER``."""
+    hashes = requests.hashes
+    count = len(hashes)
+    request_numbers = np.repeat(np.arange(len(requests.lengths), dtype=np.int32), requests.lengths)
+    last_users = np.full(count, _NO_USER, np.int32)
+
+    # Equal hashes fall into the same part, so each part can be sorted alone.
+    parts = 1
+    while parts < _MAX_PARTS and parts * _PART_REFERENCES < count:
+        parts *= 2
+    part_numbers = np.empty(count, np.uint8)
+    for start in range(0, count, _PART_REFERENCES):
+        piece = slice(start, start + _PART_REFERENCES)
+        part_numbers[piece] = (hashes[piece] >> np.uint64(8)) & np.uint64(parts - 1)
+
+    for part in range(parts):
+        references = np.flatnonzero(part_numbers == part)
+        part_hashes = hashes[references]
+        # A stable sort puts the references to one block side by side, in the order of their arrival.
+        order = np.argsort(part_hashes, kind="stable")
+        part_hashes = part_hashes[order]
+        references = references[order]
+        used_again = np.flatnonzero(part_hashes[1:] == part_hashes[:-1])
+        last_users[references[used_again + 1]] = request_numbers[references[used_again]]
+    return last_users
+
+
+def _reused_runs(last_users: SmallInts, request_starts: Ints) -> tuple[Ints, Ints]:
+    """The index of the first reference, and the length, of each run of blocks that were used before."""
+    begins_run = _differs_from_previous(last_users)
+    begins_run[request_starts] = True  # a run never goes on into the next request
+    starts = np.flatnonzero(begins_run)
+    lengths = np.diff(np.append(starts, len(last_users)))
+    is_reused = last_users[starts] != _NO_USER
+    return starts[is_reused], lengths[is_reused]
 
 
 def _depths(
-    np: Any, before: Any, lengths: Any, countable: Any, rate: float, countable_references: int
+    last_users: SmallInts, lengths: SmallInts, countable: SmallInts, rate: float, countable_references: int
 ) -> _Depths:
-    """From the last user of each block reference to the depths of runs of hits."""
-    offsets = np.concatenate((np.zeros(1, np.int64), np.cumsum(lengths, dtype=np.int64)))
-    distinct = int((before < 0).sum())
-    # Runs: neighbours in one request that were last used by the same earlier one.
-    changes = np.empty(len(before), bool)
-    changes[:1] = True
-    np.not_equal(before[1:], before[:-1], out=changes[1:])
-    changes[offsets[:-1][lengths > 0]] = True
-    begins = np.flatnonzero(changes)
-    del changes
-    run_lengths = np.diff(np.append(begins, len(before)))
-    earlier = before[begins]
-    known = earlier >= 0
-    begins = begins[known]
-    run_lengths = run_lengths[known]
-    earlier = earlier[known].astype(np.int64)
-    del before
-    request = np.searchsorted(offsets, begins, side="right") - 1
-    position = begins - offsets[request]
-    reused = _sum_of_larger_before(np, earlier, run_lengths) - position
-    first = offsets[request] - offsets[earlier + 1] - reused
-    length = np.clip(countable[request] - position, 0, run_lengths)
-    counted = length > 0
-    missing = countable_references * rate - int(countable.sum(dtype=np.int64)) if rate < 1 else 0.0
-    return _Depths(np, first[counted], length[counted], rate, missing, distinct)
+    """Computes the depths of a sample's runs. ``countable_references`` is that of the whole trace."""
+    distinct = int((last_users == _NO_USER).sum())
+    offsets = _offsets(lengths)
+    request_starts = offsets[:-1][lengths > 0]
+    run_starts, run_lengths = _reused_runs(last_users, request_starts)
+
+    # From here on, each new array has one entry for each run.
+    last_user = last_users[run_starts].astype(np.int64)
+    request = np.searchsorted(offsets, run_starts, side="right") - 1
+    position_in_request = run_starts - offsets[request]
+    # Above a run lie the different blocks of the requests between its last user and its own request: all their
+    # references, less the repeats among them. Repeats are the earlier runs that have a later last user. That sum also
+    # includes what precedes the run in its own request, which has not been used yet and is taken out again.
+    references_between = offsets[request] - offsets[last_user + 1]
+    repeats_between = _sum_of_larger_before(last_user, run_lengths) - position_in_request
+    first_depths = references_between - repeats_between
+
+    possible_hits = np.clip(countable[request] - position_in_request, 0, run_lengths)
+    can_hit = possible_hits > 0
+    missing = 0.0
+    if rate < 1:
+        missing = countable_references * rate - int(countable.sum(dtype=np.int64))
+    return _Depths(first_depths[can_hit], possible_hits[can_hit], rate, missing, distinct)
 
 
-def _last_users(np: Any, hashes: Hashes, lengths: Any) -> Any:
-    """For each block reference the number of the last earlier request that had this block, else -1 (int32)."""
-    count = len(hashes)
-    requests = np.repeat(np.arange(len(lengths), dtype=np.int32), lengths)
-    before = np.full(count, -1, np.int32)
-    parts = 1
-    while parts < 256 and parts * _PART < count:
-        parts *= 2
-    part_of = np.empty(count, np.uint8)
-    for start in range(0, count, _PART):
-        piece = slice(start, start + _PART)
-        part_of[piece] = (hashes[piece] >> np.uint64(8)) & np.uint64(parts - 1)
-    for part in range(parts):
-        where = np.flatnonzero(part_of == part)
-        some = hashes[where]
-        order = np.argsort(some, kind="stable")
-        some = some[order]
-        where = where[order]
-        same = np.flatnonzero(some[1:] == some[:-1])
-        before[where[same + 1]] = requests[where[same]]
-    return before
-
-
-def _sum_of_larger_before(np: Any, keys: Ints, weights: Ints) -> Ints:
+def _sum_of_larger_before(keys: Ints, weights: Ints) -> Ints:
     """For each i the sum of ``weights[j]`` over j < i with ``keys[j] > keys[i]``.
 
-    From the highest bit down: among entries that agree in all higher bits, those with a 0 get the weights of those with a
-    1 before them; then the zeros go in front of the ones, in order.
+    This is a stable radix sort from the highest bit down. In each round, the entries that agree in all higher bits form
+    a group, and are still in their first order. There, a key with a 1 in this bit is larger than a key with a 0. So each
+    pair is counted once, at the highest bit in which its keys differ.
     """
     count = len(keys)
     sums: Ints = np.zeros(count, np.int64)
     if not count:
         return sums
-    place = np.arange(count, dtype=np.int64)  # where each entry of the present order was at first
-    keys = keys.astype(np.int32)
-    weights = weights.astype(np.int64)
-    index = np.arange(count, dtype=np.int64)
-    for bit in range(int(keys.max()).bit_length() - 1, -1, -1):
-        high = keys >> (bit + 1)
-        is_first = np.empty(count, bool)
-        is_first[0] = True
-        np.not_equal(high[1:], high[:-1], out=is_first[1:])
-        group_begins = np.flatnonzero(is_first)
-        group_sizes = np.diff(np.append(group_begins, count))
-        one = (keys >> bit & 1).astype(bool)
-        weight_before = np.cumsum(np.where(one, weights, 0)) - np.where(one, weights, 0)
-        ones_before = np.cumsum(one, dtype=np.int64) - one
-        ones_at_begin = ones_before[group_begins]
-        ones_in_group = np.append(ones_at_begin[1:], ones_before[-1] + one[-1]) - ones_at_begin
-        weight_in_group = weight_before - np.repeat(weight_before[group_begins], group_sizes)
-        zero = ~one
-        sums[place[zero]] += weight_in_group[zero]
-        ones_here = ones_before - np.repeat(ones_at_begin, group_sizes)
-        zeros_in_group = np.repeat(group_begins + group_sizes - ones_in_group, group_sizes)
-        target = np.where(one, zeros_in_group + ones_here, index - ones_here)
-        for values in (keys, weights, place):
-            values[target] = values.copy()
+    # These three are reordered together in each round.
+    sorted_keys = keys.astype(np.int32)
+    sorted_weights = weights.astype(np.int64)
+    original_index = np.arange(count, dtype=np.int64)
+    for bit in reversed(range(int(keys.max()).bit_length())):
+        higher_bits = sorted_keys >> np.int32(bit + 1)
+        group_starts = np.flatnonzero(_differs_from_previous(higher_bits))
+        group_sizes = np.diff(np.append(group_starts, count))
+        bits = ((sorted_keys >> bit) & 1).astype(np.int64)
+        is_zero = bits == 0
+
+        # Each 0 gets the weights of the 1s before it in its group.
+        larger_weights = _sum_before_in_group(bits * sorted_weights, group_starts, group_sizes)
+        sums[original_index[is_zero]] += larger_weights[is_zero]
+
+        # Then the 0s of each group move in front of its 1s.
+        ones_before = _sum_before_in_group(bits, group_starts, group_sizes)
+        zeros_in_group = group_sizes - np.add.reduceat(bits, group_starts)
+        index_if_zero = np.arange(count) - ones_before
+        index_if_one = np.repeat(group_starts + zeros_in_group, group_sizes) + ones_before
+        new_index = np.where(is_zero, index_if_zero, index_if_one)
+        for values in (sorted_keys, sorted_weights, original_index):
+            values[new_index] = values.copy()
     return sums
+
+
+def _sum_before_in_group(values: Ints, group_starts: Ints, group_sizes: Ints) -> Ints:
+    """For each entry, the sum of the values before it in its group."""
+    sums: Ints = np.cumsum(values) - values
+    sums -= np.repeat(sums[group_starts], group_sizes)
+    return sums
+
+
+def _differs_from_previous(values: SmallInts) -> Mask:
+    """Marks the first value, and each one that differs from the one before it."""
+    differs = np.ones(len(values), np.bool_)
+    np.not_equal(values[1:], values[:-1], out=differs[1:])
+    return differs

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import bisect
 import dataclasses
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvtierd.errors import WorkloadError
-from kvtierd.workload.needs import need
-from kvtierd.workload.sizing.curve import HitCurve
+
+if TYPE_CHECKING:
+    from kvtierd.workload.sizing.curve import HitCurve
 
 KNEE_SHARE: Final = 0.9
 _POINTS: Final = 160
@@ -88,7 +89,8 @@ def size_for(curve: HitCurve, share_of_max: float) -> int:
 
 def _sizes(most: int) -> list[int]:
     """The sizes to plot: half spaced linearly, half logarithmically."""
-    np = need("numpy", "compute hit rates against pool sizes")
+    import numpy as np  # optional; read_trace has checked that it is installed
+
     even = np.linspace(1, most, _POINTS // 2)
     logarithmic = np.geomspace(1, most, _POINTS // 2)
     return sorted({round(float(size)) for size in (*even, *logarithmic)})

@@ -5,16 +5,18 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvtierd.errors import KvtierError
 from kvtierd.workload.sizing.ask import number
-from kvtierd.workload.sizing.curve import HitCurve
 from kvtierd.workload.sizing.demand import PoolSize
 from kvtierd.workload.sizing.figures import TokenFigure
 from kvtierd.workload.sizing.hit_rates import HitRates
 from kvtierd.workload.sizing.ssd import SsdCurve
 from kvtierd.workload.sizing.trace import TraceFacts
+
+if TYPE_CHECKING:
+    from kvtierd.workload.sizing.curve import HitCurve
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

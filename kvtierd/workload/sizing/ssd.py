@@ -11,11 +11,13 @@ import collections
 import dataclasses
 import math
 from collections.abc import Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvtierd.plan.ssd import DISK_EVICT_PERCENT, MIN_DISK_BYTES, RESERVED_DISK_BYTES
 from kvtierd.quantities import GIB
-from kvtierd.workload.sizing.curve import BlockTrace
+
+if TYPE_CHECKING:
+    from kvtierd.workload.sizing.curve import BlockTrace
 
 MAX_REFERENCES: Final = 500_000
 _SIZES: Final = 10

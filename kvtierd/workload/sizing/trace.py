@@ -16,7 +16,7 @@ import itertools
 from collections import deque
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Final, Literal, TypeVar
 
 from kvtierd.base.text_files import Progress
 from kvtierd.errors import WorkloadError
@@ -25,8 +25,10 @@ from kvtierd.workload.dataset.forms import Form
 from kvtierd.workload.dataset.requests import RequestReader
 from kvtierd.workload.dataset.skips import Skips
 from kvtierd.workload.needs import need
-from kvtierd.workload.sizing.curve import BlockTrace
 from kvtierd.workload.tokens import Encode, load_tokenizer
+
+if TYPE_CHECKING:
+    from kvtierd.workload.sizing.curve import BlockTrace
 
 T = TypeVar("T")
 R = TypeVar("R", Conversation, TraceRequest)
@@ -82,6 +84,9 @@ def read_trace(
     reader = RequestReader(path, skips, form=form, progress=progress)
     if reader.form is None:
         raise reader.empty_error(unknown_form=bool(skips.total) and not skips.hint)
+    need("numpy", "compute hit rates against pool sizes")
+    from kvtierd.workload.sizing.curve import BlockTrace  # imports numpy
+
     trace = BlockTrace(rate=rate)
     facts = TraceFacts(reader.form, block_tokens, "tokens")
     if reader.is_trace:
@@ -219,12 +224,13 @@ class _Batch:
     """Collects requests and hashes their blocks, of ``block_bytes`` each, many at a time."""
 
     def __init__(self, trace: BlockTrace, facts: TraceFacts, block_bytes: int) -> None:
-        self._np: Any = need("numpy", "compute hit rates against pool sizes")
+        import numpy as np  # optional; read_trace has checked that it is installed
+
         self._trace = trace
         self._facts = facts
         self._block_bytes = block_bytes
         # Multilinear hashing: each 32-bit word of a block has a fixed, random 64-bit factor.
-        self._factors = self._np.frombuffer(hashlib.shake_128().digest(2 * block_bytes), "<u8")
+        self._factors = np.frombuffer(hashlib.shake_128().digest(2 * block_bytes), "<u8")
         self._content = bytearray()
         self._lengths: list[int] = []
         self._countable: list[int] = []
@@ -248,7 +254,8 @@ class _Batch:
         """Adds the collected requests to the trace."""
         if not self._lengths:
             return
-        np = self._np
+        import numpy as np  # optional; read_trace has checked that it is installed
+
         ids = np.frombuffer(self._content, np.uint32).reshape(-1, len(self._factors)) @ self._factors
         lengths = np.array(self._lengths, np.int64)
         countable = np.array(self._countable, np.int64)

@@ -79,7 +79,7 @@ def test_sums_of_weights_with_a_larger_key_before(entries: list[tuple[int, int]]
         sum(weight for before, weight in entries[:index] if before > key)
         for index, (key, _) in enumerate(entries)
     ]
-    assert _sum_of_larger_before(np, keys, weights).tolist() == expected
+    assert _sum_of_larger_before(keys, weights).tolist() == expected
 
 
 def test_a_block_counts_as_the_same_only_behind_the_same_blocks() -> None:
