@@ -118,7 +118,10 @@ class _Output:
         self._offsets = array.array("Q")
         self._sizes = array.array("Q")
         self._parts: list[bytes] = []
-        self._questions = self._size_bytes = self._flushed_bytes = self._complete_bytes = 0
+        self._questions = 0
+        self._size_bytes = 0
+        self._flushed_bytes = 0
+        self._complete_bytes = 0  # up to the end of the last whole conversation
 
     def __len__(self) -> int:
         return len(self._offsets)
@@ -132,7 +135,8 @@ class _Output:
         self._flush()
         order = range(len(self))
         for repetition in range(1, repeat):
-            for i in reversed(order) if alternate and repetition % 2 else order:
+            backwards = alternate and repetition % 2 == 1
+            for i in reversed(order) if backwards else order:
                 self._write(os.pread(self._stream.fileno(), self._sizes[i], self._offsets[i]))
         self._flush()
         self._stream.seek(self._complete_bytes)
@@ -150,7 +154,7 @@ class _Output:
         after = template.after if turn + 1 == self._rounds else b""
         self._parts += (before, text, after)
         offset = self._size_bytes + len(before)
-        self._questions = self._questions + 1
+        self._questions += 1
         self._size_bytes = offset + len(text) + len(after)
         if after:
             self._complete_bytes = self._size_bytes
@@ -161,7 +165,8 @@ class _Output:
     def _flush(self) -> None:
         self._stream.write(b"".join(self._parts))
         self._stream.flush()
-        self._parts, self._flushed_bytes = [], self._size_bytes
+        self._parts = []
+        self._flushed_bytes = self._size_bytes
 
 
 class _LengthRange:
@@ -172,7 +177,8 @@ class _LengthRange:
         self.longest = -math.inf
 
     def add(self, length: float) -> None:
-        self.shortest, self.longest = min(self.shortest, length), max(self.longest, length)
+        self.shortest = min(self.shortest, length)
+        self.longest = max(self.longest, length)
 
 
 def convert(
@@ -296,7 +302,9 @@ def _own_length(record: dict[str, Any], options: ConvertOptions, skips: Skips, w
 
 
 def _question(record: dict[str, Any], fields: tuple[str, ...], skips: Skips, where: str) -> str | None:
-    if not fields and ("context" not in record or "choice_A" in record) and (form := form_of(record)):
+    is_longbench_v1 = "context" in record and "choice_A" not in record
+    form = None if fields or is_longbench_v1 else form_of(record)
+    if form:
         conversation = parse_conversation(record, form, 0, "ms", skips, where)
         parts = list(conversation.questions[:1]) if conversation else []
         if conversation and (len(conversation.questions) > 1 or conversation.turns[0].role == "system"):

@@ -44,7 +44,10 @@ def find_header(head: str, columns: Iterable[str]) -> CsvHeader | None:
         delimiter = max(",;\t|", key=line.count)
         cells = next(csv.reader([line[:65536]], delimiter=delimiter, skipinitialspace=True), [])
         fields = [wanted.get(field, field) for field in map(_field, cells)]
-        if '":' not in line and (form_of(dict.fromkeys(fields, "")) or set(wanted.values()) & set(fields)):
+        looks_like_json = '":' in line
+        has_known_form = form_of(dict.fromkeys(fields, "")) is not None
+        has_wanted_column = any(column in fields for column in wanted.values())
+        if not looks_like_json and (has_known_form or has_wanted_column):
             return CsvHeader(number, delimiter, cells, fields)
     return None
 
@@ -63,10 +66,13 @@ def read(
     number = header.line + 1
     try:
         for row in rows:
-            where, number = f"{path.name}:{number}", header.line + rows.line_num + 1
+            where = f"{path.name}:{number}"
+            number = header.line + rows.line_num + 1  # where the next row begins; a row may span lines
             if row == header.cells or not any(map(str.strip, row)):
                 continue
-            if any(row[len(header.fields) :]) or any(header.fields[len(row) :]):
+            has_extra_cells = any(row[len(header.fields) :])
+            lacks_cells = any(header.fields[len(row) :])
+            if has_extra_cells or lacks_cells:
                 hint = f"put texts that contain {header.delimiter!r} or a line break in double quotes"
                 skips.add("more or fewer cells than the header has", where, hint=hint)
                 yield where, None

@@ -16,8 +16,14 @@ from kvtierd.workload.dataset import csv_records, json_records, vllm_log
 from kvtierd.workload.dataset.skips import Skips
 from kvtierd.workload.needs import need
 
-__all__ = ["Skips", "read_records", "read_values"]
+__all__ = ["TEXT_ERROR_CODES", "Skips", "read_records", "read_values"]
 
+TEXT_ERROR_CODES: Final = {
+    "encoding": "dataset.encoding",
+    "damaged": "dataset.damaged",
+    "lfs-pointer": "dataset.lfs-pointer",
+    "missing-package": "workload.missing-package",
+}
 _HEAD_BYTES: Final = 256 * 1024
 _OBJECT_LINE: Final = re.compile(r'(?:^|\r)\{ ?".*\}[ \t]*(?:\r|$)', re.MULTILINE)
 
@@ -76,15 +82,7 @@ def read_values(
             error.message,
             why=error.why,
             hint=error.hint,
-            code="dataset.encoding"
-            if error.kind == "encoding"
-            else "dataset.lfs-pointer"
-            if error.kind == "lfs-pointer"
-            else "dataset.damaged"
-            if error.kind == "damaged"
-            else "workload.missing-package"
-            if error.kind == "missing-package"
-            else "dataset.unreadable",
+            code=TEXT_ERROR_CODES.get(error.kind, "dataset.unreadable"),
         ) from None
 
 
@@ -92,7 +90,7 @@ def _chunks(path: Path, progress: Progress | None) -> Iterator[_Chunk]:
     """The text, with an error in place of each line that is not UTF-8: what follows from it depends on the layout."""
     errors: list[TextFileError] = []
     chunks = read_chunks(path, on_bad_line=errors.append, progress=progress, split_long_lines=True)
-    for number, chunk in itertools.chain(chunks, [(0, b"")]):
+    for number, chunk in itertools.chain(chunks, [(0, b"")]):  # the extra round yields the last errors
         yield from ((error.line or number, error) for error in errors)
         errors.clear()
         yield number, chunk
@@ -116,6 +114,7 @@ def _peek(chunks: Iterator[_Chunk]) -> tuple[str, Iterator[_Chunk]]:
 
 
 def _is_document(body: str) -> bool:
+    """Whether the text is JSON that cannot be read as one record a line: an array, a wrapper or indented objects."""
     first, _, rest = body.partition("\n")
     if first.startswith("["):
         return re.match(r'\[\s*(?:[\[\]{"]|null|$)', body) is not None

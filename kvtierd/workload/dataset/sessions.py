@@ -21,25 +21,30 @@ def unpacked(records: Iterator[tuple[str, dict[str, Any]]]) -> Iterator[tuple[st
         offset = 0 if record.get("hash_id_scope") == "global" else number << 32
         for request in requests:
             ids = request.get("hash_ids")
+            if isinstance(ids, list):
+                ids = [block + offset if isinstance(block, int) else block for block in ids]
             think_seconds = request.get("think_time")
             turn = {
                 "input_length": request.get("in"),
                 "output_length": request.get("out"),
-                "hash_ids": [i + offset if isinstance(i, int) else i for i in ids]
-                if isinstance(ids, list)
-                else ids,
+                "hash_ids": ids,
                 "session_id": f"{record.get('id', '')}#{number}",
                 WHOLE_PROMPT: True,
             }
-            yield (
-                where,
-                turn | ({"delay": 1000 * think_seconds} if isinstance(think_seconds, int | float) else {}),
-            )
+            if isinstance(think_seconds, int | float):
+                turn["delay"] = 1000 * think_seconds
+            yield where, turn
 
 
 def _requests(group: dict[str, Any], depth: int) -> Iterator[dict[str, Any]]:
     """The requests of a session, with those of its sub-agents."""
     entries = group.get("requests")
-    for entry in entries if isinstance(entries, list) and depth < _MAX_DEPTH else ():
-        if isinstance(entry, dict):
-            yield from _requests(entry, depth + 1) if "requests" in entry else [entry]
+    if not isinstance(entries, list) or depth >= _MAX_DEPTH:
+        return
+    for entry in entries:
+        if not isinstance(entry, dict):
+            continue
+        if "requests" in entry:
+            yield from _requests(entry, depth + 1)
+        else:
+            yield entry

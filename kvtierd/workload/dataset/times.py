@@ -22,7 +22,9 @@ def number(value: Any) -> float | None:
         parsed = float(value)
     except (TypeError, ValueError, OverflowError):
         return None
-    return (value if isinstance(value, int) else parsed) if math.isfinite(parsed) else None
+    if not math.isfinite(parsed):
+        return None
+    return value if isinstance(value, int) else parsed
 
 
 def seconds(value: Any, unit: TimeUnit) -> float | None:
@@ -31,7 +33,10 @@ def seconds(value: Any, unit: TimeUnit) -> float | None:
         return parsed / _PER_SECOND[unit]
     if not isinstance(value, str):
         return None
-    year = "" if value[2:3] != "-" else "2000-" if value.startswith("02-29") else "2001-"
+    year = ""
+    begins_with_month = value[2:3] == "-"
+    if begins_with_month:  # any year will do, but 29 February needs a leap year
+        year = "2000-" if value.startswith("02-29") else "2001-"
     try:
         time = datetime.datetime.fromisoformat(year + value.strip())
     except ValueError:
@@ -50,9 +55,9 @@ def detect_unit(records: Sequence[dict[str, Any]]) -> TimeUnit | None:
     fields = {field for record in records for field in record}
     if fields & {"parent_chat_id", "log_type"}:  # Bailian, BurstGPT
         return "s"
-    if "delay" in fields or (
-        "hash_ids" in fields and not any(time % 1 for time in times)
-    ):  # AIPerf, Mooncake
+    is_aiperf = "delay" in fields
+    is_mooncake = "hash_ids" in fields and all(time % 1 == 0 for time in times)
+    if is_aiperf or is_mooncake:
         return "ms"
     span = max(times) - min(times)
     return "ms" if not span or span / (len(times) - 1) >= _MIN_MILLISECOND_GAP else None

@@ -27,16 +27,11 @@ class EventParser:
         Raises:
             ValueError: one event is longer than 8 MiB.
         """
-        # The usual case: exactly one whole event, nothing kept from before.
-        if (
-            not self._rest
-            and not self._data
-            and data.startswith(b"data: ")
-            and data.endswith(b"\n\n")
-            and data.find(b"\n") == len(data) - 2
-            and b"\r" not in data
-        ):
-            return [data[6:-2]]
+        between_events = not self._rest and not self._data
+        if between_events and data.startswith(b"data: ") and data.endswith(b"\n\n"):
+            payload = data[len(b"data: ") : -2]
+            if b"\n" not in payload and b"\r" not in payload:
+                return [payload]  # a shortcut for the usual case: exactly one event of one line
         return self._feed_lines(data)
 
     def end(self) -> list[bytes]:

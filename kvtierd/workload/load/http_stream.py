@@ -80,7 +80,8 @@ def read_origin(url: str) -> Origin:
     """
     try:
         parts = urlsplit(url)
-        host, port = parts.hostname, parts.port
+        host = parts.hostname
+        port = parts.port
     except ValueError:  # a port that is no number
         parts = urlsplit("")
         host = None
@@ -190,8 +191,10 @@ class _Connection(asyncio.Protocol):
 
     async def exchange(self, request: bytes, sink: Sink) -> None:
         assert self._transport is not None
-        reused, self._used = self._used, True
-        answer = self._answer = _ResponseParser(sink)
+        reused = self._used
+        self._used = True
+        answer = _ResponseParser(sink)
+        self._answer = answer
         self._done = asyncio.get_running_loop().create_future()
         self._transport.write(request)
         try:
@@ -287,12 +290,12 @@ class _ResponseParser:
         self._headers[name.decode("latin-1").lower()] = value.decode("latin-1").strip()
 
     def on_headers_complete(self) -> None:
-        if (
-            status := self._parser.get_status_code()
-        ) < 200:  # 100 Continue and the like: the real head follows
+        status = self._parser.get_status_code()
+        if status < 200:  # 100 Continue and the like: the real head follows
             self._headers = {}
             return
-        self._in_body, self.keep_alive = True, self._parser.should_keep_alive()
+        self._in_body = True
+        self.keep_alive = self._parser.should_keep_alive()
         self._sink.on_head(Head(status, self._headers))
 
     def on_message_complete(self) -> None:

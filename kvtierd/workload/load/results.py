@@ -105,7 +105,8 @@ class RunFiles:
         self._close()
 
     def _close(self) -> None:
-        stream, self._requests = self._requests, None
+        stream = self._requests
+        self._requests = None
         if stream is None:
             return
         try:

@@ -199,7 +199,8 @@ def _plotted(figure: Any, name: str, title: str) -> RenderedPlot:
     pyplot = _pyplot()
     try:
         with pyplot.rc_context(_STYLE):
-            png, svg = io.BytesIO(), io.StringIO()
+            png = io.BytesIO()
+            svg = io.StringIO()
             figure.savefig(png, format="png", dpi=130, metadata={"Software": None})
             figure.savefig(svg, format="svg", metadata={"Date": None, "Creator": None})
     finally:

@@ -13,6 +13,7 @@ from kvtierd.base.http import HttpError, http_request
 from kvtierd.base.text_files import TextFileError, errors_as, read_chunks, read_text
 from kvtierd.errors import WorkloadError
 from kvtierd.plan.engine import EngineDriver
+from kvtierd.workload.dataset.records import TEXT_ERROR_CODES
 from kvtierd.workload.sizing.figures import TokenFigure
 from kvtierd.workload.sizing.from_engine import EngineLog, figure_of_metrics
 from kvtierd.workload.sizing.log_figure import unknown_cards
@@ -20,12 +21,6 @@ from kvtierd.workload.sizing.log_figure import unknown_cards
 _MAX_METRICS_BYTES: Final = 32 * 1024 * 1024
 _SCRAPE_SECONDS: Final = 5.0
 _MAX_LINE_BYTES: Final = 16 * 1024 * 1024
-_LOG_CODES: Final = {
-    "encoding": "dataset.encoding",
-    "damaged": "dataset.damaged",
-    "lfs-pointer": "dataset.lfs-pointer",
-    "missing-package": "workload.missing-package",
-}
 
 
 def read_log_figure(
@@ -52,9 +47,9 @@ def read_log_figure(
     def skip(error: TextFileError) -> None:
         nonlocal first, bad_lines
         first = first or error
-        bad_lines = bad_lines + 1
+        bad_lines += 1
 
-    with errors_as(WorkloadError, "dataset.unreadable", _LOG_CODES):
+    with errors_as(WorkloadError, "dataset.unreadable", TEXT_ERROR_CODES):
         for _, chunk in read_chunks(path, max_line_bytes=_MAX_LINE_BYTES, on_bad_line=skip):
             log.add(chunk.decode())
     skipped = f"lines left out: {bad_lines:,}; {first.message}: {first.hint}" if first else ""

@@ -32,11 +32,12 @@ def read_config_figure(
         file = path / "config.json" if path.is_dir() else path
     notes: list[str] = []
     config = _read_object(file, _MAX_CONFIG_BYTES, notes)
-    beside = {
-        found.name: _read_object(found, _MAX_QUANTISATION_BYTES, notes)
-        for pattern in (_QUANTISATION_FILES if (dtype or "auto").lower() == "auto" else ())
-        for found in sorted(file.parent.glob(pattern))[:1]
-    }
+    beside = {}
+    if (dtype or "auto").lower() == "auto":
+        for pattern in _QUANTISATION_FILES:
+            matches = sorted(file.parent.glob(pattern))
+            if matches:
+                beside[matches[0].name] = _read_object(matches[0], _MAX_QUANTISATION_BYTES, notes)
     figure = figure_of_config(
         config, spread=spread, dtype=dtype, quantisation_files=beside, block_tokens=block_tokens
     )
@@ -49,7 +50,8 @@ def _read_object(path: Path, max_bytes: int, notes: list[str]) -> dict[str, Any]
     loadable = True
     with contextlib.suppress(OSError, ValueError, RecursionError):  # read_json says what is wrong
         if path.is_file() and path.stat().st_size <= max_bytes:
-            loadable, content = False, path.read_bytes()
+            content = path.read_bytes()
+            loadable = False  # stays so if the next line raises
             document = json.loads(content)  # UTF-16 too, which is unambiguous in JSON
             loadable = json.detect_encoding(content) == "utf-8"
     if document is None:

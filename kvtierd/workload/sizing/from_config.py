@@ -78,13 +78,15 @@ def figure_of_config(
             hint="--pp is at most the number of layers",
             code="sizing.parallel",
         )
-    caches = [
-        _latent(model, types.of_layer(index), spread.tensor)
-        if model.kind.latent
-        else _heads(model, head_shape(model, index, layer), types.of_layer(index), spread.tensor)
-        for index, layer in enumerate(layers)
-        if layer in {"full", "window", "both"}
-    ]
+    caches = []
+    for index, layer in enumerate(layers):
+        if layer not in {"full", "window", "both"}:
+            continue
+        layer_dtype = types.of_layer(index)
+        if model.kind.latent:
+            caches.append(_latent(model, layer_dtype, spread.tensor))
+        else:
+            caches.append(_heads(model, head_shape(model, index, layer), layer_dtype, spread.tensor))
     if not caches:
         raise model.error("no layer has attention")
     caches += [_indexer(model, spread.tensor) for _ in indexer_layers(model, len(layers))]
@@ -142,14 +144,23 @@ def _heads(model: TextModel, shape: tuple[int, int, int], dtype: str, tensor: in
         )
     if ELEMENT_BYTES[dtype] < 2:
         notes.append("scales of the quantised KV cache are not counted")
-    word = "MHA" if heads == model.required("num_attention_heads") else "MQA" if heads == 1 else "GQA"
-    twice, size = ("2 x ", str(key)) if key == value else ("", f"({key} + {value})")
-    formula = f"{word}: {twice}{{}} layers x {heads} heads x {size} x {dtype}"
+    if heads == model.required("num_attention_heads"):
+        attention = "MHA"
+    elif heads == 1:
+        attention = "MQA"
+    else:
+        attention = "GQA"
+    if key == value:
+        formula = f"{attention}: 2 x {{}} layers x {heads} heads x {key} x {dtype}"
+    else:
+        formula = f"{attention}: {{}} layers x {heads} heads x ({key} + {value}) x {dtype}"
     return _LayerCache(heads * (key + value) * ELEMENT_BYTES[dtype], copies, formula, tuple(notes))
 
 
 def _latent(model: TextModel, dtype: str, tensor: int) -> _LayerCache:
-    (rank, rope), element_bytes, notes = latent_shape(model), ELEMENT_BYTES[dtype], []
+    rank, rope = latent_shape(model)
+    element_bytes = ELEMENT_BYTES[dtype]
+    notes = []
     size_bytes = (rank + rope) * element_bytes
     formula = f"({rank} + {rope}) x {dtype}"
     if element_bytes < 2:

@@ -34,8 +34,8 @@ class EngineLog:
         self._drivers = dict(drivers)
         self._markers = {JOURNAL_BYTES}.union(*(getattr(d, "start_markers", ()) for d in drivers.values()))
         self._reads_all = not all(hasattr(driver, "start_markers") for driver in drivers.values())
-        self._kept: collections.deque[StartLine] = collections.deque(maxlen=MAX_START_LINES)
-        self._found = 0
+        self._start_lines: collections.deque[StartLine] = collections.deque(maxlen=MAX_START_LINES)
+        self._start_line_count = 0
         self.lines = 0
 
     def add(self, text: str) -> None:
@@ -60,10 +60,10 @@ class EngineLog:
                 continue
             if sizes is None and facts is None:
                 continue
-            line = StartLine(self._found, LineWriter(), sizes or _NO_SIZES, facts or _NO_FACTS)
+            line = StartLine(self._start_line_count, LineWriter(), sizes or _NO_SIZES, facts or _NO_FACTS)
             if facts or line.has_memory or line.has_capacity:
-                self._kept.append(dataclasses.replace(line, writer=writer_of(text)))
-                self._found += 1
+                self._start_lines.append(dataclasses.replace(line, writer=writer_of(text)))
+                self._start_line_count += 1
                 return
 
     def figure(
@@ -90,8 +90,10 @@ class EngineLog:
         figures: list[tuple[str, TokenFigure]] = []
         failures: list[tuple[str, WorkloadError]] = []
         notes = []
-        if self._found > len(self._kept):
-            notes.append(f"only the last {len(self._kept):,} of {self._found:,} start-up lines were read")
+        if self._start_line_count > len(self._start_lines):
+            notes.append(
+                f"only the last {len(self._start_lines):,} of {self._start_line_count:,} start-up lines were read"
+            )
         for source, starts in self._sources(engine).items():
             current, remark = _current(starts)
             if remark:
@@ -123,9 +125,12 @@ class EngineLog:
 
     def _sources(self, engine: str | None) -> dict[str, list[LoggedStart]]:
         lines: dict[str, list[StartLine]] = {}
-        for line in self._kept:
+        for line in self._start_lines:
             lines.setdefault(line.writer.source, []).append(line)
-        sources = {source: starts for source, own in lines.items() if (starts := group_starts(own))}
+        sources = {}
+        for source, source_lines in lines.items():
+            if starts := group_starts(source_lines):
+                sources[source] = starts
         if not sources:
             raise WorkloadError(
                 f"none of the log's {self.lines:,} lines says how large the KV cache is",
@@ -138,11 +143,17 @@ class EngineLog:
             return sources
         if engine in sources:
             return {engine: sources[engine]}
-        chosen = {
-            source: own
-            for source, starts in sources.items()
-            if (own := [s for s in starts if engine == _name(source, s, starts) or engine in map(str, s.ids)])
-        } or {source: starts for source, starts in sources.items() if engine in source}
+        chosen = {}
+        for source, starts in sources.items():
+            matching = [
+                start
+                for start in starts
+                if engine == _name(source, start, starts) or engine in map(str, start.ids)
+            ]
+            if matching:
+                chosen[source] = matching
+        if not chosen:  # it is no whole name and no pid, but may be a part of a source's name
+            chosen = {source: starts for source, starts in sources.items() if engine in source}
         if not chosen:
             names = [
                 _name(source, s, starts) for source, starts in sources.items() for s in starts[-_MAX_LISTED:]
@@ -156,30 +167,28 @@ class EngineLog:
 
 def _name(source: str, start: LoggedStart, starts: list[LoggedStart]) -> str:
     """The source, and a pid that the other recent starts do not have."""
-    pids = start.ids.difference(*(s.ids for s in starts[-_MAX_LISTED:] if s is not start)) or start.ids
-    return f"{source} pid {min(pids)}".strip() if pids else source or "unnamed"
+    pids_of_others = [other.ids for other in starts[-_MAX_LISTED:] if other is not start]
+    pids = start.ids.difference(*pids_of_others) or start.ids
+    if not pids:
+        return source or "unnamed"
+    return f"{source} pid {min(pids)}".strip()
 
 
 def _current(starts: list[LoggedStart]) -> tuple[list[LoggedStart], str]:
     """The last start that came to an end, with those that overlap it; and a remark on the others."""
-    ended = [
-        start
-        for start in starts
-        if start.with_capacity or any(line.has_memory and line.sizes.fatal for line in start.lines)
-    ] or starts
-    current = [
-        start
-        for start in ended
-        if any(
-            line.order >= ended[-1].lines[0].order
-            for line in start.lines
-            if line.has_memory or line.has_capacity
-        )
-    ]
+    ended = [start for start in starts if start.has_ended]
+    if not ended:
+        ended = starts
+    latest = ended[-1]
+    current = [start for start in ended if start.logs_size_since(latest.lines[0])]
     if len(current) == len(starts):
         return current, ""
-    remark = f"{len(starts)} starts: the last {'one' if ended[-1] is starts[-1] else 'complete one'} counts"
-    others = [str(min(pids)) for s in ended if s not in current and (pids := s.pids - ended[-1].pids)]
+    remark = f"{len(starts)} starts: the last {'one' if latest is starts[-1] else 'complete one'} counts"
+    others = []
+    for start in ended:
+        distinct_pids = start.pids - latest.pids
+        if distinct_pids and start not in current:
+            others.append(str(min(distinct_pids)))
     if others:
         remark += f"; --engine PID chooses another ({', '.join(dict.fromkeys(others[-_MAX_LISTED:]))})"
     return current, remark

@@ -123,7 +123,8 @@ class _Verification:
         self._loses_pool = options.restart and subject.holds_pool
 
     async def run_steps(self) -> None:
-        self._model = self._model or (await self._served_model())[0]
+        if not self._model:
+            self._model, _ = await self._served_model()
         first = await self._scrape()
         subject = self._subject
         has_l3 = not subject.detached and (subject.spec.uses_pool or bool(first and first.l3_query_tokens))
@@ -133,7 +134,7 @@ class _Verification:
         cold = await self._first_step()
         seconds = 0.0 if self._options.restart else miss_memory_seconds(subject.driver, subject.spec.argv)
         self._miss_forgotten_at = time.monotonic() + seconds
-        if self._stop(judge_cold(cold)):
+        if self._record_fault(judge_cold(cold)):
             return
         sample = await self._scrape()
         self._l1_is_off = bool(sample and sample.l1_query_tokens == 0 and sample.l3_query_tokens)
@@ -141,7 +142,7 @@ class _Verification:
             await self._prove_l3_alone(cold)
             return
         warm = await self._step("warm")
-        if self._stop(judge_warm(warm)):
+        if self._record_fault(judge_warm(warm)):
             return
         if not has_l3:  # it may have one that is not the pool
             sample = await self._scrape()
@@ -156,8 +157,8 @@ class _Verification:
         fault, remark = judge_texts(cold, warm, restored, again)
         if remark:
             self.remarks.append(remark)
-        if not self._stop(fault):
-            self._stop(judge_again(again))
+        if not self._record_fault(fault):
+            self._record_fault(judge_again(again))
 
     async def _first_step(self) -> VerifyStep:
         """Shortens the prompt only after a refusal, since only the engine knows how many tokens it makes of it."""
@@ -188,7 +189,7 @@ class _Verification:
         # No hit from L1 tells how much of the prompt fills whole blocks. At least half does, if one block fits.
         restored = await self._restore((cold.tokens.prompt or 0) // 2)
         if restored is not None:
-            self._stop(judge_text_without_l1(cold, restored))
+            self._record_fault(judge_text_without_l1(cold, restored))
 
     def _end_without_l3(self, cold: VerifyStep, warm: VerifyStep) -> None:
         """A missing L3 is a fault unless the settings want none."""
@@ -214,7 +215,9 @@ class _Verification:
                 if attempt and remembered_seconds <= 0:
                     self.remarks.append(f"L3 had the prompt at attempt {attempt + 1} of {TRIES} only")
                 break
-            if restored.tokens.l1 or restored.tokens.l1 is None or self._loses_pool or attempt == TRIES - 1:
+            l1_was_empty = restored.tokens.l1 == 0  # None means that the engine does not say
+            waiting_may_help = l1_was_empty and not self._loses_pool
+            if not waiting_may_help or attempt == TRIES - 1:
                 break
             self._say(f"L3 gave back {restored.tokens.l3 or 0} of {wanted} tokens: once more")
             remembered_seconds = self._miss_forgotten_at - time.monotonic()
@@ -230,7 +233,7 @@ class _Verification:
             hash_seed=self._subject.spec.env.get("PYTHONHASHSEED"),
             pool_lost=self._loses_pool,
         )
-        return None if self._stop(judge_restored(wanted, restored, stored)) else restored
+        return None if self._record_fault(judge_restored(wanted, restored, stored)) else restored
 
     async def _only_probed(self, sample: EngineObservation) -> bool:
         """Whether the engine has served only idle probes. Sends one probe to learn its size."""
@@ -269,7 +272,7 @@ class _Verification:
         subject = self._subject
         if self._options.restart:
             if subject.restart is None:
-                self._stop(
+                self._record_fault(
                     Fault("no-restart", "this engine is not kvtierd's: it cannot be restarted from here")
                 )
                 return False
@@ -282,7 +285,7 @@ class _Verification:
         if subject.flush is None and await self._push_out():
             return True
         if subject.flush is None:
-            self._stop(
+            self._record_fault(
                 Fault(
                     "no-flush",
                     f"L1 and L2 cannot be emptied without L3: {subject.no_flush}",
@@ -306,7 +309,8 @@ class _Verification:
             return False
         count = math.ceil(PUSH_OUT_FACTOR * sample.l1_capacity_tokens / tokens)
         self._say(f"pushing the prompt out of L1 with {count} others, since the engine has no flush")
-        self.doing, numbers = "pushing the prompt out of L1", iter(range(self._pushed, self._pushed + count))
+        self.doing = "pushing the prompt out of L1"
+        numbers = iter(range(self._pushed, self._pushed + count))  # shared: each goes to one sender
         self._pushed += count
 
         async def send() -> None:
@@ -358,7 +362,8 @@ class _Verification:
         body = await self._subject.ask(self._call(), timeout_seconds=self._options.deadline_seconds + 5)
         seconds = time.perf_counter() - started
         try:
-            tokens, text = self._subject.driver.tokens(body), self._subject.driver.generated(body)
+            tokens = self._subject.driver.tokens(body)
+            text = self._subject.driver.generated(body)
         except ValueError as error:
             raise WorkloadError(
                 f"{self._subject.spec.name} gave an answer that its driver cannot read",
@@ -384,10 +389,8 @@ class _Verification:
             after = await self._scrape()
             if after is not None:
                 # With prefix caching off, vLLM never asks L1, and asks L3 for the whole prompt.
-                asked = (
-                    _grown(before, after, "l1_query_tokens" if after.l1_query_tokens else "l3_query_tokens")
-                    or 0
-                )
+                counter = "l1_query_tokens" if after.l1_query_tokens else "l3_query_tokens"
+                asked = _grown(before, after, counter) or 0
             if asked >= tokens.prompt or time.monotonic() > deadline:
                 break
             await asyncio.sleep(0.1)
@@ -439,7 +442,8 @@ class _Verification:
                 return self._subject.driver.observe(answer.body.decode(errors="replace"))
         return None
 
-    def _stop(self, fault: Fault | None) -> bool:
+    def _record_fault(self, fault: Fault | None) -> bool:
+        """Records the fault, if there is one, and returns whether the proof has failed at this step."""
         self.fault = fault or self.fault
         return fault is not None
 
