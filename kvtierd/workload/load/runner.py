@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, Final, Literal
 
 import kvtierd
+from kvtierd.base.tasks import Background, suppressed, surviving
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.load import arrivals
 from kvtierd.workload.load.client import Api, Dialect, OpenAiClient, TimedResponse
@@ -143,13 +144,14 @@ class Run:
         before = self._before
         if before is not None:
             self._samples.append((0.0, before))
-        watchers = [asyncio.create_task(w) for w in (self._measure_lag(), self._sample(), self._flush())]
+        watchers = Background()
+        watchers.start("measuring the load generator's lag", self._measure_lag())
+        watchers.start("sampling the hit counters", self._sample())
+        watchers.start("flushing the measured requests", self._flush())
         try:
             ended = await self._until_ended(stop)
         finally:
-            for watcher in watchers:
-                watcher.cancel()
-            await asyncio.gather(*watchers, return_exceptions=True)
+            await watchers.close()
             gc.unfreeze()
         result = self._result(started, ended)
         if self._counters is not None and before is not None:
@@ -208,12 +210,12 @@ class Run:
         self._say(f"warming up with {settings.warm_up} other prompts")
         limit = asyncio.Semaphore(settings.concurrency or settings.warm_up)
 
-        async def one(number: int) -> TimedResponse:
+        async def send(number: int) -> TimedResponse:
             async with limit:
                 text = warm_up_text(f"{seed}-{number}", lengths[number % len(lengths)])
                 return await self._ask([{"role": "user", "content": text}], WARM_UP_TOKENS)
 
-        answers = await asyncio.gather(*(one(n) for n in range(settings.warm_up)))
+        answers = await asyncio.gather(*(send(n) for n in range(settings.warm_up)))
         failed = [a.failure for a in answers if a.failure]
         if failed:
             self._notes.append(f"{len(failed)} of {len(answers)} warm-up requests failed: {failed[0].text}")
@@ -266,7 +268,7 @@ class Run:
         """Starts sessions on schedule without waiting for responses. Returns whether it gave up."""
         limit = asyncio.Semaphore(self._settings.concurrency) if self._settings.concurrency else None
 
-        async def one(session: Session, planned: float) -> None:
+        async def run_session(session: Session, planned: float) -> None:
             try:
                 await self._session(session, max(0.0, time.perf_counter() - self._started - planned))
             finally:
@@ -282,7 +284,7 @@ class Run:
                     await limit.acquire()
                 if self._gave_up:
                     break
-                running.create_task(one(session, planned))
+                running.create_task(run_session(session, planned))
         return self._gave_up
 
     def _start_times(self) -> Iterator[float]:
@@ -379,15 +381,17 @@ class Run:
     async def _sample(self) -> None:
         while self._counters is not None:
             await asyncio.sleep(SAMPLE_SECONDS)
-            try:
-                self._samples.append((time.perf_counter() - self._started, await self._counters.read()))
-            except WorkloadError:
-                continue  # a scrape that came too late; the last reading counts
+            # A busy engine may answer too late. That costs only a point of the timeline.
+            with surviving("sampling the hit counters"), suppressed("a scrape of the engine", WorkloadError):
+                elapsed_seconds = time.perf_counter() - self._started
+                counts = await self._counters.read()
+                self._samples.append((elapsed_seconds, counts))
 
     async def _flush(self) -> None:
         while True:
             await asyncio.sleep(1.0)
-            self._files.flush()
+            with surviving("flushing the measured requests"):
+                self._files.flush()
 
     # -- the result
 
@@ -434,8 +438,8 @@ async def _unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, None]) 
             raise KeyboardInterrupt
         task.result()
     finally:
-        for each in (task, stopped):
-            each.cancel()
+        task.cancel()
+        stopped.cancel()
         await asyncio.gather(task, stopped, return_exceptions=True)
 
 

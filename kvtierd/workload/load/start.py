@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import uvloop
 
+from kvtierd.base.tasks import spawn, surviving
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.workload.dataset.requests import RequestReader
 from kvtierd.workload.dataset.skips import Skips
@@ -92,18 +93,18 @@ def read_sessions(
     prefix = salt_text(salt)
     notes: list[str] = []
     reader = RequestReader(request.dataset, skips, time_unit=request.time_unit)
-    found: Iterator[Session]
+    unread_sessions: Iterator[Session]
     if reader.is_trace:
         block_tokens = _block_tokens(reader, request.trace_block_tokens, notes)
         requests = reader.trace_requests(block_tokens)
-        found = from_trace(
+        unread_sessions = from_trace(
             requests, prefix, block_tokens=block_tokens, chars_per_token=request.chars_per_token
         )
     else:
-        found = _with_unique_ids(from_conversation(c, prefix) for c in reader.conversations())
-    sessions = list(itertools.islice(found, request.limit))
+        unread_sessions = _with_unique_ids(from_conversation(c, prefix) for c in reader.conversations())
+    sessions = list(itertools.islice(unread_sessions, request.limit))
     if join and any(session.group for session in sessions):
-        sessions = join_turns(itertools.chain(sessions, found))[: request.limit]
+        sessions = join_turns(itertools.chain(sessions, unread_sessions))[: request.limit]
     if request.load.arrival == "trace":
         notes += _replay_notes(request, sessions, reader.time_unit)
     elif _has_delays(sessions):
@@ -132,10 +133,10 @@ def _block_tokens(reader: RequestReader, given: int | None, notes: list[str]) ->
 
 
 def _with_unique_ids(sessions: Iterator[Session]) -> Iterator[Session]:
-    seen: collections.Counter[str] = collections.Counter()
+    id_counts: collections.Counter[str] = collections.Counter()
     for session in sessions:
-        seen[session.id] += 1
-        count = seen[session.id]
+        id_counts[session.id] += 1
+        count = id_counts[session.id]
         yield session if count == 1 else dataclasses.replace(session, id=f"{session.id}#{count}")
 
 
@@ -195,7 +196,7 @@ def run_load(
         client = OpenAiClient(read_origin(target.url), api_key=api_key, extra=request.extra)
         run = Run(client, request.load, sessions, files, counters=target.counters, about=about, say=say)
         stop = asyncio.Event()
-        reporter = asyncio.create_task(_report_progress(run, say, request.progress_seconds))
+        reporter = spawn("showing the progress", _report_progress(run, say, request.progress_seconds))
         with _stop_on_signal(stop):
             try:
                 return await run.execute(stop)
@@ -221,7 +222,8 @@ async def _report_progress(run: Run, say: Say, seconds: float) -> None:
         tokens = live.tokens
         at = now
         failed = f", {live.failed} requests failed" if live.failed else ""
-        say(f"{live.done} of {live.total} done, {live.running} under way{failed}, {rate:.0f} tokens/s")
+        with surviving("showing the progress"):
+            say(f"{live.done} of {live.total} done, {live.running} under way{failed}, {rate:.0f} tokens/s")
 
 
 @contextlib.contextmanager

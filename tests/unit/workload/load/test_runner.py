@@ -11,6 +11,7 @@ import threading
 import pytest
 
 from kvtierd.errors import KvtierError, WorkloadError
+from kvtierd.workload.load.counters import EngineCounters, TierCounts
 from kvtierd.workload.load.results import read_requests, read_result
 from kvtierd.workload.load.runner import LoadSettings
 from kvtierd.workload.load.start import RunRequest, read_api_key, run_load
@@ -556,3 +557,17 @@ def test_keys_that_are_none(tmp_path):
 def test_settings_are_in_the_result(tmp_path):
     result, _ = go(tmp_path, FakeOpenAi())
     assert result["settings"] == dataclasses.asdict(load_settings())
+
+
+def test_the_timeline_goes_on_after_a_reading_that_raised(tmp_path, monkeypatch, caplog):
+    calls = itertools.count(1)
+
+    async def fail_the_first_sample(counters):
+        if next(calls) == 3:  # two readings come before the load
+            raise RuntimeError("a driver's bug")
+        return TierCounts(((0, 0),) * 3)
+
+    monkeypatch.setattr(EngineCounters, "read", fail_the_first_sample)
+    result, _ = go(tmp_path, FakeOpenAi(ttft=2.0), serve=simulated, kind="vllm")
+    assert len(result["timeline"]) > 2
+    assert "sampling the hit counters failed: RuntimeError: a driver's bug" in caplog.text
