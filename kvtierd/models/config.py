@@ -36,8 +36,8 @@ class TextModel:
 
     def __init__(self, config: Mapping[str, Any]) -> None:
         levels = [config]
-        while inner := [c for key in NESTED_CONFIG_KEYS if isinstance(c := levels[-1].get(key), dict) and c]:
-            levels.append(inner[0])
+        while inner := _nested_config(levels[-1]):
+            levels.append(inner)
         self.name = _family(levels)
         without_mla = self.name == "deepseek_v2" and levels[-1].get("use_mla") is False  # small DeepSeek-VL2
         self.kind = AttentionKind() if without_mla else KINDS[self.name]
@@ -93,8 +93,18 @@ class TextModel:
         )
 
 
+def _nested_config(config: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    for key in NESTED_CONFIG_KEYS:
+        inner = config.get(key)
+        if isinstance(inner, dict) and inner:
+            return inner
+    return None
+
+
 def _family(levels: list[Mapping[str, Any]]) -> str:
-    names = [name for level in reversed(levels) if isinstance(name := level.get("model_type"), str) and name]
+    """The key of ``KINDS`` for a model whose nested configurations are ``levels``, outermost first."""
+    model_types = [level.get("model_type") for level in reversed(levels)]
+    names = [name for name in model_types if isinstance(name, str) and name]
     if not names and levels[0].get("architectures") == ["LongcatFlashForCausalLM"]:
         return "longcat_flash"  # published without a model_type
     if not names:

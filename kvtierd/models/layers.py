@@ -34,6 +34,15 @@ _ATTENTION_LISTS: Final = {
     "full_attn_idxs": 0,
     "attn_layer_indices": 0,
 }
+# Fields with a word for each layer, and whether the word means that the layer has an indexer of its own.
+_LATENT_INDEXER_FIELDS: Final = {
+    "indexer_types": {"full": True, "shared": False},
+    "index_topk_pattern": {"F": True, "S": False, "full": True, "shared": False},
+}
+_SPARSE_INDEXER_FIELDS: Final = {
+    "layer_types": {"minimax_m3_sparse": True, "full_attention": False},
+    "sparse_attention_config.sparse_attention_freq": {"1": True, "0": False},
+}
 # Every n-th layer has full attention. The classes have these in code; a test compares with what they derive.
 _FULL_INTERVALS: Final = {
     **dict.fromkeys(("gemma2", "gpt_oss"), 2),
@@ -52,19 +61,17 @@ def layers_of(model: TextModel) -> list[Layer]:
     layers = _listed_layers(model, count) or _derived_layers(model, count)
     if model.name in GEMMA4:
         layers[-1] = "full"
-    own = count - (model.optional("num_kv_shared_layers", minimum=0) or 0)
-    return [layer if index < own else "none" for index, layer in enumerate(layers)]
+    unshared_count = count - (model.optional("num_kv_shared_layers", minimum=0) or 0)
+    return [layer if index < unshared_count else "none" for index, layer in enumerate(layers)]
 
 
 def is_hybrid(config_json: str) -> bool | None:
     """Whether some layer has a window or a recurrent state. ``None`` if the file or its model's family is not understood."""
     try:
         config = json.loads(config_json)
-        return (
-            not {"full", "none"}.issuperset(layers_of(TextModel(config)))
-            if isinstance(config, dict)
-            else None
-        )
+        if not isinstance(config, dict):
+            return None
+        return any(layer not in {"full", "none"} for layer in layers_of(TextModel(config)))
     except (WorkloadError, ValueError, RecursionError):
         return None
 
@@ -81,15 +88,15 @@ def _layer_count(model: TextModel) -> int:
 def _listed_layers(model: TextModel, count: int) -> list[Layer] | None:
     for field, meanings in _PATTERNS.items():
         if entries := _per_layer(model, field, count):
-            strange = ", ".join(sorted(set(entries) - set(meanings)))[:200]
-            if strange and field == "layer_types":
+            unknown_entries = ", ".join(sorted(set(entries) - set(meanings)))[:200]
+            if unknown_entries and field == "layer_types":
                 raise WorkloadError(
-                    f"{model.name} has layers of a kind that is not known: {strange}",
+                    f"{model.name} has layers of a kind that is not known: {unknown_entries}",
                     hint=MEASURE_HINT,
                     code="sizing.model-unknown",
                 )
-            if strange:
-                raise model.error(f"{field} has unknown entries: {strange}")
+            if unknown_entries:
+                raise model.error(f"{field} has unknown entries: {unknown_entries}")
             return [meanings[entry] for entry in entries]
     for field, first in _ATTENTION_LISTS.items():
         if (full := model.get(field)) is not None:
@@ -112,9 +119,8 @@ def _derived_layers(model: TextModel, count: int) -> list[Layer]:
     other: Layer = "state" if model.kind.state else "window"
     field = "full_attention_interval" if model.kind.state else "sliding_window_pattern"
     pattern = model.get(field)
-    interval = (
-        len(pattern) if str(pattern).endswith("LG") else model.optional(field, minimum=0)
-    )  # EXAONE: LLLG
+    is_spelled_out = str(pattern).endswith("LG")  # EXAONE writes LLLG: three local layers, one global
+    interval = len(pattern) if is_spelled_out else model.optional(field, minimum=0)
     interval = interval or _FULL_INTERVALS.get(model.name)
     if interval is None and model.kind.state:
         raise model.error("nothing says which layers have attention: layer_types is missing")
@@ -139,19 +145,12 @@ def indexer_layers(model: TextModel, count: int) -> list[int]:
     """The layers with an indexer of their own."""
     if not model.kind.indexer:
         return []
-    fields = (
-        {"indexer_types": ("full", "shared"), "index_topk_pattern": ("F", "S", "full", "shared")}
-        if model.kind.latent
-        else {
-            "layer_types": ("minimax_m3_sparse", "full_attention"),
-            "sparse_attention_config.sparse_attention_freq": ("1", "0"),
-        }
-    )  # pairs of the words for a layer with and without one
-    for field, words in fields.items():
+    fields = _LATENT_INDEXER_FIELDS if model.kind.latent else _SPARSE_INDEXER_FIELDS
+    for field, has_indexer in fields.items():
         if entries := _per_layer(model, field, count):
-            if set(entries) - set(words):
-                raise model.error(f"{field} has entries other than {', '.join(words)}")
-            return [index for index, entry in enumerate(entries) if entry in words[::2]]
+            if set(entries) - set(has_indexer):
+                raise model.error(f"{field} has entries other than {', '.join(has_indexer)}")
+            return [index for index, entry in enumerate(entries) if has_indexer[entry]]
     if not model.kind.latent:
         return []
     interval = model.optional("index_topk_freq", minimum=0) or 1
@@ -174,11 +173,14 @@ def head_shape(model: TextModel, index: int, layer: Layer) -> tuple[int, int, in
             return heads, dim, model.required("v_head_dim")
         heads = model.optional("swa_num_key_value_heads") or 2 * heads
         return heads, model.optional("swa_head_dim") or dim, model.required("swa_v_head_dim", "v_head_dim")
-    if isinstance(overrides := model.get("per_layer_config"), dict):
+    overrides = model.get("per_layer_config")
+    if isinstance(overrides, dict):
+        # Its keys are layer numbers, which may have leading zeros.
         key = next((key for key in overrides if key.lstrip("0") == str(index).lstrip("0")), None)
-        if isinstance(own := overrides.get(key), dict):
-            heads = model.checked("num_key_value_heads", own.get("num_key_value_heads")) or heads
-            dim = model.checked("head_dim", own.get("head_dim")) or dim
+        layer_config = overrides.get(key)
+        if isinstance(layer_config, dict):
+            heads = model.checked("num_key_value_heads", layer_config.get("num_key_value_heads")) or heads
+            dim = model.checked("head_dim", layer_config.get("head_dim")) or dim
     elif model.name in GEMMA4 and layer == "full":
         dim = model.optional("global_head_dim") or 512
         if model.get("attention_k_eq_v"):  # one projection for both, but cached twice

@@ -112,8 +112,8 @@ class FakeEngine(LoopbackServer):
 
     def _look_up(self, words: tuple[str, ...]) -> tuple[int, int]:
         """Tokens from L1 and from L3, counted as vLLM counts: L3 is asked for what L1 lacks."""
-        l1 = max((_common(words, seen) for seen in self._l1), default=0)
-        l3 = max(max((_common(words, seen) for seen in self._l3), default=0) - l1, 0)
+        l1 = max((_common(words, prompt) for prompt in self._l1), default=0)
+        l3 = max(max((_common(words, prompt) for prompt in self._l3), default=0) - l1, 0)
         self._l1_queries += len(words)
         self._l1_hits += l1
         if self.uses_l3:
@@ -143,8 +143,8 @@ class FakeEngine(LoopbackServer):
 def _common(left: tuple[str, ...], right: tuple[str, ...]) -> int:
     """How many words both begin with."""
     length = 0
-    for one, other in zip(left, right, strict=False):
-        if one != other:
+    for left_word, right_word in zip(left, right, strict=False):
+        if left_word != right_word:
             break
         length += 1
     return length

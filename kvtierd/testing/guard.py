@@ -32,7 +32,7 @@ _IMPORTING = "<frozen importlib"
 _WALL_PER_CPU = 10  # a busy machine may take this many times longer than the processor time that is allowed
 _REPEAT_SECONDS = 0.05
 
-_seen: list[str] | None = None
+_accesses: list[str] | None = None
 _watched_thread = 0
 _hooked = False
 
@@ -52,30 +52,30 @@ def watched() -> Iterator[list[str]]:
     It covers Python's audit events, also from C code, plus ``stat`` and ``access``. Imports are allowed, so that a
     driver can load a library lazily.
     """
-    global _seen, _watched_thread, _hooked
+    global _accesses, _watched_thread, _hooked
     if not _hooked:
         sys.addaudithook(_audit)  # permanent: audit hooks cannot be removed
         _hooked = True
-    seen: list[str] = []
+    accesses: list[str] = []
     with contextlib.ExitStack() as stack:
         for name in _STATS:
             stack.enter_context(mock.patch.object(os, name, _recording(name, getattr(os, name))))
         _watched_thread = threading.get_ident()
-        _seen = seen
+        _accesses = accesses
         try:
-            yield seen
+            yield accesses
         finally:
-            _seen = None
+            _accesses = None
 
 
 def _audit(event: str, arguments: tuple[Any, ...]) -> None:
-    if _seen is not None and event.startswith(_IO_EVENTS):
+    if _accesses is not None and event.startswith(_IO_EVENTS):
         _note(event, arguments)
 
 
 def _recording(name: str, real: Callable[..., Any]) -> Callable[..., Any]:
     def record(*arguments: Any, **options: Any) -> Any:
-        if _seen is not None:
+        if _accesses is not None:
             _note(f"os.{name}", arguments)
         return real(*arguments, **options)
 
@@ -83,11 +83,11 @@ def _recording(name: str, real: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _note(event: str, arguments: tuple[Any, ...]) -> None:
-    seen = _seen
-    if seen is None or threading.get_ident() != _watched_thread or _is_import():
+    accesses = _accesses
+    if accesses is None or threading.get_ident() != _watched_thread or _is_import():
         return
     shown = repr(arguments[0])[:120] if arguments else ""
-    seen.append(f"{event}({shown})")
+    accesses.append(f"{event}({shown})")
     raise PermissionError(f"{event}({shown}) is not allowed here: this method must be pure")
 
 

@@ -50,8 +50,8 @@ _UNKNOWN_ARG = "kvtierd-conformance-unknown"
 def members(subject: Subject) -> None:
     """The driver has all members of EngineDriver, with the declared types."""
     driver = subject.driver
-    known = members_of(getattr(driver, "api_version", API_VERSION))
-    missing = [name for name in known if not hasattr(driver, name)]
+    member_names = members_of(getattr(driver, "api_version", API_VERSION))
+    missing = [name for name in member_names if not hasattr(driver, name)]
     expect(not missing, f"the driver lacks {', '.join(missing)}")
     for name in ("name", "versions"):
         value = getattr(driver, name)
@@ -61,7 +61,7 @@ def members(subject: Subject) -> None:
         expect(type(value) is int, f"{name} is {value!r}, not a whole number")
     package: object = driver.package
     expect(package is None or (isinstance(package, str) and package), f"package is {package!r}")
-    for name in set(known) - set(_DATA_MEMBERS):
+    for name in set(member_names) - set(_DATA_MEMBERS):
         expect(callable(getattr(driver, name)), f"{name} cannot be called")
 
 
@@ -135,9 +135,9 @@ def repeatable(subject: Subject) -> None:
             )
 
 
-def _difference(one: EngineLaunch, other: EngineLaunch) -> str:
-    left = one.model_dump()
-    right = other.model_dump()
+def _difference(first_launch: EngineLaunch, second_launch: EngineLaunch) -> str:
+    left = first_launch.model_dump()
+    right = second_launch.model_dump()
     return "; ".join(f"{key}: {left[key]!r} and {right[key]!r}" for key in left if left[key] != right[key])
 
 
@@ -194,14 +194,16 @@ def ports(subject: Subject) -> None:
             "work_dir": "/var/lib/kvtierd/engines/e1",
         }
     )
-    one, other = (ask("launch()", functools.partial(subject.driver.launch, c)) for c in (first, second))
-    if one.serves_http:
+    first_launch, second_launch = (
+        ask("launch()", functools.partial(subject.driver.launch, c)) for c in (first, second)
+    )
+    if first_launch.serves_http:
         expect(
-            _mentions(one, first.port) and _mentions(other, second.port),
+            _mentions(first_launch, first.port) and _mentions(second_launch, second.port),
             f"port {first.port} is nowhere in argv, env or files",
         )
     taken = {first.port, 5000, 6000}
-    for launch in (one, other):
+    for launch in (first_launch, second_launch):
         for purpose, port in launch.extra_ports.items():
             expect(purpose, "an extra port has no purpose")
             expect(1024 <= port <= 65535, f"extra port {port} ({purpose}) is not in 1024 to 65535")
@@ -211,8 +213,8 @@ def ports(subject: Subject) -> None:
             )
             taken.add(port)
         taken.add(second.port)
-    clash = {f.path for f in one.files} & {f.path for f in other.files}
-    differing = [p for p in clash if _content(one, p) != _content(other, p)]
+    clash = {f.path for f in first_launch.files} & {f.path for f in second_launch.files}
+    differing = [p for p in clash if _content(first_launch, p) != _content(second_launch, p)]
     expect(not differing, f"two engines write different things into {', '.join(differing)}")
 
 
@@ -298,11 +300,11 @@ def unknown_args(subject: Subject) -> None:
     """An option of the settings is never dropped in silence: refused, noted, or handed to the engine to judge."""
     context = accepted(subject)
     for args in ({_UNKNOWN_ARG: 1}, {_UNKNOWN_ARG: "x"}, {_UNKNOWN_ARG: True}, {_UNKNOWN_ARG: {"a": [1]}}):
-        asked = context.model_copy(update={"args": {**context.args, **args}})
-        launch = ask(f"launch() with args {args}", functools.partial(subject.driver.launch, asked))
+        changed_context = context.model_copy(update={"args": {**context.args, **args}})
+        launch = ask(f"launch() with args {args}", functools.partial(subject.driver.launch, changed_context))
         texts = [r.message for r in _remarks(launch)] + list(launch.argv)
-        known = any(_UNKNOWN_ARG in text or _UNKNOWN_ARG.replace("-", "_") in text for text in texts)
-        expect(known, f"args {args} is dropped: it is in no refusal, no note and not in argv")
+        is_mentioned = any(_UNKNOWN_ARG in text or _UNKNOWN_ARG.replace("-", "_") in text for text in texts)
+        expect(is_mentioned, f"args {args} is dropped: it is in no refusal, no note and not in argv")
 
 
 def unknown_version(subject: Subject) -> None:
@@ -327,11 +329,13 @@ def profile(subject: Subject) -> None:
     context = accepted(subject)
     source = ask("profile()", lambda: driver.profile(context.version))
     same_type("profile()", source, ProfileSource)
-    known = source.recorded
-    asked = context.model_copy(update={"profile": known, "version": known.version or context.version})
-    words = ask("launch() with its own profile", lambda: driver.launch(asked)).argv
+    recorded = source.recorded
+    changed_context = context.model_copy(
+        update={"profile": recorded, "version": recorded.version or context.version}
+    )
+    words = ask("launch() with its own profile", lambda: driver.launch(changed_context)).argv
     first = next((at for at, word in enumerate(words) if word.startswith("--")), len(words))
-    wrong = [found.text for found in argument_problems(words[first:], known) if found.fatal]
+    wrong = [problem.text for problem in argument_problems(words[first:], recorded) if problem.fatal]
     expect(not wrong, f"the engine would stop at what the driver passes: {'; '.join(wrong)}")
 
 

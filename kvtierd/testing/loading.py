@@ -55,9 +55,9 @@ def plugin_options(config: pytest.Config) -> PluginOptions | None:
 def load_subject(options: PluginOptions) -> tuple[Subject | None, str]:
     """The driver with its texts, or why there is none."""
     entries = [EntryPoint(options.name, options.module, ENTRY_POINT_GROUP)] if options.module else None
-    found = load_plugins(entries)
+    installed = load_plugins(entries)
     try:
-        driver = found.driver(options.name)
+        driver = installed.driver(options.name)
         metrics = tuple(read_text(p) for p in options.metrics_files)
         lines = tuple(line.decode() for p in options.output_files for _, line in read_lines(p))
         args = {}
@@ -66,7 +66,7 @@ def load_subject(options: PluginOptions) -> tuple[Subject | None, str]:
     except tomllib.TOMLDecodeError as error:
         return None, f"{path} is not TOML: {error}"
     except PluginError as error:
-        broken = [f"{p.name}: {p.problem}" for p in found.plugins if p.problem]
+        broken = [f"{p.name}: {p.problem}" for p in installed.plugins if p.problem]
         return None, "; ".join([error.message, *broken])
     except TextFileError as error:
         return None, str(error)

@@ -54,6 +54,6 @@ def pytest_configure(config: pytest.Config) -> None:
         if config.getoption("kvtierd_plugin_module"):
             raise pytest.UsageError("--kvtierd-plugin-module needs --kvtierd-plugin NAME")
         return
-    named = {"kvtierd.testing.conformance", str(_SUITE)}
-    if not any(str(argument).split("::")[0] in named for argument in config.args):
+    suite_names = {"kvtierd.testing.conformance", str(_SUITE)}
+    if not any(str(argument).split("::")[0] in suite_names for argument in config.args):
         config.args.append(str(_SUITE))

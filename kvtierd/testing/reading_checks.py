@@ -45,22 +45,22 @@ def _scrapes(subject: Subject) -> Iterator[str]:
 
 
 def _observe(subject: Subject, what: str, text: str) -> EngineObservation | None:
-    seen = ask_or_refusal(f"observe() of {what}", lambda: subject.driver.observe(text))
-    if seen is not None:
-        same_type(f"observe() of {what}", seen, EngineObservation)
-    return seen
+    observation = ask_or_refusal(f"observe() of {what}", lambda: subject.driver.observe(text))
+    if observation is not None:
+        same_type(f"observe() of {what}", observation, EngineObservation)
+    return observation
 
 
-def _sane(what: str, seen: EngineObservation) -> None:
-    for field, value in _figures(seen):
-        whole = not isinstance(value, bool) and value >= 0 and math.isfinite(value)
-        expect(whole, f"{what}: {field} is {value}")
+def _sane(what: str, observation: EngineObservation) -> None:
+    for field, value in _figures(observation):
+        is_valid = not isinstance(value, bool) and value >= 0 and math.isfinite(value)
+        expect(is_valid, f"{what}: {field} is {value}")
         if field.endswith(("_rate", "_ratio")):
             expect(value <= 1, f"{what}: {field} is {value}; shares go from 0 to 1")
 
 
-def _figures(seen: EngineObservation) -> Iterator[tuple[str, float]]:
-    for field, value in seen:
+def _figures(observation: EngineObservation) -> Iterator[tuple[str, float]]:
+    for field, value in observation:
         if value is not None and field not in {"fatal", "paused"}:
             yield field, value
 
@@ -79,9 +79,9 @@ def observe_quick(subject: Subject) -> None:
 
 def observe_nothing(subject: Subject) -> None:
     """A text without the engine's metrics yields None for every value, never zero."""
-    for what, text in itertools.islice(hostile_metrics(), 6):
-        seen = _observe(subject, what, text)
-        figures = dict(_figures(seen)) if seen else {}
+    for what, text in itertools.islice(hostile_metrics(), 6):  # the later ones hold engines' metrics
+        observation = _observe(subject, what, text)
+        figures = dict(_figures(observation)) if observation else {}
         expect(not figures, f"observe() of {what} made up {figures}: what is missing is None")
 
 
@@ -90,11 +90,12 @@ def observe_reads(subject: Subject) -> None:
     context = accepted(subject)
     if ask("metrics_url()", lambda: subject.driver.metrics_url(context)) is None:
         return
-    read = [seen for text in _scrapes(subject) if (seen := _observe(subject, "a recorded scrape", text))]
-    for seen in read:
-        _sane("observe() of a recorded scrape", seen)
+    results = [_observe(subject, "a recorded scrape", text) for text in _scrapes(subject)]
+    observations = [observation for observation in results if observation is not None]
+    for observation in observations:
+        _sane("observe() of a recorded scrape", observation)
     expect(
-        any(dict(_figures(seen)) for seen in read),
+        any(dict(_figures(observation)) for observation in observations),
         "observe() reads nothing from vLLM's or SGLang's metrics, and no other scrape was given:"
         " record one of your engine and name it with --kvtierd-plugin-metrics FILE",
     )
@@ -104,15 +105,18 @@ def observe_missing(subject: Subject) -> None:
     """A metric that is missing leaves None, never 0: the recorded scrapes hold no zero."""
     for text in _scrapes(subject):
         lines = [line for line in text.splitlines() if line and not line.startswith("#")]
-        names = list(dict.fromkeys(re.split(r"[{ ]", line)[0] for line in lines))
-        zeros = {re.split(r"[{ ]", line)[0] for line in lines if float(line.rpartition(" ")[2] or "nan") == 0}
+        names = list(dict.fromkeys(_metric_name(line) for line in lines))
+        zeros = {_metric_name(line) for line in lines if float(line.rpartition(" ")[2] or "nan") == 0}
         for name in names:
-            parts = [[li for li in lines if _has_name(li, name) is kept] for kept in (True, False)]
-            for what, part in zip(("only", "all but"), parts, strict=True):
-                if any(re.split(r"[{ ]", line)[0] in zeros for line in part):
+            its_lines = [line for line in lines if _has_name(line, name)]
+            other_lines = [line for line in lines if not _has_name(line, name)]
+            for what, part in (("only", its_lines), ("all but", other_lines)):
+                if any(_metric_name(line) in zeros for line in part):
                     continue
-                seen = _observe(subject, f"{what} {name}", "\n".join(part) + "\n")
-                made_up = [field for field, value in _figures(seen) if value == 0] if seen else []
+                observation = _observe(subject, f"{what} {name}", "\n".join(part) + "\n")
+                made_up = (
+                    [field for field, value in _figures(observation) if value == 0] if observation else []
+                )
                 expect(
                     not made_up,
                     f"observe() of {what} {name}: {', '.join(made_up)} is 0, but it is not there: say None",
@@ -131,14 +135,14 @@ def observe_progress(subject: Subject) -> None:
         )
         lines = [line for line in text.splitlines() if line and not line.startswith("#")]
         grows = False
-        for name in dict.fromkeys(re.split(r"[{ ]", line)[0] for line in lines):
+        for name in dict.fromkeys(_metric_name(line) for line in lines):
             changed = "".join(f"{_raised(line) if _has_name(line, name) else line}\n" for line in lines)
-            seen = _observe(subject, f"a larger {name}", changed)
-            if seen is None or seen.progress == first.progress:
+            observation = _observe(subject, f"a larger {name}", changed)
+            if observation is None or observation.progress == first.progress:
                 continue
-            expect((seen.progress or 0) > first.progress, f"progress falls when {name} grows")
+            expect((observation.progress or 0) > first.progress, f"progress falls when {name} grows")
             expect(
-                (seen.running, seen.waiting) == (first.running, first.waiting)
+                (observation.running, observation.waiting) == (first.running, first.waiting)
                 and not name.startswith(("process_", "python_", "http_")),
                 f"progress grows with {name}, which also moves while the engine hangs",
             )
@@ -151,15 +155,19 @@ def _raised(line: str) -> str:
     return f"{sample} {float(value) + 1000}"
 
 
+def _metric_name(line: str) -> str:
+    return re.split(r"[{ ]", line)[0]
+
+
 def _has_name(line: str, name: str) -> bool:
-    return re.split(r"[{ ]", line)[0] == name
+    return _metric_name(line) == name
 
 
 def _read_line(subject: Subject, what: str, line: str) -> EngineObservation | None:
-    seen = ask(f"read_line() of {what}", lambda: subject.driver.read_line(line), seconds=_LINE_SECONDS)
-    if seen is not None:
-        same_type(f"read_line() of {what}", seen, EngineObservation)
-    return seen
+    observation = ask(f"read_line() of {what}", lambda: subject.driver.read_line(line), seconds=_LINE_SECONDS)
+    if observation is not None:
+        same_type(f"read_line() of {what}", observation, EngineObservation)
+    return observation
 
 
 def read_line_hostile(subject: Subject) -> None:
@@ -182,8 +190,8 @@ def read_line_half(subject: Subject) -> None:
         if whole:
             _sane(f"read_line() of {line!r}", whole)
         for end in range(len(line)):
-            seen = _read_line(subject, repr(line[:end]), line[:end])
-            for field, value in _figures(seen) if seen else ():
+            observation = _read_line(subject, repr(line[:end]), line[:end])
+            for field, value in _figures(observation) if observation else ():
                 expect(
                     field not in figures or value == figures[field],
                     f"read_line() of half a line, ...{line[max(end - 40, 0) : end]!r}: {field} is {value};"
@@ -194,8 +202,8 @@ def read_line_half(subject: Subject) -> None:
 def read_line_harmless(subject: Subject) -> None:
     """Ordinary lines are not reported as fatal, which would mark the engine as degraded."""
     for line in (*HARMLESS_LINES, *OUTPUT_LINES):
-        seen = _read_line(subject, repr(line), line)
-        expect(seen is None or seen.fatal is None, f"read_line() takes {line!r} for fatal")
+        observation = _read_line(subject, repr(line), line)
+        expect(observation is None or observation.fatal is None, f"read_line() takes {line!r} for fatal")
 
 
 def metrics_url(subject: Subject) -> None:
@@ -215,10 +223,10 @@ def metrics_url(subject: Subject) -> None:
             f"metrics_url() with {situation} is {url!r}: nobody can connect to that",
         )
         launch = ask("launch()", functools.partial(subject.driver.launch, context))
-        own = {context.port, *launch.extra_ports.values()}
+        engine_ports = {context.port, *launch.extra_ports.values()}
         expect(
-            parts.port in own,
-            f"metrics_url() with {situation} is {url!r}, which is none of the engine's ports {sorted(own)}",
+            parts.port in engine_ports,
+            f"metrics_url() with {situation} is {url!r}, which is none of the engine's ports {sorted(engine_ports)}",
         )
 
 
@@ -259,11 +267,11 @@ def generated(subject: Subject) -> None:
 def tokens(subject: Subject) -> None:
     """An answer without counts is ValueError, or has only None."""
     for what, body in hostile_bodies():
-        found = ask_or_refusal(f"tokens() of {what}", functools.partial(subject.driver.tokens, body))
-        if found is None:
+        counts = ask_or_refusal(f"tokens() of {what}", functools.partial(subject.driver.tokens, body))
+        if counts is None:
             continue
-        same_type(f"tokens() of {what}", found, TierTokens)
-        made_up = {field: value for field, value in found if value is not None}
+        same_type(f"tokens() of {what}", counts, TierTokens)
+        made_up = {field: value for field, value in counts if value is not None}
         expect(not made_up, f"tokens() found {made_up} in {what}: what is missing is None")
 
 
@@ -293,11 +301,11 @@ def l3_switch(subject: Subject) -> None:
     driver = subject.driver
     for situation, context in situations(subject):
         for wanted in (False, True):
-            asked = context.model_copy(update={"l3_switch": wanted, "host": "127.0.0.1"})
+            switch_context = context.model_copy(update={"l3_switch": wanted, "host": "127.0.0.1"})
             answers = {}
             for on in (True, False):
                 what = f"l3_switch(on={on}) with {situation}, l3_switch = {str(wanted).lower()}"
-                call = functools.partial(driver.l3_switch, asked, on=on)
+                call = functools.partial(driver.l3_switch, switch_context, on=on)
                 with watched() as touched:
                     calls = ask_or_refusal(what, call)
                 expect(not touched, f"{what} is not pure: {'; '.join(touched[:3])}")
@@ -306,8 +314,8 @@ def l3_switch(subject: Subject) -> None:
                     continue
                 same_type(what, calls, tuple)
                 expect(calls, f"{what} returned no call: what cannot be done is a ValueError that says why")
-                for each in calls:
-                    _sendable(what, each)
+                for http_call in calls:
+                    _sendable(what, http_call)
                 answers[on] = calls
             if not answers:
                 continue
@@ -315,12 +323,14 @@ def l3_switch(subject: Subject) -> None:
             expect(len(answers) == 2, f"{what} gives calls one way only: L3 could not be put back")
             expect(answers[True] != answers[False], f"{what} gives the same calls for on and off")
             expect(wanted, f"{what} gives calls although the settings do not ask for it")
-            launch = ask("launch()", functools.partial(driver.launch, asked))
+            launch = ask("launch()", functools.partial(driver.launch, switch_context))
             private = {f.path for f in launch.files if f.private}
-            for each in (*answers[True], *answers[False]):
+            for http_call in (*answers[True], *answers[False]):
                 expect(
-                    each.bearer_file is None or each.bearer_file in private or not launch.serves_http,
-                    f"{what}: {each.bearer_file!r} is no file of the launch with mode 0600",
+                    http_call.bearer_file is None
+                    or http_call.bearer_file in private
+                    or not launch.serves_http,
+                    f"{what}: {http_call.bearer_file!r} is no file of the launch with mode 0600",
                 )
 
 

@@ -89,37 +89,37 @@ def known_versions(driver: EngineDriver) -> tuple[str, ...]:
     if not driver.versions:
         return ()
     allowed = SpecifierSet(driver.versions)
-    found = []
+    versions = []
     for text in sorted(re.findall(r"\d+(?:\.\d+)*", driver.versions)):
-        found += [v for v in (text, f"{text}.1") if allowed.contains(v, prereleases=True)]
-    return tuple(dict.fromkeys(found))
+        versions += [v for v in (text, f"{text}.1") if allowed.contains(v, prereleases=True)]
+    return tuple(dict.fromkeys(versions))
 
 
 def situations(subject: Subject) -> Iterator[tuple[str, EngineContext]]:
     """(name, context) of every situation in which the planner may ask for a launch."""
     versions = known_versions(subject.driver)
-    at = functools.partial(
+    context_with = functools.partial(
         engine_context, version=versions[-1] if versions else None, args=dict(subject.args)
     )
-    yield "version unknown", at(version=None)
-    for known in versions:
-        yield f"version {known}", at(version=known)
-    yield "a version from the future", at(version="9999.0")
-    yield "a version that is no version", at(version="0+local.build-7")
+    yield "version unknown", context_with(version=None)
+    for version in versions:
+        yield f"version {version}", context_with(version=version)
+    yield "a version from the future", context_with(version="9999.0")
+    yield "a version that is no version", context_with(version="0+local.build-7")
     emulated = {"series": "emulated", "devices": (), "inventory": small_inventory(npus=0)}
-    yield "emulated, no device", at(pool_placement="standalone", **emulated)
+    yield "emulated, no device", context_with(pool_placement="standalone", **emulated)
     for series in ("300I-A2", "A3", "A5"):
-        yield f"series {series}", at(series=series, pool_placement="standalone")
-    yield "one device", at(devices=(1,))
-    yield "prefill", at(role="prefill", l2_bytes=8 * 1024**3)
-    yield "decode", at(role="decode", first_prefill=PrefillEngine(name="prefill", node="node-a"))
-    yield "in a container", at(runner="docker")
-    yield "IPv6", at(host="::1")
-    yield "every address", at(host="0.0.0.0")
-    yield "nameless model", at(model="")
+        yield f"series {series}", context_with(series=series, pool_placement="standalone")
+    yield "one device", context_with(devices=(1,))
+    yield "prefill", context_with(role="prefill", l2_bytes=8 * 1024**3)
+    yield "decode", context_with(role="decode", first_prefill=PrefillEngine(name="prefill", node="node-a"))
+    yield "in a container", context_with(runner="docker")
+    yield "IPv6", context_with(host="::1")
+    yield "every address", context_with(host="0.0.0.0")
+    yield "nameless model", context_with(model="")
     pair = {"nodes": ("node-a", "node-b"), "addresses": {"node-a": "192.0.2.10", "node-b": "192.0.2.11"}}
-    yield "head of two hosts", at(**pair)
-    yield "follower of two hosts", at(node="node-b", node_index=1, **pair)
+    yield "head of two hosts", context_with(**pair)
+    yield "follower of two hosts", context_with(node="node-b", node_index=1, **pair)
 
 
 def launches(subject: Subject) -> Iterator[tuple[str, EngineContext, EngineLaunch]]:

@@ -171,7 +171,7 @@ class DemoNode:
         unit = self.client.control_unit(self._engine_name, "ACTION_RESTART", self._ready_seconds).unit
 
         def is_back(reply: pb.StatusReply) -> bool:
-            return any(each.id == unit.id and each.state == "ready" for each in reply.units)
+            return any(current.id == unit.id and current.state == "ready" for current in reply.units)
 
         if unit.state != "ready":
             self.wait_for("the engine's restart", is_back)
@@ -279,12 +279,12 @@ async def _kill_leftovers(directory: Path, kind: str) -> None:
     if kind == "systemd":
         backend = SystemdBackend(directory / "run")
     try:
-        known = [p.unit_id for p in await backend.list()]
+        unit_ids = [p.unit_id for p in await backend.list()]
         running = [p.unit_id for p in await backend.list() if p.running]
         await asyncio.gather(
             *(backend.stop(u, signal="SIGKILL", timeout_seconds=5) for u in running), return_exceptions=True
         )
-        await asyncio.gather(*(backend.forget(u) for u in known), return_exceptions=True)
+        await asyncio.gather(*(backend.forget(u) for u in unit_ids), return_exceptions=True)
     finally:
         await backend.close()
 

@@ -14,5 +14,6 @@ def stop_signals_ignored() -> Iterator[None]:
     with contextlib.ExitStack() as restore:
         if threading.current_thread() is threading.main_thread():
             for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-                restore.callback(signal.signal, number, signal.signal(number, signal.SIG_IGN))
+                previous_handler = signal.signal(number, signal.SIG_IGN)
+                restore.callback(signal.signal, number, previous_handler)
         yield

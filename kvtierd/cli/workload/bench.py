@@ -151,17 +151,17 @@ def run(
         concurrency,
         max_tokens,
         rate,
-        arrival,
-        burst_size,
-        speed,
-        seed,
-        api,
-        stop_at_eos,
-        warm_up,
-        timeout,
-        deadline,
+        arrival=arrival,
+        burst_size=burst_size,
+        speed=speed,
+        seed=seed,
+        api=api,
+        stop_at_eos=stop_at_eos,
+        warm_up=warm_up,
+        timeout=timeout,
+        deadline=deadline,
     )
-    shown = progress(quiet=as_json)
+    display = progress(quiet=as_json)
     source = context.get_parameter_source("trace_block")
     request = RunRequest(
         dataset=dataset,
@@ -174,11 +174,11 @@ def run(
         time_unit=None if time_unit is None else time_unit.value,
         chars_per_token=chars_per_token,
         extra=_fields(extra),
-        progress_seconds=0.5 if shown.terminal else 10.0,
+        progress_seconds=0.5 if display.terminal else 10.0,
     )
     key = read_api_key(api_key_file)
     target = _target(url, engine, metrics_url, engine_kind, settings, socket)
-    with shown as say:
+    with display as say:
         result, problem = run_load(request, target, api_key=key, say=say)
     _show(request, result, as_json=as_json)
     if problem is not None:
@@ -201,33 +201,35 @@ def _load(
     concurrency: int | None,
     max_tokens: int | None,
     rate: float | None,
-    arrival: str | None,
-    burst_size: int,
-    speed: float,
-    seed: int,
+    *,
     api: str,
-    stop_at_eos: bool,
-    warm_up: int | None,
-    timeout: float,
-    deadline: float | None,
+    arrival: str | None = None,
+    burst_size: int = 1,
+    speed: float = 1.0,
+    seed: int = 0,
+    stop_at_eos: bool = False,
+    warm_up: int | None = None,
+    timeout: float = 600.0,
+    deadline: float | None = None,
 ) -> LoadSettings:
     from kvtierd.workload.load.runner import Arrival, LoadSettings
 
-    chosen = arrival or ("poisson" if rate is not None else "closed")
-    if chosen not in {"closed", "constant", "poisson", "burst", "trace"}:
-        raise UsageError(f"--arrival {chosen} is none of closed, constant, poisson, burst, trace")
+    arrival_kind = arrival or ("poisson" if rate is not None else "closed")
+    if arrival_kind not in {"closed", "constant", "poisson", "burst", "trace"}:
+        raise UsageError(f"--arrival {arrival_kind} is none of closed, constant, poisson, burst, trace")
     if api not in {"chat", "completions"}:
         raise UsageError(f"--api {api} is neither chat nor completions")
-    if (chosen in {"constant", "poisson", "burst"}) != (rate is not None):
-        raise UsageError(
-            f"--arrival {chosen} needs a --rate" if rate is None else f"--arrival {chosen} takes no --rate"
-        )
-    if chosen == "closed" and concurrency is None:
+    needs_rate = arrival_kind in {"constant", "poisson", "burst"}
+    if needs_rate and rate is None:
+        raise UsageError(f"--arrival {arrival_kind} needs a --rate")
+    if not needs_rate and rate is not None:
+        raise UsageError(f"--arrival {arrival_kind} takes no --rate")
+    if arrival_kind == "closed" and concurrency is None:
         concurrency = 1
     return LoadSettings(
         model=model,
         concurrency=concurrency,
-        arrival=cast("Arrival", chosen),
+        arrival=cast("Arrival", arrival_kind),
         rate=rate or 0.0,
         burst_size=burst_size,
         speed=speed,
@@ -325,11 +327,11 @@ def aisbench_config(
 
     if not model:
         raise UsageError("AISBench needs --model, the name that the server lists")
-    load = _load(model, concurrency, max_tokens, rate, None, 1, 1.0, 0, api, stop_at_eos, 0, 600.0, None)
+    load = _load(model, concurrency, max_tokens, rate, api=api, stop_at_eos=stop_at_eos, warm_up=0)
     target = _target(url, engine, None, None, settings, socket)
-    chosen = secrets.token_hex(4) if salt is None else salt
-    sessions, _, notes = read_sessions(RunRequest(dataset, output, load, limit=limit), chosen, join=False)
-    made = write_config(
+    run_salt = secrets.token_hex(4) if salt is None else salt
+    sessions, _, notes = read_sessions(RunRequest(dataset, output, load, limit=limit), run_salt, join=False)
+    config = write_config(
         output,
         sessions,
         url=target.url,
@@ -341,13 +343,13 @@ def aisbench_config(
         api=load.api,
         ignore_eos=not stop_at_eos,
     )
-    notes += made.notes
+    notes += config.notes
     if as_json:
-        files = [str(f) for f in made.files]
-        print_json({"files": files, "command": made.command, "salt": chosen, "notes": notes})
+        files = [str(f) for f in config.files]
+        print_json({"files": files, "command": config.command, "salt": run_salt, "notes": notes})
         return
-    print_text(*(f"written: {f}" for f in made.files))
-    print_text(*(f"note: {n}" for n in notes), "start it with:", f"  {made.shown}")
+    print_text(*(f"written: {f}" for f in config.files))
+    print_text(*(f"note: {n}" for n in notes), "start it with:", f"  {config.shown}")
 
 
 @bench_app.command()
@@ -401,35 +403,37 @@ def compare(
             hint="if that is meant: the same with --yes",
         )
     need("matplotlib", "draw the report's plots")  # before the engine is restarted for nothing
-    load = _load(model, concurrency, max_tokens, rate, None, 1, 1.0, 0, api, False, None, timeout, None)
-    shown = progress(quiet=as_json)
-    request = RunRequest(dataset, output, load, limit=limit, progress_seconds=0.5 if shown.terminal else 10.0)
+    load = _load(model, concurrency, max_tokens, rate, api=api, timeout=timeout)
+    display = progress(quiet=as_json)
+    request = RunRequest(
+        dataset, output, load, limit=limit, progress_seconds=0.5 if display.terminal else 10.0
+    )
     key = read_api_key(api_key_file)
-    notes = read_sessions(request, "")[2]  # a bad dataset is refused before the first restart
+    _, _, notes = read_sessions(request, "")  # a bad dataset is refused before the first restart
     comparison = Comparison(engine, settings_path(settings)[0].absolute(), request, ready)
     for number in (signal.SIGTERM, signal.SIGHUP):  # like Ctrl-C: the settings are put back
         signal.signal(number, _interrupt)
-    with connect(settings, socket) as client, shown as say:
-        done = run_all(comparison, client, api_key=key, say=say)
-    made = write_report(done.last_passes, output)
+    with connect(settings, socket) as client, display as say:
+        outcome = run_all(comparison, client, api_key=key, say=say)
+    written_report = write_report(outcome.last_passes, output)
     if as_json:
-        directories = {mode: [str(d) for d in runs] for mode, runs in done.runs.items()}
-        files = [str(f) for f in made.files]
+        directories = {mode: [str(d) for d in runs] for mode, runs in outcome.runs.items()}
+        files = [str(f) for f in written_report.files]
         print_json(
             {
-                "runs": made.rows,
+                "runs": written_report.rows,
                 "files": files,
                 "directories": directories,
-                "ended": done.ended,
+                "ended": outcome.ended,
                 "notes": notes,
             }
         )
     else:
-        print_text(*made.text.splitlines(), *(f"note: {note}" for note in notes))
+        print_text(*written_report.text.splitlines(), *(f"note: {note}" for note in notes))
         print_text(f"report: {output / 'report.html'}")
-    if done.ended == "interrupted":
+    if outcome.ended == "interrupted":
         raise typer.Exit(130)
-    if done.ended:
+    if outcome.ended:
         raise typer.Exit(1)
 
 
@@ -458,9 +462,9 @@ def report(
 
     if output is None and len(runs) > 1:
         raise UsageError("a report of several runs needs --output")
-    made = write_report(runs, output or runs[0])
+    written_report = write_report(runs, output or runs[0])
     if as_json:
-        print_json({"runs": made.rows, "files": [str(f) for f in made.files]})
+        print_json({"runs": written_report.rows, "files": [str(f) for f in written_report.files]})
         return
-    print_text(*made.text.splitlines())
-    print_text(*(f"written: {f}" for f in made.files))
+    print_text(*written_report.text.splitlines())
+    print_text(*(f"written: {f}" for f in written_report.files))

@@ -29,15 +29,15 @@ class _ManyValues(TyperCommand):
     """Lets an option take several values, ``--input a b``, as argparse does."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        spread: list[str] = []
-        many = ""
+        expanded: list[str] = []
+        list_option = ""
         for number, word in enumerate(args):
             if word.startswith("-") and word != "-":
-                many = word if word in {"--input", "--source-fields"} else ""
-            elif many and args[number - 1] != many:
-                spread.append(many)
-            spread.append(word)
-        return super().parse_args(ctx, spread)
+                list_option = word if word in {"--input", "--source-fields"} else ""
+            elif list_option and args[number - 1] != list_option:
+                expanded.append(list_option)
+            expanded.append(word)
+        return super().parse_args(ctx, expanded)
 
 
 class _CountMode(enum.StrEnum):

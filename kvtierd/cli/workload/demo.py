@@ -168,7 +168,8 @@ def demo(
     elif report is not None:
         print_text(*report.text.partition("\n\n")[0].splitlines())
         print_text(*(f"report with plots: {path}" for path in report.files if path.suffix == ".html"))
-    hit = passes[2].tokens("l3_tokens") > 0 and passes[1].tokens("l1_tokens") > 0
+    _, repeated, restored = passes
+    hit = restored.tokens("l3_tokens") > 0 and repeated.tokens("l1_tokens") > 0
     if not (same and hit):
         raise KvtierError(
             "the demo did not show what it should: "
@@ -207,9 +208,12 @@ def _node(say: Callable[[str], None], engine: str, python: Path | None, model: s
     node = functools.partial(node, engine_name=engine, ready_seconds=SLOW_READY_SECONDS)
     if engine in {"vllm-ascend", "sglang"}:
         file = python.absolute().parent.parent / CPU_SETTINGS
-        if not file.is_file() or f'plugin = "{engine}"' not in (own := file.read_text(encoding="utf-8")):
+        cpu_settings = file.read_text(encoding="utf-8") if file.is_file() else ""
+        if f'plugin = "{engine}"' not in cpu_settings:
             raise UsageError(f"{python} is not of an environment that runs {engine} on a CPU", hint=hint)
-        return node(engine=own + lines, protocol="device_sdma", pool="1GiB")  # as on an A3: whole GiB
+        return node(
+            engine=cpu_settings + lines, protocol="device_sdma", pool="1GiB"
+        )  # as on an A3: whole GiB
     lines += f'plugin = "{engine}"\npython = "{python.absolute()}"\n'
     # Without AVX-512 a CPU computes bfloat16 ten times slower, and compiling takes minutes.
     lines += 'args = { dtype = "float32", enforce-eager = true }\n'
@@ -270,7 +274,9 @@ def _print_json(passes: list[Pass], reply: Any, report: Report | None, *, same: 
         | {source: p.tokens(source) for source in SOURCES}
         for p in passes
     ]
-    comparison = report and {"runs": report.rows, "files": [str(path) for path in report.files]}
+    comparison = None
+    if report is not None:
+        comparison = {"runs": report.rows, "files": [str(path) for path in report.files]}
     results = {"passes": rows, "same_output": same, "seconds": seconds}
     print_json(results | {"status": message_dict(reply), "comparison": comparison})
 

@@ -256,7 +256,9 @@ def size(
     else:
         show(result)
     if result.failure is not None:
-        raise typer.Exit(result.failure.exit_code) if as_json else result.failure
+        if as_json:  # the JSON already describes the error
+            raise typer.Exit(result.failure.exit_code)
+        raise result.failure
 
 
 def _ssd_setup(
@@ -293,7 +295,8 @@ def _ssd_setup(
 
 def _size_option(option: str, text: str, min_bytes: int) -> int:
     try:
-        if not min_bytes <= (size_bytes := parse_size(text)) <= _MAX_HOST_BYTES:
+        size_bytes = parse_size(text)
+        if not min_bytes <= size_bytes <= _MAX_HOST_BYTES:
             raise ValueError(f"it must be from {format_size(min_bytes)} to {format_size(_MAX_HOST_BYTES)}")
     except ValueError as error:
         raise UsageError(f"{option} {text}: {error}", hint=f"write for example {option} 512GiB") from None

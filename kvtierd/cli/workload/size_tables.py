@@ -59,18 +59,24 @@ def show(result: Estimate) -> None:
         console.print(f"drawn: {result.plot}")
 
 
-def _sources(asked: list[TokenFigure]) -> Table:
+def _sources(figures: list[TokenFigure]) -> Table:
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
     table.add_column("SOURCE", overflow="fold")
     table.add_column("BYTES/TOKEN", justify="right")
     table.add_column("PER 1,000 TOKENS")
     table.add_column("FROM", overflow="fold")
-    for name, figure in (row for f in asked for row in f.engines or [(f.source, f)]):
-        known = figure.bytes_per_token
+    rows: list[tuple[str, TokenFigure]] = []
+    for figure in figures:
+        if figure.engines:
+            rows.extend(figure.engines)
+        else:
+            rows.append((figure.source, figure))
+    for name, figure in rows:
+        bytes_per_token = figure.bytes_per_token
         table.add_row(
             name,
-            "unknown" if known is None else f"{known:,.0f}",
-            "unknown" if known is None else per_1k(known),
+            "unknown" if bytes_per_token is None else f"{bytes_per_token:,.0f}",
+            "unknown" if bytes_per_token is None else per_1k(bytes_per_token),
             figure.details,
         )
     return table

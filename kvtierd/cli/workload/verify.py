@@ -193,17 +193,19 @@ def _wait_for_start(name: str, settings: Path | None, socket: Path | None, secon
     from kvtierd.workload.verify.subject import find_engine
 
     deadline = time.monotonic() + seconds
-    said = ""
+    shown_reason = ""
     with connect(settings, socket) as client:
         while time.monotonic() < deadline:
             status = client.status()
             unit = find_engine(name, status.units)
             # A daemon that has just started has no units until it has asked the images and planned.
             planning = not status.units and status.at - status.started < PLANNING_SECONDS
-            if not (unit.state in {"planned", "starting"} if unit else planning):
+            is_on_its_way = unit.state in {"planned", "starting"} if unit else planning
+            if not is_on_its_way:
                 return
-            if unit and unit.reason != said and sys.stderr.isatty():
-                print_text(f"  {unit.state}: {(said := unit.reason)}", error=True)
+            if unit and unit.reason != shown_reason and sys.stderr.isatty():
+                shown_reason = unit.reason
+                print_text(f"  {unit.state}: {unit.reason}", error=True)
             time.sleep(1.0)
 
 
@@ -282,8 +284,11 @@ def _show(proof: Proof) -> None:
     for title in ("STEP", "PROMPT", "L1", "L2", "L3", "COMPUTED", "SECONDS"):
         table.add_column(title, justify="left" if title == "STEP" else "right", no_wrap=title != "STEP")
     for step in proof.steps:
-        t = step.tokens
-        cells = ["-" if n is None else f"{n:,}" for n in (t.prompt, t.l1, t.l2, t.l3, t.computed)]
+        tokens = step.tokens
+        cells = [
+            "-" if n is None else f"{n:,}"
+            for n in (tokens.prompt, tokens.l1, tokens.l2, tokens.l3, tokens.computed)
+        ]
         table.add_row(_STEPS[step.name], *cells, f"{step.seconds:.3f}")
     Console().print(table)
     for remark in proof.remarks:

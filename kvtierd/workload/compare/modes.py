@@ -37,19 +37,18 @@ def modes_for(plugin: str) -> tuple[CacheMode, CacheMode, CacheMode]:
     Raises:
         WorkloadError: the args that disable this driver's caches are unknown.
     """
-    found = next(
-        (switches for kind, switches in _SWITCHES.items() if plugin.split("-", maxsplit=1)[0] == kind), None
-    )
-    if found is None:
+    family, _, _ = plugin.partition("-")
+    switches = _SWITCHES.get(family)
+    if switches is None:
         raise WorkloadError(
             f"kvtierctl does not know how to disable the caches of a {plugin!r} engine",
             hint="put it into each mode by hand, kvtierctl bench run in each, then kvtierctl bench report DIR DIR DIR",
             code="compare.driver",
         )
-    nothing, own = found
+    no_cache_args, prefix_cache_args = switches
     return (
-        CacheMode("no cache", "no-cache", nothing),
-        CacheMode("prefix cache", "prefix-cache", own),
+        CacheMode("no cache", "no-cache", no_cache_args),
+        CacheMode("prefix cache", "prefix-cache", prefix_cache_args),
         CacheMode("prefix cache + pool", "prefix-cache-and-pool", {}),
     )
 

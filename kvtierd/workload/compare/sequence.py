@@ -84,7 +84,7 @@ def compare(
             hint="name another directory",
             code="load.output-taken",
         )
-    done = ComparisonResult()
+    outcome = ComparisonResult()
     changed = False  # the engine runs, or is about to, with other settings than the operator's
     try:
         for mode in modes:
@@ -94,56 +94,58 @@ def compare(
                 changed = False
                 say(f"{mode.label}: emptying the pool")
                 client.purge()
-            if not _measure(comparison, client, mode, done, api_key, say):
+            if not _measure(comparison, client, mode, outcome, api_key, say):
                 break
     finally:
         with stop_signals_ignored():
             say("restoring the settings")
             _restore(comparison, client, unit["id"], drop_in_path, changed=changed)
             say("")
-    return done
+    return outcome
 
 
 def _measure(
     comparison: Comparison,
     client: ControlClient,
     mode: CacheMode,
-    done: ComparisonResult,
+    outcome: ComparisonResult,
     api_key: str | None,
     say: Say,
 ) -> bool:
     """Both passes of one mode, with one salt. False: it was ended early."""
     target = engine_target(client, comparison.engine)
     salt = secrets.token_hex(4)
-    done.runs[mode.label] = []
+    outcome.runs[mode.label] = []
     unit = engine_unit(client, comparison.engine)
     driver = load_plugins().drivers.get(unit["plugin"]) if unit["uses_pool"] else None
-    for which in PASSES:
-        if which != PASSES[0] and driver and (seconds := miss_memory_seconds(driver, unit["argv"])):
+    for pass_name in PASSES:
+        follows_cold_pass = pass_name != PASSES[0]
+        seconds = miss_memory_seconds(driver, unit["argv"]) if follows_cold_pass and driver else 0.0
+        if seconds:
             say(f"{mode.label}: waiting {seconds:g} s for the engine to forget the cold pass's misses")
             time.sleep(seconds)
         request = dataclasses.replace(
             comparison.request,
-            output=_directory(comparison, mode, which),
+            output=_directory(comparison, mode, pass_name),
             salt=salt,
-            label=mode.label if which == PASSES[-1] else f"{mode.label}, {which}",
+            label=mode.label if pass_name == PASSES[-1] else f"{mode.label}, {pass_name}",
         )
 
-        def progress(text: str, which: str = which) -> None:
-            say(f"{mode.label}, {which}: {text}" if text else "")
+        def progress(text: str, pass_name: str = pass_name) -> None:
+            say(f"{mode.label}, {pass_name}: {text}" if text else "")
 
         result, problem = run_load(request, target, api_key=api_key, say=progress)
-        done.runs[mode.label].append(request.output)
+        outcome.runs[mode.label].append(request.output)
         if problem is not None:
             raise problem
         if result["ended"] != "finished":
-            done.ended = result["ended"]
+            outcome.ended = result["ended"]
             return False
     return True
 
 
-def _directory(comparison: Comparison, mode: CacheMode, which: str) -> Path:
-    return comparison.request.output / f"{mode.name}-{which}"
+def _directory(comparison: Comparison, mode: CacheMode, pass_name: str) -> Path:
+    return comparison.request.output / f"{mode.name}-{pass_name}"
 
 
 def _written_args(comparison: Comparison, unit: dict[str, Any]) -> Args:

@@ -74,7 +74,8 @@ def parse_conversation(
     output_tokens = _output_tokens(record, skips, where)
     ids = _integers(record.get("prompt_token_ids") or record.get("prompt")) or ()
     turns: tuple[Turn, ...] = ()
-    if form in {"sharegpt", "openai"} or (not ids and isinstance(record.get("prompt"), list)):
+    prompt_is_messages = not ids and isinstance(record.get("prompt"), list)
+    if form in {"sharegpt", "openai"} or prompt_is_messages:
         turns = _turns(record, skips, where)
         if form == "openai" and "delay" in record:
             turns = _as_one_request(turns, _delay(record, skips, where))
@@ -88,7 +89,8 @@ def parse_conversation(
     if not any(turn.role == "user" for turn in turns):
         skips.add("no text of a user", where)
         return None
-    if turns[0].role != "system" and (system := first_text(record, "system", "system_prompt")):
+    system = first_text(record, "system", "system_prompt")
+    if system and turns[0].role != "system":
         turns = (Turn("system", system), *turns)
     name = str(record.get("id") or record.get("custom_id") or record.get("_id") or position)
     return Conversation(name, turns, _time(record, unit, skips, where), output_tokens, _session(record), ids)
@@ -129,10 +131,11 @@ def _messages(record: dict[str, Any]) -> Iterator[Any]:
         elif not isinstance(message, dict) or "from" in message or message.get("role"):
             yield message
         elif pair := next((pair for pair in _PAIRS if pair[0] in message), None):
+            question_field, answer_field = pair
             if message.get("system"):
                 yield {"role": "system", "content": message["system"]}
-            yield {"role": "user", "content": message[pair[0]]}
-            yield {"role": "assistant", "content": message.get(pair[1])}
+            yield {"role": "user", "content": message[question_field]}
+            yield {"role": "assistant", "content": message.get(answer_field)}
         elif field == "turns":  # AIPerf
             yield from (message | {"role": "user"}, {"role": "assistant"})
         else:
@@ -203,7 +206,8 @@ def _time(
 
 
 def _delay(record: dict[str, Any], skips: Skips, where: str) -> float:
-    return max(0.0, _time(record, "ms", skips, where, "delay") or 0.0) if "delay" in record else 0.0
+    delay_seconds = _time(record, "ms", skips, where, "delay")
+    return max(0.0, delay_seconds or 0.0)
 
 
 def _session(record: dict[str, Any]) -> str:
@@ -212,7 +216,8 @@ def _session(record: dict[str, Any]) -> str:
 
 def _output_tokens(record: dict[str, Any], skips: Skips, where: str) -> int | None:
     value = record.get("max_completion_tokens") or record.get("max_tokens") or record.get("output_length")
-    if (count := _count(value)) is None and value is not None:
+    count = _count(value)
+    if count is None and value is not None:
         skips.add("an output length that is no number of tokens was ignored", where)
     return count
 

@@ -199,26 +199,26 @@ def convert(
                 code="dataset.would-overwrite-input",
             )
     skips = Skips()
-    seen = _LengthRange()
-    taken = _LengthRange()
+    input_lengths = _LengthRange()
+    chosen_lengths = _LengthRange()
     rounds = 1 if options.output_format == "qa" else options.rounds
     with replacing(options.output) as stream:
         chosen = _Output(stream, _TEMPLATES[options.output_format], rounds)
-        for text, length in _selected(options, skips, seen, encode, progress):
+        for text, length in _selected(options, skips, input_lengths, encode, progress):
             chosen.add(text)
-            taken.add(length)
+            chosen_lengths.add(length)
             if options.count_mode == "valid-only" and len(chosen) >= options.top_n:
                 break
         total = len(chosen) * options.repeat
-        _check(options, skips, seen, len(chosen), total // rounds)
+        _check(options, skips, input_lengths, len(chosen), total // rounds)
         chosen.finish(options.repeat, alternate=options.alternate_order)
     return ConversionResult(
         selected=len(chosen),
         written=total - total % rounds,
         conversations=None if options.output_format == "qa" else total // rounds,
         left_over=total % rounds,
-        shortest=taken.shortest,
-        longest=taken.longest,
+        shortest=chosen_lengths.shortest,
+        longest=chosen_lengths.longest,
         skips=skips,
         notes=tuple(_notes(options, len(chosen))),
     )
@@ -227,7 +227,7 @@ def convert(
 def _selected(
     options: ConvertOptions,
     skips: Skips,
-    seen: _LengthRange,
+    input_lengths: _LengthRange,
     encode: Encode | None,
     progress: FileProgress | None,
 ) -> Iterator[tuple[bytes, float]]:
@@ -238,8 +238,8 @@ def _selected(
     def out_of_range(line: bytes, where: str) -> bool:
         """Saves parsing a long text when the length near the end of its line already rules it out."""
         at = line.rfind(b'"length"', -_TAIL_BYTES)
-        found = _LAST_LENGTH.fullmatch(line, at - 1) if at > _TAIL_BYTES else None
-        return found is not None and not _fits(int(found[1]), options, skips, seen, where)
+        match = _LAST_LENGTH.fullmatch(line, at - 1) if at > _TAIL_BYTES else None
+        return match is not None and not _fits(int(match[1]), options, skips, input_lengths, where)
 
     reject = out_of_range if encode is None else None
     for path in options.inputs:
@@ -265,7 +265,7 @@ def _selected(
             length: float | None = None
             if encode is None:
                 length = _own_length(record, options, skips, where)
-                if length is None or not _fits(length, options, skips, seen, where):
+                if length is None or not _fits(length, options, skips, input_lengths, where):
                     continue
             question = _question(record, options.source_fields, skips, where)
             if question is None:
@@ -273,7 +273,7 @@ def _selected(
             if length is None:
                 assert encode is not None
                 length = len(encode(question))
-                if not _fits(length, options, skips, seen, where):
+                if not _fits(length, options, skips, input_lengths, where):
                     continue
             try:
                 yield dumps(question), length
@@ -281,8 +281,10 @@ def _selected(
                 skips.add("the text has half a surrogate pair", where)
 
 
-def _fits(length: float, options: ConvertOptions, skips: Skips, seen: _LengthRange, where: str) -> bool:
-    seen.add(length)
+def _fits(
+    length: float, options: ConvertOptions, skips: Skips, input_lengths: _LengthRange, where: str
+) -> bool:
+    input_lengths.add(length)
     if options.min_length <= length <= options.max_length:
         return True
     skips.add("too short" if length < options.min_length else "too long", where)
@@ -327,13 +329,19 @@ def _question(record: dict[str, Any], fields: tuple[str, ...], skips: Skips, whe
 
 
 def _check(
-    options: ConvertOptions, skips: Skips, seen: _LengthRange, selected: int, conversations: int
+    options: ConvertOptions, skips: Skips, input_lengths: _LengthRange, selected: int, conversations: int
 ) -> None:
     reasons = "; ".join(skips.lines(hints=False)) or "the input is empty"
     if not selected:
-        lengths = f"; lengths in the input: {seen.shortest:g} to {seen.longest:g}" if seen.longest > 0 else ""
+        lengths = (
+            f"; lengths in the input: {input_lengths.shortest:g} to {input_lengths.longest:g}"
+            if input_lengths.longest > 0
+            else ""
+        )
         if lengths and skips.count("too short") + skips.count("too long") > skips.total / 2:
-            hint = f"--min-length {max(0, math.floor(seen.shortest))} --max-length {math.ceil(seen.longest)} takes all"
+            min_length = max(0, math.floor(input_lengths.shortest))
+            max_length = math.ceil(input_lengths.longest)
+            hint = f"--min-length {min_length} --max-length {max_length} takes all"
         else:
             hint = (
                 skips.hint or f"name the fields or columns with the text in --source-fields, or {KNOWN_FORMS}"

@@ -97,8 +97,8 @@ def _typed(field: str, cell: str) -> Any:
     """A cell as the value that JSON would have there; text if it cannot be read as that."""
     if field in _COUNTS:
         # Counts are whole numbers, so three digits after a separator are thousands.
-        if found := re.fullmatch(r"\s*(\d{1,3}(?:[,.'\s]\d{3}){1,4}|\d{1,15})(?:[.,]0{1,2})?\s*", cell):
-            return int(re.sub(r"\D", "", found[1]))
+        if match := re.fullmatch(r"\s*(\d{1,3}(?:[,.'\s]\d{3}){1,4}|\d{1,15})(?:[.,]0{1,2})?\s*", cell):
+            return int(re.sub(r"\D", "", match[1]))
     elif field in _LISTS:
         for parse in (json.loads, ast.literal_eval):  # pandas writes lists as Python does
             with contextlib.suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):

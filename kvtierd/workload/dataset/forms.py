@@ -34,7 +34,8 @@ def form_of(record: dict[str, Any]) -> Form | None:
     empty: Form | None = None
     for field, form in _FORMS.items():
         if field in record:
-            if record[field] is not None and not (field == "turns" and isinstance(record[field], int)):
+            is_turn_count = field == "turns" and isinstance(record[field], int)
+            if record[field] is not None and not is_turn_count:
                 return form
             empty = empty or form  # tables are exported with null in unused columns
     return empty
@@ -58,6 +59,7 @@ def prompt_of(record: dict[str, Any], form: Form) -> str:
 def first_text(record: dict[str, Any], *fields: str) -> str:
     """The first of these fields that holds more than white space."""
     for field in fields:
-        if isinstance(value := record.get(field), str) and value and not value.isspace():
+        value = record.get(field)
+        if isinstance(value, str) and value and not value.isspace():
             return value
     return ""

@@ -17,8 +17,8 @@ _MAX_DEPTH: Final = 3
 
 def may_wrap_records(line: str) -> bool:
     """Whether the beginning of an object on one line looks like ``{"data": [{``."""
-    found = re.search(r'"([^"]*)"\s*:\s*\[\s*\{', line[:4096])
-    return found is not None and found[1] not in MESSAGE_LISTS
+    match = re.search(r'"([^"]*)"\s*:\s*\[\s*\{', line[:4096])
+    return match is not None and match[1] not in MESSAGE_LISTS
 
 
 def read(texts: Iterator[str], start: int, path: Path, max_record_bytes: int) -> Iterator[Any]:
@@ -33,11 +33,11 @@ def read(texts: Iterator[str], start: int, path: Path, max_record_bytes: int) ->
             yield from parser.elements()
         elif opening == "{":
             record: dict[str, Any] = {}
-            wrapper = False
+            is_wrapper = False
             for value in _wrapped(parser, record, 1):
-                wrapper = True
+                is_wrapper = True
                 yield value
-            if not wrapper:
+            if not is_wrapper:
                 yield record
             elif form_of(record):
                 raise WorkloadError(
@@ -57,7 +57,9 @@ def _wrapped(parser: _Parser, members: dict[str, Any], depth: int) -> Iterator[A
     while parser.peek() != "}":
         key = str(parser.value())
         parser.expect(":")
-        opening = "" if key in MESSAGE_LISTS or key == "body" or form_of(members) else parser.peek()
+        # The arrays and objects of a request are its content, and are not searched for further records.
+        belongs_to_request = key in MESSAGE_LISTS or key == "body" or form_of(members) is not None
+        opening = "" if belongs_to_request else parser.peek()
         if opening == "{" and depth < _MAX_DEPTH:
             members[key] = {}
             yield from _wrapped(parser, members[key], depth + 1)
@@ -66,6 +68,7 @@ def _wrapped(parser: _Parser, members: dict[str, Any], depth: int) -> Iterator[A
             elements = parser.elements()
             for value in elements:
                 if isinstance(value, dict) and (key == "data" or form_of(value)):
+                    # One record makes it an array of records, with the elements before and after it.
                     yield from (*members.pop(key), value)
                     yield from elements
                 else:
@@ -92,12 +95,12 @@ class _Parser:
 
     def peek(self) -> str:
         """The next significant character; empty at the end."""
-        while (found := _SIGNIFICANT.search(self._text, self._at)) is None:
+        while (match := _SIGNIFICANT.search(self._text, self._at)) is None:
             self._at = len(self._text)
             if not self._read_more():
                 return ""
-        self._at = found.start()
-        return found[0]
+        self._at = match.start()
+        return match[0]
 
     def expect(self, character: str) -> None:
         if self.peek() != character:

@@ -137,24 +137,24 @@ def _strict(chunks: Iterator[_Chunk]) -> Iterator[tuple[int, bytes]]:
 def _lines(chunks: Iterator[_Chunk], name: str, skips: Skips, max_bytes: int) -> Iterator[tuple[int, bytes]]:
     """Whole lines with their endings. A line that is too long or not UTF-8 is counted and comes without any bytes."""
     pending = bytearray()
-    dropped = 0
+    dropped_number = 0
     number = 0
-    for first, chunk in chunks:
+    for first_number, chunk in chunks:
         if isinstance(chunk, TextFileError):
-            if dropped != first:
-                skips.add("not UTF-8", f"{name}:{first}", hint=chunk.hint)
+            if dropped_number != first_number:
+                skips.add("not UTF-8", f"{name}:{first_number}", hint=chunk.hint)
                 pending = bytearray()
-                dropped = first
-                yield first, b""
+                dropped_number = first_number
+                yield first_number, b""
             continue
-        for number, line in enumerate(io.BytesIO(chunk.replace(b"\r", b"\n")), first):
-            if number == dropped:
+        for number, line in enumerate(io.BytesIO(chunk.replace(b"\r", b"\n")), first_number):
+            if number == dropped_number:
                 continue
             ended = line.endswith(b"\n")
             if len(pending) + len(line) - ended > max_bytes:
                 skips.add(f"a line longer than {max_bytes:,} bytes", f"{name}:{number}")
                 pending = bytearray()
-                dropped = number
+                dropped_number = number
                 yield number, b""
             elif not ended:
                 pending += line

@@ -52,13 +52,15 @@ class RequestReader:
         self._path = path
         self._skips = skips
         self._unknown_fields = ""
-        records = self._known(unpacked(read_records(path, skips, progress=progress)), form)
+        records = self._with_known_form(unpacked(read_records(path, skips, progress=progress)), form)
         first = list(itertools.islice(records, 1))
-        if first and (first[0][2] in _TRACE_FORMS or "timestamp" in first[0][1]):
-            first += itertools.islice(records, _PROBED_RECORDS - 1)
+        self.form: Form | None = None
+        if first:
+            _, first_record, self.form = first[0]
+            if self.form in _TRACE_FORMS or "timestamp" in first_record:
+                first += itertools.islice(records, _PROBED_RECORDS - 1)
         self._probed = [record for _, record, _ in first]
         self._records = itertools.chain(first, records)
-        self.form: Form | None = first[0][2] if first else None
         if self.form == "lengths" and any(kind == "mooncake" for _, _, kind in first):
             self.form = "mooncake"
         self.time_unit = time_unit or detect_unit(self._probed)
@@ -66,22 +68,24 @@ class RequestReader:
 
     def conversations(self) -> Iterator[Conversation]:
         """The conversations; a QA pair is one with a single question."""
-        given = 0
+        count = 0
         sessions: dict[str, Conversation] = {}  # AIPerf's turns, one a record, may lie anywhere in the file
         for where, record, form in self._records:
-            found = parse_conversation(record, form, given + 1, self.time_unit or "ms", self._skips, where)
-            if found is None:
+            conversation = parse_conversation(
+                record, form, count + 1, self.time_unit or "ms", self._skips, where
+            )
+            if conversation is None:
                 continue
-            given += 1
-            if form == "aiperf" and (found.session or sessions):
-                key = found.session or where
+            count += 1
+            if form == "aiperf" and (conversation.session or sessions):
+                key = conversation.session or where
                 if earlier := sessions.get(key):
-                    found = dataclasses.replace(earlier, turns=earlier.turns + found.turns)
-                sessions[key] = found
+                    conversation = dataclasses.replace(earlier, turns=earlier.turns + conversation.turns)
+                sessions[key] = conversation
             else:
-                yield found
+                yield conversation
         yield from sessions.values()
-        if not given:
+        if not count:
             raise self.empty_error()
 
     def block_tokens(self, preferred: int) -> int | None:
@@ -124,7 +128,7 @@ class RequestReader:
             code="sizing.form" if unknown_form else "dataset.empty",
         )
 
-    def _known(
+    def _with_known_form(
         self, records: Iterator[tuple[str, dict[str, Any]]], given: Form | None
     ) -> Iterator[tuple[str, dict[str, Any], Form]]:
         for where, record in records:

@@ -15,13 +15,13 @@ class Skips:
     """Counts skipped and altered records by reason, with the first location of each."""
 
     def __init__(self) -> None:
-        self._seen: dict[str, tuple[int, str]] = {}
+        self._by_reason: dict[str, tuple[int, str]] = {}
         self._hints: dict[str, str] = {}
 
     def add(self, reason: str, where: str, *, hint: str = "") -> None:
         """Counts one occurrence; only the first location and hint are kept."""
-        count, first = self._seen.get(reason, (0, where))
-        self._seen[reason] = (count + 1, first)
+        count, first = self._by_reason.get(reason, (0, where))
+        self._by_reason[reason] = (count + 1, first)
         if hint:
             self._hints.setdefault(reason, hint)
 
@@ -32,16 +32,19 @@ class Skips:
 
     @property
     def total(self) -> int:
-        return sum(count for count, _ in self._seen.values())
+        return sum(count for count, _ in self._by_reason.values())
 
     def count(self, reason: str) -> int:
-        return self._seen.get(reason, (0, ""))[0]
+        count, _ = self._by_reason.get(reason, (0, ""))
+        return count
 
     def as_dict(self) -> dict[str, dict[str, Any]]:
-        return {reason: {"count": count, "first": first} for reason, (count, first) in self._seen.items()}
+        return {
+            reason: {"count": count, "first": first} for reason, (count, first) in self._by_reason.items()
+        }
 
     def lines(self, *, hints: bool = True) -> Iterator[str]:
         """One readable line per reason."""
-        for reason, (count, first) in self._seen.items():
+        for reason, (count, first) in self._by_reason.items():
             hint = f"; {self._hints[reason]}" if hints and reason in self._hints else ""
             yield f"{count:,} x {reason} (first: {first}){hint}"

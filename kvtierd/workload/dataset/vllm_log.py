@@ -22,7 +22,7 @@ HOW_TO_LOG: Final = (
 
 _MAX_PENDING: Final = 64  # prompts that wait for their second line, while other processes write theirs
 _MIN_LOG_LINES: Final = 20  # fewer may be a greeting above a dataset
-_REQUEST: Final = re.compile(r"Received\srequest\s(\S+):\s|Request\s(\S+)\sdetails:\s")
+_REQUEST: Final = re.compile(r"Received\srequest\s(?P<received>\S+):\s|Request\s(?P<details>\S+)\sdetails:\s")
 _PROMPT: Final = re.compile(r"""\bprompt: ('(?:[^'\\]++|\\.)*+'|"(?:[^"\\]++|\\.)*+")[,.]""")
 _TOKEN_IDS: Final = re.compile(r"prompt[_ ]token[_ ]ids: (\[\d[\d, ]*\])")
 _MAX_TOKENS: Final = re.compile(r"\bmax_tokens=(\d{1,9})")
@@ -33,27 +33,30 @@ _MAX_LOG_LEN: Final = re.compile(rb"max_log_len(?:=|': )(\d{1,9})")
 def is_log(head: str) -> bool:
     """Whether a file that begins like this is a log. Log lines quoted in a dataset do not count."""
     starts = [_unwrapped(line)[:400].partition('"')[0] for line in head.split("\n")]
-    return any(map(_REQUEST.search, starts)) or sum(map(bool, map(_TIME.search, starts))) >= _MIN_LOG_LINES
+    if any(_REQUEST.search(start) for start in starts):
+        return True
+    timed_lines = [start for start in starts if _TIME.search(start)]
+    return len(timed_lines) >= _MIN_LOG_LINES
 
 
 def read(lines: Iterator[tuple[int, bytes]], name: str, skips: Skips) -> Iterator[tuple[str, dict[str, Any]]]:
     """Each request that was logged with its prompt or token ids, and its location."""
     pending: dict[str, tuple[str, dict[str, Any]]] = {}
     max_log_len = -1
-    other_text = ""
-    requests = False
+    first_other_line = ""
+    has_requests = False
     for number, raw in lines:
         line = _unwrapped(raw.decode()) if b"equest" in raw else ""
-        if (found := _REQUEST.search(line)) is None:
+        if (match := _REQUEST.search(line)) is None:
             if limit := _MAX_LOG_LEN.search(raw):
                 max_log_len = int(limit[1])
-            if not other_text and raw.strip():
-                other_text = f"{name}:{number}"
+            if not first_other_line and raw.strip():
+                first_other_line = f"{name}:{number}"
             continue
         where = f"{name}:{number}"
-        request_id = found[1] or found[2]
-        requests = True
-        fields = _fields(line, found)
+        request_id = match["received"] or match["details"]
+        has_requests = True
+        fields = _fields(line, match)
         if prompt := fields.get("prompt_token_ids") or fields.get("prompt"):
             if len(prompt) == max_log_len:
                 skips.add("a prompt was shortened in the log", where, hint="run vLLM without --max-log-len")
@@ -61,14 +64,17 @@ def read(lines: Iterator[tuple[int, bytes]], name: str, skips: Skips) -> Iterato
                 yield pending.pop(next(iter(pending)))
             pending[request_id] = where, fields
         elif request_id in pending:
-            pending[request_id][1].update(fields)
-        elif found[1] and "params: " in line:
+            _, earlier_fields = pending[request_id]
+            earlier_fields.update(fields)
+        elif match["received"] and "params: " in line:
             skips.add("a logged request without its prompt or tokens", where, hint=HOW_TO_LOG)
         elif "prompt: None" not in line:
             skips.add("a logged prompt that is cut off", where)
     yield from pending.values()
-    if other_text and not requests:
-        skips.add("text that is neither JSON, nor CSV with a known column, nor a log of requests", other_text)
+    if first_other_line and not has_requests:
+        skips.add(
+            "text that is neither JSON, nor CSV with a known column, nor a log of requests", first_other_line
+        )
 
 
 def _unwrapped(line: str) -> str:

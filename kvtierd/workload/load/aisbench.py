@@ -148,8 +148,8 @@ def write_config(
     output = output.absolute()
     origin = read_origin(url)
     questions = [(s.id, s.system, s.questions()) for s in sessions]
-    several = any(len(q) > 1 for _, _, q in questions)
-    if several and api != "chat":
+    is_multi_turn = any(len(q) > 1 for _, _, q in questions)
+    if is_multi_turn and api != "chat":
         raise WorkloadError(
             "AISBench sends chats of several turns to /v1/chat/completions only",
             hint="--api chat",
@@ -158,9 +158,10 @@ def write_config(
     notes = []
     if any(system for _, system, _ in questions):
         notes.append("AISBench has no system messages: they stand at the head of the first question")
-    data, template = (output / "chat.json", _CHAT_FILE) if several else (output / "qa.jsonl", _QA_FILE)
+    data = output / ("chat.json" if is_multi_turn else "qa.jsonl")
+    template = _CHAT_FILE if is_multi_turn else _QA_FILE
     contents = {
-        data: _chats(questions) if several else _questions(questions),
+        data: _chats(questions) if is_multi_turn else _questions(questions),
         output / "models" / f"{MODEL}.py": _model(
             origin, model, tokenizer, concurrency, max_tokens, rate, api, ignore_eos=ignore_eos
         ),
@@ -168,21 +169,10 @@ def write_config(
     }
     for path, text in contents.items():
         write_atomic(path, text.encode("utf-8", errors="replace"))
-    command = [
-        "ais_bench",
-        "--config-dir",
-        str(output),
-        "--models",
-        MODEL,
-        "--datasets",
-        DATASET,
-        "--mode",
-        "perf",
-        "--num-warmups",
-        "0",
-        "--work-dir",
-        str(output / "results"),
-    ]
+    command = ["ais_bench", "--config-dir", str(output)]
+    command += ["--models", MODEL, "--datasets", DATASET]
+    command += ["--mode", "perf", "--num-warmups", "0"]
+    command += ["--work-dir", str(output / "results")]
     return AisBench(sorted(contents), command, notes)
 
 
@@ -213,12 +203,12 @@ def _model(
     )
 
 
-def _first(system: str, questions: tuple[str, ...]) -> tuple[str, ...]:
+def _with_system(system: str, questions: tuple[str, ...]) -> tuple[str, ...]:
     return (f"{system}\n\n{questions[0]}", *questions[1:]) if system else questions
 
 
 def _questions(sessions: Sequence[tuple[str, str, tuple[str, ...]]]) -> str:
-    rows = ({"question": _first(system, q)[0], "answer": ""} for _, system, q in sessions)
+    rows = ({"question": _with_system(system, q)[0], "answer": ""} for _, system, q in sessions)
     return "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
 
 
@@ -226,7 +216,7 @@ def _chats(sessions: Sequence[tuple[str, str, tuple[str, ...]]]) -> str:
     chats: list[dict[str, Any]] = []
     for identity, system, questions in sessions:
         turns: list[dict[str, str]] = []
-        for question in _first(system, questions):
+        for question in _with_system(system, questions):
             # An answer with text would set the length of this turn's answer to its own; an empty one leaves it to
             # max_out_len.
             turns += [{"from": "human", "value": question}, {"from": "gpt", "value": ""}]

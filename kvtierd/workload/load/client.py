@@ -229,10 +229,9 @@ def as_text(messages: Sequence[Message]) -> str:
 def _next_dialect(dialect: Dialect, failure: Failure) -> tuple[Dialect, str] | None:
     """The dialect to try after this failure, and a note for the result."""
     message = failure.text.lower()
-    no_chat = (failure.status in {404, 405, 501} and "model" not in message) or (
-        failure.status == 400 and ("chat template" in message or "chat_template" in message)
-    )
-    if dialect.api == "chat" and no_chat:
+    lacks_route = failure.status in {404, 405, 501} and "model" not in message
+    lacks_template = failure.status == 400 and ("chat template" in message or "chat_template" in message)
+    if dialect.api == "chat" and (lacks_route or lacks_template):
         note = "the server has no chat: measured over /v1/completions, chats as one text"
         return dataclasses.replace(dialect, api="completions"), note
     if failure.status not in {400, 422}:

@@ -26,12 +26,12 @@ class TierCounts:
     tiers: tuple[tuple[int | None, int | None], ...]
 
     @classmethod
-    def of(cls, seen: EngineObservation) -> TierCounts:
+    def of(cls, observation: EngineObservation) -> TierCounts:
         return cls(
             (
-                (seen.l1_query_tokens, seen.l1_hit_tokens),
-                (seen.l2_query_tokens, seen.l2_hit_tokens),
-                (seen.l3_query_tokens, seen.l3_hit_tokens),
+                (observation.l1_query_tokens, observation.l1_hit_tokens),
+                (observation.l2_query_tokens, observation.l2_hit_tokens),
+                (observation.l3_query_tokens, observation.l3_hit_tokens),
             )
         )
 
@@ -43,8 +43,8 @@ def growth(before: TierCounts, after: TierCounts) -> list[dict[str, int | None]]
     engine restarted and gives ``None``.
     """
     return [
-        {"query_tokens": _grown(b[0], a[0]), "hit_tokens": _grown(b[1], a[1])}
-        for b, a in zip(before.tiers, after.tiers, strict=True)
+        {"query_tokens": _grown(old_queries, queries), "hit_tokens": _grown(old_hits, hits)}
+        for (old_queries, old_hits), (queries, hits) in zip(before.tiers, after.tiers, strict=True)
     ]
 
 
@@ -64,17 +64,17 @@ def tier_hit_rates(before: TierCounts, after: TierCounts) -> dict[str, Any]:
     looked_up = grown[0]["query_tokens"]
     account: dict[str, Any] = {"looked_up_tokens": looked_up}
     hits = 0
-    known = False
+    has_hit_counter = False
     for name, tier in zip(TIERS, grown, strict=True):
         query = tier["query_tokens"]
         hit = tier["hit_tokens"]
-        known = known or hit is not None
+        has_hit_counter = has_hit_counter or hit is not None
         hits += hit or 0
         rate = None if hit is None or not query else hit / query
         share = None if hit is None or not looked_up else hit / looked_up
         account[name] = {**tier, "hit_rate": rate, "share": share}
-    account["hit_tokens"] = hits if known else None
-    account["hit_rate"] = hits / looked_up if known and looked_up else None
+    account["hit_tokens"] = hits if has_hit_counter else None
+    account["hit_rate"] = hits / looked_up if has_hit_counter and looked_up else None
     return account
 
 

@@ -49,15 +49,15 @@ class EventParser:
         *lines, self._rest = (self._rest + data).split(b"\n")
         if len(self._rest) + sum(map(len, self._data)) > MAX_EVENT_BYTES:
             raise ValueError(f"one event is longer than {MAX_EVENT_BYTES} bytes")
-        found = []
+        events = []
         for line in lines:
             if not line:
                 if self._data:
-                    found.append(b"\n".join(self._data))
+                    events.append(b"\n".join(self._data))
                     self._data = []
             elif line.startswith(b"data:"):
                 self._data.append(line[5:].removeprefix(b" "))
-        return found
+        return events
 
 
 class Chunk(NamedTuple):
@@ -107,8 +107,8 @@ def read_chunk(data: bytes) -> Chunk:
 def error_text(value: Any) -> str:
     """The message of an error body: OpenAI's ``error.message``, FastAPI's ``detail``, or else the whole body."""
     if isinstance(value, dict):
-        found = value.get("error") or value.get("detail") or value.get("message") or value
-        if isinstance(found, dict):
-            found = found.get("message") or found
-        return str(found)
+        message = value.get("error") or value.get("detail") or value.get("message") or value
+        if isinstance(message, dict):
+            message = message.get("message") or message
+        return str(message)
     return str(value)

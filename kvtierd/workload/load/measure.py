@@ -82,8 +82,8 @@ def distribution(values: Iterable[float | None]) -> dict[str, float] | None:
     count = len(ordered)
     mean = math.fsum(ordered) / count
     spread = math.sqrt(math.fsum((v - mean) ** 2 for v in ordered) / count)
-    found = {"count": count, "mean": mean, "std": spread, "min": ordered[0], "max": ordered[-1]}
-    return found | {f"p{p}": quantile(ordered, p) for p in QUANTILES}
+    statistics = {"count": count, "mean": mean, "std": spread, "min": ordered[0], "max": ordered[-1]}
+    return statistics | {f"p{p}": quantile(ordered, p) for p in QUANTILES}
 
 
 def summarize(
@@ -96,31 +96,34 @@ def summarize(
         gaps_seconds: the times between events with text, of all requests that succeeded.
         seconds: from the first request's start to the last one's end.
     """
-    good = [r for r in records if r.ok]
-    output = sum(r.output_tokens for r in good)
-    known = [r.prompt_tokens for r in good if r.prompt_tokens is not None]
-    prompt = sum(known) if good and len(known) == len(good) else None
-    cached = [r.cached_tokens for r in good if r.cached_tokens is not None]
-    rate = (lambda count: count / seconds) if seconds > 0 else (lambda _: 0.0)
+    succeeded = [r for r in records if r.ok]
+    output = sum(r.output_tokens for r in succeeded)
+    prompt_counts = [r.prompt_tokens for r in succeeded if r.prompt_tokens is not None]
+    prompt = sum(prompt_counts) if succeeded and len(prompt_counts) == len(succeeded) else None
+    cached = [r.cached_tokens for r in succeeded if r.cached_tokens is not None]
+
+    def rate(count: float) -> float:
+        return count / seconds if seconds > 0 else 0.0
+
     return {
         "requests": len(records),
-        "succeeded": len(good),
-        "failed": len(records) - len(good),
+        "succeeded": len(succeeded),
+        "failed": len(records) - len(succeeded),
         "seconds": seconds,
         "prompt_tokens": prompt,
         "output_tokens": output,
-        "output_tokens_from": "events" if any(r.tokens_from == "events" for r in good) else "usage",
-        "cached_tokens": sum(cached) if good and len(cached) == len(good) else None,
-        "requests_per_second": rate(len(good)),
+        "output_tokens_from": "events" if any(r.tokens_from == "events" for r in succeeded) else "usage",
+        "cached_tokens": sum(cached) if succeeded and len(cached) == len(succeeded) else None,
+        "requests_per_second": rate(len(succeeded)),
         "output_tokens_per_second": rate(output),
         "total_tokens_per_second": None if prompt is None else rate(prompt + output),
-        "mean_concurrency": rate(math.fsum(r.e2e_seconds or 0.0 for r in good)),
-        "ttft_seconds": distribution(r.ttft_seconds for r in good),
-        "tpot_seconds": distribution(r.tpot_seconds for r in good),
+        "mean_concurrency": rate(math.fsum(r.e2e_seconds or 0.0 for r in succeeded)),
+        "ttft_seconds": distribution(r.ttft_seconds for r in succeeded),
+        "tpot_seconds": distribution(r.tpot_seconds for r in succeeded),
         "inter_token_seconds": distribution(gaps_seconds),
-        "e2e_seconds": distribution(r.e2e_seconds for r in good),
-        "prompt_tokens_each": distribution(known),
-        "output_tokens_each": distribution(r.output_tokens for r in good),
+        "e2e_seconds": distribution(r.e2e_seconds for r in succeeded),
+        "prompt_tokens_each": distribution(prompt_counts),
+        "output_tokens_each": distribution(r.output_tokens for r in succeeded),
         "start_lag_seconds": distribution(r.lag_seconds for r in records),
         "errors": group_errors(records),
     }

@@ -69,5 +69,7 @@ def engine_unit(client: ControlClient, name: str) -> dict[str, Any]:
             unit["id"].removeprefix("kvtier-engine-"),
         }:
             return dict(unit)
-    known = ", ".join(unit_name(u["id"]) for u in units) or "none"
-    raise UnitError(f"there is no engine named {name!r} here", hint=f"engines: {known}", code="unit.unknown")
+    engine_names = ", ".join(unit_name(u["id"]) for u in units) or "none"
+    raise UnitError(
+        f"there is no engine named {name!r} here", hint=f"engines: {engine_names}", code="unit.unknown"
+    )

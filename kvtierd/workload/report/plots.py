@@ -140,11 +140,16 @@ def comparison_plot(runs: Sequence[RunData]) -> RenderedPlot:
             shares = [run.row[f"{tier}_share"] for run in runs]
             if all(s is None for s in shares):
                 continue
-            known = [s or 0.0 for s in shares]
+            tier_heights = [s or 0.0 for s in shares]
             right.bar(
-                range(len(runs)), known, 0.5, bottom=bottoms, color=TIER_COLORS[tier], label=TIER_NAMES[tier]
+                range(len(runs)),
+                tier_heights,
+                0.5,
+                bottom=bottoms,
+                color=TIER_COLORS[tier],
+                label=TIER_NAMES[tier],
             )
-            bottoms = [b + k for b, k in zip(bottoms, known, strict=True)]
+            bottoms = [b + k for b, k in zip(bottoms, tier_heights, strict=True)]
         for place, run in enumerate(runs):
             rate = run.row["hit_rate"]
             text = "unknown" if rate is None else f"{rate:.1%}"

@@ -180,13 +180,13 @@ def _tiers(tiers: Mapping[str, Any]) -> list[str]:
         if tier["query_tokens"] is not None or tier["hit_tokens"] is not None:
             counts = ("-" if tier[k] is None else f"{tier[k]:,}" for k in ("query_tokens", "hit_tokens"))
             rows.append((name.upper(), *counts, percent(tier["hit_rate"]), percent(tier["share"])))
-    found = tiers["hit_tokens"]
-    asked = tiers["looked_up_tokens"]
+    hit_tokens = tiers["hit_tokens"]
+    query_tokens = tiers["looked_up_tokens"]
     rows.append(
         (
             "all",
-            "-" if asked is None else f"{asked:,}",
-            "-" if found is None else f"{found:,}",
+            "-" if query_tokens is None else f"{query_tokens:,}",
+            "-" if hit_tokens is None else f"{hit_tokens:,}",
             percent(tiers["hit_rate"]),
             percent(tiers["hit_rate"]),
         )

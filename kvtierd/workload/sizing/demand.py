@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvtierd.errors import WorkloadError
 from kvtierd.mmc_conf.sizes import MAX_SIZE_BYTES, alignment_bytes, format_mmc_size
@@ -50,6 +50,13 @@ class PoolSize:
     hugepages: HugepagePlan
     settings: str
     notes: tuple[str, ...]
+
+
+class _PlannedPool(NamedTuple):
+    plan: PoolPlan
+    hugepages: HugepagePlan
+    settings: PoolSettings
+    remarks: Remarks
 
 
 def demand_bytes(*, requests: int, input_tokens: int, output_tokens: int, bytes_per_token: float) -> int:
@@ -108,7 +115,7 @@ def size_pool(
     notes: list[str] = []
     sized = _sized(kv_bytes, cards, nodes, series, high, low)
     if value_bytes:
-        headroom = _headroom_percent(sized[0], value_bytes)
+        headroom = _headroom_percent(sized.plan, value_bytes)
         if headroom > 100 - high:
             if evict_high is not None:
                 notes.append(
@@ -117,7 +124,7 @@ def size_pool(
                 )
             else:
                 high = max(2, math.floor(100 - min(headroom, 98)))
-                low = max(1, high - _gap())
+                low = max(1, high - _default_threshold_gap())
                 sized = _sized(kv_bytes, cards, nodes, series, high, low)
                 notes.append(
                     f"evict_high is {high}: values of {format_size(value_bytes)} need {headroom:.1f} % of a segment above it"
@@ -131,7 +138,7 @@ def size_pool(
             code="sizing.pool",
         )
     if evict_high is None and evict_low is None and high < MAX_HIGH:
-        notes.append(_tight(kv_bytes, cards, nodes, series, value_bytes))
+        notes.append(_smaller_pool_note(kv_bytes, cards, nodes, series, value_bytes))
     if plan.placement == "standalone":
         notes.append(
             f"on {series} the memory belongs to {plan.providers} pool holder{'s' if plan.providers > 1 else ''} of"
@@ -162,7 +169,7 @@ def _spread_hint(
 ) -> str:
     hint = f"spread it over more {'cards (--cards) or ' if on_cards else ''}hosts (--nodes)"
     for more in range(nodes + 1, _MAX_SUGGESTED_NODES + 1):
-        if not _sized(kv_bytes, cards, more, series, high, low)[3].refusals:
+        if not _sized(kv_bytes, cards, more, series, high, low).remarks.refusals:
             return f"{hint}: it can be planned with --nodes {more}"
     return hint
 
@@ -173,7 +180,7 @@ def checked_thresholds(high: int | None, low: int | None) -> tuple[int, int]:
     if high is None:
         high = defaults.evict_high
     if low is None:
-        low = max(1, high - _gap())
+        low = max(1, high - _default_threshold_gap())
     if not 0 < low < high:
         raise WorkloadError(
             f"evict_low ({low}) must be below evict_high ({high}), and both above 0",
@@ -190,7 +197,7 @@ def checked_thresholds(high: int | None, low: int | None) -> tuple[int, int]:
     return high, low
 
 
-def _gap() -> int:
+def _default_threshold_gap() -> int:
     defaults = PoolSettings(dram=GIB)
     return defaults.evict_high - defaults.evict_low
 
@@ -201,17 +208,15 @@ def _headroom_percent(plan: PoolPlan, value_bytes: int) -> float:
     return 100 * headroom * value_bytes / max(1, plan.dram_bytes_per_provider)
 
 
-def _sized(
-    kv_bytes: int, cards: int, nodes: int, series: Series, high: int, low: int
-) -> tuple[PoolPlan, HugepagePlan, PoolSettings, Remarks]:
+def _sized(kv_bytes: int, cards: int, nodes: int, series: Series, high: int, low: int) -> _PlannedPool:
     facts = series_defaults(series)
     step = alignment_bytes(facts.protocol, a3=series == "A3")
-    per_host = -(-kv_bytes * 100 // (high * nodes))
-    holders = min(_MAX_HOLDERS, max(1, -(-per_host // MAX_SIZE_BYTES)))
+    host_bytes = -(-kv_bytes * 100 // (high * nodes))
+    holders = min(_MAX_HOLDERS, max(1, -(-host_bytes // MAX_SIZE_BYTES)))
     providers = cards if facts.placement == "engine" else holders
-    each = -(-per_host // (providers * step)) * step
+    provider_bytes = -(-host_bytes // (providers * step)) * step
     pool = PoolSettings(
-        dram=each * providers,
+        dram=provider_bytes * providers,
         evict_high=high,
         evict_low=low,
         holders=holders if facts.placement == "standalone" else 1,
@@ -219,7 +224,7 @@ def _sized(
     remarks = Remarks()
     plan = plan_pool(pool, series, engine_ranks=cards, nodes=nodes, remarks=remarks)
     pages = plan_hugepages(pool, series, plan, _any_host(), remarks)
-    return plan, pages, pool, remarks
+    return _PlannedPool(plan, pages, pool, remarks)
 
 
 def _any_host() -> Inventory:
@@ -234,7 +239,7 @@ def _any_host() -> Inventory:
     )
 
 
-def _tight(kv_bytes: int, cards: int, nodes: int, series: Series, value_bytes: int | None) -> str:
+def _smaller_pool_note(kv_bytes: int, cards: int, nodes: int, series: Series, value_bytes: int | None) -> str:
     """A note with the smaller pool that the highest threshold would allow, or ""."""
     plan, _, _, remarks = _sized(kv_bytes, cards, nodes, series, MAX_HIGH, _TIGHT_LOW)
     if remarks.refusals or (value_bytes and _headroom_percent(plan, value_bytes) > 100 - MAX_HIGH):

@@ -63,7 +63,8 @@ def estimate(request: SizeRequest) -> Estimate:
         KvtierError: The request is incomplete, or nothing could be computed.
     """
     result = Estimate()
-    if (request.bytes_per_token, request.log, request.metrics, request.config) == (None,) * 4:
+    sources = (request.bytes_per_token, request.log, request.metrics, request.config)
+    if all(source is None for source in sources):
         if request.trace is None or request.plot is not None or request.ssd is not None:
             raise UsageError(
                 "nothing to size by",
@@ -118,9 +119,8 @@ def _figures(request: SizeRequest) -> Iterator[TokenFigure]:
         )
         if request.config is not None:  # it has each stage's layers
             settled = equal_stages_condition(logged.stages or 1)
-            conditions, notes = (
-                tuple(t for t in texts if t != settled) for texts in (logged.conditions, logged.notes)
-            )
+            conditions = tuple(text for text in logged.conditions if text != settled)
+            notes = tuple(text for text in logged.notes if text != settled)
             logged = dataclasses.replace(logged, conditions=conditions, notes=notes)
         yield logged
         block_tokens = block_tokens or logged.block_tokens
@@ -171,7 +171,8 @@ def _size_for_requests(
     kv_bytes = demand_bytes(
         requests=count, input_tokens=prompt, output_tokens=answer, bytes_per_token=per_token
     )
-    result.demand_tokens = tokens = count * (prompt + answer)
+    tokens = count * (prompt + answer)
+    result.demand_tokens = tokens
     if prompt <= block_tokens:
         result.notes.append(
             f"prompts of {prompt:,} tokens cannot hit: they fill no block of {block_tokens} before their last token,"

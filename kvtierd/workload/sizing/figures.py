@@ -60,25 +60,26 @@ def per_1k(bytes_per_token: float) -> str:
 def disagreements(figures: Sequence[TokenFigure]) -> list[str]:
     """Where two sources differ by more than 5 %: bytes that the cards hold per token, or capacity in tokens."""
     messages = [conflict for figure in figures for conflict in figure.conflicts]
-    for one, other in itertools.combinations(figures, 2):
-        if _differ(one.bytes_on_cards, other.bytes_on_cards):
-            assert one.bytes_on_cards is not None
-            assert other.bytes_on_cards is not None
+    for first, second in itertools.combinations(figures, 2):
+        if _differ(first.bytes_on_cards, second.bytes_on_cards):
+            assert first.bytes_on_cards is not None
+            assert second.bytes_on_cards is not None
             messages.append(
-                f"{one.source} says {one.bytes_on_cards:,.0f} bytes per token on the cards, {other.source}"
-                f" {other.bytes_on_cards:,.0f} ({other.bytes_on_cards / one.bytes_on_cards - 1:+.1%}): {_advice(one, other)}"
+                f"{first.source} says {first.bytes_on_cards:,.0f} bytes per token on the cards, {second.source}"
+                f" {second.bytes_on_cards:,.0f} ({second.bytes_on_cards / first.bytes_on_cards - 1:+.1%}):"
+                f" {_advice(first, second)}"
             )
-        if _differ(one.kv_tokens, other.kv_tokens):
-            assert one.kv_tokens is not None
-            assert other.kv_tokens is not None
-            times = other.kv_tokens / one.kv_tokens
+        if _differ(first.kv_tokens, second.kv_tokens):
+            assert first.kv_tokens is not None
+            assert second.kv_tokens is not None
+            times = second.kv_tokens / first.kv_tokens
             whole = round(max(times, 1 / times))
-            same = whole > 1 and abs(max(times, 1 / times) / whole - 1) <= 0.01
+            is_whole_multiple = whole > 1 and abs(max(times, 1 / times) / whole - 1) <= 0.01
             messages.append(
-                f"{one.source} says room for {one.kv_tokens:,} tokens, {other.source} for {other.kv_tokens:,}"
+                f"{first.source} says room for {first.kv_tokens:,} tokens, {second.source} for {second.kv_tokens:,}"
                 + (
                     f": {whole} times, as {whole} data-parallel engines counted together would have"
-                    if same
+                    if is_whole_multiple
                     else ": they are not of the same engine or start"
                 )
             )
@@ -91,13 +92,13 @@ def best_of(figures: Sequence[TokenFigure]) -> TokenFigure | None:
     Where the configuration knows that the cards hold copies, one copy counts: the measured figure is divided by their
     number.
     """
-    known = [figure for figure in figures if figure.bytes_per_token is not None]
+    candidates = [figure for figure in figures if figure.bytes_per_token is not None]
     order: list[Source] = ["given", "log", "metrics", "config"]
-    known.sort(key=lambda figure: order.index(figure.source))
-    if not known:
+    candidates.sort(key=lambda figure: order.index(figure.source))
+    if not candidates:
         return None
-    best = known[0]
-    config = next((figure for figure in known if figure.source == "config"), None)
+    best = candidates[0]
+    config = next((figure for figure in candidates if figure.source == "config"), None)
     if best.source in {"log", "metrics"} and config is not None and best.bytes_on_cards is not None:
         if config.state_bytes:  # an engine's figure lacks the states that the pool keeps
             return config
@@ -127,17 +128,16 @@ def _has_uneven_stages(measured: TokenFigure, config: TokenFigure) -> bool:
     return (measured.stages or 1) > 1 and _differ(measured.bytes_on_cards, config.bytes_on_cards)
 
 
-def _differ(one: float | None, other: float | None) -> bool:
-    if not one or not other:
+def _differ(first: float | None, second: float | None) -> bool:
+    if not first or not second:
         return False
-    return abs(one - other) > DISAGREEMENT * min(one, other)
+    return abs(first - second) > DISAGREEMENT * min(first, second)
 
 
-def _advice(one: TokenFigure, other: TokenFigure) -> str:
-    if {one.source, other.source} == {"log", "config"} and (
-        (one if one.source == "log" else other).stages or 1
-    ) > 1:
+def _advice(first: TokenFigure, second: TokenFigure) -> str:
+    log_has_stages = any(figure.source == "log" and (figure.stages or 1) > 1 for figure in (first, second))
+    if log_has_stages and "config" in {first.source, second.source}:
         return "the log's figure is that of its smallest pipeline stage, so the config's counts"
-    if "config" in {one.source, other.source}:
+    if "config" in {first.source, second.source}:
         return "check --cards, --tp, --pp and --dtype against how the engine was started, and what else it caches"
     return "they are not of the same engine or start, or --cards is not its number of cards"

@@ -247,19 +247,19 @@ def figure_of_metrics(
         WorkloadError: ``sizing.metrics``: no driver knows it, or it says nothing of the cache.
     """
     reasons: list[str] = []
-    found: list[TokenFigure] = []
+    figures: list[TokenFigure] = []
     for name, driver in drivers.items():
         try:
-            seen = driver.observe(text)
+            observation = driver.observe(text)
         except Exception as error:  # noqa: BLE001 - plugin code; ValueError when the scrape is another engine's
             reasons.append(f"{name}: {error}")
             continue
-        capacity = seen.kv_tokens or seen.l1_capacity_tokens
+        capacity = observation.kv_tokens or observation.l1_capacity_tokens
         if not capacity:
             reasons.append(f"{name}: no KV cache capacity in it")
             continue
-        tokens = capacity // replicas if seen.kv_tokens is None else capacity
-        memory = seen.kv_memory_bytes
+        tokens = capacity // replicas if observation.kv_tokens is None else capacity
+        memory = observation.kv_memory_bytes
         if memory is not None and memory <= 0:
             raise WorkloadError(
                 "the engine's metrics say that its KV cache has no memory",
@@ -267,7 +267,7 @@ def figure_of_metrics(
                 code="sizing.no-memory",
             )
         on_cards = None if memory is None else memory * cards / tokens
-        found.append(
+        figures.append(
             TokenFigure(
                 source="metrics",
                 bytes_per_token=on_cards,
@@ -280,8 +280,10 @@ def figure_of_metrics(
                 else ("these metrics have no memory size: bytes per token need --log or --config",),
             )
         )
-    if found:  # engines that borrow vLLM's names are known to several drivers: the one that reads more counts
-        return max(found, key=lambda figure: figure.kv_bytes is not None)
+    if (
+        figures
+    ):  # engines that borrow vLLM's names are known to several drivers: the one that reads more counts
+        return max(figures, key=lambda figure: figure.kv_bytes is not None)
     raise WorkloadError(
         "the metrics do not say how large the KV cache is",
         why="; ".join(reasons)[:600],

@@ -56,14 +56,16 @@ def cache_dtype(model: TextModel, given: str | None, files: Mapping[str, Mapping
         WorkloadError: ``sizing.dtype``.
     """
     if given is not None and given.lower() != "auto":
-        return CacheDtype(_known(given, "--dtype"))
-    for source, whole in {
-        "the configuration": model.get("quantization_config", "compression_config"),
-        **files,
-    }.items():
-        if not isinstance(whole, dict):
+        return CacheDtype(_standard_name(given, "--dtype"))
+    documents = {"the configuration": model.get("quantization_config", "compression_config"), **files}
+    for source, document in documents.items():
+        if not isinstance(document, dict):
             continue
-        settings = whole | whole["quantization"] if isinstance(whole.get("quantization"), dict) else whole
+        settings = (
+            document | document["quantization"]
+            if isinstance(document.get("quantization"), dict)
+            else document
+        )
         for field in _FIELDS:
             value = settings.get(field)
             if isinstance(value, dict):
@@ -73,17 +75,17 @@ def cache_dtype(model: TextModel, given: str | None, files: Mapping[str, Mapping
                     f"{source} says that the KV cache is quantised ({field}: {value}); --dtype overrides it"
                 )
                 return CacheDtype(
-                    _known(value, f"{field} of {source}"), note, _layers_without_scale(settings)
+                    _standard_name(value, f"{field} of {source}"), note, _layers_without_scale(settings)
                 )
     written = model.get("dtype", "torch_dtype")
-    name = None if written is None else _known(written, "the model's dtype")
+    name = None if written is None else _standard_name(written, "the model's dtype")
     if name is None or name == "fp32":
         note = f"the model's dtype is {name or 'not given'}: engines then use 16 bits by default; --dtype overrides it"
         return CacheDtype("bf16", note)
     return CacheDtype(name)
 
 
-def _known(value: object, what: str) -> str:
+def _standard_name(value: object, what: str) -> str:
     name = _NAMES.get(str(value).strip().lower().removeprefix("torch."))
     if name is None:
         raise WorkloadError(

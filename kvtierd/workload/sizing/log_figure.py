@@ -60,7 +60,10 @@ class StartFigure:
         details = f"{capacity:,} tokens" if capacity else "no memory size"
         if capacity and (card_bytes or self._pools):
             cards = self._cards(given_cards)
-            card_bytes, per_token = self._of_pools() if self._pools else (card_bytes, card_bytes / capacity)
+            if self._pools:
+                card_bytes, per_token = self._of_pools()
+            else:
+                per_token = card_bytes / capacity
             on_cards = cards * per_token
             details = f"{cards} x {format_size(card_bytes)} / {details}"
             self._add_conditions()
@@ -82,19 +85,21 @@ class StartFigure:
     def _card_bytes(self) -> int:
         """The KV memory of the smallest worker; 0 if none is logged."""
         workers = max(self._facts.cards or 1, sum(line.sizes.kv_tokens is not None for line in self._lines))
-        found = []
+        worker_bytes = []
         for writer, sizes in self._memory.items():
-            last = sizes[-workers:] if writer.name in {"", "main"} else sizes[-1:]
-            found += last
+            # Workers without a process name all appear as one writer.
+            is_nameless = writer.name in {"", "main"}
+            last = sizes[-workers:] if is_nameless else sizes[-1:]
+            worker_bytes += last
             if max(last) > 1.25 * min(last):
                 self._conditions.append(
                     "lines without a process name differ widely in memory and were read as workers of one engine;"
                     " if they are of several engines, give the log of one"
                 )
-        if found and min(found) <= 0:
+        if worker_bytes and min(worker_bytes) <= 0:
             raise WorkloadError(
                 "the log says that no memory is left for the KV cache"
-                f" ({'-' if min(found) else ''}{format_size(-min(found))})",
+                f" ({'-' if min(worker_bytes) else ''}{format_size(-min(worker_bytes))})",
                 why="another process holds the card, or the share of memory for the engine is too small",
                 hint=NO_MEMORY_HINT,
                 code="sizing.no-memory",
@@ -104,9 +109,10 @@ class StartFigure:
             self._notes.append(
                 f"the number of blocks was overridden: {ratio:.1%} of the logged memory counts"
             )
-        return round(min(found, default=0) * (ratio or 1))
+        return round(min(worker_bytes, default=0) * (ratio or 1))
 
     def _capacity(self, given_block_tokens: int | None) -> int | None:
+        """The cache's size in tokens. Adds what that shows (the block size, a hybrid model) to ``_facts``."""
         tokens = _least(line.sizes.kv_tokens for line in self._lines)
         by_concurrency = _least(line.sizes.kv_tokens_by_concurrency for line in self._lines)
         blocks = _least(line.sizes.kv_blocks for line in self._lines)
@@ -173,8 +179,10 @@ class StartFigure:
     def _of_pools(self) -> tuple[int, float]:
         """Bytes, and bytes per token, of one card: the mean over the pipeline stages."""
         stages: dict[str, list[tuple[int, int]]] = {}
-        for writer, pools in sorted(self._pools.items(), key=lambda item: sum(size for size, _ in item[1])):
-            stages.setdefault("".join(_STAGE.findall(writer.name)), pools)
+        smallest_first = sorted(self._pools, key=lambda writer: sum(size for size, _ in self._pools[writer]))
+        for writer in smallest_first:  # the smallest worker of each stage counts
+            stage = "".join(_STAGE.findall(writer.name))
+            stages.setdefault(stage, self._pools[writer])
         if any(min(pool) <= 0 for pools in stages.values() for pool in pools):
             raise WorkloadError(
                 "the log names a KV pool without room", hint=NO_MEMORY_HINT, code="sizing.no-memory"
@@ -182,13 +190,12 @@ class StartFigure:
         first = next(iter(stages.values()))
         if len(first) > 1:
             self._conditions.append(
-                f"{len(first)} pools on each card ({', '.join(f'{held:,} tokens' for _, held in first)}): a token"
+                f"{len(first)} pools on each card ({', '.join(f'{tokens:,} tokens' for _, tokens in first)}): a token"
                 " counts in each of them, which is too much for requests longer than a sliding window"
             )
-        return (
-            round(statistics.fmean(sum(size for size, _ in pools) for pools in stages.values())),
-            statistics.fmean(sum(size / held for size, held in pools) for pools in stages.values()),
-        )
+        stage_bytes = [sum(size for size, _ in pools) for pools in stages.values()]
+        stage_bytes_per_token = [sum(size / tokens for size, tokens in pools) for pools in stages.values()]
+        return round(statistics.fmean(stage_bytes)), statistics.fmean(stage_bytes_per_token)
 
     def _add_conditions(self) -> None:
         facts = self._facts
@@ -206,11 +213,13 @@ class StartFigure:
             self._notes.append(
                 f"measured at {length}; with sliding-window, recurrent or compressed layers it holds for that length only"
             )
-        seen = {stage for writer in (*self._memory, *self._pools) for stage in _STAGE.findall(writer.name)}
-        stages = max(facts.stages or 1, len(seen))
+        logged_stages = {
+            stage for writer in (*self._memory, *self._pools) for stage in _STAGE.findall(writer.name)
+        }
+        stages = max(facts.stages or 1, len(logged_stages))
         if stages > 1:
             self._facts = facts.updated(StartFacts(stages=stages))
-        if stages > 1 and (self._memory or len(seen) < stages):
+        if stages > 1 and (self._memory or len(logged_stages) < stages):
             self._conditions.append(equal_stages_condition(stages))
 
 

@@ -15,7 +15,9 @@ JOURNAL_BYTES: Final = '"MESSAGE":['
 # Also as rsyslog and "cat -v" spell the escape character, and as it is left after pasting.
 _COLOUR: Final = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|(?:#033|\^\[|\\x1b|\ufffd)?\[\d[\d;]{0,12}m")
 # "(Worker_DP1_TP0 pid=7)", "(VllmWorker rank=3 pid=7)", "(RayWorkerWrapper pid=7, ip=10.0.0.2)"
-_PROCESS: Final = re.compile(r"\(([^()]{1,120}?) pid=\s*(\d{1,10})(?:, ip=([^()]{1,45}))?\)")
+_PROCESS: Final = re.compile(
+    r"\((?P<name>[^()]{1,120}?) pid=\s*(?P<pid>\d{1,10})(?:, ip=(?P<address>[^()]{1,45}))?\)"
+)
 # "[2026-07-01 15:19:55 DP0 TP3]", "[15:19:55 TP3]", "[TP3]"
 _SGLANG: Final = re.compile(r"\[(?:[\d-]{10} )?(?:[\d:]{8}[.,\d]{0,7}|(?=[DTP]P\d))((?: ?[A-Z_]+\d+)*)\]")
 # What follows is a client's text, which may quote the log of any engine.
@@ -24,8 +26,15 @@ _REQUEST: Final = re.compile(
 )
 _LEVEL: Final = re.compile(r"\b(?:DEBUG|INFO|WARNING|ERROR) \d\d-\d\d ")
 _REPLICA: Final = re.compile(r"(?:DP|EngineCore_)(\d+)")
-_JOURNAL: Final = re.compile(r"(?:^|\s)(?:([A-Za-z][\w.-]*) )?([\w./@-]+)\[(\d{1,10})\]: ")
-_COMPOSE_OR_KUBECTL: Final = re.compile(r"\s*([A-Za-z][\w.@-]+) +\| |\[(pod/[^\] ]+)\] ", re.ASCII)
+# "node1 vllm[7]: "
+_JOURNAL: Final = re.compile(
+    r"(?:^|\s)(?:(?P<host>[A-Za-z][\w.-]*) )?(?P<unit>[\w./@-]+)\[(?P<pid>\d{1,10})\]: "
+)
+# "vllm-1  | ", "[pod/vllm-0/engine] "
+_COMPOSE_OR_KUBECTL: Final = re.compile(
+    r"\s*(?P<service>[A-Za-z][\w.@-]+) +\| |\[(?P<pod>pod/[^\] ]+)\] ", re.ASCII
+)
+# Times, stream names, ranks, line numbers and levels, which may stand in a prefix beside the name.
 _NOT_A_NAME: Final = re.compile(
     r"(?:[A-Z][a-z]{2} +\d+ |[\d/-]{5,10}[T ])?\d\d:\d\d:\d\d[\d.,:+Z-]*|\bstd(?:out|err)\b(?: [FP] )?"
     r"|\[rank\d+\]:?|(?:^|(?<=[:\s]))\d+(?:\.\d+)?[:\s]|\b(?:DEBUG|INFO|WARNING|ERROR)\b"
@@ -52,7 +61,8 @@ def lines_with(text: str, markers: Iterable[str]) -> Iterator[str]:
     for marker in markers:
         end = 0
         while (at := text.find(marker, end)) >= 0:
-            end = text.find("\n", at) + 1 or len(text)
+            line_break = text.find("\n", at)
+            end = len(text) if line_break < 0 else line_break + 1
             spans.add((text.rfind("\n", 0, at) + 1, end))
     return (text[start:end] for start, end in sorted(spans))
 
@@ -63,9 +73,9 @@ def plain_lines(line: str) -> Iterator[str]:
     for part in re.split(r"[\r\n]+", text):
         if part:
             plain = _COLOUR.sub("", part[:MAX_LINE_CHARACTERS])
-            if own := _COMPOSE_OR_KUBECTL.match(plain):
-                prefix = own[0]
-                plain = plain[own.end() :]
+            if container := _COMPOSE_OR_KUBECTL.match(plain):
+                prefix = container[0]
+                plain = plain[container.end() :]
             yield prefix + _REQUEST.sub("", plain)
 
 
@@ -87,34 +97,42 @@ def _unwrapped(line: str) -> tuple[str, str]:
     return f"{record.get('_HOSTNAME', '')} {name}[{record.get('_PID', 0)}]: " if name else "", message
 
 
+def _journal_source(line: str, journal: re.Match[str]) -> str:
+    """The host and the unit. For a unit that runs Compose, the service takes the unit's place."""
+    name = journal["unit"]
+    container = _COMPOSE_OR_KUBECTL.match(line, journal.end())
+    if container and container["service"]:
+        name = container["service"]
+    return f"{journal['host']} {name}" if journal["host"] else name
+
+
 def writer_of(line: str) -> LineWriter:
     head = line[:1024]
     processes = list(_PROCESS.finditer(head))
     rank = _SGLANG.search(head)
     header = rank or _LEVEL.search(head)
-    begin = min((found.start() for found in (*processes, header) if found), default=None)
-    pids = [int(process[2]) for process in processes]
+    # The engine's own text begins at the first of these marks. What stands before it is a log collector's prefix.
+    prefix_end = min((mark.start() for mark in (*processes, header) if mark), default=None)
+    prefix = head[:prefix_end]
+    pids = [int(process["pid"]) for process in processes]  # the outermost process first
     source = ""
-    if found := _COMPOSE_OR_KUBECTL.match(head):
-        source = found[1] or found[2]
-    elif found := _JOURNAL.search(head[:begin]):
-        inner = _COMPOSE_OR_KUBECTL.match(head, found.end())
-        source = " ".join(filter(None, (found[1], (inner and inner[1]) or found[2])))
-        pids.insert(0, int(found[3]))
-    elif (
-        header
-        and begin
-        and head[begin - 1] in " \t:]"
-        and (found := _OTHER_PREFIX.fullmatch(_NOT_A_NAME.sub("", head[:begin]).strip()))
-    ):
-        source = found[1]
-    names = [process[1] for process in processes] + ([rank[1].strip()] if rank and rank[1] else [])
+    if container := _COMPOSE_OR_KUBECTL.match(head):
+        source = container["service"] or container["pod"]
+    elif journal := _JOURNAL.search(prefix):
+        source = _journal_source(head, journal)
+        pids.insert(0, int(journal["pid"]))
+    elif header and prefix.endswith((" ", "\t", ":", "]")):
+        name = _OTHER_PREFIX.fullmatch(_NOT_A_NAME.sub("", prefix).strip())
+        source = name[1] if name else ""
+    names = [process["name"] for process in processes]
+    if rank and rank[1]:
+        names.append(rank[1].strip())
     replica = _REPLICA.search(" ".join(names))
     return LineWriter(
         source=source,
         name=names[-1] if names else "",
         replica=replica[1] if replica else "",
         pid=pids[-1] if pids else None,
-        address=(processes[-1][3] or "") if processes else "",
+        address=(processes[-1]["address"] or "") if processes else "",
         parents=frozenset(pids) - frozenset(pids[-1:]),
     )

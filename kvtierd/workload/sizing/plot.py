@@ -47,8 +47,12 @@ def plot(rates: HitRates, path: Path, *, title: str, ssd: SsdCurve | None = None
     """
     check_plot(path)
     figure_class = need("matplotlib.figure", "draw plots").Figure
-    factor, unit = (_TB, "TB") if rates.all_bytes >= 3 * _TB else (GB, "GB")
-    if rates.all_bytes < GB / 2:
+    factor = GB
+    unit = "GB"
+    if rates.all_bytes >= 3 * _TB:
+        factor = _TB
+        unit = "TB"
+    elif rates.all_bytes < GB / 2:
         factor = 1_000_000
         unit = "MB"
     sizes = [point.pool_bytes / factor for point in rates.points]

@@ -70,31 +70,33 @@ class Estimate:
 
     def as_dict(self) -> dict[str, Any]:
         """The JSON that ``kvtierctl size --help`` describes."""
-        found: dict[str, Any] = self._sources_dict(self.best) if self.best else {"bytes_per_token": None}
-        found |= {"conditions": self.conditions, "disagreements": self.disagreements, "notes": self.notes}
+        document: dict[str, Any] = self._sources_dict(self.best) if self.best else {"bytes_per_token": None}
+        document |= {"conditions": self.conditions, "disagreements": self.disagreements, "notes": self.notes}
         if self.traced is not None:
-            found |= _trace_dict(self.traced, in_tokens=not self.figures)
+            document |= _trace_dict(self.traced, in_tokens=not self.figures)
         if self.demand_tokens is not None:
-            found["demand_tokens"] = self.demand_tokens
+            document["demand_tokens"] = self.demand_tokens
         if self.pool_bytes is not None:
-            found["pool_bytes"] = self.pool_bytes
+            document["pool_bytes"] = self.pool_bytes
         if self.expected_hit_rate is not None:
-            found["expected_hit_rate"] = dict(zip(("least", "most"), self.expected_hit_rate, strict=True))
+            document["expected_hit_rate"] = dict(zip(("least", "most"), self.expected_hit_rate, strict=True))
         if self.pool is not None:
-            found |= _pool_dict(self.pool)
+            document |= _pool_dict(self.pool)
         if self.failure is not None:
-            found["error"] = self.failure.as_dict()
-        return found
+            document["error"] = self.failure.as_dict()
+        return document
 
     def _sources_dict(self, best: TokenFigure) -> dict[str, Any]:
         # A measured figure has no fractions that mean anything.
-        whole = best.source in {"log", "metrics"} and best.bytes_per_token is not None
+        is_measured = best.source in {"log", "metrics"} and best.bytes_per_token is not None
 
         def shown(figure: TokenFigure) -> dict[str, Any]:
             per_token = figure.bytes_per_token
             gb = figure.gb_per_1k_tokens
             return {
-                "bytes_per_token": round(per_token) if whole and per_token is not None else number(per_token),
+                "bytes_per_token": round(per_token)
+                if is_measured and per_token is not None
+                else number(per_token),
                 "gb_per_1k_tokens": None if gb is None else round(gb, 6),
                 "kv_tokens": figure.kv_tokens,
                 "kv_bytes": figure.kv_bytes,
@@ -104,16 +106,19 @@ class Estimate:
 
         return shown(best) | {
             "sources": [{**shown(f), "bytes_on_cards": number(f.bytes_on_cards)} for f in self.figures],
-            "engines": [{"name": name, **shown(own)} for f in self.figures for name, own in f.engines],
+            "engines": [{"name": name, **shown(engine)} for f in self.figures for name, engine in f.engines],
         }
 
 
 def _trace_dict(traced: TraceResult, *, in_tokens: bool) -> dict[str, Any]:
     rates = traced.rates
     facts = traced.facts
-    knee, *curve = points = [dataclasses.asdict(point) for point in (rates.knee, *rates.points)]
-    for point in points if in_tokens else ():
-        point["pool_tokens"], point["pool_bytes"] = point["pool_bytes"], None
+    knee = dataclasses.asdict(rates.knee)
+    curve = [dataclasses.asdict(point) for point in rates.points]
+    if in_tokens:  # the sizes were computed with one byte for a token
+        for point in (knee, *curve):
+            point["pool_tokens"] = point["pool_bytes"]
+            point["pool_bytes"] = None
     return {
         **({"ssd": dataclasses.asdict(traced.ssd)} if traced.ssd else {}),
         "curve": curve,

@@ -114,7 +114,8 @@ def _replay(
             elif hitting:
                 dram[block] = None
                 ssd_hits += 1
-            misses += position < countable and not hitting
+            if position < countable and not hitting:
+                misses += 1
         for medium, size in ((dram, dram_blocks), (ssd, ssd_blocks)):
             while len(medium) > size:
                 medium.popitem(last=False)

@@ -107,32 +107,33 @@ def _load_tokenizer(path: Path) -> Encode:
 
 
 def _add_trace(trace: BlockTrace, facts: TraceFacts, reader: RequestReader, concurrent: int) -> None:
-    asked = facts.block_tokens
-    found = reader.block_tokens(facts.block_tokens)
-    if found is None:
+    given_tokens = facts.block_tokens
+    id_tokens = reader.block_tokens(facts.block_tokens)
+    if id_tokens is None:
         raise WorkloadError(
-            f"the trace's blocks are not of {asked} tokens, nor of another usual size",
+            f"the trace's blocks are not of {given_tokens} tokens, nor of another usual size",
             why="input_length divided by the number of hash_ids gives none of them",
             hint="name the tokens of one block id with --block-size",
             code="sizing.block-size",
         )
-    if found != asked:
-        facts.block_tokens = found
+    if id_tokens != given_tokens:
+        facts.block_tokens = id_tokens
         facts.notes.append(
-            f"the trace's block ids stand for {found} tokens each, not {asked}: the curve is in blocks of {found}"
+            f"the trace's block ids stand for {id_tokens} tokens each, not {given_tokens}:"
+            f" the curve is in blocks of {id_tokens}"
         )
     batch = _Batch(trace, facts, _ID_BYTES)
     tokens = 0
-    sessions = False
-    requests = _count_backwards(reader.trace_requests(found), facts)
+    has_sessions = False
+    requests = _count_backwards(reader.trace_requests(id_tokens), facts)
     if concurrent > 1:
         requests = _interleaved(map(iter, _sessions(requests)), concurrent)
     for request in requests:
         batch.add(_packed("Q", request.hash_ids), request.input_tokens)
-        tokens = tokens + request.input_tokens
-        sessions = sessions or bool(request.session)
+        tokens += request.input_tokens
+        has_sessions = has_sessions or bool(request.session)
     batch.flush()
-    if facts.form == "lengths" and not sessions:
+    if facts.form == "lengths" and not has_sessions:
         raise WorkloadError(
             "the trace has only lengths, so it does not tell which prompts share a prefix",
             hint=f"for an upper bound, replace --trace with --requests {facts.requests} --input {tokens // facts.requests}",
@@ -164,7 +165,8 @@ def _count_backwards(requests: Iterator[R], facts: TraceFacts) -> Iterator[R]:
     last = float("-inf")
     for request in requests:
         if request.timestamp_seconds is not None:
-            facts.backwards += request.timestamp_seconds < last
+            if request.timestamp_seconds < last:
+                facts.backwards += 1
             last = request.timestamp_seconds
         yield request
 
@@ -240,12 +242,13 @@ class _Batch:
         """One request: its whole blocks are cached, and at least its last token is computed."""
         facts = self._facts
         size = facts.block_tokens
-        whole = min(len(content) // self._block_bytes, tokens // size)
+        whole_blocks = min(len(content) // self._block_bytes, tokens // size)
         facts.requests += 1
-        facts.short_requests += not whole
-        self._content += content[: whole * self._block_bytes]
-        self._lengths.append(whole)
-        self._countable.append(min(whole, (tokens - 1) // size) if tokens else 0)
+        if not whole_blocks:
+            facts.short_requests += 1
+        self._content += content[: whole_blocks * self._block_bytes]
+        self._lengths.append(whole_blocks)
+        self._countable.append(min(whole_blocks, (tokens - 1) // size) if tokens else 0)
         self._tokens += tokens
         if len(self._content) >= _BATCH_BYTES:
             self.flush()

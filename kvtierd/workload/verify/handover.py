@@ -17,9 +17,8 @@ from kvtierd.plan.gateway import GatewayPlan
 from kvtierd.plan.model import HttpCall
 from kvtierd.workload.verify.proof import COUNTED_SECONDS, SCRAPE_SECONDS, ProofOptions, prompt_of
 
-MAX_COMPUTED_SHARE = (
-    0.5  # of the prompt; after a hand-over a decode engine computes a token or a partial block
-)
+# Of the prompt. After a hand-over, a decode engine computes only a token or a partial block.
+MAX_COMPUTED_SHARE = 0.5
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -59,8 +58,8 @@ async def prove_handover(
     model = decoders[0].model
     decoders = [worker for worker in decoders if worker.model == model]
     # With a bootstrap room, a decode engine never computes a prompt: it fails without the hand-over.
-    counted = [worker.url for worker in decoders if worker.handover != "bootstrap"]
-    before = await _counters(counted, driver)
+    counted_urls = [worker.url for worker in decoders if worker.handover != "bootstrap"]
+    computed_before, received_before = await _counters(counted_urls, driver)
     body = {
         "model": model,
         "prompt": prompt_of(options.seed, options.length),
@@ -76,14 +75,18 @@ async def prove_handover(
         elif error.status == 401:
             error.hint = "give the clients' key with --api-key-file"
         raise
-    if not counted:
+    if not counted_urls:
         return HandoverProof(model, prompt_tokens, None)
     deadline = time.monotonic() + COUNTED_SECONDS
-    while sum(after := await _counters(counted, driver)) - sum(before) < MAX_COMPUTED_SHARE * prompt_tokens:
+    while True:  # the counters may lag behind the answer
+        computed_now, received_now = await _counters(counted_urls, driver)
+        computed_tokens = computed_now - computed_before
+        received_tokens = received_now - received_before
+        if computed_tokens + received_tokens >= MAX_COMPUTED_SHARE * prompt_tokens:
+            return HandoverProof(model, prompt_tokens, computed_tokens)
         if time.monotonic() > deadline:
             raise WorkloadError("the decode engines' metrics do not show the request", code="verify.answer")
         await asyncio.sleep(0.1)
-    return HandoverProof(model, prompt_tokens, after[0] - before[0])
 
 
 def _prompt_tokens(body: bytes) -> int:
@@ -104,7 +107,9 @@ async def _counters(urls: Sequence[str], driver: EngineDriver) -> tuple[int, int
     return sum(computed for computed, _ in pairs), sum(received for _, received in pairs)
 
 
-def _computed_and_received(seen: EngineObservation) -> tuple[int, int]:
-    if seen.prefill_computed_tokens is not None:
-        return seen.prefill_computed_tokens, seen.prefill_l3_tokens or 0
-    return (seen.l3_query_tokens or 0) - (seen.l3_hit_tokens or 0), seen.l3_hit_tokens or 0
+def _computed_and_received(observation: EngineObservation) -> tuple[int, int]:
+    if observation.prefill_computed_tokens is not None:
+        return observation.prefill_computed_tokens, observation.prefill_l3_tokens or 0
+    return (observation.l3_query_tokens or 0) - (
+        observation.l3_hit_tokens or 0
+    ), observation.l3_hit_tokens or 0

@@ -203,15 +203,15 @@ class _Verification:
                 self._subject.detached or "start it with a KV connector (vLLM) or a storage backend (SGLang)",
             )
 
-    async def _restore(self, wanted: int) -> VerifyStep | None:
+    async def _restore(self, wanted_tokens: int) -> VerifyStep | None:
         """Flushes L1 and L2 and sends the prompt, with retries because L3 is written asynchronously."""
-        await self._wait_written(wanted)
+        await self._wait_written(wanted_tokens)
         remembered_seconds = 0.0
         for attempt in range(TRIES):
             if not await self._empty():
                 return None
             restored = await self._step("restored")
-            if enough_restored(wanted, restored):
+            if enough_restored(wanted_tokens, restored):
                 if attempt and remembered_seconds <= 0:
                     self.remarks.append(f"L3 had the prompt at attempt {attempt + 1} of {TRIES} only")
                 break
@@ -219,7 +219,7 @@ class _Verification:
             waiting_may_help = l1_was_empty and not self._loses_pool
             if not waiting_may_help or attempt == TRIES - 1:
                 break
-            self._say(f"L3 gave back {restored.tokens.l3 or 0} of {wanted} tokens: once more")
+            self._say(f"L3 gave back {restored.tokens.l3 or 0} of {wanted_tokens} tokens: once more")
             remembered_seconds = self._miss_forgotten_at - time.monotonic()
             if remembered_seconds > 0:
                 self._say(f"waiting {remembered_seconds:.0f} s for the engine to forget its first miss")
@@ -233,18 +233,25 @@ class _Verification:
             hash_seed=self._subject.spec.env.get("PYTHONHASHSEED"),
             pool_lost=self._loses_pool,
         )
-        return None if self._record_fault(judge_restored(wanted, restored, stored)) else restored
+        return None if self._record_fault(judge_restored(wanted_tokens, restored, stored)) else restored
 
     async def _only_probed(self, sample: EngineObservation) -> bool:
         """Whether the engine has served only idle probes. Sends one probe to learn its size."""
         talk = self._subject.spec.talk
-        asked = sample.l1_query_tokens
+        query_tokens = sample.l1_query_tokens
         requests = max((sample.ttft_buckets or {}).values(), default=0)
-        if talk is None or talk.generation is None or asked is None or asked > requests * MAX_PROBE_TOKENS:
+        if (
+            talk is None
+            or talk.generation is None
+            or query_tokens is None
+            or query_tokens > requests * MAX_PROBE_TOKENS
+        ):
             return False
         try:
             body = await self._subject.ask(talk.generation, timeout_seconds=SCRAPE_SECONDS)
-            return asked <= MAX_PROBE_TOKENS + requests * (self._subject.driver.tokens(body).prompt or 0)
+            return query_tokens <= MAX_PROBE_TOKENS + requests * (
+                self._subject.driver.tokens(body).prompt or 0
+            )
         except (KvtierError, ValueError):
             return False
 
@@ -252,12 +259,16 @@ class _Verification:
         """Requires --yes if the engine is in use, since flushing drops other users' cached blocks."""
         if self._options.yes:
             return
-        asked = None if sample is None else sample.l1_query_tokens
-        if asked is not None and asked <= MAX_PROBE_TOKENS:
+        query_tokens = None if sample is None else sample.l1_query_tokens
+        if query_tokens is not None and query_tokens <= MAX_PROBE_TOKENS:
             return
         if sample is not None and await self._only_probed(sample):
             return
-        how = "is not known to be unused" if asked is None else f"has served {asked:,} prompt tokens already"
+        how = (
+            "is not known to be unused"
+            if query_tokens is None
+            else f"has served {query_tokens:,} prompt tokens already"
+        )
         what = "restarted" if self._options.restart else "emptied"
         l3 = "the part of the pool in its processes is lost too" if self._loses_pool else "L3 is not touched"
         raise WorkloadError(
@@ -326,7 +337,7 @@ class _Verification:
         await asyncio.gather(*(send() for _ in range(PUSH_OUT_REQUESTS)))
         return True
 
-    async def _wait_written(self, wanted: int) -> None:
+    async def _wait_written(self, wanted_tokens: int) -> None:
         """Waits until the L3 write counter is high enough and stable, or for a fixed time without such a counter."""
         self.doing = "writing to L3"
         sample = await self._scrape()
@@ -341,11 +352,13 @@ class _Verification:
         last = self._written(sample)
         changed_at = time.monotonic()
         while time.monotonic() < deadline:
-            now = self._written(await self._scrape())
-            if now != last:
-                last = now
+            written_tokens = self._written(await self._scrape())
+            if written_tokens != last:
+                last = written_tokens
                 changed_at = time.monotonic()
-            if (now or 0) >= MIN_RESTORED_SHARE * wanted and time.monotonic() - changed_at >= STABLE_SECONDS:
+            if (
+                written_tokens or 0
+            ) >= MIN_RESTORED_SHARE * wanted_tokens and time.monotonic() - changed_at >= STABLE_SECONDS:
                 return
             await asyncio.sleep(0.25)
 
@@ -383,26 +396,28 @@ class _Verification:
         """Derives the tokens per tier from counter deltas, for engines whose responses lack them."""
         if before is None or before.l1_query_tokens is None or tokens.prompt is None:
             return tokens
-        asked = 0
+        query_tokens = 0
         deadline = time.monotonic() + COUNTED_SECONDS
         while True:
             after = await self._scrape()
             if after is not None:
                 # With prefix caching off, vLLM never asks L1, and asks L3 for the whole prompt.
                 counter = "l1_query_tokens" if after.l1_query_tokens else "l3_query_tokens"
-                asked = _grown(before, after, counter) or 0
-            if asked >= tokens.prompt or time.monotonic() > deadline:
+                query_tokens = _grown(before, after, counter) or 0
+            if query_tokens >= tokens.prompt or time.monotonic() > deadline:
                 break
             await asyncio.sleep(0.1)
-        if after is None or asked < tokens.prompt:
+        if after is None or query_tokens < tokens.prompt:
             return tokens
-        if asked > tokens.prompt + MAX_PROBE_TOKENS:  # more than an idle probe
+        if query_tokens > tokens.prompt + MAX_PROBE_TOKENS:  # more than an idle probe
             remark = "others used the engine meanwhile: its counters are of all requests together"
             if remark not in self.remarks:
                 self.remarks.append(remark)
         l1, l2, l3 = (_grown(before, after, f"{tier}_hit_tokens") for tier in ("l1", "l2", "l3"))
-        found = sum(part or 0 for part in (l1, l2, l3))
-        return TierTokens(prompt=tokens.prompt, l1=l1, l2=l2, l3=l3, computed=max(0, tokens.prompt - found))
+        hit_tokens = sum(part or 0 for part in (l1, l2, l3))
+        return TierTokens(
+            prompt=tokens.prompt, l1=l1, l2=l2, l3=l3, computed=max(0, tokens.prompt - hit_tokens)
+        )
 
     def _call(self) -> HttpCall:
         """Greedy and of a fixed length. ``return_cached_tokens_details`` is SGLang's; others ignore it."""

@@ -70,9 +70,9 @@ def managed(plan: NodePlan, name: str, plugins: PluginSet, restart: Callable[[st
     """
     engines = [u for u in plan.units if u.kind == "engine"]
     if (spec := find_engine(name, engines)) is None:
-        known = ", ".join(unit_name(u.id) for u in engines) or "none"
+        engine_names = ", ".join(unit_name(u.id) for u in engines) or "none"
         raise WorkloadError(
-            f"there is no engine {name!r} here", why=f"engines: {known}", code="verify.unknown-engine"
+            f"there is no engine {name!r} here", why=f"engines: {engine_names}", code="verify.unknown-engine"
         )
     talk = spec.talk or EngineTalk()
     if talk.base_url is None or spec.plugin is None:
@@ -81,7 +81,7 @@ def managed(plan: NodePlan, name: str, plugins: PluginSet, restart: Callable[[st
             hint="verify it on the node of its head",
             code="verify.no-http",
         )
-    flush = next((talk.flush[near] for near in UPPER_TIERS if near in talk.flush), None)
+    flush = next((talk.flush[tiers] for tiers in UPPER_TIERS if tiers in talk.flush), None)
     return EngineUnderTest(
         spec=spec,
         driver=plugins.driver(spec.plugin),

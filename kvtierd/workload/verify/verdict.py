@@ -54,8 +54,8 @@ def judge_cold(cold: VerifyStep) -> Fault | None:
     tokens = cold.tokens
     if _unknown(tokens):
         return _details_off(tokens)
-    found = (tokens.l1 or 0) + (tokens.l2 or 0) + (tokens.l3 or 0)
-    if found * 10 > (tokens.prompt or 0):
+    hit_tokens = (tokens.l1 or 0) + (tokens.l2 or 0) + (tokens.l3 or 0)
+    if hit_tokens * 10 > (tokens.prompt or 0):
         return Fault(
             "not-cold",
             f"the first request was served from a cache already ({_describe(tokens)})",
@@ -188,56 +188,56 @@ def judge_again(again: VerifyStep) -> Fault | None:
 
 
 def _not_restored(tokens: TierTokens, wanted: int, stored: RestoreContext) -> Fault:
-    seen = f"L3 gave back {tokens.l3 or 0} of {wanted} tokens"
+    shortfall = f"L3 gave back {tokens.l3 or 0} of {wanted} tokens"
     if stored.has_l3 is False:
         return Fault(
             "no-l3",
-            f"{seen}: the engine has no L3",
+            f"{shortfall}: the engine has no L3",
             "l3 is off in its settings, or detached: kvtierctl status",
         )
     if stored.pool_lost:
         return Fault(
             "pool-in-engine",
-            f"{seen}: the pool's memory is in the engine's processes, and the blocks there were lost with the restart",
+            f"{shortfall}: the pool's memory is in the engine's processes, and the blocks there were lost with the restart",
             'verify without --restart (vllm-ascend needs VLLM_SERVER_DEV_MODE = "1" under [engine.env] for that)',
         )
     written = stored.written_tokens
     if written is not None and written < MIN_RESTORED_SHARE * wanted:
         return Fault(
             "not-persisted",
-            f"{seen}: only {written} tokens had been written to it",
+            f"{shortfall}: only {written} tokens had been written to it",
             "wait longer (--deadline); SGLang writes after the first request only with"
             " --hicache-write-policy write_through; a pool that is full or has no holder takes nothing (kvtierctl status)",
         )
     if not tokens.l3:
         if stored.after_restart and stored.hash_seed in {None, "random"}:
-            said = "is not set" if stored.hash_seed is None else "is random"
+            seed_state = "is not set" if stored.hash_seed is None else "is random"
             return Fault(
                 "hash-seed",
-                f"{seen} after the restart: PYTHONHASHSEED {said}, so block names differ in every process",
+                f"{shortfall} after the restart: PYTHONHASHSEED {seed_state}, so block names differ in every process",
                 'PYTHONHASHSEED = "0" under [engine.env], on every host',
             )
         if written is None:
             return Fault(
                 "not-restored",
-                f"{seen}: not written yet, or not asked for (the engine does not say how much it wrote)",
+                f"{shortfall}: not written yet, or not asked for (the engine does not say how much it wrote)",
                 "wait longer (--settle); kvtierctl status shows whether the pool's use grew and whether lookups hit",
             )
         return Fault(
             "not-prefetched",
-            f"{seen}, though {written} tokens had been written to it",
+            f"{shortfall}, though {written} tokens had been written to it",
             "SGLang: --hicache-storage-prefetch-policy wait_complete; others: the pool was purged or evicted meanwhile",
         )
     capacity = stored.l2_capacity_tokens
     if capacity is not None and capacity < wanted:
         return Fault(
             "host-too-small",
-            f"{seen}: they pass through L2, which has room for {capacity} tokens",
+            f"{shortfall}: they pass through L2, which has room for {capacity} tokens",
             "give the engine more L2 (l2 in its settings, SGLang's --hicache-size), or lower --length",
         )
     return Fault(
         "partly-restored",
-        f"{seen}",
+        f"{shortfall}",
         "the prefetch was cut off (SGLang: wait_complete), the pool evicted the rest, or the engine's host memory is short",
     )
 
