@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any, ParamSpec, TypeVar
 
 from kvtierd.base.clock import boottime_seconds
+from kvtierd.errors import KvtierError
 
 REPEATED_FAILURES = 2
 FORGET_FAILURES_SECONDS = 3600.0  # longer than every period; work that is never done again cannot succeed
@@ -237,3 +238,25 @@ class Background:
         """Cancels all work, and waits until it has ended."""
         self.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+_abandoned = Background()  # shielded work whose caller was cancelled
+
+
+async def run_shielded(name: str, work: Awaitable[_T]) -> _T:
+    """Awaits work that goes on if the caller is cancelled, so that a change is not left partially applied.
+
+    A caller that waits gets the result or the error. After its cancellation nobody would see an error, so it is logged
+    and counted under ``name``. A ``KvtierError`` is an answer rather than a failure, and only reaches the debug log.
+    """
+    task = asyncio.ensure_future(work)
+    try:
+        return await asyncio.shield(task)
+    except asyncio.CancelledError:
+        _abandoned.start(name, _finish(name, task))
+        raise
+
+
+async def _finish(name: str, work: Awaitable[object]) -> None:
+    with suppressed(name, KvtierError):
+        await work

@@ -6,7 +6,6 @@ streaming RPC it is an async generator. It reports an expected failure by raisin
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import functools
 import inspect
@@ -18,7 +17,7 @@ import structlog
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from kvtierd.base.tasks import Background, suppressed
+from kvtierd.base.tasks import run_shielded
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.control.wire import pack, status_for
 from kvtierd.errors import KvtierError
@@ -34,7 +33,6 @@ Handler = Callable[..., Any]
 F = TypeVar("F", bound=Handler)
 P = ParamSpec("P")
 R = TypeVar("R")
-_abandoned = Background()  # verbs whose callers have hung up
 
 
 def verb(rpc: str) -> Callable[[F], F]:
@@ -54,21 +52,9 @@ def shielded(function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Corou
 
     @functools.wraps(function)
     async def run(*args: P.args, **kwargs: P.kwargs) -> R:
-        work = asyncio.create_task(function(*args, **kwargs))
-        try:
-            return await asyncio.shield(work)
-        except asyncio.CancelledError:
-            # Nobody gets the reply now, so a failure would be lost.
-            name = f"finish the verb {function.__name__}"
-            _abandoned.start(name, _finish(name, work))
-            raise
+        return await run_shielded(f"finish the verb {function.__name__}", function(*args, **kwargs))
 
     return run
-
-
-async def _finish(name: str, work: asyncio.Task[Any]) -> None:
-    with suppressed(name, KvtierError):
-        await work
 
 
 def handlers_of(*owners: object) -> dict[str, Handler]:

@@ -7,6 +7,7 @@ import secrets
 import time
 from collections.abc import Callable
 
+from kvtierd.base.tasks import run_shielded
 from kvtierd.engines.l3 import L3Control
 from kvtierd.errors import ActionError, ClusterError, UnitError
 from kvtierd.node.apply import SettingsApplier
@@ -69,7 +70,7 @@ class NodeActions:
 
     async def adjust(self, change: Callable[[Adjustments], Adjustments]) -> None:
         """Applies the change to the plan and wakes the loop. Cancelling the caller does not interrupt it."""
-        await asyncio.shield(asyncio.ensure_future(self._applier.adjust(change)))
+        await run_shielded("adjusting the plan", self._applier.adjust(change))
         self._node.supervisor.wake()
 
     def shortage(self) -> str:

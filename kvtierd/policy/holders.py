@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from kvtierd.base.tasks import spawn
+from kvtierd.base.tasks import run_shielded
 from kvtierd.base.wording import state_sentence
 from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.errors import ActionError, KvtierError
@@ -55,7 +55,7 @@ class PoolSizer:
             # this task; otherwise it would find no holder yet, and the holder would appear afterwards.
             adjusting = asyncio.ensure_future(self._actions.adjust(with_holder))
             try:
-                await asyncio.shield(adjusting)
+                await run_shielded("adding a pool holder to the plan", adjusting)
                 unit = pool_id(added[0].name)
                 memory_bytes = self._actions.planned_bytes(unit)
                 if memory_bytes is None:
@@ -70,8 +70,9 @@ class PoolSizer:
             except BaseException as error:
                 # Roll back after any failure, cancellation included.
                 if not self.closing:
-                    rollback = spawn("rolling back an added pool holder", self._undo(adjusting, added, error))
-                    await asyncio.shield(rollback)
+                    await run_shielded(
+                        "rolling back an added pool holder", self._undo(adjusting, added, error)
+                    )
                 raise
             return unit, memory_bytes
 
@@ -215,7 +216,7 @@ class HolderRequests:
                 del self._answers[done]
             task = asyncio.ensure_future(self._execute(change, say))
             self._answers[change.token] = task
-        return await asyncio.shield(task)
+        return await run_shielded("changing pool holders for the master", task)
 
     async def _execute(self, change: HolderChange, say: Callable[[str], None]) -> tuple[str, int]:
         try:
