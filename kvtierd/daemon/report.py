@@ -79,7 +79,7 @@ def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
         stale=view.stale,
         last_exit=view.last_exit.describe() if view.last_exit else "",
         remark=remark,
-        advised=view.state is UnitState.FAILED,
+        advised=view.advised,
     )
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 from collections.abc import Callable
 from pathlib import Path
 
+from kvtierd.base.tasks import suppressed
 from kvtierd.base.text_files import encoding_hint
 from kvtierd.errors import ConfError, KvtierError
 from kvtierd.mmc_conf.detect import detect_kind, kind_by_name
@@ -18,7 +18,7 @@ MAX_FILE_BYTES = 1024 * 1024
 
 def kind_of(file: Path, opener: Callable[[str, int], int] | None = None) -> str | None:
     """The kind of a file as ``detect_kind`` tells it; by name if it is unreadable or a pipe, which reading empties."""
-    with contextlib.suppress(OSError, KvtierError):
+    with suppressed(f"detecting the kind of {file}", OSError, KvtierError):
         if file.is_file():
             with open(file, "rb", opener=opener) as stream:
                 return detect_kind(stream.read(MAX_FILE_BYTES), file.name)
@@ -67,8 +67,11 @@ def check_conf_file(
             f"{file} is larger than {MAX_FILE_BYTES} bytes: not a MemCache file", code="conf.too-large"
         )
     problems = [
-        dataclasses.replace(p, hint=encoding_hint(data, file) or p.hint) if p.code == "encoding" else p
-        for p in check_content(data, str(file), kind, version, path_info=look, a3=a3)
+        dataclasses.replace(problem, hint=encoding_hint(data, file) or problem.hint)
+        if problem.code == "encoding"
+        else problem
+        for problem in check_content(data, str(file), kind, version, path_info=look, a3=a3)
     ]
-    # SGLang opens its files itself and follows links.
-    return (*(check_conf_path(str(file), path_info) if kind in {"meta", "local"} else ()), *problems)
+    if kind not in {"meta", "local"}:  # SGLang opens its files itself and follows links
+        return tuple(problems)
+    return (*check_conf_path(str(file), path_info), *problems)

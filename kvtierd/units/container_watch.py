@@ -14,7 +14,7 @@ from typing import Any
 
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import CONTAINER_PROCESS
-from kvtierd.base.tasks import spawn, suppressed
+from kvtierd.base.tasks import spawn, suppressed, surviving
 from kvtierd.errors import HostError, StateError
 from kvtierd.host import containers
 from kvtierd.host.docker_client import CHANGE_SECONDS, ContainerState
@@ -44,12 +44,12 @@ class ContainerWatch:
         self._spec = spec
         self._on_change = on_change
         self._options = wrapper_options(spec.argv)
-        self._container = container_of(spec.argv) or ("", "")
+        self._name, self._docker = container_of(spec.argv) or ("", "")
         self._note = ""
         self._ended = False
         pid = self._stored_pid()
         self._seen_running = bool(pid)
-        containers.remember_pid(*self._container, pid)
+        containers.remember_pid(self._name, self._docker, pid)
 
     async def corrected(self, process: UnitProcess) -> UnitProcess:
         """The run as it is with its container."""
@@ -72,7 +72,10 @@ class ContainerWatch:
     async def _await_container(self) -> None:
         while True:
             await asyncio.sleep(AGAIN_SECONDS)
-            with suppressed("asking docker", HostError):
+            with (
+                surviving(f"finding the container of {self._spec.id}"),
+                suppressed("asking docker", HostError),
+            ):
                 state = await asyncio.to_thread(self._own_container)
                 if state is not None and state.pid:
                     self._note = self._discarded_limits(state)
@@ -82,31 +85,38 @@ class ContainerWatch:
 
     async def _remove(self, end: ProcessExit) -> None:
         # A wrapper that ended by itself has seen its container end. That of 0.2.0 gave up on a hung docker.
-        while end.code is None or containers.remembered_pid(*self._container):
+        while end.code is None or containers.remembered_pid(self._name, self._docker):
             self.problem = self.problem or f"its wrapper has ended ({end.describe()}); stopping its container"
-            try:
-                await asyncio.to_thread(self._stop_and_remove, drain=not end.requested)
-                break
-            except HostError as error:
-                ended = self._seen_running and not containers.remembered_pid(*self._container)
-                if ended or error.stable_code == "docker.no-client":
+            with surviving(f"removing the container of {self._spec.id}"):
+                if await self._try_removal(end):
                     break
-                self.problem = f"its container may still run: {error.message}. {error.hint}".strip()
-                self._on_change()
             await asyncio.sleep(AGAIN_SECONDS)
         self.problem = None
+
+    async def _try_removal(self, end: ProcessExit) -> bool:
+        """Returns whether nothing is left to try; otherwise ``problem`` says why."""
+        try:
+            await asyncio.to_thread(self._stop_and_remove, drain=not end.requested)
+        except HostError as error:
+            ended = self._seen_running and not containers.remembered_pid(self._name, self._docker)
+            if ended or error.stable_code == "docker.no-client":
+                return True
+            self.problem = f"its container may still run: {error.message}. {error.hint}".strip()
+            self._on_change()
+            return False
+        return True
 
     def _stop_and_remove(self, *, drain: bool) -> None:
         if (state := self._own_container()) is None:
             return
-        docker = containers.docker_client(self._container[1], self._spec.user)
+        docker = containers.docker_client(self._docker, self._spec.user)
         if drain and state.pid:
             seconds = int(float(self._options["--stop-seconds"]))
             docker.call("stop", "-t", str(seconds), state.id, seconds=seconds + CHANGE_SECONDS)
         docker.remove(state.id)
 
     def _own_container(self) -> ContainerState | None:
-        state = containers.inspect_container(*self._container, self._spec.user)
+        state = containers.inspect_container(self._name, self._docker, self._spec.user)
         return state if state is not None and state.belongs_to(self._options.get("--owner")) else None
 
     def _discarded_limits(self, state: ContainerState) -> str:
@@ -115,11 +125,9 @@ class ContainerWatch:
             for option, field, setting in _LIMITS
             if any(word.startswith(option) for word in self._spec.argv) and not state.host_config.get(field)
         ]
-        return (
-            f"docker does not enforce {' and '.join(lost)}: the host lacks the cgroup controller"
-            if lost
-            else ""
-        )
+        if not lost:
+            return ""
+        return f"docker does not enforce {' and '.join(lost)}: the host lacks the cgroup controller"
 
     def _pid_file(self) -> StateFile | None:
         owner = self._options.get("--owner")
@@ -127,7 +135,9 @@ class ContainerWatch:
         return StateFile(Path(owner, name), CONTAINER_PROCESS) if owner else None
 
     def _store_pid(self, pid: int) -> None:
-        if (file := self._pid_file()) and (stat := procfs.read_stat(pid)):
+        file = self._pid_file()
+        stat = procfs.read_stat(pid)
+        if file and stat:
             with suppressed("storing the pid of a container", StateError):
                 file.write({"instance": self.instance, "pid": pid, "start_ticks": stat.start_ticks})
 

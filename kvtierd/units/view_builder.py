@@ -54,6 +54,8 @@ class ViewBuilder:
         restarting = managed.restart_requested is not None
         has_outage = self._problems.has_outage(managed.spec.id)
         waits_for_port = managed.port_conflict is not None and managed.port_conflict in status.reason
+        # The lifecycle ends the reason of every failed unit with advice, but a problem may replace that reason.
+        advised = status.state is UnitState.FAILED and self._overriding_problem(managed) is None
         return UnitView(
             id=managed.spec.id,
             kind=managed.spec.kind,
@@ -72,11 +74,16 @@ class ViewBuilder:
             last_exit=status.last_exit,
             serving=healthy and not restarting and not has_outage,
             port_held=status.state is UnitState.PLANNED and waits_for_port,
+            advised=advised,
         )
 
-    def _reason(self, managed: Managed) -> str:
+    def _overriding_problem(self, managed: Managed) -> str | None:
+        """The problem that is shown in place of the lifecycle's reason."""
         problems = self._problems.of(managed.spec.id)
-        problem = problems.get("backend") or problems.get("container")
+        return problems.get("backend") or problems.get("container")
+
+    def _reason(self, managed: Managed) -> str:
+        problem = self._overriding_problem(managed)
         if problem is not None:
             return problem
         if managed.status.state is not UnitState.STOPPED:

@@ -19,6 +19,7 @@ class UnitView:
     ``port_held``: it is not started because another process has its port; ``reason`` names that process.
     ``serving``: it is ready, or degraded by something that does not keep it from answering.
     ``automatic_restarts``: those of ``restarts`` that no operator asked for.
+    ``advised``: it has failed, and ``reason`` ends with the advice on how to start it again.
     """
 
     id: str
@@ -38,6 +39,7 @@ class UnitView:
     serving: bool = False
     group: str | None = None
     automatic_restarts: int = 0
+    advised: bool = False
 
     @property
     def ready(self) -> bool:
@@ -79,10 +81,12 @@ def after_units_ready(spec: UnitSpec, views: Mapping[str, UnitView]) -> str | No
 def placeholder_spec(unit_id: str) -> UnitSpec:
     """A placeholder for a running unit that is not in the plan (yet); ids are ``kvtier-<kind>-<name>``."""
     parts: list[Any] = unit_id.split("-", 2)
-    known = (
+    is_usual_id = (
         len(parts) == 3
         and parts[0] == "kvtier"
         and parts[1] in {"endpoint", "meta", "pool", "engine", "gateway"}
     )
-    kind, name = (parts[1], parts[2]) if known else ("engine", unit_id)
+    if not is_usual_id:
+        return UnitSpec(id=unit_id, kind="engine", name=unit_id, argv=())
+    _prefix, kind, name = parts
     return UnitSpec(id=unit_id, kind=kind, name=name, argv=())

@@ -12,6 +12,8 @@ from unittest import mock
 
 import pytest
 
+from kvtierd.cli.units import unit_reason
+from kvtierd.daemon.report import unit_message
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import LogProbe, Readiness, RestartPolicy, StopPolicy, UnitSpec
 from kvtierd.units import procfs
@@ -320,6 +322,18 @@ async def test_a_start_that_can_never_work_is_failed_until_start_is_asked_for(wo
     world.supervisor.request_start("kvtier-engine-a")
     await world.steps()
     assert world.view().state is UnitState.READY
+
+
+@pytest.mark.parametrize("source", ["backend", "container"])
+async def test_a_failed_unit_says_once_how_to_start_it_also_with_a_problem(world: World, source: str) -> None:
+    world.plan = [spec()]
+    world.backend.refuse["start", "kvtier-engine-a"] = UnitError("no such program", code="unit.exec")
+    await world.steps()
+    assert unit_message(world.view()).advised
+    assert unit_reason(unit_message(world.view())).count("kvtierctl start") == 1
+    world.supervisor.set_problem("kvtier-engine-a", source, "no answer")
+    shown = unit_reason(unit_message(world.view()))
+    assert shown == "no answer (no further try until kvtierctl start kvtier-engine-a)"
 
 
 async def test_other_start_errors_are_retried(world: World) -> None:

@@ -1,0 +1,40 @@
+"""The loops that follow a container go on after an unexpected error."""
+
+import dataclasses
+from unittest import mock
+
+from kvtierd.base import tasks
+from kvtierd.host import containers
+from kvtierd.plan.model import UnitSpec
+from kvtierd.units import container_watch
+from kvtierd.units.backend import ProcessExit, UnitProcess
+
+SPEC = UnitSpec(id="kvtier-engine-a", kind="engine", name="a", argv=("--memory=1g",))
+RUNNING = UnitProcess(SPEC.id, "run-1", 1, 0.0, "")
+
+
+def watch_after_a_bug(monkeypatch, container):
+    monkeypatch.setattr(tasks, "_failures", {})
+    monkeypatch.setattr(container_watch, "AGAIN_SECONDS", 0)
+    monkeypatch.setattr(
+        containers, "inspect_container", mock.Mock(side_effect=[RuntimeError("bug"), container])
+    )
+    return container_watch.ContainerWatch(SPEC, RUNNING.instance, on_change=mock.Mock())
+
+
+async def test_the_container_is_still_found(monkeypatch):
+    watch = watch_after_a_bug(monkeypatch, mock.Mock(pid=1, host_config={}))
+    await watch.corrected(RUNNING)
+    await watch.task
+    assert "does not enforce memory_max" in (await watch.corrected(RUNNING)).note
+
+
+async def test_the_container_is_still_removed(monkeypatch):
+    docker = mock.Mock()
+    monkeypatch.setattr(containers, "docker_client", lambda *_: docker)
+    watch = watch_after_a_bug(monkeypatch, mock.Mock(id="abc"))
+    killed = dataclasses.replace(RUNNING, exit=ProcessExit(None, 9, 0.0, requested=True))
+    await watch.corrected(killed)
+    await watch.task
+    docker.remove.assert_called_once_with("abc")
+    assert await watch.corrected(killed) == killed
