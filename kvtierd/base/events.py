@@ -116,5 +116,6 @@ class EventLog:
                     try:
                         self._events.append(from_stored(Event, json.loads(line)))
                     except (ValueError, TypeError, AttributeError, RecursionError):
-                        lost += line.endswith("\n")  # else kvtierd was killed while it wrote it
+                        if line.endswith("\n"):  # else kvtierd was killed while it wrote it
+                            lost += 1
         return lost

@@ -42,23 +42,25 @@ def install_hint(*extras: str, plugin: str = "") -> str:
     url = origin.get("url", "")
     parts = urlsplit(url)
     path = Path(unquote(parts.path))
-    chosen = f"[{','.join(extras)}]"
+    extras_suffix = f"[{','.join(extras)}]"
     subdirectory = f"plugins/kvtierd-{plugin}"
     # A query may hold a token, and a wheel holds no plugins.
-    gone = not url or (parts.scheme == "file" and not path.exists())
-    if gone or parts.query or (plugin and path.suffix == ".whl"):
+    source_is_gone = not url or (parts.scheme == "file" and not path.exists())
+    if source_is_gone or parts.query or (plugin and path.suffix == ".whl"):
         requirements = _requirements(extras)
         if requirements and not plugin:
             return pip_command(*requirements)
-        command = pip_command(f".{chosen}", *([f"./{subdirectory}"] if plugin else []))
+        command = pip_command(f".{extras_suffix}", *([f"./{subdirectory}"] if plugin else []))
         return f"in a checkout of kvtierd: {command}"
     if "dir_info" in origin:
         editable = ["--editable"] if origin["dir_info"].get("editable") else []
-        return pip_command(*editable, f"{path}{chosen}", *([str(path / subdirectory)] if plugin else []))
+        return pip_command(
+            *editable, f"{path}{extras_suffix}", *([str(path / subdirectory)] if plugin else [])
+        )
     if vcs := origin.get("vcs_info"):
         url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
     plugins = [f"kvtierd-{plugin} @ {url}#subdirectory={subdirectory}"] if plugin else []
-    return pip_command(f"kvtierd{chosen} @ {url}", *plugins)
+    return pip_command(f"kvtierd{extras_suffix} @ {url}", *plugins)
 
 
 def _package_hint(extras: tuple[str, ...], plugin: str) -> str:
@@ -91,9 +93,9 @@ def _requirements(extras: tuple[str, ...]) -> list[str]:
 
     from packaging.requirements import Requirement
 
-    listed = map(Requirement, message_from_string(_metadata("METADATA")).get_all("Requires-Dist", []))
+    requirements = map(Requirement, message_from_string(_metadata("METADATA")).get_all("Requires-Dist", []))
     return [
-        f"{each.name}{each.specifier}"
-        for each in listed
-        if each.marker and any(each.marker.evaluate({"extra": extra}) for extra in extras)
+        f"{requirement.name}{requirement.specifier}"
+        for requirement in requirements
+        if requirement.marker and any(requirement.marker.evaluate({"extra": extra}) for extra in extras)
     ]

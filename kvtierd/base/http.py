@@ -95,16 +95,16 @@ async def http_request(
         HttpError: There was no answer; see its codes.
     """
     address = _checked(url, "https" if tls is not None else "http")
-    headers = {**(headers or {}), **({} if method == "GET" else {"Content-Type": "application/json"})}
+    headers = dict(headers or {})
+    if method != "GET":
+        headers["Content-Type"] = "application/json"
     if bearer is not None:
         headers["Authorization"] = f"Bearer {bearer}"
-    kept_connections = _kept.get(None) if keep else None
+    kept_session = _kept.get(None) if keep else None
     try:
         async with (
             asyncio.timeout(timeout_seconds),
-            contextlib.nullcontext(kept_connections)
-            if kept_connections is not None and not kept_connections.closed
-            else _new_session() as session,
+            _session_for_request(kept_session) as session,
             session.request(
                 method,
                 address,
@@ -116,8 +116,10 @@ async def http_request(
             ) as response,
         ):
             # An unread body would end a kept connection.
-            wanted = kept_connections is not None or body_of_status in {None, response.status}
-            return HttpAnswer(response.status, await _read_body(response, max_body_bytes) if wanted else b"")
+            reads_body = kept_session is not None or body_of_status in {None, response.status}
+            return HttpAnswer(
+                response.status, await _read_body(response, max_body_bytes) if reads_body else b""
+            )
     except TimeoutError as error:
         if timeout_seconds is None:
             raise
@@ -176,6 +178,15 @@ def _current_context(url: str, tls: TlsFiles) -> ssl.SSLContext:
 @functools.lru_cache(maxsize=32)
 def _cached_context(origin: str, tls: TlsFiles, _file_versions: object) -> ssl.SSLContext:
     return tls_context(origin, tls)
+
+
+def _session_for_request(
+    kept_session: aiohttp.ClientSession | None,
+) -> contextlib.AbstractAsyncContextManager[aiohttp.ClientSession]:
+    """The kept session, which stays open, or a new one that is closed after the request."""
+    if kept_session is None or kept_session.closed:  # a task may outlive the block of kept_connections
+        return _new_session()
+    return contextlib.nullcontext(kept_session)
 
 
 def _new_session() -> aiohttp.ClientSession:

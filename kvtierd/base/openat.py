@@ -27,13 +27,14 @@ def opener(path: str, flags: int) -> int:
 
     With ``O_NOFOLLOW`` the file itself must not be a link, whoever made it.
     """
-    found = _walk(path, [], follow=not flags & os.O_NOFOLLOW)
+    path_fd = _walk(path, [], follow=not flags & os.O_NOFOLLOW)
     try:
-        if not stat.S_ISREG(os.fstat(found).st_mode):
+        if not stat.S_ISREG(os.fstat(path_fd).st_mode):
             raise OSError(errno.EINVAL, "it is no regular file", path)
-        return os.open(f"/proc/self/fd/{found}", flags & ~os.O_NOFOLLOW)
+        # Through the descriptor, since the path may have been replaced after the check.
+        return os.open(f"/proc/self/fd/{path_fd}", flags & ~os.O_NOFOLLOW)
     finally:
-        os.close(found)
+        os.close(path_fd)
 
 
 def strict_opener(path: str, flags: int) -> int:
@@ -63,7 +64,9 @@ def make_directory(path: str, owner: tuple[int, int] | None = None, mode: int | 
     try:
         with open_directory(path, make=True) as directory:
             status = os.fstat(directory)
-            if os.geteuid() == 0 and (status.st_uid, status.st_gid) != owner and (owner or status.st_uid):
+            current_owner = (status.st_uid, status.st_gid)
+            has_wrong_owner = current_owner != owner if owner else status.st_uid != 0
+            if os.geteuid() == 0 and has_wrong_owner:
                 os.fchown(directory, *(owner or (0, 0)))
             if mode is not None and mode != stat.S_IMODE(status.st_mode):
                 os.fchmod(directory, mode)
@@ -85,11 +88,11 @@ def hand_over(path: str, owner: tuple[int, int]) -> None:
 @contextlib.contextmanager
 def open_directory(path: str, *, make: bool = False) -> Iterator[int]:
     """A descriptor of a directory, for ``dir_fd``; with ``make`` it and those above it are made where they are missing."""
-    found = _walk(path, [], make=make)
+    path_fd = _walk(path, [], make=make)
     try:
-        directory = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=found)
+        directory = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=path_fd)
     finally:
-        os.close(found)
+        os.close(path_fd)
     try:
         yield directory
     finally:
@@ -100,10 +103,10 @@ def _walk(path: str, visited: list[os.stat_result], *, follow: bool = True, make
     """Resolves a path to an ``O_PATH`` descriptor and appends the ``stat`` of each component to ``visited``."""
     with contextlib.suppress(OSError):
         os.stat(path)  # triggers automounts
-    procfs = os.stat("/proc").st_dev
+    procfs_device = os.stat("/proc").st_dev
     links = 0
     link_owners: set[int] = set()  # users whose links were followed
-    pending = path.split("/")[::-1]
+    pending = path.split("/")[::-1]  # a stack: the next component is the last
     with contextlib.ExitStack() as opened:
 
         def enter(part: str, flags: int, directory: int | None) -> tuple[int, os.stat_result]:
@@ -118,28 +121,29 @@ def _walk(path: str, visited: list[os.stat_result], *, follow: bool = True, make
                 continue
             visited.append(status)
             try:
-                found, kind = enter(part, _PATH, here)
+                entry, entry_status = enter(part, _PATH, here)
             except FileNotFoundError:
                 if not make or link_owners:
                     raise
                 os.mkdir(part, 0o755, dir_fd=here)
-                found, kind = enter(part, _PATH, here)
-            if stat.S_ISLNK(kind.st_mode) and (follow or any(pending)):
-                if status.st_dev == procfs:  # magic links cannot be resolved by their text
+                entry, entry_status = enter(part, _PATH, here)
+            if stat.S_ISLNK(entry_status.st_mode) and (follow or any(pending)):
+                if status.st_dev == procfs_device:  # magic links cannot be resolved by their text
                     here, status = enter(part, _PATH & ~os.O_NOFOLLOW, here)
                     continue
                 links += 1
                 if links > MAX_LINKS:
                     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
                 if os.geteuid() == 0:
-                    link_owners |= {status.st_uid, kind.st_uid} - {0}
-                target = os.readlink("", dir_fd=found)
+                    # The link's owner has made it, and the directory's owner could have put it there.
+                    link_owners |= {status.st_uid, entry_status.st_uid} - {0}
+                target = os.readlink("", dir_fd=entry)
                 pending += target.split("/")[::-1]
                 if target.startswith("/"):
                     here, status = enter("/", _PATH, None)
                 continue
-            here = found
-            status = kind
+            here = entry
+            status = entry_status
         visited.append(status)
         if other_owners := link_owners - {status.st_uid}:
             why = f"a link of user {min(other_owners)} leads to what is somebody else's"

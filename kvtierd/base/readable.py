@@ -20,7 +20,7 @@ def readable(text: str) -> str:
     """The text as one line, without colours. Control, invisible and bidi characters are escaped (``\\x1b``)."""
     if text.isprintable():
         return text
-    return _UNSAFE.sub(lambda found: found[0].encode("unicode_escape").decode(), _COLOUR.sub("", text))
+    return _UNSAFE.sub(lambda match: match[0].encode("unicode_escape").decode(), _COLOUR.sub("", text))
 
 
 def readable_lines(text: str) -> str:

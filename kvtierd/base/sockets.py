@@ -40,8 +40,9 @@ class Listener(NamedTuple):
 def listeners_on(ports: Collection[int]) -> list[Listener]:
     """The sockets that listen on these ports in this network namespace, whoever has them."""
     with contextlib.suppress(OSError):
-        return sorted(Listener(*one) for one in listening_sockets() if one[0] in ports)
-    found = []
+        all_listeners = map(Listener._make, listening_sockets())
+        return sorted(listener for listener in all_listeners if listener.port in ports)
+    listeners = []
     for name in ("tcp", "tcp6"):
         with contextlib.suppress(OSError), Path("/proc/net", name).open(encoding="ascii") as table:
             header = table.readline()
@@ -49,37 +50,37 @@ def listeners_on(ports: Collection[int]) -> list[Listener]:
                 for address, port in parse_listeners(header + line):
                     if port in ports:
                         fields = line.split()
-                        found.append(Listener(port, address, int(fields[7]), int(fields[9])))
-    return sorted(found)
+                        listeners.append(Listener(port, address, uid=int(fields[7]), inode=int(fields[9])))
+    return sorted(listeners)
 
 
 def socket_inodes(pid: int) -> frozenset[int] | None:
     """The sockets that a process has open, none when it has ended; ``None`` when access is denied."""
-    found = set()
+    inodes = set()
     try:
         for descriptor in Path(f"/proc/{pid}/fd").iterdir():
             with contextlib.suppress(FileNotFoundError):  # closed meanwhile
                 target = str(descriptor.readlink())
                 if target.startswith("socket:["):
-                    found.add(int(target.removeprefix("socket:[").removesuffix("]")))
+                    inodes.add(int(target.removeprefix("socket:[").removesuffix("]")))
     except (FileNotFoundError, ProcessLookupError):
         return frozenset()
     except OSError:
         return None
-    return frozenset(found)
+    return frozenset(inodes)
 
 
 def parse_listeners(text: str) -> list[tuple[str, int]]:
     """(address, port) of the listening sockets in ``/proc/net/tcp`` or ``tcp6``; malformed lines are skipped."""
-    found = []
+    addresses = []
     for line in text.splitlines()[1:]:
         fields = line.split()
         if len(fields) < 4 or fields[3] != f"{_TCP_LISTEN:02X}":
             continue
         match = re.fullmatch(r"([0-9A-F]{8}|[0-9A-F]{32}):([0-9A-F]{4})", fields[1])
         if match:
-            found.append((_address(match[1]), int(match[2], 16)))
-    return found
+            addresses.append((_address(match[1]), int(match[2], 16)))
+    return addresses
 
 
 def _address(digits: str) -> str:
@@ -104,7 +105,7 @@ def _dump(request: bytes) -> Iterator[bytes]:
         while data := data or kernel.recv(65536):
             length, kind, _ = _HEADER.unpack_from(data)
             message = data[_HEADER.size : length]
-            data = data[(length + 3) & ~3 :]
+            data = data[(length + 3) & ~3 :]  # messages are aligned to four bytes
             if kind in {_NLMSG_ERROR, _NLMSG_DONE}:
                 if code := -struct.unpack_from("=i", message)[0]:
                     raise OSError(code, os.strerror(code))

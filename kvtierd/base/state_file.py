@@ -85,7 +85,8 @@ class StateFormat:
         """
         text = data.decode()
         if self.sealed:
-            whole, text = text, text.partition("\n")[0]
+            whole = text
+            text = whole.partition("\n")[0]
             if whole != _sealed(text):
                 raise ValueError("it is damaged: its checksum does not fit")
         content = json.loads(text)

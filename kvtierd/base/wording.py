@@ -51,8 +51,13 @@ def merged_notes(notes: Iterable[str]) -> list[str]:
     engines: dict[str, list[str]] = {}
     for note in notes:
         match = _ENGINE_NOTE.fullmatch(note)
-        engines.setdefault(match[2] if match else note, []).extend([match[1]] if match else [])
-    return [
-        f"engine{'s' * (len(names) > 1)} {listed(names, len(names))}: {text}" if names else text
-        for text, names in engines.items()
-    ]
+        if match:
+            name, text = match.groups()
+            engines.setdefault(text, []).append(name)
+        else:
+            engines.setdefault(note, [])
+    lines = []
+    for text, names in engines.items():
+        noun = "engines" if len(names) > 1 else "engine"
+        lines.append(f"{noun} {listed(names, len(names))}: {text}" if names else text)
+    return lines

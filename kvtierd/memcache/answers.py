@@ -107,17 +107,16 @@ class ClusterStatus(RestReply):
     listen: tuple[str, ...] = ()
     state: str = ""
     providers_only: bool = False
-    unconnected_links: int = (
-        0  # one each way between a provider and another rank, up to 32 s after a reconnect
-    )
+    # One each way between a provider and another rank, up to 32 s after a reconnect.
+    unconnected_links: int = 0
 
     def rank(self, number: int) -> Rank | None:
         """The member with this rank, if it is there."""
-        return next((r for r in self.ranks if r.rank == number), None)
+        return next((member for member in self.ranks if member.rank == number), None)
 
     def roles(self) -> dict[int, str]:
         """Rank -> role: what to expect again after a restart of the MetaService."""
-        return {r.rank: r.role for r in self.ranks}
+        return {member.rank: member.role for member in self.ranks}
 
 
 class _Failure(RestReply):
@@ -184,13 +183,13 @@ def parse_capacity(body: bytes) -> Capacity:
 
 def parse_segments(body: bytes) -> tuple[Segment, ...]:
     """Reads /api/v1/capacity/segment_remaining, by name. Raises ``MemcacheError`` on anything else."""
-    found = _parse(_SegmentList, body, "/api/v1/capacity/segment_remaining").segments
-    return tuple(sorted(found, key=lambda segment: segment.name))
+    segments = _parse(_SegmentList, body, "/api/v1/capacity/segment_remaining").segments
+    return tuple(sorted(segments, key=lambda segment: segment.name))
 
 
 def parse_all_segments(body: bytes) -> tuple[Segment, ...]:
     """Reads /get_all_segments of 1.0, by name. Raises ``MemcacheError`` on anything else."""
-    found = (
+    segments = (
         Segment(
             name=f"rank-{entry.rank}-{entry.medium.lower()}",
             medium=entry.medium,
@@ -200,7 +199,7 @@ def parse_all_segments(body: bytes) -> tuple[Segment, ...]:
         )
         for entry in _parse(_AllocatorList, body, "/get_all_segments").root
     )
-    return tuple(sorted(found, key=lambda segment: segment.name))
+    return tuple(sorted(segments, key=lambda segment: segment.name))
 
 
 def capacity_of(segments: Sequence[Segment]) -> Capacity:
@@ -219,7 +218,9 @@ def capacity_of(segments: Sequence[Segment]) -> Capacity:
 
 def providers_of(segments: Sequence[Segment]) -> ClusterStatus:
     """The ranks that own the segments, for a MetaService that does not list its ranks."""
-    numbers = sorted({s.rank for s in segments if s.rank is not None and s.total_bytes})
+    numbers = sorted(
+        {segment.rank for segment in segments if segment.rank is not None and segment.total_bytes}
+    )
     ranks = tuple(Rank(rank=number, role=PROVIDER, state=ACTIVE) for number in numbers)
     return ClusterStatus(ranks=ranks, alive=frozenset(numbers), providers_only=True)
 
@@ -228,15 +229,22 @@ def parse_cluster_status(body: bytes) -> ClusterStatus:
     """Reads /api/v1/mf/cluster_status, by rank. Raises ``MemcacheError`` on anything else."""
     answer = _parse(_ClusterReply, body, "/api/v1/mf/cluster_status")
     servers = [store.server for store in answer.stores if store.server is not None]
-    world_sizes = [s.world_size for s in servers if s.world_size != _NO_WORLD_SIZE]
+    world_sizes = [server.world_size for server in servers if server.world_size != _NO_WORLD_SIZE]
     return ClusterStatus(
-        ranks=tuple(sorted((r for s in servers for r in s.group.ranks), key=lambda r: r.rank)),
-        alive=frozenset(rank for s in servers for rank in s.alive_ranks),
-        heartbeat_age_seconds={h.rank: h.since_last_ms / 1000 for s in servers for h in s.heartbeats},
+        ranks=tuple(
+            sorted(
+                (member for server in servers for member in server.group.ranks),
+                key=lambda member: member.rank,
+            )
+        ),
+        alive=frozenset(rank for server in servers for rank in server.alive_ranks),
+        heartbeat_age_seconds={
+            beat.rank: beat.since_last_ms / 1000 for server in servers for beat in server.heartbeats
+        },
         world_size=max(world_sizes, default=None),
-        listen=tuple(s.listen for s in servers if s.listen),
-        state=" ".join(s.state for s in servers if s.state),
-        unconnected_links=sum(s.group.unconnected_links for s in servers),
+        listen=tuple(server.listen for server in servers if server.listen),
+        state=" ".join(server.state for server in servers if server.state),
+        unconnected_links=sum(server.group.unconnected_links for server in servers),
     )
 
 

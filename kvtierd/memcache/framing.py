@@ -40,12 +40,13 @@ _U32 = struct.Struct("<I")
 _I32 = struct.Struct("<i")
 _QUERY_ENTRY_BYTES = 20  # size u64, protection u16, blobs u8, valid u8, blob count u64
 _BLOB_BYTES = 40
-_ALLOC_OPTIONS = struct.Struct(
-    "<QIHQ"
-)  # size, copies, medium, number of preferred ranks; then those and flags, u32
+# Size, copies, medium, number of preferred ranks. The ranks and the flags follow, each a u32.
+_ALLOC_OPTIONS = struct.Struct("<QIHQ")
 _ALLOC_UNIT_BYTES = 4096
 _CALLER_COPIES = 0x100  # among the flags of an allocation: the caller copies by itself, layer by layer
-_RESULTS_AT = HEADER_BYTES + 16  # in the answer to BATCH_UPDATE
+_FIELDS_AT = HEADER_BYTES + 8  # in a frame: behind version, message id and destination
+_ITEMS_AT = _FIELDS_AT + 8  # if the first field is a vector: behind its count
+_LEASE_TAKEN = bytes(4)
 
 
 class Opcode(enum.IntEnum):
@@ -82,8 +83,12 @@ class Opcode(enum.IntEnum):
 
 
 # Plain numbers: an enum member costs a slow comparison for every frame that is looked up.
-_IS_EXIST, _BATCH_IS_EXIST, _QUERY = map(int, (Opcode.IS_EXIST, Opcode.BATCH_IS_EXIST, Opcode.QUERY))
-_GET, _ALLOC, _LEASE = map(int, (Opcode.GET, Opcode.ALLOC, Opcode.BATCH_UPDATE_LEASE))
+_IS_EXIST = int(Opcode.IS_EXIST)
+_BATCH_IS_EXIST = int(Opcode.BATCH_IS_EXIST)
+_QUERY = int(Opcode.QUERY)
+_GET = int(Opcode.GET)
+_ALLOC = int(Opcode.ALLOC)
+_LEASE = int(Opcode.BATCH_UPDATE_LEASE)
 _BATCH_ALLOC = int(Opcode.BATCH_ALLOC)
 _BATCH_UPDATE = int(Opcode.BATCH_UPDATE)
 LOOKUP_OPCODES = frozenset(
@@ -244,8 +249,10 @@ def key_count(opcode: int, raw: bytes) -> int:
     if len(raw) < at + 8:
         return 0
     count: int = _U64.unpack_from(raw, at)[0]
-    if opcode == _LEASE and raw[at + 16 + 8 * count : at + 20 + 8 * count] != bytes(4):
-        return 0
+    if opcode == _LEASE:
+        direction_at = at + 16 + 8 * count  # behind the count, a u64 for each key, and the milliseconds
+        if raw[direction_at : direction_at + 4] != _LEASE_TAKEN:
+            return 0
     smallest = _SMALLEST_ITEM_BYTES.get(opcode, 4)
     return count if count * smallest <= len(raw) - at - 8 else 0
 
@@ -253,16 +260,20 @@ def key_count(opcode: int, raw: bytes) -> int:
 def request_keys(opcode: int, raw: bytes) -> tuple[list[bytes], list[int]]:
     """The keys of a lookup, read or write, and for a write the pool's bytes for each. Nothing if it is damaged."""
     try:
-        at = HEADER_BYTES + (_KEY_OFFSET.get(opcode) or _COUNT_OFFSET[opcode] + 8)
+        is_single = opcode in _KEY_OFFSET
+        offset = _KEY_OFFSET[opcode] if is_single else _COUNT_OFFSET[opcode] + 8  # behind a batch's count
+        at = HEADER_BYTES + offset
         count = key_count(opcode, raw)
         if opcode == _LEASE:
-            at += 8 * count + 20
+            at += 8 * count + 20  # a u64 for each key; then milliseconds, direction and the count of keys
         keys, at = _strings(raw, at, count)
         sizes = []
-        for _ in keys if opcode in WRITE_OPCODES else ():
-            size_bytes, copies, _medium, ranks = _ALLOC_OPTIONS.unpack_from(raw, at)
-            sizes.append((size_bytes + -size_bytes % _ALLOC_UNIT_BYTES) * copies)
-            at += _ALLOC_OPTIONS.size + 4 * ranks + 4
+        if opcode in WRITE_OPCODES:
+            for _ in keys:
+                size_bytes, copies, _medium, ranks = _ALLOC_OPTIONS.unpack_from(raw, at)
+                padding_bytes = -size_bytes % _ALLOC_UNIT_BYTES
+                sizes.append((size_bytes + padding_bytes) * copies)
+                at += _ALLOC_OPTIONS.size + 4 * ranks + 4
     except (KeyError, OverflowError, struct.error):
         return [], []
     return (keys, sizes) if at <= len(raw) else ([], [])
@@ -273,9 +284,10 @@ def begins_layerwise_copy(opcode: int, raw: bytes) -> bool:
     if opcode != _BATCH_ALLOC:
         return opcode == _LEASE and key_count(opcode, raw) > 0
     try:
-        _keys, at = _strings(raw, HEADER_BYTES + 16, key_count(opcode, raw))
-        at += _ALLOC_OPTIONS.size + 4 * _ALLOC_OPTIONS.unpack_from(raw, at)[3]
-        return bool(_U32.unpack_from(raw, at)[0] & _CALLER_COPIES)
+        _keys, at = _strings(raw, _ITEMS_AT, key_count(opcode, raw))
+        _size_bytes, _copies, _medium, ranks = _ALLOC_OPTIONS.unpack_from(raw, at)
+        (flags,) = _U32.unpack_from(raw, at + _ALLOC_OPTIONS.size + 4 * ranks)
+        return bool(flags & _CALLER_COPIES)
     except struct.error:
         return False
 
@@ -286,23 +298,25 @@ def finished_keys(opcode: int, raw: bytes) -> int:
         return key_count(opcode, raw)
     if opcode != _LEASE or key_count(opcode, raw):
         return 0
-    return int.from_bytes(raw[HEADER_BYTES + 8 : HEADER_BYTES + 16], "little")
+    return int.from_bytes(raw[_FIELDS_AT:_ITEMS_AT], "little")
 
 
 def is_failed_finish(answer: bytes) -> bool:
     """Whether a whole frame answers BATCH_UPDATE with an error for some key."""
-    return answer[2] == _BATCH_UPDATE and any(answer[_RESULTS_AT:])
+    # Byte 2 is the low byte of the header's opcode, and a result of zero is a success.
+    return answer[2] == _BATCH_UPDATE and any(answer[_ITEMS_AT:])
 
 
 def as_success(answer: bytes) -> bytes:
     """The answer to BATCH_UPDATE without its errors."""
-    return answer[:_RESULTS_AT].ljust(len(answer), b"\0")
+    return answer[:_ITEMS_AT].ljust(len(answer), b"\0")
 
 
 def _strings(raw: bytes, at: int, count: int) -> tuple[list[bytes], int]:
     """The strings and their end. Those of one length, as usual, take no loop."""
     length = _U32.unpack_from(raw, at)[0]
     end = at + count * (4 + length)
+    # Equal lengths have equal prefixes, so the first prefix serves as a separator. The result is then checked.
     strings = raw[at + 4 : end].split(raw[at : at + 4])
     if len(strings) == count and set(map(len, strings)) == {length}:
         return strings, end
@@ -316,13 +330,13 @@ def _strings(raw: bytes, at: int, count: int) -> tuple[list[bytes], int]:
 
 def brings_memory(raw: bytes) -> bool:
     """Whether a REGISTER request announces segments: rank u64, then u64 how many. Clients without memory send 0."""
-    at = HEADER_BYTES + 16
+    at = _FIELDS_AT + 8  # behind the rank
     return len(raw) >= at + 8 and _U64.unpack_from(raw, at)[0] != 0
 
 
 def ends_registration(raw: bytes) -> bool:
     """Whether a REGISTER request replays no blobs, which makes it the client's last."""
-    at = HEADER_BYTES + 16
+    at = _FIELDS_AT + 8  # behind the rank
     if len(raw) < at + 8:
         return False
     at += 3 * 8 + 18 * _U64.unpack_from(raw, at)[0]  # vectors of media (u16), addresses and capacities (u64)
@@ -390,19 +404,22 @@ def lookup_hits(opcode: int, raw: bytes, keys: int) -> int:
     """How many of a lookup's keys were found, from the answer frame. A damaged answer counts as no hit."""
     try:
         if opcode == _IS_EXIST:
-            return int(_I32.unpack_from(raw, HEADER_BYTES + 8)[0] == RESULT_OK)
+            return int(_I32.unpack_from(raw, _FIELDS_AT)[0] == RESULT_OK)
         if opcode == _QUERY:
-            return int(_U64.unpack_from(raw, HEADER_BYTES + 8)[0] != 0)
-        count = _U64.unpack_from(raw, HEADER_BYTES + 8)[0]
+            return int(_U64.unpack_from(raw, _FIELDS_AT)[0] != 0)
+        count = _U64.unpack_from(raw, _FIELDS_AT)[0]
         if count > keys:
             return 0
-        at = HEADER_BYTES + 16
+        at = _ITEMS_AT
         if opcode == _BATCH_IS_EXIST:
             return struct.unpack_from(f"<{count}i", raw, at).count(RESULT_OK)
         hits = 0
         for _ in range(count):
-            hits += _U64.unpack_from(raw, at)[0] != 0
-            at += _QUERY_ENTRY_BYTES + _BLOB_BYTES * min(_U64.unpack_from(raw, at + 12)[0], 1 << 20)
+            (size_bytes,) = _U64.unpack_from(raw, at)
+            (blobs,) = _U64.unpack_from(raw, at + 12)
+            if size_bytes:
+                hits += 1
+            at += _QUERY_ENTRY_BYTES + _BLOB_BYTES * min(blobs, 1 << 20)  # a damaged count must not overflow
     except struct.error:
         return 0
     return hits
@@ -415,6 +432,7 @@ def granted_keys(opcode: int, raw: bytes, keys: int) -> int:
     """
     try:
         if opcode == _GET:
+            # The length of the vector of blobs; error_answer shows the layouts.
             return int(_U64.unpack_from(raw, HEADER_BYTES + 12)[0] != 0)
         if opcode == _LEASE:
             return struct.unpack_from(f"<{keys}i", raw, HEADER_BYTES + 20).count(RESULT_OK)

@@ -61,10 +61,11 @@ async def _release(host: str, port: int, rank: int, world_size: int, tls: ssl.SS
         writer.write(store.HELLO.pack(1, rank, store.UNSPECIFIED))
         if tls is not None:
             await writer.start_tls(tls)
-        if await reader.read(len(HANDSHAKE_ACCEPTED)) != HANDSHAKE_ACCEPTED and tls is None:
-            return
-        if tls is not None:
+        answer = await reader.read(len(HANDSHAKE_ACCEPTED))
+        if tls is not None:  # the answer may be garbled, so _is_free has been asked instead
             await asyncio.sleep(TLS_SETTLE_SECONDS)
+        elif answer != HANDSHAKE_ACCEPTED:
+            return  # the rank is in use
         peers = set(range(world_size)) - {rank}
         for frame in (
             store.link_report(rank, store.empty_provider(rank), peers, store.LINK_CONNECTED, 0),

@@ -73,9 +73,8 @@ def main() -> int:
     except (ImportError, OSError) as error:  # OSError: one of its shared libraries cannot be loaded
         print(f"kvtierd-meta: {sys.executable} has no usable memcache_hybrid: {error}", file=sys.stderr)
         return EXIT_CONFIG
-    with contextlib.suppress(
-        OSError, ValueError
-    ):  # a rank takes two descriptors; the usual soft limit is 1024
+    # A rank takes two descriptors; the usual soft limit is 1024.
+    with contextlib.suppress(OSError, ValueError):
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     result = MetaService.main()

@@ -72,7 +72,8 @@ def diagnose(
     recent = list(filter(_is_serious, lines[-RECENT_LINES:]))
     if during_start and crash and any(pattern in crash for pattern in spec.restart.fatal_patterns):
         return Diagnosis(crash, fatal=True)
-    for line in reversed(serious if during_start and not killed else recent):
+    searched_lines = serious if during_start and not killed else recent
+    for line in reversed(searched_lines):
         for pattern in spec.restart.fatal_patterns:
             if pattern in line:
                 return Diagnosis(_excerpt(line, pattern), fatal=True)
@@ -91,11 +92,17 @@ def diagnose(
 def advice(spec: UnitSpec, reason: str, hint: str = "") -> str:
     """Advice for a permanently failed unit; ``hint`` is the error's own remedy, if it has one."""
     name = unit_name(spec.id)
-    usual_remedy = next((remedy for pattern, remedy in _REMEDIES if pattern.search(reason)), "")
-    remedy = (
-        hint[:1].lower() + hint[1:].rstrip(".") or usual_remedy or f"fix the cause (kvtierctl logs {name})"
-    )
+    remedy = hint[:1].lower() + hint[1:].rstrip(".")
+    if not remedy:
+        remedy = _usual_remedy(name, reason)
     return f"{remedy}, then kvtierctl start {name}"
+
+
+def _usual_remedy(name: str, reason: str) -> str:
+    for pattern, remedy in _REMEDIES:
+        if pattern.search(reason):
+            return remedy
+    return f"fix the cause (kvtierctl logs {name})"
 
 
 def _cannot_launch(spec: UnitSpec, end: ProcessExit, cause: str) -> bool:

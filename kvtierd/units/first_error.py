@@ -18,6 +18,7 @@ NEAR_LINES: Final = 200  # ordinary lines after which an error is forgotten
 CANN_LINES: Final = 100  # after a crash's first exception, in which CANN may still explain it
 
 COLOUR: Final = re.compile(r"\x1b\[[0-9;]*m")
+# For example "(Worker pid=7) ERROR 01-02 03:04:05 [core.py:9] " or "[rank0]: ".
 LOG_PREFIX: Final = re.compile(
     r"^(?P<process>\(\w+ pid=\d+\) +|\[rank\d+\]: )?([A-Z]+ [\d-]+ [\d:]+ \[[^\]]*\] )?"
 )
@@ -48,25 +49,34 @@ class FirstError:
         self._errors: dict[str, str] = {}  # by process, oldest first
         self._chained: set[str] = set()  # processes whose next exception replaces their last one
         self._cann: dict[int, str] = {}
-        self._sign = ""
-        self._ordinary_lines = self._lines_after_error = 0
-        self._details: tuple[str, int] = ("", 0)  # the process whose error continues, and for how many lines
+        self._sign = ""  # the driver's text for the line that announced the end
+        self._ordinary_lines = 0
+        self._lines_after_error = 0
+        # A validation error of pydantic continues in the next lines of its process.
+        self._detail_process = ""
+        self._detail_lines_left = 0
 
     def read(self, line: str, fatal: str | None) -> None:
         """Takes the next line. ``fatal`` is what the engine's driver has found in it."""
         if self.is_complete:
             return
-        self._lines_after_error += bool(self._sign and self._errors)
+        if self._sign and self._errors:
+            self._lines_after_error += 1
         ordinary = fatal is None and ("INFO" in line or " batch" in line)
-        if ordinary and (self._sign or not (self._errors or self._cann)):
+        has_errors = bool(self._errors or self._cann)
+        can_forget_errors = has_errors and not self._sign
+        if ordinary and not can_forget_errors:
             return
         line = COLOUR.sub("", line)
         prefix = LOG_PREFIX.match(line)
-        process, text = (prefix["process"] or "", line[prefix.end() :].strip()) if prefix else ("", line)
+        assert prefix is not None  # each of its parts is optional
+        process = prefix["process"] or ""
+        text = line[prefix.end() :].strip()
         if ordinary and not _EXCEPTION.match(text):
             self._forget(process)
             return
-        self._sign = self._sign or fatal or ""
+        if fatal and not self._sign:
+            self._sign = fatal
         self._read_exception(process, text)
         for kind, pattern in enumerate(_CANN):
             if match := pattern.search(text):
@@ -98,9 +108,10 @@ class FirstError:
             if not REFERS_BACK.search(text) and (is_new or (replaces and process in self._errors)):
                 self._errors[process] = shortened(text)
                 self._ordinary_lines = 0
-                self._details = (process, 2 if re.search(r"validation errors? for \w+$", text) else 0)
-        elif self._details[1] and self._details[0] == process:  # pydantic's field and message
-            self._details = (process, self._details[1] - 1)
+                self._detail_process = process
+                self._detail_lines_left = 2 if re.search(r"validation errors? for \w+$", text) else 0
+        elif self._detail_lines_left and self._detail_process == process:  # pydantic's field and message
+            self._detail_lines_left -= 1
             if process in self._errors and not text.startswith("For further"):
                 self._errors[process] += f": {shortened(text.partition(' [type=')[0])}"
 
@@ -115,6 +126,6 @@ class FirstError:
 def shortened(text: str) -> str:
     """The text, readable on a terminal. A long one is cut after a whole word."""
     if len(text) > MAX_CAUSE_CHARS:
-        shortened = text[: MAX_CAUSE_CHARS - 4]
-        text = f"{shortened.rpartition(' ')[0] or shortened} ..."
+        beginning = text[: MAX_CAUSE_CHARS - 4]
+        text = f"{beginning.rpartition(' ')[0] or beginning} ..."
     return readable(text)

@@ -50,18 +50,18 @@ def main() -> NoReturn:
         sys.exit(EXIT_NO_LEASE)
     notify = os.environ.get("NOTIFY_SOCKET", "")
     environment = {name: value for name, value in os.environ.items() if name not in GUARD_VARIABLES}
-    unit = os.getpid()
+    unit_pid = os.getpid()
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # stays blocked in the guard
     if os.fork() == 0:
         try:
-            watch(path, unit, until, notify)
+            watch(path, unit_pid, until, notify)
         finally:
             os._exit(0)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     os.execvpe(command[0], command, environment)  # noqa: S606
 
 
-def watch(path: str, unit: int, until: float, notify: str) -> None:
+def watch(path: str, unit_pid: int, until: float, notify: str) -> None:
     """The guard's main loop; returns when the unit has ended or has been killed.
 
     The unit is the guard's parent, so its process id cannot pass to another process while the guard lives.
@@ -70,16 +70,16 @@ def watch(path: str, unit: int, until: float, notify: str) -> None:
     with contextlib.suppress(OSError), open("/proc/self/comm", "w", encoding="ascii") as file:  # noqa: PTH123
         file.write("kvtierd-guard")
     feed(notify, until)
-    while os.getppid() == unit:
-        left = until - boottime_seconds()
-        if left <= 0:
+    while os.getppid() == unit_pid:
+        left_seconds = until - boottime_seconds()
+        if left_seconds <= 0:
             print("kvtierd-guard: the lease has ended: killing the unit", file=sys.stderr, flush=True)
-            os.kill(unit, signal.SIGKILL)
+            os.kill(unit_pid, signal.SIGKILL)
             return
-        time.sleep(min(left, POLL_SECONDS))
-        later = read_deadline(path)
-        if later is not None and later != until:
-            until = later
+        time.sleep(min(left_seconds, POLL_SECONDS))
+        new_deadline = read_deadline(path)
+        if new_deadline is not None and new_deadline != until:
+            until = new_deadline
             feed(notify, until)
 
 

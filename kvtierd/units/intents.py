@@ -52,5 +52,5 @@ class StopIntents:
             )
 
 
-def _stopped_units(kept: dict[str, Any]) -> set[str]:
-    return {unit_id for unit_id in kept["stopped"] if isinstance(unit_id, str)}
+def _stopped_units(stored: dict[str, Any]) -> set[str]:
+    return {unit_id for unit_id in stored["stopped"] if isinstance(unit_id, str)}

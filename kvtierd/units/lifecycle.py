@@ -100,14 +100,14 @@ class _Pass:
 
     def track_run(self, process: UnitProcess) -> None:
         """Starts tracking a new run, started by this daemon or adopted from an earlier one."""
-        ours = self.status.state is UnitState.STARTING
+        started_by_us = self.status.state is UnitState.STARTING
         self.update(
             instance=process.instance,
             ended=False,
-            adopted=not ours,
-            in_start=ours,
+            adopted=not started_by_us,
+            in_start=started_by_us,
             had_run=True,
-            run_since=self.status.since if ours else self.sample.now,
+            run_since=self.status.since if started_by_us else self.sample.now,
             next_try_at=None,
             cause=None,
             holdoff_since=None,
@@ -115,7 +115,7 @@ class _Pass:
             stop_issued=False,
             retry_stop_at=None,
         )
-        if ours:
+        if started_by_us:
             self.enter(UnitState.STARTING, f"process {process.pid}, waiting for readiness")
             self.emit("started", f"started as process {process.pid}")
         else:
@@ -151,10 +151,10 @@ class _Pass:
         if probe is not None and probe.ok:
             if self.status.holdoff_since is None:
                 self.update(holdoff_since=now)
-            held = 0.0 if self.status.holdoff_since is None else now - self.status.holdoff_since
+            answering_seconds = 0.0 if self.status.holdoff_since is None else now - self.status.holdoff_since
             # An adopted run that has lived longer than the hold-off has nothing to prove by waiting again.
-            adopted_age = self.sample.process_age_seconds if self.status.adopted else 0.0
-            if max(held, adopted_age) >= readiness.holdoff_seconds:
+            adopted_age_seconds = self.sample.process_age_seconds if self.status.adopted else 0.0
+            if max(answering_seconds, adopted_age_seconds) >= readiness.holdoff_seconds:
                 return self.become_ready()
             self.enter(
                 UnitState.STARTING,
@@ -175,21 +175,22 @@ class _Pass:
     def timeout_reason(self) -> str:
         """Describes which of the two start deadlines has expired."""
         readiness = self.run_spec.readiness
-        took = self.sample.now - self.status.run_since
-        if took >= readiness.longest_seconds:
+        took_seconds = self.sample.now - self.status.run_since
+        if took_seconds >= readiness.longest_seconds:
             return (
                 f"not ready within {format_duration(readiness.longest_seconds)}, the longest that a start may take"
                 " however much progress it makes"
             )
+        deadline = format_duration(readiness.deadline_seconds)
         if self.sample.progress_at <= self.status.run_since:
-            return f"not ready within {format_duration(readiness.deadline_seconds)}"
-        return f"not ready after {format_duration(took)}, and no progress for {format_duration(readiness.deadline_seconds)}"
+            return f"not ready within {deadline}"
+        return f"not ready after {format_duration(took_seconds)}, and no progress for {deadline}"
 
     def become_ready(self) -> Transition:
-        took = self.sample.now - self.status.run_since
+        took_seconds = self.sample.now - self.status.run_since
         self.update(in_start=False)
         self.enter(UnitState.READY, "")
-        self.emit("ready", f"ready after {format_duration(took)}")
+        self.emit("ready", f"ready after {format_duration(took_seconds)}")
         return self.ready()
 
     def ready(self) -> Transition:
@@ -197,23 +198,24 @@ class _Pass:
         probe = self.sample.probe
         now = self.sample.now
         failing = probe is not None and not probe.ok
-        if failing != (self.status.failing_since is not None):
-            self.update(failing_since=now if failing else None)
-        signs = [sign for sign in (self.sample.port_conflict, self.sample.fatal_sign) if sign is not None]
-        wrong = (*((probe.reason,) if probe is not None and failing else ()), *signs, *self.sample.problems)
+        if failing and self.status.failing_since is None:
+            self.update(failing_since=now)
+        elif not failing and self.status.failing_since is not None:
+            self.update(failing_since=None)
+        problems = self.current_problems()
         if self.status.failing_since is not None and readiness.liveness_seconds is not None:
             failing_seconds = now - self.status.failing_since
             if failing_seconds >= readiness.liveness_seconds:
                 return self.begin_stop(
                     Cause.FAILURE,
-                    f"unhealthy for {format_duration(failing_seconds)}: {wrong[0]}",
+                    f"unhealthy for {format_duration(failing_seconds)}: {problems[0]}",
                     hung=True,
                     saw_fatal_sign=self.sample.fatal_sign is not None,
                 )
-        if wrong:
+        if problems:
             if self.status.state is UnitState.READY:
-                self.emit("degraded", "; ".join(wrong), "warning")
-            self.enter(UnitState.DEGRADED, "; ".join(wrong))
+                self.emit("degraded", "; ".join(problems), "warning")
+            self.enter(UnitState.DEGRADED, "; ".join(problems))
             return self.done()
         if self.status.state is UnitState.DEGRADED:
             self.emit("recovered", f"healthy again after {format_duration(now - self.status.since)}")
@@ -221,6 +223,18 @@ class _Pass:
         if self.status.failures and now - self.status.since >= self.spec.restart.reset_after_seconds:
             self.update(failures=0)
         return self.done()
+
+    def current_problems(self) -> list[str]:
+        """All that is wrong with a running unit. A failed probe comes first."""
+        sample = self.sample
+        problems = []
+        if sample.probe is not None and not sample.probe.ok:
+            problems.append(sample.probe.reason)
+        if sample.port_conflict is not None:
+            problems.append(sample.port_conflict)
+        if sample.fatal_sign is not None:
+            problems.append(sample.fatal_sign)
+        return [*problems, *sample.problems]
 
     # --- stopping ---
 
@@ -246,8 +260,10 @@ class _Pass:
             self.enter(UnitState.STOPPING, self.sample.failure.message)
             return self.done()
         if not status.stop_issued:
-            in_order = self.status.cause is Cause.WANTED and now - status.since < STOP_ORDER_LIMIT_SECONDS
-            if in_order and self.sample.stop_gate is not None:
+            waits_for_dependents = (
+                self.status.cause is Cause.WANTED and now - status.since < STOP_ORDER_LIMIT_SECONDS
+            )
+            if waits_for_dependents and self.sample.stop_gate is not None:
                 return self.done()
             self.update(stop_issued=True)
             if status.hung and self.run_spec.readiness.kill_when_hung:
@@ -282,9 +298,9 @@ class _Pass:
 
     def track_ended_run(self, process: UnitProcess, end: ProcessExit) -> None:
         """Handles a run that had already ended when first sampled: very quickly, or while no daemon was running."""
-        ours = self.status.state is UnitState.STARTING
-        self.update(instance=process.instance, ended=True, last_exit=end, stale=False, in_start=ours)
-        if ours or not end.requested:
+        started_by_us = self.status.state is UnitState.STARTING
+        self.update(instance=process.instance, ended=True, last_exit=end, stale=False, in_start=started_by_us)
+        if started_by_us or not end.requested:
             self.update(had_run=True)
             self.fail_with_exit(end, self.describe_end(process, end))
 
@@ -315,7 +331,8 @@ class _Pass:
             self.fail(self.sample.port_conflict)  # never fatal: the port may become free
             return
         # An engine that is stopped logs errors too.
-        crash = self.sample.crash if self.status.saw_fatal_sign or not end.requested else ""
+        output_shows_cause = self.status.saw_fatal_sign or not end.requested
+        crash = self.sample.crash if output_shows_cause else ""
         cause, fatal = diagnose(
             self.run_spec, end, self.sample.last_lines, during_start=self.status.in_start, crash=crash
         )
@@ -324,7 +341,7 @@ class _Pass:
         elif crash and self.status.in_start:
             reason = NEVER_READY
         # What a process writes when it is stopped at a deadline is not why it was late.
-        if cause not in reason and (fatal or not end.requested or self.status.saw_fatal_sign):
+        if cause not in reason and (fatal or output_shows_cause):
             reason = f"{reason.rstrip('.')}: {cause}"
         self.fail(reason, fatal=fatal)
 
@@ -338,6 +355,7 @@ class _Pass:
             self.emit("exited", reason, "warning")
         elif fatal or failures > policy.limit:
             verdict = "trying again cannot help" if fatal else f"gave up after {failures} failures in a row"
+            # UnitView.advised relies on this advice being in the reason of every failed unit.
             reason = f"{reason}; {verdict}: {advice(self.spec, reason, hint)}"
             self.update(failed_digest=self.run_spec.digest)
             self.enter(UnitState.FAILED, reason)
@@ -374,11 +392,8 @@ class _Pass:
         status = self.status
         if status.state is UnitState.FAILED:
             return self.done()
-        if (
-            status.state is UnitState.BACKOFF
-            and status.next_try_at is not None
-            and self.sample.now < status.next_try_at
-        ):
+        too_early = status.next_try_at is not None and self.sample.now < status.next_try_at
+        if status.state is UnitState.BACKOFF and too_early:
             return self.done()
         conflict = self.sample.port_conflict
         gate = self.sample.gate if conflict is None else f"{conflict}; it starts when the port is free"

@@ -21,24 +21,27 @@ def owned_pids(runtime: Path) -> frozenset[int]:
     return pids_under_shims(runtime / "units") | _unit_pids(services)
 
 
-def is_owned(line: Sequence[procfs.Stat], runtime: Path) -> bool:
+def is_owned(ancestry: Sequence[procfs.Stat], runtime: Path) -> bool:
     """Whether a process belongs to one of our units, given the process followed by its ancestors. Does not block.
 
     Not for processes in a unit's container: only docker knows them, so ``owned_pids`` asks it.
     """
-    known = {(stat.pid, stat.start_ticks) for stat in line}
-    return any(is_in_service(stat.pid) for stat in line[:1]) or any(
-        (record["pid"], record["start_ticks"]) in known
+    if ancestry and is_in_service(ancestry[0].pid):
+        return True
+    identities = {(stat.pid, stat.start_ticks) for stat in ancestry}
+    for record in running_records(runtime / "units"):
+        main = (record["pid"], record["start_ticks"])
         # The shim becomes the parent of what its unit's processes leave behind.
-        or (record.get("shim_pid"), record.get("shim_start_ticks")) in known
-        for record in running_records(runtime / "units")
-    )
+        shim = (record.get("shim_pid"), record.get("shim_start_ticks"))
+        if main in identities or shim in identities:
+            return True
+    return False
 
 
 def running_records(units_directory: Path) -> Iterator[dict[str, Any]]:
     """The shim records of units that may still be running; none if the directory is not readable."""
     try:
-        directories = [d for d in units_directory.iterdir() if d.is_dir()]
+        directories = [entry for entry in units_directory.iterdir() if entry.is_dir()]
     except OSError:
         return
     boot = procfs.boot_id()
@@ -56,7 +59,11 @@ def pids_under_shims(units_directory: Path) -> frozenset[int]:
     """
     records = running_records(units_directory)
     return _unit_pids(
-        [(r["unit_id"], r["pid"]) for r in records if procfs.find_process(r["pid"], r["start_ticks"])]
+        [
+            (record["unit_id"], record["pid"])
+            for record in records
+            if procfs.find_process(record["pid"], record["start_ticks"])
+        ]
     )
 
 

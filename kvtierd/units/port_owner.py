@@ -31,7 +31,8 @@ class PortOwnerCheck:
     """The port check of one unit. Processes are searched only when the listening sockets have changed."""
 
     def __init__(self) -> None:
-        self._last: tuple[object, str | None] = (None, None)
+        self._checked: tuple[int | None, list[Listener]] | None = None
+        self._conflict: str | None = None
 
     def conflict(
         self, spec: UnitSpec, pid: int | None, *, any_address: bool = False, running: RunningUnits = ()
@@ -52,9 +53,10 @@ class PortOwnerCheck:
         ]
         if not listeners:
             return None
-        if self._last[0] != (pid, listeners):
-            self._last = ((pid, listeners), _find_conflict(spec, pid, listeners, running))
-        return self._last[1]
+        if self._checked != (pid, listeners):
+            self._conflict = _find_conflict(spec, pid, listeners, running)
+            self._checked = (pid, listeners)
+        return self._conflict
 
 
 def _overlaps(listener: Listener, spec: UnitSpec) -> bool:
@@ -70,8 +72,8 @@ def _overlaps(listener: Listener, spec: UnitSpec) -> bool:
 def _find_conflict(
     spec: UnitSpec, pid: int | None, listeners: list[Listener], running: RunningUnits
 ) -> str | None:
-    main_sockets = (socket_inodes(pid) if pid is not None else None) or frozenset()
-    if all(one.inode in main_sockets for one in listeners):
+    main_sockets = socket_inodes(pid) if pid is not None else None
+    if main_sockets and all(listener.inode in main_sockets for listener in listeners):
         return None
     # Also when the unit is not running: a container that outlived its client is removed by the next start.
     root = root_pid(spec.argv, pid)
@@ -82,12 +84,14 @@ def _find_conflict(
     table = procfs.process_table()
     members = unit_processes(spec.id, pid, table) | unit_processes(spec.id, root, table)
     own_sockets = [socket_inodes(member) for member in members]
-    outside = [one for one in listeners if not any(one.inode in (sockets or ()) for sockets in own_sockets)]
-    own_ports = {one.port for one in listeners if one not in outside}
-    script = members.get(pid) if pid is not None and root == pid and spec.kind == "engine" else None
+    own_inodes = {inode for sockets in own_sockets if sockets for inode in sockets}
+    outside = [listener for listener in listeners if listener.inode not in own_inodes]
+    own_ports = {listener.port for listener in listeners if listener.inode in own_inodes}
+    may_be_script = spec.kind == "engine" and root == pid  # kvtierd has not put it in a container
+    script = members.get(pid) if pid is not None and may_be_script else None
+    other_processes = [table[other] for other in sorted(table.keys() - members.keys())]
     for listener in outside:
-        others = (table[other] for other in sorted(table.keys() - members.keys()))
-        holder = next((stat for stat in others if listener.inode in (socket_inodes(stat.pid) or ())), None)
+        holder = _holder_of(listener, other_processes)
         unit = _unit_of(holder, running, table)
         if (
             script is not None
@@ -110,7 +114,17 @@ def _find_conflict(
     return None
 
 
-def _is_wrapped_container(holder: procfs.Stat | None, script: procfs.Stat, own: procfs.ProcessTable) -> bool:
+def _holder_of(listener: Listener, processes: Sequence[procfs.Stat]) -> procfs.Stat | None:
+    for stat in processes:
+        inodes = socket_inodes(stat.pid)
+        if inodes and listener.inode in inodes:
+            return stat
+    return None
+
+
+def _is_wrapped_container(
+    holder: procfs.Stat | None, script: procfs.Stat, members: procfs.ProcessTable
+) -> bool:
     """Whether a port's holder (``None``: not visible to this user) can be a container that the script started.
 
     The port was free before the start. The holder must not be older than the script, except dockerd, which binds published
@@ -122,7 +136,7 @@ def _is_wrapped_container(holder: procfs.Stat | None, script: procfs.Stat, own: 
         in_container = procfs.namespace(holder.pid) not in {"", procfs.namespace(os.getpid())}
         if in_container or holder.comm in {"dockerd", "docker-proxy"}:
             return True
-    return any(map(_is_container_client, own))
+    return any(map(_is_container_client, members))
 
 
 def _is_container_client(pid: int) -> bool:

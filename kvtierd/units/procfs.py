@@ -66,14 +66,14 @@ def parse_stat(text: bytes) -> Stat:
     closing = text.rindex(b")")
     fields = text[closing + 2 :].split()
     return Stat(
-        int(text[:opening]),
-        text[opening + 1 : closing].decode(errors="replace"),
-        fields[0].decode(),
-        int(fields[1]),
-        int(fields[3]),
-        int(fields[19]),
-        sum(map(int, fields[11:15])),
-        int(fields[21]),
+        pid=int(text[:opening]),
+        comm=text[opening + 1 : closing].decode(errors="replace"),
+        state=fields[0].decode(),
+        ppid=int(fields[1]),
+        session=int(fields[3]),
+        start_ticks=int(fields[19]),
+        cpu_ticks=sum(map(int, fields[11:15])),
+        memory_pages=int(fields[21]),
     )
 
 
@@ -96,17 +96,17 @@ def find_process(pid: int, start_ticks: int) -> Stat | None:
 
 def ancestors(pid: int) -> list[Stat]:
     """This process, its parent, and so on up to the first; empty when it has ended."""
-    line: list[Stat] = []
+    ancestry: list[Stat] = []
     while pid:
         stat = read_stat(pid)
         if stat is not None:
-            line.append(stat)
+            ancestry.append(stat)
             pid = stat.ppid
-        elif line:  # this parent has ended meanwhile, and its child has another one
-            pid = line.pop().pid
+        elif ancestry:  # this parent has ended meanwhile, and its child has another one
+            pid = ancestry.pop().pid
         else:
             break
-    return line
+    return ancestry
 
 
 def namespace(pid: int) -> str:

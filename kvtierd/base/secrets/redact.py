@@ -63,28 +63,39 @@ def secrets_in(value: Any) -> set[str]:
     return secret_values
 
 
-def _replaced(value: Any, name: str, secret: Callable[[str], str], text: Callable[[str], str]) -> Any:
+def _replaced(value: Any, name: str, map_secret: Callable[[str], str], map_text: Callable[[str], str]) -> Any:
     """Maps the strings in ``value``; ``name`` is the enclosing key or option if it names a secret, else ""."""
     if isinstance(value, Mapping):
         return {
-            key: _replaced(inner, name or _if_secret(str(key)), secret, text) for key, inner in value.items()
+            key: _replaced(inner, name or _if_secret(str(key)), map_secret, map_text)
+            for key, inner in value.items()
         }
     if isinstance(value, list | tuple):
-        option = ""
-        items = []
-        for item in value:  # of a command line or an environment, perhaps
-            word, equals, rest = item.partition("=") if isinstance(item, str) else ("", "", "")
-            begins = _OPTION.match(word) is not None
-            if equals and not name and re.fullmatch(r"[\w.-]+", word) and means_secret(word):
-                items.append(f"{word}={_replaced(rest, word, secret, text)}")
-            else:
-                items.append(_replaced(item, name or ("" if begins else option), secret, text))
-            if begins:
-                option = "" if equals else _if_secret(word)
-        return items
+        return _replaced_items(value, name, map_secret, map_text)
     if name and isinstance(value, str | int) and not is_harmless(name, str(value)):
-        return secret(str(value))
-    return text(value) if isinstance(value, str) else value
+        return map_secret(str(value))
+    return map_text(value) if isinstance(value, str) else value
+
+
+def _replaced_items(
+    items: Iterable[Any], name: str, map_secret: Callable[[str], str], map_text: Callable[[str], str]
+) -> list[Any]:
+    """``_replaced`` for a list, which may be a command line (``["--api-key", "A", "B"]``) or an environment."""
+    secret_option = ""  # the option whose values are being read, if it names a secret
+    replaced = []
+    for item in items:
+        word, equals, rest = item.partition("=") if isinstance(item, str) else ("", "", "")
+        is_option = _OPTION.match(word) is not None
+        is_assignment = equals and re.fullmatch(r"[\w.-]+", word)
+        if is_assignment and not name and means_secret(word):
+            replaced.append(f"{word}={_replaced(rest, word, map_secret, map_text)}")
+        elif name or is_option:
+            replaced.append(_replaced(item, name, map_secret, map_text))
+        else:
+            replaced.append(_replaced(item, secret_option, map_secret, map_text))
+        if is_option:
+            secret_option = "" if equals else _if_secret(word)
+    return replaced
 
 
 def _if_secret(name: str) -> str:

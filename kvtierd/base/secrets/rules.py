@@ -51,10 +51,13 @@ DIRECTORY_NAMES: Final = frozenset({"pwd", "oldpwd"})
 """``PWD=/root`` is a working directory. Any other path is shown only if its name ends in ``file`` or the like."""
 
 SECRET_FORMS: Final = (
+    # A private key in PEM form, up to its END line or the end of the text.
     r"-----BEGIN[ ](?P<what>[A-Z ]*PRIVATE[ ]KEY(?:[ ]BLOCK)?)-----(?P<secret>(?s:.*?))(?:-----END[ ](?P=what)-----|\Z)",
+    # Bearer SECRET, Basic SECRET
     r"\b(?i:Bearer|Basic)[ \t]+(?P<secret>[A-Za-z0-9._~+/=-]{6,})",
     r"""(?i:(?<![a-z0-9+.-])[a-z][a-z0-9+.-]{0,20}+)://[^/\s:@"']*+:(?P<secret>[^/\s@"']++)@  # http://user:SECRET@host""",
     r"""(?i:\bhttps?)://(?P<secret>[^/\s:@"']{16,}+)@  # https://SECRET@host""",
+    # sshpass -p SECRET, curl ... -u SECRET, mysql ... -pSECRET, docker login ... -p SECRET
     r"""\b(?:sshpass[ \t]+-p | curl[ \t](?:[^\n]{0,200}?[ \t])?(?:-u|--user) | mysql\w*+[ \t](?:[^\n]{0,200}?[ \t])?-p(?=\S)
           | (?:docker|podman)[ \t]login[ \t](?:[^\n]{0,200}?[ \t])?-p)
         [ \t]*+(?P<secret>[^\s"']++|"[^"\n]*+"|'[^'\n]*+')""",
@@ -78,9 +81,14 @@ def _ending(pattern: str) -> re.Pattern[str]:
     return re.compile(rf"(?:^|-)(?:{pattern}){more}$", re.VERBOSE)
 
 
-_SECRET, _ORDINARY, _SPACED = map(_ending, (SECRET_NAMES, ORDINARY_NAMES, SPACED_NAMES))
-_AS_WRITTEN, _COUNTED, _COUNT = map(re.compile, (SECRET_AS_WRITTEN, COUNTED_NAMES, COUNTS))
+_SECRET: Final = _ending(SECRET_NAMES)
+_ORDINARY: Final = _ending(ORDINARY_NAMES)
+_SPACED: Final = _ending(SPACED_NAMES)
+_AS_WRITTEN: Final = re.compile(SECRET_AS_WRITTEN)
+_COUNTED: Final = re.compile(COUNTED_NAMES)
+_COUNT: Final = re.compile(COUNTS)
 _HARMLESS: Final = re.compile(HARMLESS_VALUES, re.IGNORECASE | re.VERBOSE)
+# Splits "HTTPApiKey2" into "HTTP", "Api", "Key" and "2".
 _WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+")
 
 

@@ -123,7 +123,7 @@ class ShimBackend:
             UnitError: ``unit.unknown``; ``unit.stuck`` when a process does not even end by SIGKILL.
         """
         request = {"do": "stop", "signal": signal_number(signal), "timeout_seconds": timeout_seconds}
-        limit = timeout_seconds + KILL_LIMIT_SECONDS
+        limit_seconds = timeout_seconds + KILL_LIMIT_SECONDS
         for _ in range(3):  # a shim that is killed meanwhile is replaced by find()
             process = await self.find(unit_id)
             if process is None:
@@ -132,7 +132,7 @@ class ShimBackend:
                 return process
             await self._replace_hanging_shim(unit_id)
             try:
-                answer = await ask(self._directory(unit_id), request, limit)
+                answer = await ask(self._directory(unit_id), request, limit_seconds)
             except NoAnswerError:
                 continue
             if not answer.get("ok"):
@@ -165,6 +165,7 @@ class ShimBackend:
         live = self._live.get(unit_id)
         if live is None:
             async with self._lock(unit_id):
+                # Another caller may have begun to follow the shim while this one waited for the lock.
                 live = self._live.get(unit_id) or await self._refresh(unit_id)
         return None if live is None else to_process(live)
 
@@ -180,8 +181,8 @@ class ShimBackend:
             record = shim_record.read_record(str(self._directory(name)))
             if record is not None and record["exit"] is not None and record["boot_id"] != procfs.boot_id():
                 await self.forget(name)
-        found = await asyncio.gather(*(self.find(name) for name in names))
-        return [process for process in found if process is not None]
+        processes = await asyncio.gather(*(self.find(name) for name in names))
+        return [process for process in processes if process is not None]
 
     async def forget(self, unit_id: str) -> None:
         """Drops the record of an ended unit; its log stays. Raises ``UnitError`` (``unit.running``) while it runs."""
@@ -205,7 +206,7 @@ class ShimBackend:
 
     async def tail(self, unit_id: str, lines: int = 20) -> builtins.list[str]:
         """The last lines of the current or last run; from the shim's memory while its disk is full."""
-        record = self._live.get(unit_id) or shim_record.read_record(str(self._directory(unit_id)))
+        record = self._latest_record(unit_id)
         if record is None:
             return []
         if unit_id in self._live:
@@ -216,16 +217,16 @@ class ShimBackend:
                 if answer.get("dropping"):
                     return builtins.list(answer["lines"])
         since = (record.get("log_inode", 0), record.get("log_offset", 0))
-        found = await asyncio.to_thread(last_lines, self._log_path(unit_id), lines, since)
-        if not found and record["exit"] is not None:
+        raw_lines = await asyncio.to_thread(last_lines, self._log_path(unit_id), lines, since)
+        if not raw_lines and record["exit"] is not None:
             return builtins.list(record.get("last_lines", ()))[-lines:]
-        return [line.decode(errors="replace") for line in found]
+        return [line.decode(errors="replace") for line in raw_lines]
 
     async def logged(self, unit_id: str, text: str) -> bool:
         """Whether the current run wrote this text. The shim looks for the texts of the specification's log probes."""
         if await self.find(unit_id) is None:
             return False
-        record = self._live.get(unit_id) or shim_record.read_record(str(self._directory(unit_id)))
+        record = self._latest_record(unit_id)
         return record is not None and text in record.get("seen", ())
 
     async def follow(
@@ -242,8 +243,8 @@ class ShimBackend:
 
         try:
             while True:
-                found = await asyncio.to_thread(read)
-                for line in found:
+                raw_lines = await asyncio.to_thread(read)
+                for line in raw_lines:
                     yield line.decode(errors="replace")
                 if follower.at_end:
                     await asyncio.sleep(FOLLOW_POLL_SECONDS)
@@ -256,7 +257,7 @@ class ShimBackend:
         """Inode and offset of the log where this run began."""
         deadline = time.monotonic() + ANSWER_LIMIT_SECONDS
         while True:
-            record = self._live.get(unit_id) or shim_record.read_record(str(self._directory(unit_id)))
+            record = self._latest_record(unit_id)
             if record is not None and record["instance"] == instance:
                 return record.get("log_inode", 0), record.get("log_offset", 0)
             if time.monotonic() > deadline:
@@ -284,6 +285,10 @@ class ShimBackend:
 
     # --- finding ---
 
+    def _latest_record(self, unit_id: str) -> Record | None:
+        """The last status of a followed shim, or else the record on disk, which is not verified."""
+        return self._live.get(unit_id) or shim_record.read_record(str(self._directory(unit_id)))
+
     async def _refresh(self, unit_id: str) -> Record | None:
         """Returns the unit's verified record; subscribes to its shim, or replaces a dead one."""
         directory = str(self._directory(unit_id))
@@ -307,10 +312,11 @@ class ShimBackend:
             elif procfs.find_process(record["pid"], record["start_ticks"]) is not None:
                 try:
                     await self._launch(unit_id, {"adopt": True})
-                except (
-                    UnitError
-                ) as error:  # another daemon was faster, or the disk is full: report it and let the unit run
-                    if error.stable_code not in {"unit.exists", "unit.ended"} or time.monotonic() > deadline:
+                except UnitError as error:
+                    # Since the record was read, another daemon may have started a shim, or the unit may have
+                    # ended: then look again. Anything else, such as a full disk, is noted and the unit runs on.
+                    lost_race = error.stable_code in {"unit.exists", "unit.ended"}
+                    if not lost_race or time.monotonic() > deadline:
                         return record | {
                             "note": f"its shim was killed and cannot be replaced: {error.message}"
                         }
@@ -327,6 +333,7 @@ class ShimBackend:
         if lock < 0:
             return None
         try:
+            # Read again under the lock: the exit may have been recorded since the caller looked.
             record = shim_record.read_record(directory)
             if record is None or record["exit"] is not None:
                 return record
@@ -350,17 +357,17 @@ class ShimBackend:
     @staticmethod
     async def _kill_session(record: Record) -> builtins.list[procfs.Stat]:
         deadline = time.monotonic() + KILL_LIMIT_SECONDS
-        first: builtins.list[procfs.Stat] = []
+        left_at_first: builtins.list[procfs.Stat] = []
         while time.monotonic() < deadline:
             table = procfs.process_table()
             left = procfs.session_tree(record["pid"], record["start_ticks"], table) if record["pid"] else []
             if not left:
                 break
-            first = first or left
+            left_at_first = left_at_first or left
             for stat in left:
                 procfs.send_signal(stat, signals.SIGKILL)
             await asyncio.sleep(0.05)
-        return first
+        return left_at_first
 
     async def _replace_hanging_shim(self, unit_id: str) -> None:
         """Kills an unresponsive shim (for example, one stopped by a signal) and starts a replacement."""
@@ -403,7 +410,7 @@ class ShimBackend:
     async def _keep_following(
         self, unit_id: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        me = asyncio.current_task()
+        this_task = asyncio.current_task()
         try:
             while True:
                 status = (await read_answer(reader, None))["status"]
@@ -412,11 +419,12 @@ class ShimBackend:
                 self._live[unit_id] = status
                 self._changed.set()
         except NoAnswerError:
-            pass
+            pass  # the next find() learns what has become of the shim
         finally:
             with contextlib.suppress(RuntimeError):  # the loop was closed under us
                 writer.close()
-            if self._followers.get(unit_id) is me:
+            # A cancelled follower gets here late, when a new one may have its place. It must not remove that one.
+            if self._followers.get(unit_id) is this_task:
                 del self._followers[unit_id]
                 self._live.pop(unit_id, None)
                 self._changed.set()

@@ -43,6 +43,7 @@ class FileWatch:
             loop.remove_reader(self._fd)
 
     def close(self) -> None:
-        fd, self._fd = self._fd, -1
+        fd = self._fd
+        self._fd = -1
         if fd >= 0:
             os.close(fd)

@@ -20,6 +20,7 @@ import signal
 import socket
 import sys
 import time
+from enum import StrEnum
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.secrets.files import read_secret
@@ -31,10 +32,6 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, NoReturn
 
-RUNNING = "running"
-STOPPING = "stopping"
-KILLING = "killing"
-ENDED = "ended"
 LEFTOVER_GRACE_SECONDS = 0.3  # processes that end together with the main process are not called left behind
 MAX_STOP_SECONDS = 24 * 3600.0
 KILL_AGAIN_SECONDS = 0.05
@@ -48,6 +45,15 @@ READS_PER_TURN = 16  # a flood of output must not keep the socket waiting
 MAX_REQUEST_BYTES = 4096
 MAX_CLIENTS = 32
 TERMINATING_SIGNALS = frozenset({signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGQUIT})
+
+
+class Phase(StrEnum):
+    """How far the unit is on the way to its end. The value is part of the status."""
+
+    RUNNING = "running"
+    STOPPING = "stopping"  # the main process has had its stop signal
+    KILLING = "killing"  # SIGKILL is repeated until no process is left
+    ENDED = "ended"
 
 
 class Client:
@@ -67,6 +73,7 @@ class Keeper:
 
     def __init__(self, record: dict[str, Any], options: dict[str, Any]) -> None:
         self.record = record
+        # False if this keeper replaces a killed one: it cannot reap the unit then, and polls /proc.
         self.is_parent: bool = options["parent"]
         self.lock_fd: int = options["lock"]
         self.fifo: int = options["fifo"]
@@ -76,13 +83,13 @@ class Keeper:
         )
         self.listener = socket.socket(fileno=options["listener"])
         self.clients: dict[int, Client] = {}
-        self.phase = RUNNING
+        self.phase = Phase.RUNNING
         self.next_kill_at = 0.0
         self.killing_since = 0.0
         self.stop_deadline = 0.0
         self.requested = False
         self.main_exit: dict[str, Any] | None = None
-        self.known: dict[int, procfs.Stat] = {}  # not our children: the unit's processes as last seen
+        self.adopted_processes: dict[int, procfs.Stat] = {}  # as last seen; they are not our children
         self.stuck: list[str] = []
         self.note_leftovers = False
         self.got_sigterm = False
@@ -94,13 +101,13 @@ class Keeper:
 
     def secrets(self) -> list[str]:
         """Reads the secrets to mask in the output, from the files named in the record."""
-        found = []
+        secrets = []
         for path in self.record.get("secret_files", ()):
             try:
-                found.append(read_secret(path))
+                secrets.append(read_secret(path))
             except (OSError, ValueError):
                 self.add_note(f"the secret in {path} cannot be read: its output may show it")
-        return found
+        return secrets
 
     # --- the loop ---
 
@@ -117,9 +124,9 @@ class Keeper:
         self.selector.register(self.listener, selectors.EVENT_READ, self.accept)
         self.selector.register(self.fifo, selectors.EVENT_READ, self.read_output)
         self.selector.register(wake_read, selectors.EVENT_READ, lambda: drain(wake_read))
-        while self.phase != ENDED:
+        while True:
             self.advance(time.monotonic())
-            if self.phase == ENDED:
+            if self.phase == Phase.ENDED:
                 break
             for key, _ in self.selector.select(self.seconds_to_wait(time.monotonic())):
                 key.data()
@@ -127,12 +134,12 @@ class Keeper:
 
     def seconds_to_wait(self, now: float) -> float | None:
         """The timeout for the next ``select``; ``None`` if nothing is scheduled."""
-        if self.phase == KILLING:
+        if self.phase == Phase.KILLING:
             return max(0.0, self.next_kill_at - now)
         waits = [] if self.is_parent else [POLL_SECONDS]
-        if self.guard_file and self.phase != ENDED:
+        if self.guard_file and self.phase != Phase.ENDED:
             waits.append(min(guard_file.POLL_SECONDS, max(0.0, self.guard_until - boottime_seconds())))
-        if self.phase == STOPPING:
+        if self.phase == Phase.STOPPING:
             waits.append(max(0.0, self.stop_deadline - now))
         return min(waits, default=None)
 
@@ -142,33 +149,38 @@ class Keeper:
             self.got_sigterm = False
             self.add_note("its shim was told to end by SIGTERM")
             self.begin_stop(self.record["stop_signal"], self.record["stop_timeout_seconds"])
-        if self.guard_file and self.phase in {RUNNING, STOPPING}:
+        if self.guard_file and self.phase in {Phase.RUNNING, Phase.STOPPING}:
             self.enforce_lease(now)
         all_gone = self.reap_children() if self.is_parent else not self.poll_adopted_unit(now)
         if self.main_exit is not None and all_gone:
-            self.phase = ENDED
+            self.phase = Phase.ENDED
             return
-        if self.main_exit is not None and self.phase in {RUNNING, STOPPING}:
+        if self.main_exit is not None and self.phase in {Phase.RUNNING, Phase.STOPPING}:
             self.note_leftovers = True
             self.begin_killing(now, grace=LEFTOVER_GRACE_SECONDS)
-        elif self.phase == STOPPING and now >= self.stop_deadline:
+        elif self.phase == Phase.STOPPING and now >= self.stop_deadline:
             self.begin_killing(now, grace=0.0)
-        if self.phase == KILLING and now >= self.next_kill_at:
+        if self.phase == Phase.KILLING and now >= self.next_kill_at:
             self.kill_all(now)
 
     def enforce_lease(self, now: float) -> None:
         """Kills the unit when its lease has expired. Done here so that it also works when the daemon is gone."""
-        later = guard_file.read_deadline(self.guard_file)
-        if later is not None:
-            self.guard_until = later
+        new_deadline = guard_file.read_deadline(self.guard_file)
+        if new_deadline is not None:
+            self.guard_until = new_deadline
         if boottime_seconds() >= self.guard_until:
             self.add_note("its guard killed it: the lease has ended")
-            self.requested = self.requested or self.main_exit is None
+            self.mark_end_requested()
             self.begin_killing(now, grace=0.0)
+
+    def mark_end_requested(self) -> None:
+        """A request that arrives after the main process has ended does not turn its crash into a stop."""
+        if self.main_exit is None:
+            self.requested = True
 
     def begin_killing(self, now: float, grace: float) -> None:
         """Enters the phase in which SIGKILL is sent until no process is left."""
-        self.phase = KILLING
+        self.phase = Phase.KILLING
         self.killing_since = self.next_kill_at = now + grace
         if self.is_parent and self.main_exit is None:  # not reaped, so the id is still the unit's
             try:
@@ -210,37 +222,40 @@ class Keeper:
                 return False
             if pid == self.record["pid"]:
                 code = os.waitstatus_to_exitcode(status)
-                self.main_ended(code if code >= 0 else None, -code if code < 0 else None)
+                if code >= 0:
+                    self.main_ended(code=code, signum=None)
+                else:
+                    self.main_ended(code=None, signum=-code)
 
     def poll_adopted_unit(self, now: float) -> bool:
         """For a unit that another shim started: True while any of its processes is alive."""
         main = procfs.find_process(self.record["pid"], self.record["start_ticks"])
-        if main is None or self.phase != RUNNING or now >= self.next_scan_at:
+        if main is None or self.phase != Phase.RUNNING or now >= self.next_scan_at:
             self.next_scan_at = now + SCAN_SECONDS
             self.scan_adopted_unit()
         if self.main_exit is None and main is None:
             self.main_ended(None, None)
-        return bool(self.known)
+        return bool(self.adopted_processes)
 
     def scan_adopted_unit(self) -> None:
-        """Updates ``known``: the session of the main process, what was seen before, and all below."""
+        """Updates ``adopted_processes``: the session of the main process, what was seen before, and all below."""
         table = procfs.process_table()
         leader = self.record["pid"]
         ticks = self.record["start_ticks"]
         alive = {stat.pid: stat for stat in procfs.session_tree(leader, ticks, table)}
-        for stat in self.known.values():
+        for stat in self.adopted_processes.values():
             current = table.get(stat.pid)
             if current is not None and current.start_ticks == stat.start_ticks and not current.ended:
                 alive[stat.pid] = current
         alive |= {stat.pid: stat for stat in procfs.descendants(list(alive), table)}
-        self.known = alive
+        self.adopted_processes = alive
 
     def unit_processes(self) -> list[procfs.Stat]:
         """All live processes of the unit."""
         if self.is_parent:
             return procfs.descendants([os.getpid()], procfs.process_table())
         self.scan_adopted_unit()
-        return list(self.known.values())
+        return list(self.adopted_processes.values())
 
     def main_ended(self, code: int | None, signum: int | None) -> None:
         """Records the exit of the main process; ``advance`` handles the remaining ones."""
@@ -261,10 +276,10 @@ class Keeper:
     def begin_stop(self, signum: int, timeout_seconds: float) -> None:
         """Sends the stop signal and schedules SIGKILL. A second call can only shorten the timeout."""
         deadline = time.monotonic() + timeout_seconds
-        if self.phase == STOPPING:
+        if self.phase == Phase.STOPPING:
             self.stop_deadline = min(self.stop_deadline, deadline)
-        elif self.phase == RUNNING:
-            self.phase = STOPPING
+        elif self.phase == Phase.RUNNING:
+            self.phase = Phase.STOPPING
             self.stop_deadline = deadline
             self.notify_followers()
         if self.main_exit is None:
@@ -330,7 +345,7 @@ class Keeper:
     def status(self) -> dict[str, Any]:
         """The current record plus the in-memory state."""
         return self.record | {
-            "exit": self.record["exit"] or (self.main_exit if self.phase == ENDED else None),
+            "exit": self.record["exit"] or (self.main_exit if self.phase == Phase.ENDED else None),
             "phase": self.phase,
             "stuck": self.stuck,
             "dropped_bytes": self.log.dropped_bytes,
@@ -374,38 +389,38 @@ class Keeper:
                 self.send(client, {"ok": False, "error": f"bad request: {error!r}"})
 
     def serve(self, client: Client, request: dict[str, Any]) -> None:
-        what = request["do"]
-        if what == "status":
+        verb = request["do"]
+        if verb == "status":
             self.send(client, {"ok": True, "status": self.status()})
-        elif what == "stop":
+        elif verb == "stop":
             signum = signal.Signals(request["signal"])
             timeout_seconds = float(request["timeout_seconds"])
             if not 0.0 <= timeout_seconds <= MAX_STOP_SECONDS:  # also NaN, which is never over
                 raise ValueError("timeout_seconds is out of range")
-            self.requested = self.requested or self.main_exit is None
-            if self.phase == ENDED:
+            self.mark_end_requested()
+            if self.phase == Phase.ENDED:
                 self.send(client, {"ok": True, "status": self.status()})
                 return
             client.waits_for_end = True
             self.begin_stop(signum, timeout_seconds)
-        elif what == "kill":
+        elif verb == "kill":
             self.signal_all(signal.Signals(request["signal"]))
             self.send(client, {"ok": True, "status": self.status()})
-        elif what == "follow":
+        elif verb == "follow":
             client.follows = True
             self.send(client, {"ok": True, "status": self.status()})
-        elif what == "recent":
+        elif verb == "recent":
             lines = self.log.recent_lines(min(int(request["lines"]), 1000))
             self.send(client, {"ok": True, "lines": lines, "dropping": self.log.dropping})
         else:
-            self.send(client, {"ok": False, "error": f"unknown request {what!r}"})
+            self.send(client, {"ok": False, "error": f"unknown request {verb!r}"})
 
     def signal_all(self, signum: signal.Signals) -> None:
         """The request ``kill``: every process at once. SIGKILL goes on until none is left."""
         if signum in TERMINATING_SIGNALS:
-            self.requested = self.requested or self.main_exit is None
+            self.mark_end_requested()
         if signum == signal.SIGKILL:
-            if self.phase != KILLING:
+            if self.phase != Phase.KILLING:
                 self.begin_killing(time.monotonic(), grace=0.0)
             elif self.main_exit is not None:
                 self.next_kill_at = 0.0  # no grace for what is left

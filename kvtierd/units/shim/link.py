@@ -74,12 +74,13 @@ async def launch(python: str, directory: Path, request: dict[str, Any]) -> Recor
         UnitError: with the launcher's code, or ``unit.start`` (too slow) or ``unit.shim-died`` (no answer at all).
     """
     unit_id = directory.name
-    library_path = os.environ.get(
-        "LD_LIBRARY_PATH"
-    )  # the interpreter itself may need it; the unit never sees it
+    environment = {"LC_ALL": "C.UTF-8"}
+    library_path = os.environ.get("LD_LIBRARY_PATH")
+    if library_path:  # the interpreter itself may need it; the unit never sees it
+        environment["LD_LIBRARY_PATH"] = library_path
     process = await asyncio.create_subprocess_exec(
         *(python, "-I", "-S", "-c", _BOOT_LAUNCHER, _IMPORT_ROOT, unit_id),
-        env={"LC_ALL": "C.UTF-8"} | ({"LD_LIBRARY_PATH": library_path} if library_path else {}),
+        env=environment,
         cwd="/",
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,

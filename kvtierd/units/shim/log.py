@@ -120,7 +120,7 @@ class OutputLog:
         data = self._held + data
         for secret in self._hide:
             data = data.replace(secret, MASK.encode())
-        held = max((_common(data, secret) for secret in self._hide), default=0)
+        held = max((_secret_prefix_bytes(data, secret) for secret in self._hide), default=0)
         self._held = data[len(data) - held :]
         return data[: len(data) - held]
 
@@ -139,19 +139,23 @@ class OutputLog:
         """``data`` is at most one longest line, so only the line that was begun before can become too long."""
         free_bytes = MAX_LINE_BYTES - self._line_bytes
         first_newline = data.find(b"\n")
-        if (len(data) if first_newline < 0 else first_newline) > free_bytes:
+        first_line_bytes = len(data) if first_newline < 0 else first_newline
+        if first_line_bytes > free_bytes:
             data = data[:free_bytes] + b"\n" + data[free_bytes:]
         last_newline = data.rfind(b"\n")
-        self._line_bytes = len(data) - last_newline - 1 + (self._line_bytes if last_newline < 0 else 0)
+        if last_newline < 0:
+            self._line_bytes += len(data)
+        else:
+            self._line_bytes = len(data) - last_newline - 1
         return data
 
     def _append(self, data: bytes) -> None:
         if not data:
             return
-        if self.dropping and self._clock() < self._retry_at:
-            written = 0
-        else:
-            written = self._write_out(data) if self._report_loss() else 0
+        written = 0
+        waits_for_retry = bool(self.dropping) and self._clock() < self._retry_at
+        if not waits_for_retry and self._report_loss():
+            written = self._write_out(data)
         if written < len(data):
             self._unreported_bytes += len(data) - written
             self.dropped_bytes += len(data) - written
@@ -193,9 +197,8 @@ class OutputLog:
             else:
                 os.unlink(self.path)  # noqa: PTH108
         except OSError as error:
-            self._refused(
-                error
-            )  # still too big, so the next line tries again and nothing is written until it works
+            # The file is still too big, so the next line tries again.
+            self._refused(error)
             return
         self._close()
 
@@ -223,7 +226,7 @@ class OutputLog:
         self._size = 0
 
 
-def _common(data: bytes, secret: bytes) -> int:
+def _secret_prefix_bytes(data: bytes, secret: bytes) -> int:
     """The length of the longest suffix of ``data`` that is a proper prefix of ``secret``."""
     for length in range(min(len(data), len(secret) - 1), 0, -1):
         if data.endswith(secret[:length]):

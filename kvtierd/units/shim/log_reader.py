@@ -24,7 +24,7 @@ class _Opened(NamedTuple):
 def _open_newest_first(path: Path) -> Iterator[_Opened]:
     """Opens the current file, then the rotated ones. A rotation in between shows no file twice."""
     index = 0
-    seen = set[int]()
+    opened_inodes = set[int]()
     while True:
         try:
             file = (path if index == 0 else path.with_name(f"{path.name}.{index}")).open("rb")
@@ -33,20 +33,21 @@ def _open_newest_first(path: Path) -> Iterator[_Opened]:
                 return
         else:
             status = os.fstat(file.fileno())
-            if status.st_ino in seen:
+            if status.st_ino in opened_inodes:
                 file.close()
             else:
-                seen.add(status.st_ino)
+                opened_inodes.add(status.st_ino)
                 yield _Opened(file, status.st_ino, status.st_size)
         index += 1
 
 
 def _tail(files: list[_Opened], count: int, since: tuple[int, int] | None) -> bytes:
     """The bytes that hold the last ``count`` lines of these files (newest first), perhaps more."""
+    run_inode, run_offset = since or (None, 0)
     data = b""
     for file, inode, size_bytes in files:
-        run_began_here = since is not None and inode == since[0]
-        lowest = since[1] if since is not None and run_began_here else 0
+        run_began_here = inode == run_inode
+        lowest = run_offset if run_began_here else 0
         start = max(lowest, size_bytes - (TAIL_BYTES - len(data)))
         file.seek(start)
         data = file.read(max(0, size_bytes - start)) + data
@@ -110,9 +111,10 @@ class OutputFollower:
 
     def read(self) -> list[bytes]:
         """New complete lines without their ends, at most about 1 MiB of them; empty when there is nothing new."""
-        first, self._first = self._first, []
-        if first:
-            return first
+        if self._first:
+            existing_lines = self._first
+            self._first = []
+            return existing_lines
         data = self._read_some()
         self.at_end = not data or self._has_read_all()
         if not data:
@@ -144,21 +146,23 @@ class OutputFollower:
         data = self._file.read(FOLLOW_BYTES)
         if data:
             return data
-        ours = os.fstat(self._file.fileno())
-        if ours.st_size < self._file.tell():  # emptied in place by somebody
+        open_status = os.fstat(self._file.fileno())
+        if open_status.st_size < self._file.tell():  # emptied in place by somebody
             self._file.seek(0)
             return self._file.read(FOLLOW_BYTES)
         try:
-            if self._path.stat().st_ino == ours.st_ino:
+            if self._path.stat().st_ino == open_status.st_ino:
                 return b""
         except FileNotFoundError:  # between the rotation and the first byte after it
             return b""
         # Rotated. What was written before that but after our read comes first.
-        return self._file.read(FOLLOW_BYTES) or self._step_to_next(ours.st_ino)
+        return self._file.read(FOLLOW_BYTES) or self._step_to_next(open_status.st_ino)
 
     def _step_to_next(self, inode: int) -> bytes:
+        """Goes on with the next newer file, or with the oldest if rotations have removed this one."""
         files = list(_open_newest_first(self._path))
-        position = next((index for index, opened in enumerate(files) if opened.inode == inode), len(files))
+        inodes = [opened.inode for opened in files]
+        position = inodes.index(inode) if inode in inodes else len(files)
         chosen = max(0, position - 1)
         for index, opened in enumerate(files):
             if index != chosen:

@@ -49,7 +49,8 @@ def read_record(directory: str) -> dict[str, Any] | None:
 
 def _validated(record: dict[str, Any]) -> dict[str, Any]:
     for name in ("unit_id", "instance", "pid", "start_ticks", "boot_id", "exit"):
-        record[name]
+        if name not in record:
+            raise KeyError(name)
     return record
 
 

@@ -47,6 +47,7 @@ BOOT_KEEPER = "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.shim
 NO_SUBREAPER = (
     "this kernel or emulator has no subreapers: a process that leaves the unit's session may outlive it"
 )
+TRANSIENT_ERRORS = frozenset({errno.EAGAIN, errno.ENOMEM, errno.ETXTBSY, errno.ENFILE})
 PIPE_BYTES = 256 * 1024
 LOCK_WAIT_SECONDS = 3.0  # a keeper that has written its unit's end lets go of the lock a moment later
 
@@ -90,7 +91,8 @@ def lock_unit(request: dict[str, Any]) -> int:
         record = shim_record.read_record(directory)
         if lock >= 0:
             break
-        if (record is not None and record["exit"] is None) or time.monotonic() > deadline:
+        is_supervised = record is not None and record["exit"] is None
+        if is_supervised or time.monotonic() > deadline:
             unit = os.path.basename(directory)  # noqa: PTH119
             raise StartRefused("unit.exists", f"{unit} is already supervised by a shim")
         time.sleep(0.01)
@@ -152,7 +154,7 @@ def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
     os.chdir(request["directory"])  # keeps the socket's address short
     use_own_streams()
     reset_signals_and_limits()
-    if not (request["adopt"] or become_subreaper()):
+    if not request["adopt"] and not become_subreaper():
         request["note"] = "; ".join(filter(None, (request["note"], NO_SUBREAPER)))
     try:
         listener = listen()
@@ -174,16 +176,8 @@ def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
     options |= {name: request[name] for name in ("log", "log_max_bytes", "log_keep")}
     for fd in (lock, listener, fifo):
         os.set_inheritable(fd, True)
-    argv = [
-        sys.executable,
-        "-I",
-        "-S",
-        "-c",
-        BOOT_KEEPER,
-        request["root"],
-        record["unit_id"],
-        json.dumps(options),
-    ]
+    argv = [sys.executable, "-I", "-S", "-c", BOOT_KEEPER]
+    argv += [request["root"], record["unit_id"], json.dumps(options)]
     os.execv(sys.executable, argv)  # noqa: S606
 
 
@@ -290,10 +284,13 @@ def start_unit(request: dict[str, Any], fifo: int) -> Answer:
 
 def refuse_without_lease(guard_file: str) -> None:
     """Refuses to start a guarded unit whose lease is missing or expired."""
-    if guard_file and (until := read_deadline(guard_file) or 0.0) <= boottime_seconds():
-        raise StartRefused(
-            "unit.start", "there is no lease: not started" + (" (it has ended)" if until else "")
-        )
+    if not guard_file:
+        return
+    deadline = read_deadline(guard_file)
+    if not deadline:
+        raise StartRefused("unit.start", "there is no lease: not started")
+    if deadline <= boottime_seconds():
+        raise StartRefused("unit.start", "there is no lease: not started (it has ended)")
 
 
 def read_secrets(paths: list[str]) -> None:
@@ -333,20 +330,12 @@ def start_main(request: dict[str, Any], fifo: int) -> subprocess.Popen[bytes]:
                 **identity,
             )
     except (OSError, ValueError, subprocess.SubprocessError) as error:
-        transient = isinstance(error, OSError) and error.errno in {
-            errno.EAGAIN,
-            errno.ENOMEM,
-            errno.ETXTBSY,
-            errno.ENFILE,
-        }
         who = f" as {user}" if user else ""
-        raise StartRefused(
-            "unit.start" if transient else "unit.exec",
-            f"cannot execute {argv[0]!r}{who} in {cwd}: {error}",
-            ""
-            if transient
-            else "Check that the program and the directory exist and that the user may use them.",
-        ) from error
+        message = f"cannot execute {argv[0]!r}{who} in {cwd}: {error}"
+        if isinstance(error, OSError) and error.errno in TRANSIENT_ERRORS:
+            raise StartRefused("unit.start", message) from error
+        hint = "Check that the program and the directory exist and that the user may use them."
+        raise StartRefused("unit.exec", message, hint) from error
     finally:
         os.close(output)
 

@@ -107,14 +107,21 @@ class SystemdBackend:
                 with suppressed(f"killing {service}", SystemdRefusedError, UnitError):
                     await self._watch.bus.manager("KillUnit", "ssi", service, "all", int(signals.SIGKILL))
                 raise
-            now = await self._watch.read(spec.id)
-            problem = setup_problem(now)
+            current = await self._watch.read(spec.id)
+            problem = setup_problem(current)
             # The job fails too when the program ran and ended before systemd had seen it start.
-            ran = problem is None and now.get("Result") in {"exit-code", "signal", "core-dump", "oom-kill"}
-            if result != "done" and (result or problem) and not ran:
+            ran = problem is None and current.get("Result") in {
+                "exit-code",
+                "signal",
+                "core-dump",
+                "oom-kill",
+            }
+            # The result is empty if its signal was missed; then only the properties tell of a failure.
+            job_failed = result != "done" if result else problem is not None
+            if job_failed and not ran:
                 await self._watch.unload(spec.id)
                 raise not_started(spec, program, result, problem)
-            process = await self._resolve_run(spec.id, now)
+            process = await self._resolve_run(spec.id, current)
             self._watch.changed.set()
         if process is None:
             raise UnitError(f"{spec.id} was removed from systemd while it started", code="unit.start")
@@ -162,29 +169,26 @@ class SystemdBackend:
         last_seen = self._watch.last_seen(unit_id)
         if last_seen is not None and self._watch.is_fresh(unit_id):
             marker = marker_of(last_seen, self._owner)
-            if (
-                marker is not None
-                and last_seen.get("ActiveState") in {"active", "activating"}
-                and not has_ended(last_seen)
-            ):
+            is_active = last_seen.get("ActiveState") in {"active", "activating"}
+            if marker is not None and is_active and not has_ended(last_seen):
                 return process_of(unit_id, last_seen, marker)
             if not last_seen:  # not loaded
                 return self._records.ended(unit_id)
         async with self._lock(unit_id):
             before = self._watch.last_seen(unit_id) or {}
             properties = await self._watch.read(unit_id)
-            if marker_of(properties, self._owner) is not None and not await self._watch.is_over(
-                unit_id, properties
-            ):
+            is_ours = marker_of(properties, self._owner) is not None
+            if is_ours and not await self._watch.is_over(unit_id, properties):
                 return await self._resolve_run(unit_id, properties, before)
+            # Another daemon may start the unit while this one waits for the lock, so it is read again.
             async with self._records.exclusive(unit_id, LOCK_LIMIT_SECONDS):
                 return await self._resolve_run(unit_id, await self._watch.read(unit_id), before)
 
     async def list(self) -> list[UnitProcess]:
         """All units of this daemon that are loaded in systemd or have a recorded exit."""
         names = {*await self._watch.list_units(), *self._records.ids()}
-        found = await asyncio.gather(*(self.find(name) for name in sorted(names)))
-        return [process for process in found if process is not None]
+        processes = await asyncio.gather(*(self.find(name) for name in sorted(names)))
+        return [process for process in processes if process is not None]
 
     async def forget(self, unit_id: str) -> None:
         """Drops what is known of an ended unit; its output stays. Raises ``UnitError`` (``unit.running``) while it runs."""
@@ -194,9 +198,9 @@ class SystemdBackend:
         if process.running:
             raise UnitError(f"{unit_id} is running", hint="Stop it first.", code="unit.running")
         async with self._exclusive(unit_id):
-            now = await self._watch.read(unit_id)
-            if marker_of(now, self._owner) is not None:
-                if not await self._watch.is_over(unit_id, now):
+            properties = await self._watch.read(unit_id)
+            if marker_of(properties, self._owner) is not None:
+                if not await self._watch.is_over(unit_id, properties):
                     raise UnitError(f"{unit_id} is being started", code="unit.running")
                 await self._watch.unload(unit_id)
             self._records.remove(unit_id)
@@ -262,10 +266,10 @@ class SystemdBackend:
         instance = instance_of(properties)
         ended = self._records.ended(unit_id, instance)
         if ended is None:
-            left = 0
+            killed_count = 0
             if properties.get("SubState") == "exited":
-                left = await self._watch.kill_left_behind(unit_id)
-            ended = await self._write_end(unit_id, properties, marker, left)
+                killed_count = await self._watch.kill_left_behind(unit_id)
+            ended = await self._write_end(unit_id, properties, marker, killed_count)
         if properties.get("SubState") == "exited":
             await self._watch.unload(unit_id, keep_pinned=True)  # systemctl would call it active
         return ended
@@ -273,23 +277,25 @@ class SystemdBackend:
     async def _record_lost_run(self, unit_id: str, before: Properties) -> UnitProcess | None:
         marker = marker_of(before, self._owner)
         last = self._records.ended(unit_id)
-        if marker is None or not instance_of(before) or (last and last.instance == instance_of(before)):
+        instance = instance_of(before)
+        is_recorded = last is not None and last.instance == instance
+        if marker is None or not instance or is_recorded:
             return last
         return await self._write_end(
             unit_id, before, marker, 0, "systemd unloaded it: it was stopped from outside (systemctl stop)"
         )
 
     async def _write_end(
-        self, unit_id: str, properties: Properties, marker: Marker, left: int, note: str = ""
+        self, unit_id: str, properties: Properties, marker: Marker, killed_count: int, note: str = ""
     ) -> UnitProcess:
         instance = instance_of(properties)
         requested = self._records.is_requested(unit_id, instance)
         await journal.synchronize()  # its last output must be readable once the exit is reported
         self._lines.forget(instance)
         if not requested and not note:
-            left = left or await _count_killed(instance)
+            killed_count = killed_count or await _count_killed(instance)
             result = properties.get("Result")
-            notes = [f"killed {counted(left, 'process')} that it left behind"] if left else []
+            notes = [f"killed {counted(killed_count, 'process')} that it left behind"] if killed_count else []
             notes += [f"systemd says: {result}"] if result in {"oom-kill", "resources", "timeout"} else []
             note = "; ".join(notes)
         exit_ = exit_of(properties, now=time.time(), requested=requested)
@@ -310,10 +316,10 @@ class SystemdBackend:
                 )
             if not process.running or process.instance != instance:
                 return process
-            left = deadline - time.monotonic()
-            if left <= 0:
+            left_seconds = deadline - time.monotonic()
+            if left_seconds <= 0:
                 return None
-            await self._watch.wait_signal(min(left, POLL_SECONDS))
+            await self._watch.wait_signal(min(left_seconds, POLL_SECONDS))
 
     # --- starting ---
 
@@ -323,16 +329,18 @@ class SystemdBackend:
         """Submits the start job and returns its path; empty if the reply was lost but the unit exists."""
         deadline = time.monotonic() + UNLOAD_LIMIT_SECONDS
         while True:
-            now = await self._watch.read(unit_id)
-            mine = marker_of(now, self._owner)
-            if mine is not None and mine.token == marker.token:
+            current = await self._watch.read(unit_id)
+            our_marker = marker_of(current, self._owner)
+            if our_marker is not None and our_marker.token == marker.token:
                 return ""
-            if mine is not None and not await self._watch.is_over(unit_id, now):
-                raise UnitError(f"{unit_id} already runs as process {now.get('MainPID')}", code="unit.exists")
-            if mine is None and is_loaded(now):
-                raise foreign(service, now)
-            if mine is not None:
-                await self._resolve_run(unit_id, now)
+            if our_marker is not None and not await self._watch.is_over(unit_id, current):
+                raise UnitError(
+                    f"{unit_id} already runs as process {current.get('MainPID')}", code="unit.exists"
+                )
+            if our_marker is None and is_loaded(current):
+                raise foreign(service, current)
+            if our_marker is not None:
+                await self._resolve_run(unit_id, current)
                 await self._watch.unload(unit_id)
             try:
                 (job,) = await self._watch.bus.manager(
@@ -340,23 +348,23 @@ class SystemdBackend:
                     "ssa(sv)a(sa(sv))",
                     service,
                     "fail",
-                    [list(p) for p in properties],
+                    [list(pair) for pair in properties],
                     [],
                     once=True,
                 )
             except LostCallError:
-                pass
+                pass  # the next round sees by the token whether systemd has carried it out
             except SystemdRefusedError as error:
-                if fewer := without_unknown(properties, error.text):
-                    properties = fewer
+                if fewer_properties := without_unknown(properties, error.text):
+                    properties = fewer_properties
                     continue
                 if error.name != "UnitExists":
                     raise refused(unit_id, error) from error
-                there = await self._watch.read(unit_id, load=True)
-                if is_leftover(there):
+                existing = await self._watch.read(unit_id, load=True)
+                if is_leftover(existing):
                     await self._watch.remove_definition(unit_id)
-                elif is_loaded(there) and marker_of(there, self._owner) is None:
-                    raise foreign(service, there) from error
+                elif is_loaded(existing) and marker_of(existing, self._owner) is None:
+                    raise foreign(service, existing) from error
             else:
                 return str(job)
             if time.monotonic() > deadline:

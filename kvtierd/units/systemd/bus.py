@@ -251,8 +251,9 @@ class SystemdBus:
         if message.message_type is not MessageType.SIGNAL:
             return
         if message.sender == "org.freedesktop.DBus" and message.member == "NameOwnerChanged":
-            if message.body[0] == SYSTEMD:
-                self._owner = str(message.body[2])
+            name, _old_owner, new_owner = message.body
+            if name == SYSTEMD:
+                self._owner = str(new_owner)
                 self._on_gap()
                 if self._owner and self._bus is not None:
                     self._subscribing = spawn("subscribing to systemd", self._subscribe_again(self._bus))

@@ -23,14 +23,14 @@ def pids_under_systemd(
         transient: Where systemd keeps the definitions of transient units.
         cgroups: Where control groups may be mounted.
     """
-    found: dict[str, frozenset[int]] = {}
+    pids_by_unit: dict[str, frozenset[int]] = {}
     for file in transient.glob(f"kvtier-*{SUFFIX}"):
         if _owner_of(file) != str(owner.absolute()):
             continue
         pids = frozenset(pid for base in cgroups for pid in _pids_in(base / SLICE / file.name))
         if pids:
-            found[file.name.removesuffix(SUFFIX)] = pids
-    return found
+            pids_by_unit[file.name.removesuffix(SUFFIX)] = pids
+    return pids_by_unit
 
 
 def is_in_service(pid: int, unit_id: str = "") -> bool:

@@ -48,9 +48,9 @@ class JournalEntry(NamedTuple):
 
     def is_after(self, other: JournalEntry) -> bool:
         """Whether it was written later; journald numbers all entries (``i=`` in the cursor, of the series ``s=``)."""
-        mine = _place(self.cursor)
-        theirs = _place(other.cursor)
-        return mine[0] != theirs[0] or mine[1] > theirs[1]
+        series, number = _place(self.cursor)
+        other_series, other_number = _place(other.cursor)
+        return series != other_series or number > other_number
 
 
 def _place(cursor: str) -> tuple[str, int]:

@@ -80,8 +80,8 @@ class Marker:
 
 def read_marker(description: str) -> Marker | None:
     """The marker of a description; ``None``: this unit is not kvtierd's."""
-    found = _MARKER.fullmatch(description)
-    return Marker(**found.groupdict()) if found else None
+    match = _MARKER.fullmatch(description)
+    return Marker(**match.groupdict()) if match else None
 
 
 def service_name(unit_id: str) -> str:
@@ -124,11 +124,15 @@ def transient_properties(
     from dbus_fast.signature import Variant
 
     unset = sorted((_ADDED_VARIABLES | set(manager_variables)) - spec.env.keys() - _kept_for_the_guard(spec))
+    argv = spec.argv
+    executable = program
+    if spec.guard_file is not None:
+        argv = guarded_argv(spec.guard_file, (program, *spec.argv[1:]))
+        executable = argv[0]
     # "$" doubled: "${X}" in an argument is the engine's business, not systemd's. ExecStartEx has a flag for that, but
     # systemd 252 cannot read its own file of such a unit again, and after a daemon-reload the unit has no command.
-    argv = spec.argv if spec.guard_file is None else guarded_argv(spec.guard_file, (program, *spec.argv[1:]))
-    first = program if spec.guard_file is None else argv[0]
-    command = [first, [argument.replace("$", "$$") for argument in argv], False]
+    escaped_argv = [argument.replace("$", "$$") for argument in argv]
+    command = [executable, escaped_argv, False]  # False: its failure is not ignored
     properties = [
         ("Description", Variant("s", marker.text())),
         # Kept until its end has been read and written down; then the backend unloads it.
@@ -308,8 +312,9 @@ def exit_of(properties: Mapping[str, Any], *, now: float, requested: bool) -> Pr
     at = properties.get("ExecMainExitTimestamp", 0) / 1_000_000 or now
     if code == 0:
         return ProcessExit(None, None, at, requested)
-    exited = code == _CLD_EXITED
-    return ProcessExit(status if exited else None, None if exited else status, at, requested)
+    if code == _CLD_EXITED:
+        return ProcessExit(status, None, at, requested)
+    return ProcessExit(None, status, at, requested)
 
 
 def setup_problem(properties: Mapping[str, Any]) -> tuple[str, bool] | None:
@@ -317,9 +322,9 @@ def setup_problem(properties: Mapping[str, Any]) -> tuple[str, bool] | None:
     status = int(properties.get("ExecMainStatus", 0))
     if int(properties.get("ExecMainCode", 0)) != _CLD_EXITED or status not in _SETUP_STATUSES:
         return None
-    return _SETUP_STATUS.get(
-        status, f"systemd could not set it up (status {status})"
-    ), status in _SETUP_STATUS
+    if status in _SETUP_STATUS:
+        return _SETUP_STATUS[status], True
+    return f"systemd could not set it up (status {status})", False
 
 
 def program_of(spec: UnitSpec) -> str:
@@ -335,7 +340,7 @@ def program_of(spec: UnitSpec) -> str:
     first = spec.argv[0]
     if "/" in first:
         return os.path.normpath(Path(spec.cwd) / first)
-    found = shutil.which(first, path=spec.env.get("PATH", os.defpath))
-    if found is None:
+    program = shutil.which(first, path=spec.env.get("PATH", os.defpath))
+    if program is None:
         raise UnitError(f"there is no program {first!r} for {spec.id}", code="unit.exec")
-    return str(Path(found).absolute())
+    return str(Path(program).absolute())

@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.tasks import suppressed
 from kvtierd.errors import UnitError
 from kvtierd.units.systemd.bus import MANAGER, SystemdBus, SystemdRefusedError
 from kvtierd.units.systemd.errors import stuck
@@ -22,6 +23,7 @@ UNLOAD_LIMIT_SECONDS = 5.0
 PINNED_SECONDS = 0.25  # an inactive unit that nothing refers to is dropped at once
 KILL_LIMIT_SECONDS = 15.0  # after SIGKILL
 POLL_SECONDS = 0.5  # only in case a signal of systemd's was missed
+KEPT_JOB_RESULTS = 64
 CGROUPS_AGENT = Path("/run/systemd/cgroups-agent")
 
 Properties = dict[str, Any]
@@ -77,6 +79,7 @@ class ServiceWatch:
         path = object_path(service_name(unit_id))
         self._units_of_paths[path] = unit_id
         await self.bus.watch(path)
+        # Before the calls, not after: a signal that arrives during them must leave the unit stale.
         self._stale.discard(unit_id)
         try:
             if not load:
@@ -111,10 +114,10 @@ class ServiceWatch:
     async def processes(self, unit_id: str) -> builtins.list[tuple[int, str]]:
         """Process ids and commands in the unit's control group."""
         try:
-            (found,) = await self.bus.manager("GetUnitProcesses", "s", service_name(unit_id))
+            (processes,) = await self.bus.manager("GetUnitProcesses", "s", service_name(unit_id))
         except SystemdRefusedError:  # gone
             return []
-        return [(int(pid), str(command)) for _group, pid, command in found if pid]
+        return [(int(pid), str(command)) for _group, pid, command in processes if pid]
 
     async def signal(self, unit_id: str, who: str, signum: int) -> None:
         """Signals ``main`` or ``all`` processes; nothing happens when there are none."""
@@ -150,8 +153,8 @@ class ServiceWatch:
             if job in self._job_results:
                 return self._job_results.pop(job)
             if not await self.wait_signal(POLL_SECONDS) or not job:
-                now = await self.read(unit_id)
-                pending = now.get("Job", [0])[0] != 0 or now.get("ActiveState") == "activating"
+                properties = await self.read(unit_id)
+                pending = _has_job(properties) or properties.get("ActiveState") == "activating"
                 if not pending:
                     return self._job_results.pop(job, "")
             if time.monotonic() > deadline:
@@ -169,10 +172,10 @@ class ServiceWatch:
         service = service_name(unit_id)
         deadline = time.monotonic() + UNLOAD_LIMIT_SECONDS
         while True:
-            now = await self.read(unit_id)
-            if marker_of(now, self._owner) is None or not await self.is_over(unit_id, now):
+            properties = await self.read(unit_id)
+            if marker_of(properties, self._owner) is None or not await self.is_over(unit_id, properties):
                 return
-            if now.get("ActiveState") != "inactive" or now.get("Job", [0])[0]:
+            if properties.get("ActiveState") != "inactive" or _has_job(properties):
                 inactive_since = None
             elif keep_pinned:
                 return
@@ -181,14 +184,14 @@ class ServiceWatch:
             elif time.monotonic() - inactive_since >= PINNED_SECONDS:
                 await self.remove_definition(unit_id)
                 return
-            with contextlib.suppress(SystemdRefusedError):
-                if now.get("ActiveState") == "failed":
+            with suppressed(f"unloading {service}", SystemdRefusedError):
+                if properties.get("ActiveState") == "failed":
                     await self.bus.manager("ResetFailedUnit", "s", service)
-                elif now.get("SubState") == "exited":
+                elif properties.get("SubState") == "exited":
                     await self.bus.manager("StopUnit", "ss", service, "replace")
             if time.monotonic() > deadline:
                 raise UnitError(f"systemd does not unload {service}", code="unit.start")
-            await asyncio.sleep(0.005 if has_ended(now) else 0.1)
+            await asyncio.sleep(0.005 if has_ended(properties) else 0.1)
 
     async def remove_definition(self, unit_id: str) -> None:
         """Frees the name of a pinned unit: systemd has no call for that, but reuses a name whose file is gone."""
@@ -208,7 +211,7 @@ class ServiceWatch:
     async def manager_variables(self) -> builtins.list[str]:
         """Names in systemd's own environment, which it hands to every service."""
         try:
-            (found,) = await self.bus.call(
+            (environment,) = await self.bus.call(
                 "/org/freedesktop/systemd1",
                 "org.freedesktop.DBus.Properties",
                 "Get",
@@ -219,7 +222,7 @@ class ServiceWatch:
             raise UnitError(
                 "systemd does not show its environment", why=error.text, code="unit.denied"
             ) from error
-        return [str(entry).partition("=")[0] for entry in found]
+        return [str(entry).partition("=")[0] for entry in environment]
 
     # --- signals ---
 
@@ -228,13 +231,15 @@ class ServiceWatch:
             unit_id = self._units_of_paths.get(path)
             if unit_id is None:
                 return
-            self._seen.setdefault(unit_id, {}).update(body[1])
+            _interface, changed_properties, *_ = body
+            self._seen.setdefault(unit_id, {}).update(changed_properties)
         elif member == "JobRemoved":
-            unit_id = str(body[2]).removesuffix(SUFFIX)
+            _job_id, job, service, result = body
+            unit_id = str(service).removesuffix(SUFFIX)
             if unit_id not in self._seen:
                 return
-            self._job_results[str(body[1])] = str(body[3])
-            while len(self._job_results) > 64:
+            self._job_results[str(job)] = str(result)
+            while len(self._job_results) > KEPT_JOB_RESULTS:
                 del self._job_results[next(iter(self._job_results))]
         elif member in {"UnitNew", "UnitRemoved"}:
             unit_id = str(body[0]).removesuffix(SUFFIX)
@@ -263,6 +268,12 @@ class ServiceWatch:
         except TimeoutError:
             return False
         return True
+
+
+def _has_job(properties: Properties) -> bool:
+    """``Job`` holds the id and the path of the unit's pending job; the id is 0 if there is none."""
+    job_id, *_ = properties.get("Job", [0])
+    return bool(job_id)
 
 
 def notify_empty_cgroup(control_group: str, agent: Path = CGROUPS_AGENT) -> None:
