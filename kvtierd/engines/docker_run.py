@@ -145,7 +145,8 @@ class _Run:
         try:
             return 128 + signal.SIGTERM if self._stop_requested else self._attend()
         finally:
-            container_id, self._id = self._id, ""
+            container_id = self._id
+            self._id = ""  # from now on a signal starts no docker stop
             with contextlib.suppress(HostError):  # it does not run, and the next start removes it
                 self._docker.remove(container_id)
 

@@ -34,7 +34,9 @@ def calls_of(spec: UnitSpec, *, on: bool) -> tuple[HttpCall, ...]:
     if spec.kind != "engine":
         raise UnitError(f"{spec.id} is not an engine: only engines have an L3", code="unit.not-engine")
     talk = spec.talk
-    calls = () if talk is None else talk.l3_attach if on else talk.l3_detach
+    calls: tuple[HttpCall, ...] = ()
+    if talk is not None:
+        calls = talk.l3_attach if on else talk.l3_detach
     if not calls:
         raise UnitError(
             f"the L3 of {spec.id} cannot be taken off and on while it runs",

@@ -215,5 +215,7 @@ def _read_batch(driver: EngineDriver, batch: Sequence[str], stats: _DriverStats)
             fault = "fails" if stats.errors >= MAX_ERRORS else "is too slow"
             stats.fault = f"its driver {fault} at reading its output and is not asked any more"
             break
-    stats.crash, stats.last_line = stats.first_error.crash, batch[-1] if batch else ""
+    # The crash comes first: final_crash, on the event loop, takes it as soon as it sees the last line.
+    stats.crash = stats.first_error.crash
+    stats.last_line = batch[-1] if batch else ""
     return combined

@@ -89,10 +89,8 @@ class MultiHostEngines:
         if unit in self._nodes:
             pairing = self._pairings[unit]
             # The clock keeps the order of two nodes that have not heard of each other.
-            pairing.order, pairing.order_number = (
-                order,
-                max(pairing.order_number + 1, int(time.time() * 1000)),
-            )
+            pairing.order_number = max(pairing.order_number + 1, int(time.time() * 1000))
+            pairing.order = order
 
     def why_not_start(self, unit: str) -> str | None:
         """The start gate."""

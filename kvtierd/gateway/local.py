@@ -121,7 +121,8 @@ class LocalGateway:
             return Confirmation(running=False)
         if any(peer.witness and peer.name == sender for peer in self._node.settings.cluster.peers):
             report = WorkerReport()  # it has no engine to list or to restart
-        self.reports[sender], self._heard_seconds[sender] = report, time.monotonic()
+        self.reports[sender] = report
+        self._heard_seconds[sender] = time.monotonic()
         peers = {peer.name for peer in self._node.settings.cluster.peers} if plan is not None else set()
         for gone in self.reports.keys() - peers - {self.name, sender}:
             del self.reports[gone]

@@ -207,7 +207,8 @@ def _wait_for_workers(options: dict[str, Any], admin_key: str) -> None:
         connection = http.client.HTTPConnection(LOOPBACK, options["port"], timeout=2)
         if options["server_cert_path"]:
             tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE  # the server is this process
+            tls.check_hostname = False  # the server is this process
+            tls.verify_mode = ssl.CERT_NONE
             connection = http.client.HTTPSConnection(LOOPBACK, options["port"], timeout=2, context=tls)
         with contextlib.closing(connection):
             connection.request("GET", "/workers", headers={"Authorization": f"Bearer {admin_key}"})

@@ -292,5 +292,10 @@ def worker_state(entry: EngineEntry, answers: Mapping[str, Confirmation]) -> tup
             missing.append(
                 ("joining", f"listed, but the gateway on {node} has not found {entry.worker.url} healthy")
             )
-    state = "in" if routed else missing[0][0] if missing else "unknown"
+    if routed:
+        state = "in"
+    elif missing:
+        state, _ = missing[0]
+    else:
+        state = "unknown"
     return state, "; ".join(dict.fromkeys(why for _, why in missing)) or entry.reason

@@ -304,14 +304,13 @@ class SettingsApplier:
                 code="plan.needs-apply",
             )
         before = {u.id: u.digest for u in self.node.plan.units} if self.node.plan else {}
-        moved = [
-            unit.id
-            for unit in plan.units
-            if unit.kind in {"meta", "endpoint"}
-            and unit.id in running
-            and before.get(unit.id, unit.digest) != unit.digest
-            and not unit.earlier_digest
-        ]
+        moved = []
+        for spec in plan.units:
+            if spec.kind not in {"meta", "endpoint"} or spec.id not in running:
+                continue
+            changed = before.get(spec.id, spec.digest) != spec.digest
+            if changed and not spec.earlier_digest:
+                moved.append(spec.id)
         if moved and not restart_changed:
             raise PlanError(
                 f"these settings need a restart of {' and '.join(moved)}",
@@ -426,7 +425,14 @@ class SettingsApplier:
         together = self.node.incompatible_members(plan) if settings.has_pool else []
         failing = failing_requests(self.node.plan, plan, changes, together, self._workers_in())
         return pb.ReloadReply(
-            **dataclasses.asdict(changes),
+            new_units=changes.new_units,
+            removed_units=changes.removed_units,
+            stale_units=changes.stale_units,
+            changed_down_units=changes.changed_down_units,
+            cached_blocks=changes.cached_blocks,
+            cached_blocks_why=changes.cached_blocks_why,
+            pool_before_bytes=changes.pool_before_bytes,
+            pool_after_bytes=changes.pool_after_bytes,
             failing_requests=failing,
             changed_files=files,
             pool_pending=bool(plan.pool.pending_bytes),

@@ -101,7 +101,8 @@ class PoolFit:
                 node.events.add(
                     "error", "pool.ceilings", f"the plan cannot follow the pool: {error.one_line()}"
                 )
-            self._error, self._retry_at = f" ({error.message})", time.monotonic() + RETRY_SECONDS
+            self._error = f" ({error.message})"
+            self._retry_at = time.monotonic() + RETRY_SECONDS
             return
         self._error = ""
         self._pages_to_release = False

@@ -77,7 +77,8 @@ class Replanner:
 
     async def step(self) -> None:
         """Plans again if a card has appeared, or a retry is due."""
-        before, self._devices = self._devices, self._list_devices()
+        before = self._devices
+        self._devices = self._list_devices()
         if self._devices - before:
             self._delay_seconds = FIRST_RETRY_SECONDS
         elif self._now() < self._due_at or not (self._applier.incomplete or self._lacks_cards()):

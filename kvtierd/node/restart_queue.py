@@ -162,11 +162,12 @@ class RestartQueue:
         """The requests that wait for more than their turn, which comes by itself after another restart or start."""
         units = self._units()
         routing = self._routing
-        if any(r.state == "running" for r in self.requests) or any(
-            u.state is UnitState.STARTING or (routing is not None and routing.is_joining(u.id))
-            for u in units.values()
-        ):
+        if any(r.state == "running" for r in self.requests):
             return []
+        for unit in units.values():
+            joins_gateway = routing is not None and routing.is_joining(unit.id)
+            if unit.state is UnitState.STARTING or joins_gateway:
+                return []
         waiting = [r for r in self.requests if r.state == "waiting" and r.detail and not r.needs_turn]
         return [r for r in waiting if not (r.before and r.before.group in self._constraints().busy_groups)]
 

@@ -125,11 +125,12 @@ class Node:
             return {}
         units = [u for u in self.plan.units if not self.supervisor.running_spec(u).awaits_pool]
         planned = {u.id for u in units if u.kind == "pool" or u.uses_pool}
-        return {
-            run: self.joined.get(run, self.plan.pool)
-            for run in ((v.id, v.instance) for v in self.supervisor.views() if v.pid)
-            if run[0] in planned or run in self.joined
-        }
+        members = {}
+        for view in self.supervisor.views():
+            run = (view.id, view.instance)
+            if view.pid and (view.id in planned or run in self.joined):
+                members[run] = self.joined.get(run, self.plan.pool)
+        return members
 
     def incompatible_members(self, plan: NodePlan) -> list[str]:
         """Units that must leave the pool before one of ``plan`` can join."""
@@ -142,14 +143,15 @@ class Node:
 
     def oversized_members(self, plan: NodePlan) -> list[str]:
         """Running providers that have more memory than ``plan`` gives them."""
-        return [
-            unit
-            for (unit, _), pool in self.pool_members().items()
-            if (spec := plan.unit(unit)) is not None
-            and plan.pool.is_provider(spec)
-            and pool.rank_bytes(unit) > plan.pool.rank_bytes(unit)
-            and not spec.accepts(self.supervisor.running_digests().get(unit, ""))
-        ]
+        oversized = []
+        for (unit, _), pool in self.pool_members().items():
+            spec = plan.unit(unit)
+            if spec is None or not plan.pool.is_provider(spec):
+                continue
+            has_more = pool.rank_bytes(unit) > plan.pool.rank_bytes(unit)
+            if has_more and not spec.accepts(self.supervisor.running_digests().get(unit, "")):
+                oversized.append(unit)
+        return oversized
 
     def queue_restart(self, restart: Restart) -> Restart:
         """Queues a restart request and wakes the loop."""

@@ -45,7 +45,8 @@ def write_as(account: Account, path: str, data: bytes, *, mode: int) -> None:
 
 def main() -> None:
     """Entry point of the child. Arguments: path, mode, uid, gid and supplementary groups."""
-    path, mode, uid, gid, *groups = sys.argv[2], *map(int, sys.argv[3:])
+    path = sys.argv[2]
+    mode, uid, gid, *groups = map(int, sys.argv[3:])
     data = sys.stdin.buffer.read()
     os.setgroups(groups)
     os.setresgid(gid, gid, gid)

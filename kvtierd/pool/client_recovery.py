@@ -115,7 +115,9 @@ class ClientRecovery:
 
     def step(self, meta: MetaServiceState, clients: Mapping[str, PoolClient], now_seconds: float) -> None:
         """Updates the clients' records with a new sample."""
-        before, self.meta, self.clients = self.meta, meta, clients
+        before = self.meta
+        self.meta = meta
+        self.clients = clients
         replaced = (meta.epoch, meta.instance) != (before.epoch, before.instance)
         changed = replaced or not (meta.up and before.up)
         # After a daemon restart in a settled epoch, a missing engine was not lost to a change of MetaService.

@@ -148,7 +148,8 @@ class TierKeeper:
         counts = await self._removals()
         for _ in range(NO_REMOVAL_TRIES):
             await asyncio.sleep(NO_REMOVAL_SECONDS)
-            before, counts = counts, await self._removals()
+            before = counts
+            counts = await self._removals()
             if counts is not None and counts == before:
                 return counts
         return None
@@ -217,7 +218,8 @@ class TierKeeper:
         count = await self._flushed()
         for _ in range(FLUSH_TRIES):
             await asyncio.sleep(FLUSH_QUIET_SECONDS)
-            before, count = count, await self._flushed()
+            before = count
+            count = await self._flushed()
             if count is not None and count == before:
                 return True
         return False

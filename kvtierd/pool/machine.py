@@ -144,7 +144,8 @@ class TierMachine:
             if saved["recovering"]:
                 self._phase = "recovering"
         except (KeyError, TypeError, ValueError, AttributeError):
-            self._instance, self._members = None, {}
+            self._instance = None
+            self._members = {}
             self._purge_due = self._purge_on_unclean
             self._phase = "recovering"
         return self
@@ -178,7 +179,8 @@ class TierMachine:
 
     def purge_ended(self, *, ok: bool, now_seconds: float) -> None:
         """The purge that ``step`` asked for has ended. One that failed is asked for again after a pause."""
-        purged, self._purging = self._purging, None
+        purged = self._purging
+        self._purging = None
         if ok and purged == self._instance:
             self._purge_due = False
         elif not ok:  # a successful purge of an earlier instance does not count for this one

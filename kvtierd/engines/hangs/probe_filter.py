@@ -27,13 +27,15 @@ class ProbeFilter:
     def expect_probe(self) -> None:
         """Attributes the next growth of the counters to a probe, if it is small enough for one."""
         # Up to two: the next scrape may show only the probe before this one.
-        self._tokens_due, self._ttft_due = min(self._tokens_due + 1, 2), min(self._ttft_due + 1, 2)
+        self._tokens_due = min(self._tokens_due + 1, 2)
+        self._ttft_due = min(self._ttft_due + 1, 2)
 
     def apply(self, seen: EngineObservation) -> EngineObservation:
         """Returns the observation with the probes' tokens and requests subtracted."""
         if seen is self._last:  # the scrape has not changed
             return self._filtered
-        last, self._last = self._last, seen
+        last = self._last
+        self._last = seen
         increase = {name: (getattr(seen, name) or 0) - (getattr(last, name) or 0) for name in _TOKENS}
         if self._tokens_due and increase["l1_query_tokens"]:
             self._tokens_due -= 1

@@ -46,7 +46,8 @@ class HangWatch:
 
     def round(self, plan: NodePlan) -> None:
         """Starts watching engines that became ready, and stops watching instances that ended."""
-        before, self._watches = self._watches, {}
+        before = self._watches
+        self._watches = {}
         for spec in map(self._node.supervisor.running_spec, plan.units):
             view = self._node.view(spec.id) if spec.kind == "engine" else None
             if view is not None and view.pid is not None and view.started:

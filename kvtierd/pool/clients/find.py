@@ -48,13 +48,13 @@ async def find_clients(
     """
     rows = pool.status.clients if pool.status is not None else None
     views = [v for v in node.supervisor.views() if v.kind in {"pool", "engine"} and v.started]
-    units = [
-        (view, spec.argv)
-        for view in views
-        if (spec := plan.unit(view.id)) is not None
-        and not node.detached.is_off(view.id, view.instance)
-        and not node.supervisor.running_spec(spec).awaits_pool
-    ]
+    units = []
+    for view in views:
+        spec = plan.unit(view.id)
+        if spec is None or node.detached.is_off(view.id, view.instance):
+            continue
+        if not node.supervisor.running_spec(spec).awaits_pool:
+            units.append((view, spec.argv))
     found = {}
     for view, pid, processes in await (cache or ProcessCache()).find(units, rows or ()):
         client = PoolClient(view.id, view.instance, holder=view.kind == "pool")

@@ -99,7 +99,8 @@ class CurveFeed:
         if not self._started or self.job.busy:
             return
         if self._model is not None and not self._node.membership.is_master:
-            self._model, self._received, self._curve = None, [], PoolCurve("little-traffic")
+            self._drop_model()
+            self._received = []
         if status.started_unix_seconds != self._endpoint_start:
             self._reader = None
             self._endpoint_start = status.started_unix_seconds
@@ -107,6 +108,10 @@ class CurveFeed:
         take = self._reader is None or self._reader.unread_bytes >= (1 if due else BUSY_BYTES)
         if take or self._prediction_is_due():
             self.job.start(self._work, take=take)
+
+    def _drop_model(self) -> None:
+        self._model = None
+        self._curve = PoolCurve("little-traffic")
 
     async def _work(self, *, take: bool) -> None:
         try:
@@ -116,7 +121,7 @@ class CurveFeed:
             await self._predict()
         except Exception:  # noqa: BLE001 - only the curve is lost
             _log.exception("curve.failed")
-            self._model, self._curve = None, PoolCurve("little-traffic")
+            self._drop_model()
             await asyncio.sleep(IDLE_SECONDS)
 
     async def _take(self) -> int:
@@ -171,13 +176,15 @@ class CurveFeed:
     async def _predict(self) -> None:
         if self._pool is None or not self._prediction_is_due():
             return
-        self._predicted_seconds, self._predicted_for = time.monotonic(), _inputs(self._pool)
+        self._predicted_seconds = time.monotonic()
+        self._predicted_for = _inputs(self._pool)
         self._model = model = self._model or CurveModel(self._predicted_seconds)
         if (keeper := self._link.keeper) is not None and keeper.purged_seconds > self._purged_seconds:
             self._purged_seconds = keeper.purged_seconds  # kvtierd's own purges bypass the endpoint
             self._received.append(KeyAccess(keeper.purged_seconds, AccessKind.PURGE))
         model.add(self._received, self._level)
-        self._received, level = [], self._level
+        self._received = []
+        level = self._level
         delay_seconds = LATE_SECONDS if self._node.membership.clustered else LOCAL_DELAY_SECONDS
         self._curve = await asyncio.to_thread(
             model.predict, self._pool, self._predicted_seconds, delay_seconds=delay_seconds

@@ -98,7 +98,9 @@ class CurveModel:
         sparse = self.level and len(self._stack.slots) < MAX_KEYS // 16
         if sparse and now_seconds - self._started_seconds > RESAMPLE_SECONDS:
             # A burst or a larger pool has lowered the rate, and only a new sample can have a higher one.
-            self.level, self._stack, self._started_seconds = 0, LruStack(), now_seconds
+            self.level = 0
+            self._stack = LruStack()
+            self._started_seconds = now_seconds
             self._clear_counts()
         if self._is_partial(pool, now_seconds):
             self._clear_counts()
@@ -207,7 +209,8 @@ class CurveModel:
         error *= math.sqrt(1 - rate)
         if error > MAX_ERROR:
             return None
-        unsure, adjustment = _distribution(whole.first).hits, missing(whole, 1)
+        unsure = _distribution(whole.first).hits
+        adjustment = missing(whole, 1)
         return PoolCurve(
             capacity_bytes=capacity_bytes,
             hit_rates=(0.0, *(round(r, 4) for r in whole.hit_rates(adjustment, list(sizes.values())))),

@@ -32,7 +32,8 @@ class LruStack:
             return None
         run = slot // _RUN
         depth_bytes = sum(self.sizes[slot : (run + 1) * _RUN]) + sum(self._sums[run + 1 :])
-        old_bytes, self.sizes[slot] = self.sizes[slot], 0
+        old_bytes = self.sizes[slot]
+        self.sizes[slot] = 0
         self._sums[run] -= old_bytes
         self.total_bytes -= old_bytes
         self.push(key, size_bytes or old_bytes)

@@ -226,7 +226,8 @@ class SwitchoverSteps:
             case "preconnect":
                 await endpoint.preconnect(to)
             case "hold":
-                self._leader, self._until_seconds = (sender, epoch), time.monotonic() + HOLD_SECONDS
+                self._leader = (sender, epoch)
+                self._until_seconds = time.monotonic() + HOLD_SECONDS
                 self._ended.clear()
                 await endpoint.hold(HOLD_SECONDS, meta_pid)
             case "follow":
