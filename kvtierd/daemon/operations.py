@@ -10,6 +10,7 @@ import structlog
 from kvtierd.base.tasks import wait_until
 from kvtierd.emulator.memory import cleanup as cleanup_emulation
 from kvtierd.engines.drain import Drained, drain
+from kvtierd.engines.part_runs import Order
 from kvtierd.engines.scraper import EngineScraper
 from kvtierd.engines.whole import MultiHostEngines
 from kvtierd.errors import UnitError
@@ -46,12 +47,12 @@ class UnitOperations:
     def start(self, unit_id: str) -> None:
         """Requests the start of a unit, with its parts on other nodes."""
         self._node.supervisor.request_start(unit_id)
-        self._whole.order(unit_id, "start")
+        self._whole.order(unit_id, Order.START)
 
     def restart(self, unit_id: str, *, force: bool) -> Restart:
         """Queues an operator's restart. Parts on other nodes that are stopped or have failed start too."""
         log.debug("restart.requested", unit=unit_id, requester="operator", force=force)
-        self._whole.order(unit_id, "start")
+        self._whole.order(unit_id, Order.START)
         return self._node.queue_restart(
             Restart(unit_id, "operator", "kvtierctl restart", drain=False, force=force)
         )
@@ -80,7 +81,7 @@ class UnitOperations:
         await self._pool.quiesce(unit_id)
         self._node.supervisor.request_stop(unit_id, persist=persist)
         if persist:
-            self._whole.order(unit_id, "stop")
+            self._whole.order(unit_id, Order.STOP)
 
     async def stop_all(self, wait_seconds: float, *, persist: bool = True) -> None:
         """Stops every unit: engines first, the endpoint last, each kind within the time that is left."""

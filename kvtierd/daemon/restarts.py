@@ -25,6 +25,31 @@ EVENT_KINDS = {"recovery": "cluster.client-rolled", "policy": "policy.roll"}
 STOP_REASONS = {"recovery": "restart to join the pool again", "policy": "restart by the policy"}
 
 
+class _QueueLog:
+    """Logs each decision of the restart queue once. The queue is pure and cannot do that itself."""
+
+    def __init__(self) -> None:
+        self._logged: dict[Restart, tuple[str, str]] = {}  # each request's last state and detail
+
+    def update(self, requests: list[Restart]) -> None:
+        # A request that was replaced has left the queue before its end could be logged.
+        replaced = [restart for restart in self._logged if restart not in requests]
+        for restart in (*replaced, *requests):
+            if restart not in self._logged:
+                log.debug(
+                    "restart.queued", unit=restart.unit, requester=restart.requester, reason=restart.reason
+                )
+            if self._logged.get(restart) == (restart.state, restart.detail):
+                continue
+            if not restart.pending:
+                log.debug("restart.ended", unit=restart.unit, outcome=restart.state, detail=restart.detail)
+            elif restart.state == "running":
+                log.debug("restart.turn", unit=restart.unit, requester=restart.requester)
+            elif restart.detail:
+                log.debug("restart.waits", unit=restart.unit, why=restart.detail)
+        self._logged = {restart: (restart.state, restart.detail) for restart in requests}
+
+
 class Restarter:
     """The only caller of the supervisor's ``request_restart``."""
 
@@ -35,6 +60,7 @@ class Restarter:
         self._pool = pool
         self._gateway = gateway
         self._operations = operations
+        self._queue_log = _QueueLog()
         self._tasks = Background()
         # The endpoint must not stop while the MetaService is quiesced through it.
         self._in_order = asyncio.Lock()
@@ -51,6 +77,7 @@ class Restarter:
         node = self._node
         pending = [r for r in node.restarts.requests if r.pending]
         for restart in node.restarts.step(time.monotonic()):
+            self._queue_log.update(node.restarts.requests)  # its turn is logged before its beginning
             if controller is not None:
                 controller.restart_began(restart)
             if kind := EVENT_KINDS.get(restart.requester):
@@ -58,6 +85,7 @@ class Restarter:
                 node.events.add("warning", kind, f"its restart begins{cause}", unit=restart.unit)
             log.debug("restart.begins", unit=restart.unit, requester=restart.requester, reason=restart.reason)
             self._tasks.start(f"restart {restart.unit}", self._restart(restart))
+        self._queue_log.update(node.restarts.requests)
         for restart in pending:
             if restart.state == "failed":
                 node.events.add("warning", "engine.restart-failed", restart.detail, unit=restart.unit)

@@ -2,6 +2,12 @@
 
 Partners are the parts of a multi-host engine, and the prefill and decode engines of one model. An engine reads its
 weights again while it starts, and while a partner runs with others. It is restarted if it would then get other keys.
+
+Two ids in ``EngineKeys`` decide that. Both are hashes:
+
+- ``on_disk`` identifies the engine's own weights when they were last read. It is "" if that is not known.
+- ``running`` identifies the weights of the engine and its partners at its start, and is part of its keys. It is "" if
+  the engine does not run or its weights are not known, and ``OLD_KEYS`` if an earlier release started it without one.
 """
 
 from __future__ import annotations
@@ -22,8 +28,10 @@ from kvtierd.plan.units import engine_id
 from kvtierd.units.unit_state import UnitState
 
 LOADING_SECONDS = 10.0  # between two reads during a start
-TORN = "its weights changed during its start"
-PARTNER = "another of its parts, or a prefill or decode engine of its model, has started with other keys"
+CHANGED_WHILE_LOADING = "its weights changed during its start"
+PARTNER_DIFFERS = (
+    "another of its parts, or a prefill or decode engine of its model, has started with other keys"
+)
 
 
 class KeyKeeper:
@@ -40,7 +48,7 @@ class KeyKeeper:
         self._identities = identities
         self._node = node
         self._here = ""
-        self._check_at = 0.0
+        self._check_at_seconds = 0.0
         self._on_disk: dict[str, str] = {}  # unit -> the id of its weights when they were last read
         self._loading: dict[str, float] = {}  # unit that is not ready yet -> when it is read again
         self._restarted: dict[str, str | None] = {}  # unit -> the last instance that was asked to restart
@@ -50,106 +58,161 @@ class KeyKeeper:
         """Returns the unit's specification with the identity of its weights filled in."""
         if spec.kv_keys is None or not spec.kv_keys.weights:
             return spec
-        own = await self._identities.read(spec.kv_keys, spec.user)
-        self._on_disk[spec.id] = own.weights
+        identity = await self._identities.read(spec.kv_keys, spec.user)
+        self._on_disk[spec.id] = identity.weights
         self._loading[spec.id] = time.monotonic() + LOADING_SECONDS
-        return self._identities.fill(spec, spec.kv_keys, own, self._shared(spec))
+        return self._identities.fill(spec, spec.kv_keys, identity, self._shared_id(spec))
 
     def round(self, plan: NodePlan) -> None:
-        node = self._node
-        engines = [u for u in plan.units if u.kind == "engine"]
+        """Updates ``own`` and ``notes``, and starts the checks of weights that are due, in the background."""
+        engines = [unit for unit in plan.units if unit.kind == "engine"]
         self._here = plan.node
-        before, self.own = self.own, tuple(map(self._own, engines))
-        self._loading = {u: at for u, at in self._loading.items() if (v := node.view(u)) and not v.serving}
-        if before == self.own and time.monotonic() < self._check_at:
+        previous_keys = self.own
+        self.own = tuple(self._keys_of(spec) for spec in engines)
+        for unit in list(self._loading):
+            view = self._node.view(unit)
+            if view is None or view.serving:
+                del self._loading[unit]
+        if previous_keys == self.own and time.monotonic() < self._check_at_seconds:
             return
-        self._check_at = time.monotonic() + POLL_SECONDS
-        self.notes = key_notes(self._all())
+        self._check_at_seconds = time.monotonic() + POLL_SECONDS
+        self.notes = key_notes(self._keys_in_cluster())
         for spec, keys in zip(engines, self.own, strict=True):
-            # An engine with old keys is read once, to tell later whether its weights have been replaced.
-            watched = keys.running == OLD_KEYS and spec.id not in self._checks
-            if self._loading.get(spec.id, math.inf) <= time.monotonic():
-                watched = True
-                self._loading[spec.id] = time.monotonic() + LOADING_SECONDS
-            if spec.kv_keys and keys.running and (watched or self._disagrees(spec)):
-                self._checks.setdefault(spec.id, Job(f"keys of {spec.id}")).start(
-                    self._check, spec, spec.kv_keys
-                )
+            self._check_if_due(spec, keys.running)
 
-    async def _check(self, spec: UnitSpec, keys: KeyPlan) -> None:
-        node = self._node
-        instance = self._node.supervisor.instance(spec.id)
-        own = await self._identities.read(keys, spec.user)
-        if instance != node.supervisor.instance(spec.id) or not own.weights:
+    def _check_if_due(self, spec: UnitSpec, running_id: str) -> None:
+        due_while_loading = self._loading.get(spec.id, math.inf) <= time.monotonic()
+        if due_while_loading:
+            self._loading[spec.id] = time.monotonic() + LOADING_SECONDS
+        if spec.kv_keys is None or not running_id:
             return
-        changed = self._on_disk.get(spec.id, own.weights) not in {"", own.weights}
-        self._on_disk[spec.id] = own.weights
-        if node.membership.clustered:  # a heartbeat informs both sides
-            await node.membership.network.send_heartbeats({name for name, _ in self._partner_units(spec)})
-        running = self._own(spec).running
-        torn = changed and spec.id in self._loading
-        due = torn or (self._disagrees(spec) and running != self._shared(spec))
-        if due and running and instance == node.supervisor.instance(spec.id) != self._restarted.get(spec.id):
+        # An engine with old keys is read once, to tell later whether its weights have been replaced.
+        needs_first_read = running_id == OLD_KEYS and spec.id not in self._checks
+        if due_while_loading or needs_first_read or self._differs_from_a_partner(spec):
+            job = self._checks.setdefault(spec.id, Job(f"keys of {spec.id}"))
+            job.start(self._check, spec, spec.kv_keys)
+
+    async def _check(self, spec: UnitSpec, key_plan: KeyPlan) -> None:
+        """Reads the engine's weights again, and queues its restart if its keys no longer fit them."""
+        node = self._node
+        instance = node.supervisor.instance(spec.id)
+        identity = await self._identities.read(key_plan, spec.user)
+        # Reading can take minutes. If the engine has restarted meanwhile, prepare() has stored the id for the
+        # new run, and this older result must not replace it.
+        if node.supervisor.instance(spec.id) != instance:
+            return
+        if not identity.weights:
+            return  # weights that cannot be read prove no change
+        previous_id = self._on_disk.get(spec.id, "")
+        weights_changed = bool(previous_id) and previous_id != identity.weights
+        self._on_disk[spec.id] = identity.weights
+
+        if node.membership.clustered:
+            # A heartbeat gives the partners the new id, and its answer brings theirs.
+            partner_nodes = {name for name, _ in self._partner_units(spec)}
+            await node.membership.network.send_heartbeats(partner_nodes)
+        # The engine may also have restarted during the heartbeats. A request would then hit the new run,
+        # for a change that was seen in the old one.
+        if node.supervisor.instance(spec.id) != instance:
+            return
+        # Checks go on while a request waits in the queue, but each run is asked to restart only once.
+        if self._restarted.get(spec.id) == instance:
+            return
+        restart = self._needed_restart(spec, weights_changed=weights_changed)
+        if restart is not None:
             self._restarted[spec.id] = instance
-            why = TORN if torn else PARTNER
-            if running == OLD_KEYS and not changed and not self._hosts(spec):  # no KV is wrong meanwhile
-                node.queue_restart(Restart(spec.id, "recovery", why, cause="keys"))
-            else:
-                node.queue_restart(Restart(spec.id, "recovery", why, drain=False, force=True))
+            node.queue_restart(restart)
 
-    def _disagrees(self, spec: UnitSpec) -> bool:
-        running = self._own(spec).running
-        return bool(running) and any(p.running not in {"", OLD_KEYS, running} for p in self._partners(spec))
+    def _needed_restart(self, spec: UnitSpec, *, weights_changed: bool) -> Restart | None:
+        """Returns the restart that gives the engine the right keys, or ``None`` if it needs none."""
+        running_id = self._keys_of(spec).running
+        if not running_id:
+            return None
+        if weights_changed and spec.id in self._loading:
+            # Its keys name the old files, but it may have loaded the new ones, or some of each.
+            reason = CHANGED_WHILE_LOADING
+        elif self._differs_from_a_partner(spec) and running_id != self._shared_id(spec):
+            # Of partners that differ, only those restart that would get another id by it.
+            reason = PARTNER_DIFFERS
+        else:
+            return None
+        only_upgraded = running_id == OLD_KEYS and not weights_changed
+        if only_upgraded and not self._hosts(spec):
+            # No KV is wrong meanwhile, so it can wait for its turn and finish its requests.
+            return Restart(spec.id, "recovery", reason, cause="keys")
+        # It may store KV under the keys of other weights, so no constraint holds this restart back.
+        return Restart(spec.id, "recovery", reason, drain=False, force=True)
 
-    def _shared(self, spec: UnitSpec) -> str:
-        """Returns the id of the weights that compute the engine's KV.
+    def _differs_from_a_partner(self, spec: UnitSpec) -> bool:
+        """Whether a partner runs with another id. Partners without an id do not count."""
+        running_id = self._keys_of(spec).running
+        if not running_id:
+            return False
+        partner_ids = {partner.running for partner in self._partner_keys(spec)} - {"", OLD_KEYS}
+        return any(partner_id != running_id for partner_id in partner_ids)
 
-        If its parts have unequal copies, that mixture gets an id of its own.
+    def _shared_id(self, spec: UnitSpec) -> str:
+        """Returns the id of the weights that would compute the engine's KV if it started now.
+
+        If its partners have unequal copies, that mixture gets an id of its own.
         """
-        own = self._on_disk[spec.id]
-        ids = sorted({own, *(other.on_disk for other in self._partners(spec))} - {""})
-        return short_hash(ids) if own and len(ids) > 1 else own
+        local_id = self._on_disk[spec.id]
+        if not local_id:
+            return ""
+        ids = {partner.on_disk for partner in self._partner_keys(spec) if partner.on_disk}
+        ids.add(local_id)
+        return short_hash(sorted(ids)) if len(ids) > 1 else local_id
 
-    def _own(self, planned: UnitSpec) -> EngineKeys:
+    def _keys_of(self, planned: UnitSpec) -> EngineKeys:
+        """What this node reports of one of its engines."""
         view = self._node.view(planned.id)
         spec = self._node.supervisor.running_spec(planned)
         if planned.kv_keys is None or view is None or view.state in {UnitState.STOPPED, UnitState.FAILED}:
             return EngineKeys(spec.id)
-        start = self._identities.started(spec)
-        on_disk = self._on_disk.get(spec.id, start.weights)
-        if (
-            view.pid is None or view.state is UnitState.STOPPING
-        ):  # partners that restart at once must still agree
+        at_start = self._identities.started(spec)
+        on_disk = self._on_disk.get(spec.id, at_start.weights)
+        between_runs = view.pid is None or view.state is UnitState.STOPPING
+        if between_runs:
+            # Partners that restart at the same time need each other's weights to arrive at the same id.
             return EngineKeys(spec.id, on_disk=on_disk)
         if not planned.kv_keys.weights:
             return EngineKeys(spec.id, unchecked=spec.plugin or "", stated=planned.kv_keys.stated)
-        running = start.shared if spec.kv_keys else OLD_KEYS
         return EngineKeys(
-            spec.id, running, on_disk, start.in_keys if start.by_name else "", "", start.problem
+            spec.id,
+            running=at_start.shared if spec.kv_keys else OLD_KEYS,
+            on_disk=on_disk,
+            unchecked=at_start.in_keys if at_start.by_name else "",
+            problem=at_start.problem,
         )
 
-    def _all(self) -> list[tuple[str, EngineKeys]]:
+    def _keys_in_cluster(self) -> list[tuple[str, EngineKeys]]:
         """The engines of this node and of those that were heard from lately, each with its node."""
-        found = [(self._here, keys) for keys in self.own]
+        engines = [(self._here, keys) for keys in self.own]
         for name, facts in self._node.membership.peer_facts(FRESH_SECONDS).items():
-            of_older_kvtierd = (EngineKeys(engine.unit, OLD_KEYS) for engine in facts.engines)
-            found += [(name, keys) for keys in facts.engine_keys or of_older_kvtierd]
-        return found
+            if facts.engine_keys:
+                engines += [(name, keys) for keys in facts.engine_keys]
+            else:  # an earlier release reports engines, but no keys
+                engines += [(name, EngineKeys(engine.unit, running=OLD_KEYS)) for engine in facts.engines]
+        return engines
 
     def _hosts(self, spec: UnitSpec) -> tuple[str, ...]:
+        """The nodes of a multi-host engine; empty for any other."""
         return spanned_nodes(spec, self._node.settings, self._node.plugins.drivers.get(spec.plugin or ""))
 
     def _partner_units(self, spec: UnitSpec) -> set[tuple[str, str]]:
         """The node and unit of each partner."""
-        found = {(name, spec.id) for name in self._hosts(spec)}
+        partners = {(name, spec.id) for name in self._hosts(spec)}
         settings = self._node.settings
-        everywhere = [peer.name for peer in settings.cluster.nodes] or [self._here]
-        models = {e.name: (e.plugin, e.model) for e in settings.engine if e.role != "both"}
-        for engine in settings.engine:
-            if spec.name in models and models.get(engine.name) == models[spec.name]:
-                found |= {(name, engine_id(engine.name)) for name in engine.nodes or everywhere}
-        return found - {(self._here, spec.id)}
+        all_nodes = [peer.name for peer in settings.cluster.nodes] or [self._here]
+        prefill_and_decode = [engine for engine in settings.engine if engine.role != "both"]
+        models = {engine.name: (engine.plugin, engine.model) for engine in prefill_and_decode}
+        for engine in prefill_and_decode:
+            if models[engine.name] == models.get(spec.name):
+                partners |= {(name, engine_id(engine.name)) for name in engine.nodes or all_nodes}
+        return partners - {(self._here, spec.id)}
 
-    def _partners(self, spec: UnitSpec) -> list[EngineKeys]:
+    def _partner_keys(self, spec: UnitSpec) -> list[EngineKeys]:
         units = self._partner_units(spec)
-        return [keys for name, keys in self._all() if (name, keys.unit) in units] if units else []
+        if not units:
+            return []
+        return [keys for name, keys in self._keys_in_cluster() if (name, keys.unit) in units]

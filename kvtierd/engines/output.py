@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
-from kvtierd.base.tasks import wait_until
+from kvtierd.base.tasks import spawn, suppressed, wait_until
 from kvtierd.errors import KvtierError, PluginError
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.plan.model import UnitSpec
@@ -67,7 +67,8 @@ class LineObserver:
     def watch(self, engines: Mapping[str, tuple[str, EngineDriver]]) -> None:
         """Follows exactly these engines: unit id -> (instance id, driver). Returns at once."""
         for unit_id, (instance, task) in list(self._tasks.items()):
-            if engines.get(unit_id, ("", None))[0] != instance:
+            current_instance, _ = engines.get(unit_id, ("", None))
+            if current_instance != instance:
                 task.cancel()
                 del self._tasks[unit_id], self._stats[unit_id, instance]
                 self.readings.pop(unit_id, None)
@@ -76,7 +77,7 @@ class LineObserver:
             if unit_id not in self._tasks:
                 self._stats[unit_id, instance] = stats = _DriverStats()
                 reading = self._read(unit_id, instance, driver, stats)
-                task = asyncio.create_task(reading, name=f"lines of {unit_id}")
+                task = spawn(f"parse the output of {unit_id}", reading)
                 self._tasks[unit_id] = (instance, task)
 
     def crash(self, unit_id: str, instance: str) -> Crash | None:
@@ -98,7 +99,7 @@ class LineObserver:
             if followed.crash is not None:
                 return followed.crash
         stats = _DriverStats()
-        with contextlib.suppress(PluginError):
+        with suppressed(f"parse the last lines of {unit_id}", PluginError):
             read = functools.partial(_read_batch, driver, last_lines, stats)
             await self._calls.ask(f"read_line() for the end of {unit_id}", read, seconds=DRIVER_SECONDS)
         return stats.crash
@@ -112,9 +113,7 @@ class LineObserver:
 
     async def _read(self, unit_id: str, instance: str, driver: EngineDriver, stats: _DriverStats) -> None:
         lines: asyncio.Queue[str] = asyncio.Queue(MAX_WAITING)
-        follower = asyncio.create_task(
-            self._follow_into(lines, unit_id, instance), name=f"output of {unit_id}"
-        )
+        follower = spawn(f"follow the output of {unit_id}", self._follow_into(lines, unit_id, instance))
         try:
             while stats.fault is None:
                 batch = await _next_batch(lines, follower)
@@ -140,7 +139,7 @@ class LineObserver:
             follower.cancel()
 
     async def _follow_into(self, lines: asyncio.Queue[str], unit_id: str, instance: str) -> None:
-        with contextlib.suppress(KvtierError):
+        with suppressed(f"follow the output of {unit_id}", KvtierError):
             async with contextlib.aclosing(self._follow(unit_id, LINES_BEFORE, instance=instance)) as output:  # type: ignore[type-var]
                 async for line in output:
                     await lines.put(line)

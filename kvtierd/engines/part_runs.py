@@ -10,6 +10,7 @@ Nothing is concluded from a node that is silent.
 from __future__ import annotations
 
 import dataclasses
+import enum
 from collections.abc import Mapping
 
 from kvtierd.base.wording import state_sentence
@@ -17,6 +18,13 @@ from kvtierd.cluster.peers.facts import PartRun
 
 OVERTAKEN_SECONDS = 3.0  # an older heartbeat may arrive this long after a newer one
 Others = Mapping[str, PartRun | None]  # by node; None: it is silent, or its kvtierd is too old to say
+
+
+class Order(enum.StrEnum):
+    """What an operator can order for all parts. The values are sent to peers and stored."""
+
+    START = "start"
+    STOP = "stop"
 
 
 @dataclasses.dataclass(slots=True)
@@ -39,28 +47,33 @@ class Pairing:
     order_number: int = 0
     paired_at_seconds: float = dataclasses.field(default=float("-inf"), compare=False)
 
-    def update(self, here: str, own: PartRun, others: Others, head: str, now_seconds: float) -> None:
+    def update(self, here: str, local_run: PartRun, others: Others, head: str, now_seconds: float) -> None:
         """Pairs this node's run with the runs of the others, and notes when one of those has ended.
 
         A follower that is stopping counts as ended. A ``head`` does not: it needs its followers for its last requests.
         """
-        if not own.running or own.instance != self.instance:
-            self.instance = own.instance if own.running else ""
+        if not local_run.running or local_run.instance != self.instance:
+            self.instance = local_run.instance if local_run.running else ""
             self.partners = {}
-            self.options = own.options
+            self.options = local_run.options
             self.broken = ""
         for name, other in others.items():
-            if other is None or not own.running:
+            if other is None or not local_run.running:
                 continue
             partner = self.partners.get(name)
             if partner is None:
-                if _is_up(other) and other.partners.get(here, own.instance) == own.instance:
+                # A run that is still paired with this part's previous run is about to end.
+                is_available = other.partners.get(here, local_run.instance) == local_run.instance
+                if _is_up(other) and is_available:
                     self.partners[name] = other.instance
                     self.paired_at_seconds = now_seconds
             elif partner == other.instance:
-                if not other.running or (not _is_up(other) and name != head and other.order != "stop"):
+                # A follower that an operator stops runs on until its head has finished the last requests.
+                follower_ends = not _is_up(other) and name != head and other.order != Order.STOP
+                if not other.running or follower_ends:
                     self.broken = self.broken or f"its part on {name} has ended{_because(other)}"
             elif now_seconds - self.paired_at_seconds >= OVERTAKEN_SECONDS:
+                # Sooner after the pairing, another instance may be the partner's previous run in a late heartbeat.
                 self.broken = self.broken or f"its part on {name} has been restarted"
 
     def take_order(self, others: Others) -> str:
@@ -72,22 +85,27 @@ class Pairing:
         self.order_number, self.order = last
         return self.order
 
-    def why_not_restart(self, own: PartRun, others: Others, head: str, *, for_settings: bool) -> str:
+    def why_not_restart(
+        self, local_run: PartRun, others: Others, head: str, *, for_settings: bool
+    ) -> str | None:
         """Returns why a working part may not be restarted now. ``head`` is the head's node, or "" if it is this one."""
         paired = {name: others.get(name) for name in self.partners}
-        if self.broken or not own.running:
-            return ""
+        if self.broken or not local_run.running:
+            return None
         for name, other in paired.items():
-            if other is None and own.state == "ready":
+            if other is None and local_run.state == "ready":
                 return f"kvtierd on {name} does not answer, so the engine's part there could not follow"
-            if for_settings and other is not None and own.options != other.options == self.options:
+            has_old_options = other is not None and other.options == self.options
+            if for_settings and has_old_options and local_run.options != self.options:
                 return f"its part on {name} still has the old options; run kvtierctl apply there too"
-        return f"its head on {head} drains the engine and restarts all parts" if paired.get(head) else ""
+        return f"its head on {head} drains the engine and restarts all parts" if paired.get(head) else None
 
 
 def why_not_start(here: str, others: Others) -> str | None:
     """Returns why this node's part must wait before it starts."""
     for name, other in others.items():
+        # This part has ended, but its partner has not followed yet. Parts connect only at their start,
+        # so a new run here could not work with that one.
         if other is not None and other.running and here in other.partners:
             return f"waits for the last run of its part on {name} to end"
         if other is not None and other.state in {"failed", "stopped"}:

@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections.abc import Callable
+from typing import NamedTuple
 
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
+from kvtierd.base.tasks import spawn
 from kvtierd.engines.talk import ask
 from kvtierd.errors import UnitError
 from kvtierd.plan.engine import EngineDriver
@@ -24,6 +26,12 @@ DRIVER_SECONDS = 5.0
 FindDriver = Callable[[str], EngineDriver | None]
 
 
+class _Failure(NamedTuple):
+    instance: str
+    why: str
+    at_seconds: float
+
+
 class GenerationProof:
     """The check that the supervisor polls; the request itself runs in the background."""
 
@@ -32,7 +40,7 @@ class GenerationProof:
         self._calls = DeadlineCalls()
         self._proved: dict[str, str] = {}  # unit -> instance
         self._requests: dict[str, tuple[str, asyncio.Task[None]]] = {}
-        self._failed: dict[str, tuple[str, str, float]] = {}  # unit -> instance, why, when
+        self._failed: dict[str, _Failure] = {}  # by unit
 
     async def check(self, spec: UnitSpec, process: UnitProcess) -> str | None:
         """Returns ``None`` once this instance has generated a token or need not; before that, what it waits for."""
@@ -45,19 +53,23 @@ class GenerationProof:
         if task is not None and instance != process.instance:
             task.cancel()
             task = None
-        failed = self._failed.get(spec.id)
-        known = failed if failed is not None and failed[0] == process.instance else None
+        failure = self._last_failure(spec, process)
         idle = task is None or task.done()
-        if idle and (known is None or loop.time() - known[2] >= RETRY_SECONDS):
-            task = asyncio.create_task(self._prove(spec, process), name=f"proof {spec.id}")
+        due = failure is None or loop.time() - failure.at_seconds >= RETRY_SECONDS
+        if idle and due:
+            task = spawn(f"first token of {spec.id}", self._prove(spec, process))
             self._requests[spec.id] = (process.instance, task)
             await asyncio.wait({task}, timeout=0.2)  # a small engine has answered by then
             if self._proved.get(spec.id) == process.instance:
                 return None
-        known = self._failed.get(spec.id)
-        if known is not None and known[0] == process.instance:
-            return f"it has not generated a token: {known[1]}"
+        failure = self._last_failure(spec, process)
+        if failure is not None:
+            return f"it has not generated a token: {failure.why}"
         return "waits for its first generated token"
+
+    def _last_failure(self, spec: UnitSpec, process: UnitProcess) -> _Failure | None:
+        failure = self._failed.get(spec.id)
+        return failure if failure is not None and failure.instance == process.instance else None
 
     async def _prove(self, spec: UnitSpec, process: UnitProcess) -> None:
         assert spec.talk is not None
@@ -79,7 +91,7 @@ class GenerationProof:
             self._proved[spec.id] = process.instance
             self._failed.pop(spec.id, None)
             return
-        self._failed[spec.id] = (process.instance, why, asyncio.get_running_loop().time())
+        self._failed[spec.id] = _Failure(process.instance, why, asyncio.get_running_loop().time())
 
     async def close(self) -> None:
         """Cancels the requests in progress."""

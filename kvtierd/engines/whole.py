@@ -1,12 +1,14 @@
 """Runs the parts of a multi-host engine as one: a restart, stop or start of any part reaches all of them.
 
+A part is the engine's unit on one node, and a run is one instance of it. The part on the engine's first node is the
+head, which takes the requests. The others are followers.
+
 ``part_runs`` decides. This module exchanges the parts' runs in heartbeats and carries the decisions out.
 """
 
 from __future__ import annotations
 
 import collections
-import contextlib
 import dataclasses
 import time
 from typing import Any
@@ -14,9 +16,9 @@ from typing import Any
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import ENGINE_PARTS
-from kvtierd.base.tasks import Background
+from kvtierd.base.tasks import Background, suppressed
 from kvtierd.cluster.peers.facts import PartRun
-from kvtierd.engines.part_runs import Others, Pairing, why_not_start
+from kvtierd.engines.part_runs import Order, Others, Pairing, why_not_start
 from kvtierd.engines.parts import FRESH_SECONDS, POLL_SECONDS
 from kvtierd.errors import KvtierError
 from kvtierd.node.restart_queue import Restart
@@ -57,60 +59,80 @@ class MultiHostEngines:
         node = self._node
         if not node.membership.clustered:
             return
-        specs = [spec for spec in plan.units if spec.kind == "engine" and node.view(spec.id)]
-        self._nodes = {spec.id: nodes for spec in specs if len(nodes := self._nodes_of(spec)) > 1}
-        before, self.own = self.own, tuple(self._follow(spec) for spec in specs if spec.id in self._nodes)
-        if (content := self._content()) != self._saved:
-            with contextlib.suppress(KvtierError):  # tried again in the next round
+        engines = [spec for spec in plan.units if spec.kind == "engine" and node.view(spec.id)]
+        nodes_by_unit = {spec.id: self._nodes_of(spec) for spec in engines}
+        self._nodes = {unit: nodes for unit, nodes in nodes_by_unit.items() if len(nodes) > 1}
+        previous_runs = self.own
+        self.own = tuple(self._follow(spec) for spec in engines if spec.id in self._nodes)
+        self._save()
+        changed = _without_reasons(previous_runs) != _without_reasons(self.own)
+        if self.own and (changed or boottime_seconds() >= self._poll_at_seconds):
+            self._exchange_runs()
+
+    def _save(self) -> None:
+        """Stores the pairings for the next daemon. A write that fails is tried again in the next round."""
+        content = self._content()
+        if content != self._saved:
+            with suppressed("save the parts of engines", KvtierError):
                 self._file.write(content)
                 self._saved = content
-        changed = [_without_reason(run) for run in before] != [_without_reason(run) for run in self.own]
-        if self.own and (changed or boottime_seconds() >= self._poll_at_seconds):
-            quiet = all(run.state == UnitState.READY and not run.asks for run in self.own)
-            self._poll_at_seconds = boottime_seconds() + (QUIET_POLL_SECONDS if quiet else POLL_SECONDS)
-            self._tasks.start(
-                "tell the other parts of engines",
-                node.membership.network.send_heartbeats(set().union(*self._nodes.values())),
-            )
+
+    def _exchange_runs(self) -> None:
+        """Sends heartbeats with this node's runs. The answers bring those of the other nodes."""
+        at_rest = all(run.state == UnitState.READY and not run.asks for run in self.own)
+        self._poll_at_seconds = boottime_seconds() + (QUIET_POLL_SECONDS if at_rest else POLL_SECONDS)
+        names = {name for nodes in self._nodes.values() for name in nodes}
+        self._tasks.start(
+            "tell the other parts of engines", self._node.membership.network.send_heartbeats(names)
+        )
 
     def others(self, unit: str) -> Others:
         """The engine's parts on other nodes; empty for any other unit."""
         names = [name for name in self._nodes.get(unit, ()) if name != self._node.name]
-        facts = self._node.membership.peer_facts(FRESH_SECONDS) if names else {}
-        runs = {name: run for name, told in facts.items() for run in told.part_runs if run.unit == unit}
+        if not names:
+            return {}
+        runs = {}
+        for name, facts in self._node.membership.peer_facts(FRESH_SECONDS).items():
+            for run in facts.part_runs:
+                if run.unit == unit:
+                    runs[name] = run
         return {name: runs.get(name) for name in names}
 
     def broken(self, unit: str) -> str:
         """Why the unit's run cannot serve any more; "" if it can."""
         return self._pairings[unit].broken if unit in self._nodes else ""
 
-    def order(self, unit: str, order: str) -> None:
+    def order(self, unit: str, order: Order) -> None:
         """Passes an operator's "start" or "stop" on to the other parts."""
         if unit in self._nodes:
             pairing = self._pairings[unit]
-            # The clock keeps the order of two nodes that have not heard of each other.
+            # The highest number wins. It follows the clock, so that the later of two orders wins even if
+            # their nodes have not heard from each other in between.
             pairing.order_number = max(pairing.order_number + 1, int(time.time() * 1000))
             pairing.order = order
 
     def why_not_start(self, unit: str) -> str | None:
-        """The start gate."""
+        """Returns why this node's part must wait for the others before it starts."""
         return why_not_start(self._node.name, self.others(unit))
 
     def why_not_stop(self, unit: str) -> str | None:
-        """The stop gate: a follower outlives its head, which finishes the engine's requests first."""
-        head = self.others(unit).get(self._head(unit))
-        waits = head is not None and head.running and self._pairings[unit].order == "stop"
-        return f"waits for its head on {self._head(unit)} to stop" if waits else None
+        """Returns why a follower may not stop yet: its head needs it to finish the engine's requests."""
+        head_node = self._remote_head_node(unit)
+        head = self.others(unit).get(head_node)
+        if head is not None and head.running and self._pairings[unit].order == Order.STOP:
+            return f"waits for its head on {head_node} to stop"
+        return None
 
-    def why_not_restart(self, restart: Restart) -> str:
-        """Returns why the restart queue must hold this request back for the other parts, else ""."""
+    def why_not_restart(self, restart: Restart) -> str | None:
+        """Returns why the restart queue must hold this request back for the other parts."""
         unit = restart.unit
         for_settings = restart.requester == "settings"
-        own = next((run for run in self.own if run.unit == unit), None)
-        if own is None:
-            return ""
-        pairing = self._pairings[unit]
-        return pairing.why_not_restart(own, self.others(unit), self._head(unit), for_settings=for_settings)
+        for run in self.own:
+            if run.unit == unit:
+                return self._pairings[unit].why_not_restart(
+                    run, self.others(unit), self._remote_head_node(unit), for_settings=for_settings
+                )
+        return None
 
     def cancel(self) -> None:
         self._tasks.cancel()
@@ -118,86 +140,125 @@ class MultiHostEngines:
     def _nodes_of(self, spec: UnitSpec) -> tuple[str, ...]:
         return spanned_nodes(spec, self._node.settings, self._node.plugins.drivers.get(spec.plugin or ""))
 
-    def _head(self, unit: str) -> str:
-        return next((name for name in self._nodes.get(unit, ())[:1] if name != self._node.name), "")
+    def _remote_head_node(self, unit: str) -> str:
+        """The node of the engine's head; "" if that is this node, or if the unit has no other parts."""
+        nodes = self._nodes.get(unit)
+        if not nodes or nodes[0] == self._node.name:
+            return ""
+        return nodes[0]
 
     def _follow(self, spec: UnitSpec) -> PartRun:
+        """Acts on what the other parts report, and returns what this part reports to them."""
         node = self._node
         pairing = self._pairings[spec.id]
         others = self.others(spec.id)
         order = pairing.take_order(others)
-        if order == "stop":
-            node.restarts.drop(spec.id, "it was stopped")
+        if order == Order.STOP:
+            node.restarts.drop(spec.id, "it was stopped")  # a pending restart would start it again
             node.supervisor.request_stop(spec.id)
-        elif order == "start":
+        elif order == Order.START:
             node.supervisor.request_start(spec.id)
+
         view = node.units()[spec.id]
-        waiting = [r for r in node.restarts.requests if r.unit == spec.id and r.state == "waiting"]
-        own = PartRun(
+        head_node = self._remote_head_node(spec.id)
+        is_head = not head_node
+        run = PartRun(
             spec.id,
             view.instance or "",
             running=view.pid is not None,
             state=view.state,
             reason="".join(filter(str.isprintable, view.reason[:MAX_REASON_CHARS])),
-            options=short_hash([e.args for e in node.settings.engine if e.name == spec.name]),
-            asks=waiting[0].requester if waiting and self._head(spec.id) else "",
+            options=short_hash([engine.args for engine in node.settings.engine if engine.name == spec.name]),
+            asks="" if is_head else self._waiting_requester(spec.id),
         )
-        pairing.update(node.name, own, others, self._head(spec.id), boottime_seconds())
+        pairing.update(node.name, run, others, head_node, boottime_seconds())
         if pairing.broken:
-            self._end(view, pairing.broken)
-        elif not self._head(spec.id):
+            self._end_broken_run(view, pairing.broken)
+        elif is_head:
             self._restart_if_asked(view, others)
         return dataclasses.replace(
-            own, partners=dict(pairing.partners), order=pairing.order, order_number=pairing.order_number
+            run, partners=dict(pairing.partners), order=pairing.order, order_number=pairing.order_number
         )
 
-    def _end(self, view: UnitView, reason: str) -> None:
+    def _waiting_requester(self, unit: str) -> str:
+        """Who has asked for the unit's oldest waiting restart, or "". A follower passes that on to its head."""
+        for restart in self._node.restarts.requests:
+            if restart.unit == unit and restart.state == "waiting":
+                return restart.requester
+        return ""
+
+    def _pending_restart(self, view: UnitView) -> Restart | None:
+        """The unfinished restart that this class has queued for the unit's current run."""
+        restart = self._restarts.get(view.id)
+        if restart is None or not restart.pending or restart.before is None:
+            return None
+        # A restart stays pending until the next run serves. If that run loses a partner while it starts,
+        # it needs a restart of its own.
+        return restart if restart.before.instance == view.instance else None
+
+    def _end_broken_run(self, view: UnitView, reason: str) -> None:
         """Restarts a run that has lost a partner, and kills it if it does not stop soon."""
-        asked = self._restarts.get(view.id)
         if view.state is UnitState.STOPPING:
             if time.time() - view.since_unix_seconds >= STOP_SECONDS:
                 self._tasks.start(f"end {view.id}", self._kill(view.id))
-        elif not (asked and asked.force and asked.pending and _is_about(asked, view)):
+            return
+        pending = self._pending_restart(view)
+        if pending is None or not pending.force:
             restart = Restart(view.id, "recovery", reason, drain=False, force=True)
             self._restarts[view.id] = self._node.queue_restart(restart)
 
     async def _kill(self, unit: str) -> None:
-        with contextlib.suppress(KvtierError):  # it has just ended
+        with suppressed(f"kill {unit}", KvtierError):  # it may have ended since the round that saw it
             await self._node.supervisor.kill_now(unit)
 
     def _restart_if_asked(self, view: UnitView, others: Others) -> None:
         """Queues the head's restart while a follower asks for one, under the usual constraints."""
         partners = self._pairings[view.id].partners
-        asked = self._restarts.get(view.id)
-        asking = {n: o.asks for n, o in others.items() if o and o.asks and partners.get(n) == o.instance}
-        if asked and asked.pending and _is_about(asked, view):
-            if not asking and asked.state == "waiting":
-                asked.end("dropped", "no part asks for it any more")
-        elif asking:
-            name, requester = min(asking.items())
-            reason = f"its part on {name} is to be restarted"
-            if requester == "operator":
-                restart = Restart(view.id, "operator", reason, drain=False)
-            else:
-                restart = Restart(view.id, "settings" if requester == "settings" else "recovery", reason)
-            self._restarts[view.id] = self._node.queue_restart(restart)
+        requesters = {}
+        for name, run in others.items():
+            # After the head's restart, a follower's old run still asks until it ends. It is no partner
+            # of the new head, which therefore does not restart a second time.
+            if run is not None and run.asks and partners.get(name) == run.instance:
+                requesters[name] = run.asks
+        pending = self._pending_restart(view)
+        if pending is not None:
+            if not requesters and pending.state == "waiting":
+                pending.end("dropped", "no part asks for it any more")
+            return
+        if not requesters:
+            return
+        name, requester = min(requesters.items())
+        reason = f"its part on {name} is to be restarted"
+        if requester == "operator":
+            restart = Restart(view.id, "operator", reason, drain=False)
+        elif requester == "settings":
+            restart = Restart(view.id, "settings", reason)
+        else:
+            restart = Restart(view.id, "recovery", reason)
+        self._restarts[view.id] = self._node.queue_restart(restart)
 
     def _content(self) -> dict[str, Any]:
-        pairings = ((unit, dataclasses.asdict(pairing)) for unit, pairing in self._pairings.items())
-        return {"parts": {unit: {name: fields[name] for name in _STORED} for unit, fields in pairings}}
+        """A copy of the pairings in the form that ``_read_pairings`` reads."""
+        parts = {}
+        for unit, pairing in self._pairings.items():
+            fields = dataclasses.asdict(pairing)
+            parts[unit] = {name: fields[name] for name in _STORED}
+        return {"parts": parts}
 
 
 def _read_pairings(stored: dict[str, Any]) -> dict[str, Pairing]:
     return {
-        unit: Pairing(**{name: type(getattr(Pairing(), name))(fields[name]) for name in _STORED})
+        unit: Pairing(
+            instance=str(fields["instance"]),
+            partners=dict(fields["partners"]),
+            options=str(fields["options"]),
+            order=str(fields["order"]),
+            order_number=int(fields["order_number"]),
+        )
         for unit, fields in stored["parts"].items()
     }
 
 
-def _without_reason(run: PartRun) -> PartRun:
+def _without_reasons(runs: tuple[PartRun, ...]) -> list[PartRun]:
     """A starting engine's reason is its last line of output, which is worth no heartbeat of its own."""
-    return dataclasses.replace(run, reason="")
-
-
-def _is_about(restart: Restart, view: UnitView) -> bool:
-    return restart.before is not None and restart.before.instance == view.instance
+    return [dataclasses.replace(run, reason="") for run in runs]

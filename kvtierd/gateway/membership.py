@@ -8,10 +8,9 @@ import dataclasses
 import time
 from collections.abc import Callable, Iterator, Mapping
 
-import structlog
-
 from kvtierd.base.foreign import describe_exception
 from kvtierd.base.http import fetch_text
+from kvtierd.base.tasks import spawn, suppressed, surviving
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.drain import DRAIN_SECONDS, Drained, drain
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
@@ -20,6 +19,7 @@ from kvtierd.gateway.local import LocalGateway
 from kvtierd.gateway.wire import confirmation_from_wire, report_to_wire
 from kvtierd.gateway.workers import (
     Confirmation,
+    EngineCount,
     EngineEntry,
     RestartClaim,
     WorkerReport,
@@ -30,8 +30,6 @@ from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import sum_known
 from kvtierd.plan.gateway import GatewayPlan, Worker
 from kvtierd.units.views import UnitView, placeholder_spec
-
-log = structlog.get_logger(__name__)
 
 CONFIRM_SECONDS = 5.0  # the longest that a step waits for the gateways
 CALL_SECONDS = 3.0
@@ -105,7 +103,7 @@ class GatewayMembership:
         self._stops = {i: task for i, task in self._stops.items() if i in running or not task.done()}
         for name in self._recipient_names() - self._recipients.keys():
             recipient = self._recipients[name] = _Recipient()
-            recipient.task = asyncio.create_task(self._keep_reporting(name), name=f"workers to {name}")
+            recipient.task = spawn(f"keep {name} informed of engines", self._keep_reporting(name))
         if (before, claim) != (self._entries, self._claim):
             for recipient in self._recipients.values():
                 recipient.wake.set()
@@ -175,6 +173,17 @@ class GatewayMembership:
         return REPORT_SECONDS * max(1.0, len(self._recipients) / 10)
 
     async def _send(self, name: str, report: WorkerReport) -> Confirmation:
+        """Never raises, so that the reports go on. Any failure becomes the answer's problem."""
+        problem = ""
+        with surviving(f"report engines to {name}"):
+            try:
+                return await self._deliver(name, report)
+            except Exception as error:
+                problem = describe_exception(error)
+                raise
+        return Confirmation(problem=problem)
+
+    async def _deliver(self, name: str, report: WorkerReport) -> Confirmation:
         try:
             if name == self.local.name:
                 return await self.local.accept(name, report)
@@ -185,9 +194,6 @@ class GatewayMembership:
             return await link.report_workers(report_to_wire(report), confirmation_from_wire, CALL_SECONDS)
         except ClusterError as error:
             return Confirmation(problem=error.why or error.message)
-        except Exception as error:  # a bug must not end the reports
-            log.exception("gateway.report-failed", to=name)
-            return Confirmation(problem=describe_exception(error))
 
     async def close(self) -> None:
         """Sends a last report.
@@ -203,7 +209,7 @@ class GatewayMembership:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         report = WorkerReport(tuple(self._entries.values()))
-        with contextlib.suppress(TimeoutError):
+        with suppressed("send the last report to the gateways", TimeoutError):
             async with asyncio.timeout(RETRY_SECONDS):
                 await asyncio.gather(*(self._send(name, report) for name in self._recipients))
 
@@ -243,19 +249,22 @@ class GatewayMembership:
         entry = self._entries.get(unit)
         return bool(entry and entry.listing == "in" and self._is_recent(unit) and self._unconfirmed(unit))
 
-    def why_not_our_turn(self) -> str:
+    def why_not_our_turn(self) -> str | None:
         """Returns why this node may not restart an engine now.
 
         The first gateway's node that answers decides; if none answers, the restart goes ahead.
         """
         if not self._node.membership.clustered:
-            return ""
+            return None
         for name, gateway in self._gateways().items():
+            # An answer from before this node's claim may name a turn that has passed to another node since.
             if not self._claim or gateway.asked_seconds < self._claimed_seconds:
                 return f"{name} is being asked whether another node restarts an engine"
             if turn := gateway.answer.turn:
-                return "" if turn == self.local.name else f"{turn} restarts an engine behind the same gateway"
-        return ""
+                return (
+                    None if turn == self.local.name else f"{turn} restarts an engine behind the same gateway"
+                )
+        return None
 
     # -- orderly stops
 
@@ -315,7 +324,7 @@ class GatewayMembership:
         if entry is None or entry.key in self._drained:
             return None
         if entry.key not in self._stops and self.is_listed(unit):
-            self._stops[entry.key] = asyncio.create_task(self._drain_to_stop(unit), name=f"drain {unit}")
+            self._stops[entry.key] = spawn(f"drain {unit}", self._drain_to_stop(unit))
         task = self._stops.get(entry.key)
         return None if task is None or task.done() else "it is being drained"
 
@@ -335,7 +344,14 @@ class GatewayMembership:
         if plan is None:
             return None
         answers = {name: gateway.answer for name, gateway in self._gateways().items()}
-        counts = () if local.name in answers else next((a.counts for a in answers.values() if a.counts), ())
+        counts: tuple[EngineCount, ...] = ()
+        if (
+            local.name not in answers
+        ):  # without a gateway here, the other nodes' engines are known only by number
+            for answer in answers.values():
+                if answer.counts:
+                    counts = answer.counts
+                    break
         workers = [worker_message(local.name, entry, answers) for entry in self._entries.values()]
         for name, report in sorted(local.reports.items()):
             if name != local.name:
@@ -353,11 +369,11 @@ class GatewayMembership:
     def workers_in(self) -> list[pb.GatewayWorker]:
         """The engines of all nodes that the gateways route to. Of some, only model and role may be known."""
         status = self.status() or pb.Gateway()
-        found = [worker for worker in status.workers if worker.state == "in"]
+        workers = [worker for worker in status.workers if worker.state == "in"]
         for count in status.counts:
-            known = sum((worker.model, worker.role) == (count.model, count.role) for worker in found)
-            found += [pb.GatewayWorker(model=count.model, role=count.role)] * (count.routed - known)
-        return found
+            listed_count = sum((worker.model, worker.role) == (count.model, count.role) for worker in workers)
+            workers += [pb.GatewayWorker(model=count.model, role=count.role)] * (count.routed - listed_count)
+        return workers
 
     def explain(self, unit: str) -> list[pb.GatewayWorker]:
         """Explains for ``kvtierctl why`` whether an engine is listed.
@@ -372,12 +388,12 @@ class GatewayMembership:
         return [worker for worker in status.workers if (worker.node, worker.unit) == (self.local.name, unit)]
 
     def problems(self) -> list[str]:
-        found = [
+        problems = [
             f"the gateway on {name} does not confirm its workers: {gateway.answer.problem}"
             for name, gateway in self._gateways().items()
             if gateway.answer.problem and time.monotonic() - gateway.answered_seconds > 3 * CONFIRM_SECONDS
         ]
-        return [*found, self.local.save_problem] if self.local.save_problem else found
+        return [*problems, self.local.save_problem] if self.local.save_problem else problems
 
 
 def worker_message(node: str, entry: EngineEntry, answers: Mapping[str, Confirmation]) -> pb.GatewayWorker:

@@ -7,13 +7,13 @@ health check, so each placeholder is a small server on loopback that does, and r
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import logging
 from collections.abc import Sequence, Set
 
 from aiohttp import web
 
+from kvtierd.base.tasks import suppressed
 from kvtierd.plan.addresses import LOOPBACK
 from kvtierd.plan.gateway import Worker
 
@@ -41,12 +41,15 @@ class Placeholders:
     ) -> list[Worker]:
         """The placeholders to list with these engines, for the served names in ``known``."""
         self._engines = engines
-        wanted = (known - {e.served_name for e in engines}) | ((known & self._listed) - self._served())
+        without_engine = known - {engine.served_name for engine in engines}
+        not_taken_over = (known & self._listed) - self._served()
+        wanted = without_engine | not_taken_over
         # An engine whose name is not known may have any, and must not share it with a placeholder.
         if self._closed or not all(engine.served_name for engine in engines):
             wanted = set()
         for name in sorted(wanted - self._workers.keys())[: MAX_MODELS - len(self._workers)]:
-            with contextlib.suppress(OSError):  # no port or descriptor is left: the engines matter more
+            # If no port or descriptor is left, the engines must still be listed.
+            with suppressed(f"open a placeholder for {name}", OSError):
                 await self._open(name)
         self._listed = set(wanted & self._workers.keys())
         role = {"role": "decode" if disaggregated else "both"}

@@ -130,12 +130,12 @@ def engine_entry(
     if isinstance(planned, Worker) and not worker.served_name and planned.model == worker.model:
         # An earlier release has listed it.
         worker = worker.model_copy(update={"served_name": planned.served_name})
-    known = dataclasses.replace(
-        before, worker=before.worker and worker, served_name=worker.served_name, role=worker.role
+    carried_over = dataclasses.replace(
+        before, worker=worker if before.worker else None, served_name=worker.served_name, role=worker.role
     )
 
     def entry(listing: Listing, reason: str) -> EngineEntry:
-        return dataclasses.replace(known, listing=listing, reason=reason)
+        return dataclasses.replace(carried_over, listing=listing, reason=reason)
 
     if view.pid is None or view.state is UnitState.STOPPING:
         return entry("out", f"it is {_STATES.get(view.state, view.state)}")
@@ -151,7 +151,7 @@ def engine_entry(
         return entry("out", "it has not generated a token yet")
     if view.state is UnitState.STARTING and now_unix_seconds - view.since_unix_seconds > ADOPTED_SECONDS:
         return entry("fallback", "it has not generated a token since kvtierd started")
-    return known
+    return carried_over
 
 
 _STATES: Mapping[str, str] = {
@@ -201,7 +201,8 @@ def worker_list(
             continue
         if node != here and not is_well_formed(worker, node):
             continue  # saved by an earlier release; the id may be another node's
-        if node != here and (why := _why_not_from_peer(worker, node, here, peer_hosts)):
+        why = None if node == here else _why_not_from_peer(worker, node, here, peer_hosts)
+        if why is not None:
             excluded[worker.id] = why
         elif (worker.role != "both") != disaggregated:
             excluded[worker.id] = f"the gateway on {here} takes no engine of role {worker.role}"
@@ -252,7 +253,7 @@ def _with_other_weights(
 
 def _why_not_from_peer(
     worker: Worker, node: str, here: str, peer_hosts: Mapping[str, Collection[str]]
-) -> str:
+) -> str | None:
     host, _ = _host_and_port(worker)
     if node not in peer_hosts:
         return f"{node} runs no engines, by the settings of {here}"
@@ -262,14 +263,16 @@ def _why_not_from_peer(
         return (
             f"{here} does not know {host} as an address of {node}; add it there to [gateway] engine_addresses"
         )
-    return ""
+    return None
 
 
 def restart_turn(claims: Mapping[str, RestartClaim], holder: str) -> str:
     """The node that may restart an engine. The holder keeps the turn for as long as it claims it."""
     if claims.get(holder):
         return holder
-    return min((n for n in claims if claims[n]), key=lambda n: (claims[n] != "running", n), default="")
+    restarting = [node for node, claim in claims.items() if claim == "running"]
+    waiting = [node for node, claim in claims.items() if claim == "waiting"]
+    return min(restarting or waiting, default="")
 
 
 def worker_state(entry: EngineEntry, answers: Mapping[str, Confirmation]) -> tuple[str, str]:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from kvtierd.base.accounts import file_owner
 from kvtierd.base.openat import make_directory, open_directory
+from kvtierd.base.tasks import suppressed
 from kvtierd.errors import HostError
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.homes import HOME_KINDS, homes_directory
@@ -42,7 +43,8 @@ def prepare_home(state_dir: str, unit: UnitSpec, max_cache_bytes: int = MAX_CACH
     if unit.kind not in HOME_KINDS:
         return
     home = f"{homes_directory(state_dir)}/{unit.id}"
-    with contextlib.suppress(HostError):  # the start then fails, and names the user or the directory
+    # After an error here the start fails, and names the user or the directory.
+    with suppressed(f"make the home of {unit.id}", HostError):
         account = file_owner(unit.user)
         make_directory(home, account.owner if account else None, 0o700)
         if container_of(unit.argv):
@@ -56,7 +58,7 @@ def prepare_home(state_dir: str, unit: UnitSpec, max_cache_bytes: int = MAX_CACH
 def trim_logs(state_dir: str, max_bytes: int = MAX_LOG_BYTES) -> None:
     """Deletes the oldest logs of each home that has too many, except those that a process has open."""
     for home in Path(homes_directory(state_dir)).glob("*"):
-        logs = sorted(_logs(home), key=lambda found: found[1].st_mtime)
+        logs = sorted(_logs(home), key=lambda log: log[1].st_mtime)
         excess_bytes = sum(status.st_size for _, status in logs) - max_bytes
         in_use = _open_files() if excess_bytes > 0 else set()
         for name, status in logs:
@@ -101,11 +103,11 @@ def _files(home: str, name: str) -> Iterator[tuple[str, os.stat_result]]:
 
 
 def _open_files() -> set[tuple[int, int]]:
-    found = set()
+    inodes = set()
     for pid in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208 - names are all that is needed
         with contextlib.suppress(OSError):
             for link in Path("/proc", pid, "fd").iterdir():
                 with contextlib.suppress(OSError):
                     status = link.stat()
-                    found.add((status.st_dev, status.st_ino))
-    return found
+                    inodes.add((status.st_dev, status.st_ino))
+    return inodes

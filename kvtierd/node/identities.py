@@ -16,6 +16,7 @@ from kvtierd.base.accounts import file_owner
 from kvtierd.base.openat import open_directory
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import IDENTITIES
+from kvtierd.base.tasks import suppressed
 from kvtierd.errors import HostError, StateError, UnitError
 from kvtierd.host import weight_samples
 from kvtierd.plan.keys import short_hash
@@ -101,7 +102,7 @@ class Identities:
         self._stored.started[spec.id] = spec.digest, dataclasses.replace(own, shared=shared, in_keys=identity)
         for stamp in list(self._stored.files)[:-MAX_FILES]:
             del self._stored.files[stamp]
-        with contextlib.suppress(StateError):  # a full disk stops no engine
+        with suppressed("save the identities of weights", StateError):  # a full disk stops no engine
             self._file.write(self._stored.model_dump(mode="json"))
         if keys.link:
             _link(Path(keys.link[0]).with_name(identity), keys.link[1])

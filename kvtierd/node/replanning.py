@@ -13,7 +13,7 @@ from collections.abc import Callable
 import structlog
 
 from kvtierd.base.events import NO_PLAN_EVENT
-from kvtierd.base.tasks import sleep_to_tick
+from kvtierd.base.tasks import sleep_to_tick, surviving
 from kvtierd.errors import KvtierError
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.state import Node
@@ -73,7 +73,8 @@ class Replanner:
         """Polls for new cards and due retries until cancelled."""
         while True:
             await sleep_to_tick(POLL_SECONDS)
-            await self.step()
+            with surviving("look for new cards"):
+                await self.step()
 
     async def step(self) -> None:
         """Plans again if a card has appeared, or a retry is due."""

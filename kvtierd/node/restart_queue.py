@@ -95,8 +95,8 @@ class Routing(Protocol):
     def is_joining(self, unit: str) -> bool:
         """Whether a gateway is still expected to begin routing to it."""
 
-    def why_not_our_turn(self) -> str:
-        """Why this node may not restart a listed engine now; "" when it may."""
+    def why_not_our_turn(self) -> str | None:
+        """Why this node may not restart a listed engine now; ``None`` when it may."""
 
 
 class RestartQueue:
@@ -107,7 +107,7 @@ class RestartQueue:
         connected: Whether a unit's instance is known to be registered with the MetaService.
         routing: Returns the gateways in front of the engines, or ``None``.
         constraints: Returns what else holds restarts back now.
-        other_parts: Returns why an engine's parts on other nodes hold its restart back, or "".
+        other_parts: Returns why an engine's parts on other nodes hold its restart back, or ``None``.
     """
 
     def __init__(
@@ -116,7 +116,7 @@ class RestartQueue:
         connected: Callable[[UnitView], bool | None],
         routing: Callable[[], Routing | None],
         constraints: Callable[[], Constraints],
-        other_parts: Callable[[Restart], str],
+        other_parts: Callable[[Restart], str | None],
     ) -> None:
         self._other_parts = other_parts
         self._get_routing = routing
@@ -185,11 +185,13 @@ class RestartQueue:
             # A unit that is stopping needs no further stop, and one that an operator stops must not be started by this.
             stopping = unit.state is UnitState.STOPPING and restart.requester != "operator"
             under_way = any(r.state == "running" and _same_instance(r, unit) for r in self.requests)
-            joins = not restart.force and (stopping or under_way)
-            restart.detail = "" if joins else self.why_wait(restart)
-            restart.needs_turn = not (joins or restart.detail or restart.force) and self._is_listed(unit.id)
+            shares_a_stop = not restart.force and (stopping or under_way)
+            restart.detail = "" if shares_a_stop else self.why_wait(restart)
+            restart.needs_turn = not (shares_a_stop or restart.detail or restart.force) and self._is_listed(
+                unit.id
+            )
             if restart.needs_turn and self._routing is not None:
-                restart.detail = self._routing.why_not_our_turn()
+                restart.detail = self._routing.why_not_our_turn() or ""
             if restart.detail:
                 continue
             restart.state = "running"
@@ -197,7 +199,7 @@ class RestartQueue:
             restart.drain |= self._is_listed(unit.id)
             if restart.cause:
                 self._unproven.append(restart)
-            if not joins:
+            if not shares_a_stop:
                 yield restart
 
     def why_wait(self, restart: Restart) -> str:
@@ -209,14 +211,27 @@ class RestartQueue:
             return ""
         if constraints.paused and restart.requester in AUTOMATIC:
             return "the node is paused; kvtierctl resume"
-        why = self._other_parts(restart) or (self._not_helped(restart, units) if unit.serving else "")
-        # One that was just adopted, or missed a probe, may serve all the same.
-        if unit.serving or (unit.pid is not None and restart.drain):
-            why = why or self._group_is_busy(restart, units)
+        if why := self._other_parts(restart):
+            return why
+        if why := self._why_unit_is_needed(restart, units):
+            return why
+        return constraints.over_budget(restart.unit) if restart.budgeted else ""
+
+    def _why_unit_is_needed(self, restart: Restart, units: Units) -> str:
+        """Returns why the unit must go on serving for now, or ""."""
+        unit = units[restart.unit]
+        reasons = []
         if unit.serving:
-            why = why or _last_of_group(restart, units)
-        why = why or self._gateway_needs(unit.id, units)
-        return why or (constraints.over_budget(restart.unit) if restart.budgeted else "")
+            reasons.append(self._not_helped(restart, units))
+            reasons.append(self._group_is_busy(restart, units))
+            reasons.append(_last_of_group(restart, units))
+        elif unit.pid is not None and restart.drain:
+            # One that was just adopted, or missed a probe, may serve all the same.
+            reasons.append(self._group_is_busy(restart, units))
+        for reason in reasons:
+            if reason:
+                return reason
+        return self._gateway_needs(unit.id, units)
 
     def may_stop(self, restart: Restart) -> bool:
         """Whether a drained unit may be stopped now. It waits again if its group has come to need it meanwhile."""
@@ -277,12 +292,12 @@ class RestartQueue:
             return ""
         others = [u for u in units.values() if u.id != unit and routing.is_worker(u.id)]
         alike = [u for u in others if routing.are_alike(unit, u.id)]
-        last = not any(routing.is_listed(u.id) and not routing.is_joining(u.id) for u in alike)
+        is_last_alike = not any(routing.is_listed(u.id) and not routing.is_joining(u.id) for u in alike)
         for other in others:
             if any(r.state == "running" and r.unit == other.id for r in self.requests):
                 return f"{other.id}, behind the same gateway, is being restarted"
             if (
-                last
+                is_last_alike
                 and other in alike
                 and (other.state in {UnitState.STARTING, UnitState.BACKOFF} or routing.is_joining(other.id))
             ):
@@ -300,9 +315,10 @@ class RestartQueue:
         if unit is None or restart.before is None:
             restart.end("dropped", "there is no such unit")
             return
-        changed = unit.since_unix_seconds != restart.before.since_unix_seconds
+        state_changed = unit.since_unix_seconds != restart.before.since_unix_seconds
+        failed_since = unit.state is UnitState.FAILED and state_changed
         new_instance = unit.pid is not None and not _same_instance(restart, unit)
-        if unit.state is UnitState.STOPPED and (changed or restart.requester != "operator"):
+        if unit.state is UnitState.STOPPED and (state_changed or restart.requester != "operator"):
             restart.end("dropped", "it is stopped")
         elif restart.state == "waiting":
             if new_instance:
@@ -314,9 +330,7 @@ class RestartQueue:
         elif new_instance and unit.serving:
             if self._routing is None or not self._routing.is_joining(unit.id):
                 restart.end("done", f"ready again after {now_seconds - restart.began_seconds:.0f} s")
-        elif (
-            unit.state is UnitState.FAILED and changed
-        ) or now_seconds - restart.began_seconds >= RESTART_SECONDS:
+        elif failed_since or now_seconds - restart.began_seconds >= RESTART_SECONDS:
             restart.end("failed", state_sentence("it", unit.state, unit.reason))
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import RESTARTS
+from kvtierd.base.tasks import suppressed
 from kvtierd.base.wording import listed
 from kvtierd.errors import StateError
 from kvtierd.node.state import Node
@@ -50,7 +50,7 @@ class RestartRecord:
         applying = any(r.pending and r.requester == "settings" for r in self._node.restarts.requests)
         record = _Record(self.automatic_restarts(), _digests(plan) if applying else self._interrupted)
         if record != self._saved:
-            with contextlib.suppress(StateError):  # the status reports a full directory
+            with suppressed("save the record of restarts", StateError):  # the status reports a full directory
                 self._file.write(record._asdict())
                 self._saved = record
 

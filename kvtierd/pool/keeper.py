@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from kvtierd.base.events import EventLog, Severity
 from kvtierd.base.state_file import StateFile, as_stored
 from kvtierd.base.state_formats import TIER
+from kvtierd.base.tasks import spawn, suppressed
 from kvtierd.errors import KvtierError, MemcacheError
 from kvtierd.host.outside import run_outside
 from kvtierd.host.view import HostView, SystemRunner
@@ -67,10 +68,10 @@ class Endpoint(Protocol):
 
 async def _mode_of(endpoint: Endpoint) -> str | None:
     """Returns the endpoint's mode, or ``None`` if the endpoint does not answer."""
-    try:
-        return str((await endpoint.status())["mode"])
-    except KvtierError:
-        return None
+    with suppressed("ask the endpoint for its mode", KvtierError):
+        status = await endpoint.status()
+        return str(status["mode"])
+    return None
 
 
 class TierKeeper:
@@ -130,10 +131,10 @@ class TierKeeper:
 
     async def fetch_pool(self) -> PoolState | None:
         """The pool as the MetaService describes it now; ``None`` when it does not answer in time."""
-        try:
-            self.pool = await self._client.pool_state()
-        except KvtierError:
-            self.pool = None
+        pool = None
+        with suppressed("ask the MetaService for the pool's state", KvtierError):
+            pool = await self._client.pool_state()
+        self.pool = pool
         return self.pool
 
     async def step(self, sample: TierInputs) -> None:
@@ -155,11 +156,11 @@ class TierKeeper:
         return None
 
     async def _removals(self) -> dict[str, str] | None:
-        try:
+        with suppressed("read the MetaService's counts of removals", KvtierError):
             counts = dict(_REMOVAL_METRIC.findall(await self._client.metrics_text()))
-        except KvtierError:
-            return None
-        return counts if counts.get("memcache_evict_running") == "0" else None
+            if counts.get("memcache_evict_running") == "0":
+                return counts
+        return None
 
     async def quiesce(self, removals: dict[str, str] | None = None) -> bool:
         """Lets loads and saves end and holds new requests, before a planned action. False: it did not get quiet.
@@ -189,7 +190,8 @@ class TierKeeper:
         async with self._one_purge:
             if self._endpoint is None or self.view.phase != "serving":
                 return await self._remove_all()
-            ours = self._quiesces + 1 if await _mode_of(self._endpoint) == "serve" else None
+            was_serving = await _mode_of(self._endpoint) == "serve"
+            our_quiesce_number = self._quiesces + 1
             try:
                 quiet = await self.quiesce()
                 # A block on its way to an SSD outlives the purge, and is read in place of its key's next value.
@@ -201,18 +203,18 @@ class TierKeeper:
                     )
                 return await self._remove_all()
             finally:
-                # Not if a stop or a recovery of the MetaService has begun meanwhile.
-                if await _mode_of(self._endpoint) == "quiesce" and (
-                    self._quiesces == ours and self.view.phase == "serving"
-                ):
+                # A stop of the MetaService may have quiesced the endpoint too, before or during the purge, or a
+                # recovery may have begun. Either needs the endpoint closed, so only our own quiesce is ended.
+                is_quiesced = await _mode_of(self._endpoint) == "quiesce"
+                only_by_us = was_serving and self._quiesces == our_quiesce_number
+                if is_quiesced and only_by_us and self.view.phase == "serving":
                     await self._endpoint.serve()
 
     async def _flushed(self) -> int | None:
         """How many blocks this MetaService has written to SSDs; ``None`` if it does not answer."""
-        try:
+        with suppressed("read the MetaService's count of writes to SSDs", KvtierError):
             return sum(map(int, _FLUSH_METRIC.findall(await self._client.metrics_text())))
-        except KvtierError:
-            return None
+        return None
 
     async def _wait_for_flushes(self) -> bool:
         count = await self._flushed()
@@ -254,7 +256,7 @@ class TierKeeper:
     async def _execute(self, action: Action) -> None:
         try:
             if action == "purge":
-                self._purge_task = asyncio.create_task(self._purge_and_report())
+                self._purge_task = spawn("purge the pool", self._purge_and_report())
             elif self._endpoint is not None:
                 await self._command_endpoint(self._endpoint, action)
         except KvtierError as error:
@@ -305,6 +307,6 @@ class TierKeeper:
         state = self._machine.save()
         if state == self._saved:
             return
-        with contextlib.suppress(KvtierError):  # a full disk: tried again at the next change
+        with suppressed("save the pool's state", KvtierError):  # a full disk: tried again at the next change
             self._state_file.write(state)
             self._saved = state

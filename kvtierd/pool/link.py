@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import sys
 from collections.abc import Sequence
 
+from kvtierd.base.tasks import suppressed
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import KvtierError, UnitError
 from kvtierd.memcache.health import ExpectedPool
@@ -94,11 +94,11 @@ class PoolLink:
 
     async def refresh(self) -> None:
         """Asks the endpoint for its status and stores the answer in ``status``."""
-        try:
-            self.status = await self.ask_status()
-        except KvtierError:
-            self.status = None
-        else:
+        status = None
+        with suppressed("ask the endpoint for its status", KvtierError):
+            status = await self.ask_status()
+        self.status = status
+        if status is not None:
             await self._reload_peers()
 
     async def _reload_peers(self) -> None:
@@ -106,14 +106,14 @@ class PoolLink:
         peers = self._node.settings.cluster.nodes
         if self.endpoint is None or peers == self._endpoint_peers or not self._node.planned:
             return
-        try:
-            await self.endpoint.reload()
-        except KvtierError as error:
-            if (
-                error.stable_code != "endpoint.restart-needed"
-            ):  # then the unit is stale, and apply restarts it
-                return
-        self._endpoint_peers = peers
+        with suppressed("reload the endpoint's peers", KvtierError):  # tried again at the next refresh
+            try:
+                await self.endpoint.reload()
+            except KvtierError as error:
+                # An endpoint that needs a restart is not asked again: its unit is stale, and apply restarts it.
+                if error.stable_code != "endpoint.restart-needed":
+                    raise
+            self._endpoint_peers = peers
 
     async def quiesce(self, unit_id: str) -> None:
         """Lets the pool's clients finish before a MetaService or a pool holder stops, so that no load or save fails."""
@@ -124,7 +124,7 @@ class PoolLink:
             self.clean_stop_instance = view.instance
         elif view.kind == "pool" and self.endpoint is not None:
             endpoint = EndpointControl(self.endpoint.path)  # the shared connection must stay free
-            with contextlib.suppress(KvtierError):  # it is down, or of an earlier release
+            with suppressed(f"drain {unit_id}", KvtierError):  # it is down, or of an earlier release
                 await endpoint.drain(view.pid)
             await endpoint.close()
 
@@ -164,20 +164,20 @@ class PoolLink:
         if not self.is_unready:
             return []
         plan = self._node.plan
-        found = [self.tier.describe()]
+        problems = [self.tier.describe()]
         if self.tier.state != "meta_up" or plan is None:
-            return found
-        found += [
+            return problems
+        problems += [
             f"{v.id} is stopped and brings no memory to the pool; kvtierctl start {v.id}"
             for v in views
             if plan.pool.placement == "engine" and v.kind == "engine" and v.state is UnitState.STOPPED
         ]
         if self.status is not None and not self.status.reachable:
-            found.append(
+            problems.append(
                 f"the endpoint does not reach the MetaService ({self.status.last_error or 'no answer'});"
                 " if that lasts, kvtierctl doctor checks the connection"
             )
-        return found
+        return problems
 
     def _masters_tier(self) -> TierView:
         membership = self._node.membership

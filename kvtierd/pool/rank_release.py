@@ -7,7 +7,7 @@ import urllib.parse
 from collections.abc import Collection, Mapping
 
 from kvtierd.base.http import TlsFiles, tls_context
-from kvtierd.base.tasks import Job
+from kvtierd.base.tasks import Background, Job
 from kvtierd.errors import KvtierError, UnitError
 from kvtierd.memcache.answers import ACTIVE, PROXY
 from kvtierd.memcache.health import PoolState, unknown_roles
@@ -65,7 +65,7 @@ class RankRelease:
     async def _release(self, plan: NodePlan) -> None:
         # The master's RankWatch must see a rank vacant, or it would not notice that its provider is a new one.
         error, _ = await asyncio.gather(_try_release(plan), asyncio.sleep(VACANT_SECONDS))
-        self._error = error and f" ({error})"
+        self._error = f" ({error})" if error else ""
         if error:
             await asyncio.sleep(RETRY_SECONDS)
 
@@ -78,13 +78,13 @@ class RankWatch:
         self._pool = pool
         self._present: set[int] = set()
         self._unknown: set[int] = set()
-        self._seen: set[int] = set()
+        self._ever_present: set[int] = set()
         self._providers: set[int] = set()  # all that were seen
         self._missed_a_provider: set[int] = set()
         self._unconnected_links = 0
         self._released_for: set[int] | None = None  # the ranks that were present
         self._job = Job("release vacant ranks")
-        self._purging: asyncio.Task[None] | None = None
+        self._purges = Background()
 
     def sample(self, plan: NodePlan, pool: PoolState, *, recovering: bool) -> None:
         """Records the state of the pool.
@@ -98,22 +98,27 @@ class RankWatch:
         active = [rank for rank in cluster.ranks if rank.state == ACTIVE]
         present = {rank.rank for rank in active if rank.role == PROXY or rank.rank in providers}
         # Only a rank that comes back can lose its role report; one that is being released lacks it for a moment.
-        unknown, self._unknown = self._unknown, set(unknown_roles(cluster))
-        present |= (lost := unknown & self._unknown)
-        came = present - self._present
-        if not recovering and (new_providers := came & providers):
-            self._missed_a_provider |= self._seen - self._present - new_providers
+        unknown = set(unknown_roles(cluster))
+        lost_role = unknown & self._unknown  # in two samples in a row
+        self._unknown = unknown
+        present |= lost_role
+        arrived = present - self._present
+        new_providers = arrived & providers
+        if new_providers and not recovering:
+            # Ranks that were away when a provider joined may still map the memory of its rank's last owner.
+            absent = self._ever_present - self._present
+            self._missed_a_provider |= absent - new_providers
         # The store connects a newcomer with all providers at once, but not a rank that comes back.
         came_back = recovering or cluster.unconnected_links - self._unconnected_links > len(providers)
-        stale = self._missed_a_provider & (came if came_back else lost)
-        self._missed_a_provider -= came
+        stale = self._missed_a_provider & (arrived if came_back else lost_role)
+        self._missed_a_provider -= arrived
         self._present = present
         self._unconnected_links = cluster.unconnected_links
-        self._seen |= present
+        self._ever_present |= present
         self._providers |= providers
         if stale and (keeper := self._pool.keeper) is not None:
             self._node.events.add("error", "tier.stale-ranks", STALE.format(", ".join(map(str, stale))))
-            self._purging = asyncio.create_task(self._purge(keeper))
+            self._purges.start("purge after stale ranks", self._purge(keeper))
         vacant = self._providers - {rank.rank for rank in cluster.ranks}
         if recovering:
             self._released_for = None

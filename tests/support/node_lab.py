@@ -131,7 +131,7 @@ def make_node(directory, *units, group=None, routing=lambda: None, **fields):
         "backend": FakeBackend(),
         "supervisor": supervisor,
         "restarts": RestartQueue(
-            lambda: supervisor.shown, lambda _: None, routing, Constraints, lambda _: ""
+            lambda: supervisor.shown, lambda _: None, routing, Constraints, lambda _: None
         ),
         "plan": NodePlan(node="a", master="a", series="emulated", units=specs),
         "plan_state": PlanState.COMPLETE,

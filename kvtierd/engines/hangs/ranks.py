@@ -6,10 +6,10 @@ The engine's summed counters keep moving then. So a rank whose own counters stan
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 from collections.abc import Awaitable, Callable
 
+from kvtierd.base.tasks import spawn, suppressed
 from kvtierd.engines.hangs.detector import Activity, HangDetector, HangLimits
 from kvtierd.errors import UnitError
 from kvtierd.plan.engine import EngineObservation
@@ -29,25 +29,29 @@ class RankHangs:
     Args:
         ask: Sends a request for one token to a rank, and waits for the answer.
         now: A monotonic clock.
+        unit: Names the engine in the log.
     """
 
-    def __init__(self, ask: Callable[[str], Awaitable[object]], now: Callable[[], float]) -> None:
+    def __init__(
+        self, ask: Callable[[str], Awaitable[object]], now: Callable[[], float], unit: str = "an engine"
+    ) -> None:
+        self._unit = unit
         self._ask = ask
         self._now = now
         self._ranks: dict[str, _Rank] = {}
         self._probe_at_seconds = now()
 
     def check(
-        self, seen: EngineObservation, activity: Activity, limits: HangLimits, *, pool_away: bool
+        self, observation: EngineObservation, activity: Activity, limits: HangLimits, *, pool_away: bool
     ) -> str:
         """Returns why a rank counts as hung, else "". It sends at most one probe in each ``idle_probe``."""
         now = self._now()
         reasons = []
         due = []
-        for name, progress in list((seen.rank_progress or {}).items())[:MAX_RANKS]:
+        for name, progress in list((observation.rank_progress or {}).items())[:MAX_RANKS]:
             rank = self._ranks.setdefault(name, _Rank(HangDetector(now)))
-            own = EngineObservation(progress=progress, paused=seen.paused)
-            if reason := rank.detector.check(now, own, activity, limits, pool_away=pool_away):
+            rank_observation = EngineObservation(progress=progress, paused=observation.paused)
+            if reason := rank.detector.check(now, rank_observation, activity, limits, pool_away=pool_away):
                 reasons.append(f"on data-parallel rank {name}, {reason}")
             if rank.detector.probe_due(now, limits):
                 due.append(name)
@@ -57,9 +61,9 @@ class RankHangs:
             if rank.probe is not None:
                 rank.probe.cancel()
             rank.detector.probe_sent()
-            rank.probe = asyncio.create_task(self._probe(name), name=f"probe of rank {name}")
+            rank.probe = spawn(f"probe rank {name} of {self._unit}", self._probe(name))
             self._probe_at_seconds = now
-        return next(iter(reasons), "")
+        return reasons[0] if reasons else ""
 
     def cancel(self) -> None:
         for rank in self._ranks.values():
@@ -68,7 +72,7 @@ class RankHangs:
 
     async def _probe(self, name: str) -> None:
         answered = False
-        with contextlib.suppress(UnitError):
+        with suppressed(f"probe rank {name} of {self._unit}", UnitError):
             await self._ask(name)
             answered = True
         self._ranks[name].detector.probe_ended(self._now(), answered=answered)

@@ -15,7 +15,7 @@ import structlog
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.foreign import describe_exception
-from kvtierd.base.tasks import sleep_to_tick
+from kvtierd.base.tasks import sleep_to_tick, spawn, surviving
 from kvtierd.engines.hangs.detector import Activity, HangDetector, HangLimits
 from kvtierd.engines.hangs.probe_filter import ProbeFilter
 from kvtierd.engines.hangs.processes import EngineProcesses
@@ -52,8 +52,8 @@ class HangWatch:
             view = self._node.view(spec.id) if spec.kind == "engine" else None
             if view is not None and view.pid is not None and view.started:
                 key = (spec.id, view.instance)
-                known = before.pop(key, None)
-                self._watches[key] = known or _InstanceWatch(
+                existing_watch = before.pop(key, None)
+                self._watches[key] = existing_watch or _InstanceWatch(
                     self._node, self._scraper, spec, view.pid, self._pool_away
                 )
         for watch in before.values():
@@ -69,10 +69,10 @@ class HangWatch:
         watch = self._current(unit_id)
         return watch.suspicion if watch is not None else ""
 
-    def without_probes(self, unit_id: str, seen: EngineObservation) -> EngineObservation:
+    def without_probes(self, unit_id: str, observation: EngineObservation) -> EngineObservation:
         """A new observation of an engine, without what the probes have added to its counters."""
         watch = self._current(unit_id)
-        return watch.filter.apply(seen) if watch is not None else seen
+        return watch.filter.apply(observation) if watch is not None else observation
 
     def cancel(self) -> None:
         while self._watches:
@@ -96,11 +96,11 @@ class _InstanceWatch:
         self._pool_away = pool_away
         self._processes = EngineProcesses(spec, pid)
         self._detector = HangDetector(boottime_seconds())
-        self._ranks = RankHangs(self._ask_rank, boottime_seconds)
+        self._ranks = RankHangs(self._ask_rank, boottime_seconds, spec.id)
         self._rank_header = getattr(node.plugins.drivers.get(spec.plugin or ""), "rank_header", "")
         self._dumped = False  # in this stall
         self._probing: asyncio.Task[None] | None = None
-        self._watching = asyncio.create_task(self._watch(), name=f"hang watch {spec.id}")
+        self._watching = spawn(f"hang watch {spec.id}", self._watch())
 
     def cancel(self) -> None:
         self._watching.cancel()
@@ -109,21 +109,24 @@ class _InstanceWatch:
         self._node.supervisor.set_problem(self._spec.id, PROBLEM_SOURCE, None)
 
     async def _watch(self) -> None:
-        failed = False
         while True:
             await sleep_to_tick(CHECK_SECONDS)
-            try:
-                if "engine-hung" in self._node.settings.policy.off:
-                    reason = self.suspicion = ""
-                else:
-                    reason = await self._check()
-                await self._report(reason)
-            except Exception:  # a bug here must neither end the watch nor restart an engine
-                if not failed:
-                    log.exception("hang-watch.failed", unit=self._spec.id)
-                failed = True
-                self.suspicion = ""
-                await self._report("")
+            with surviving(f"check {self._spec.id} for a hang"):
+                await self._check_and_report()
+
+    async def _check_and_report(self) -> None:
+        if "engine-hung" in self._node.settings.policy.off:
+            await self._withdraw_verdict()
+            return
+        try:
+            await self._report(await self._check())
+        except Exception:
+            await self._withdraw_verdict()  # a bug here must not restart an engine
+            raise
+
+    async def _withdraw_verdict(self) -> None:
+        self.suspicion = ""
+        await self._report("")
 
     async def _check(self) -> str:
         node = self._node
@@ -140,21 +143,21 @@ class _InstanceWatch:
             activity = await asyncio.to_thread(self._processes.activity, engines)
         if node.plan is None or not node.plan.emulated:  # an NPU may compute while the host sleeps
             activity = dataclasses.replace(activity, busy=True)
-        seen = await self._observation(
+        observation = await self._observation(
             fresh=detector.stalled or detector.probe_due(boottime_seconds(), limits)
         )
         now = boottime_seconds()
         pool_away = spec.uses_pool and self._pool_away()
-        reason = detector.check(now, seen, activity, limits, pool_away=pool_away)
+        reason = detector.check(now, observation, activity, limits, pool_away=pool_away)
         self.suspicion = detector.suspicion(now, limits)
         if spec.talk is not None and spec.talk.generation is not None and detector.probe_due(now, limits):
             self._cancel_probe()  # one that other requests have overtaken
             detector.probe_sent()
             self.filter.expect_probe()
-            self._probing = asyncio.create_task(self._probe(spec.talk.generation), name=f"probe {spec.id}")
-        if seen is not None and self._rank_header:
+            self._probing = spawn(f"ask {spec.id} for a token", self._probe(spec.talk.generation))
+        if observation is not None and self._rank_header:
             # The rank may be on another host, so the processes here say nothing about it.
-            reason = reason or self._ranks.check(seen, Activity(), limits, pool_away=pool_away)
+            reason = reason or self._ranks.check(observation, Activity(), limits, pool_away=pool_away)
         return reason
 
     async def _ask_rank(self, rank: str) -> None:
@@ -193,7 +196,8 @@ class _InstanceWatch:
         node.supervisor.set_problem(
             unit_id, PROBLEM_SOURCE, f"hung: {reason}" if reason else None, outage=True, has_event=True
         )
-        self._dumped &= self._detector.stalled or bool(reason)
+        if not self._detector.stalled and not reason:
+            self._dumped = False
         if reason and not self._dumped:
             self._dumped = True
             logs = Path(node.settings.paths.logs)

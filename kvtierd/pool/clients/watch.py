@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import RETURNED
-from kvtierd.base.tasks import Job
+from kvtierd.base.tasks import Job, suppressed
 from kvtierd.errors import KvtierError
 from kvtierd.node.restart_queue import DISCONNECTED, Restart
 from kvtierd.node.state import Node
@@ -94,23 +93,25 @@ class ClientWatcher:
                 why = f"{FENCED}; kvtierctl restart {view.id}"
             node.supervisor.set_problem(view.id, "recovery", why)
         if recovery.settled_epoch != self._saved_epoch:
-            with contextlib.suppress(KvtierError):  # a full disk: tried again with the next sample
+            with suppressed(
+                "save the epoch of the pool's clients", KvtierError
+            ):  # a full disk: tried again with the next sample
                 self._file.write({"epoch": recovery.settled_epoch})
                 self._saved_epoch = recovery.settled_epoch
 
     def _request_restart(self, unit: str, client: PoolClient | None, why: str | None) -> None:
         node = self._node
-        asked = self._requests.get(unit)
+        last_request = self._requests.get(unit)
         if client is None or why is None or not (self._pool.recovery.meta.open or client.holder):
             node.restarts.withdraw(unit, "recovery", "it is not overdue any more")
-        elif asked is None or not asked.pending:
+        elif last_request is None or not last_request.pending:
             # No budget holds back a holder without memory, which serves nobody, nor a client that follows by restart.
             budgeted = client.follows and not client.holder
             cause = "" if client.fenced and client.holder else DISCONNECTED
             self._requests[unit] = node.queue_restart(
                 Restart(unit, "recovery", why, cause, budgeted=budgeted)
             )
-        if asked is not None and asked.state == "done" and client is not None and why is None:
+        if last_request is not None and last_request.state == "done" and client is not None and why is None:
             if client.linked is False and not client.holder:
                 text = "it was restarted and is not connected either: no other engine is restarted for this"
                 node.events.add("error", "cluster.roll-no-help", text, unit=unit)

@@ -7,7 +7,7 @@ import time
 
 import structlog
 
-from kvtierd.base.tasks import Job
+from kvtierd.base.tasks import Job, surviving
 from kvtierd.cluster.peers.wire import malformed, seconds
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.endpoint.access_log import RING_BYTES, AccessLogReader
@@ -114,15 +114,15 @@ class CurveFeed:
         self._curve = PoolCurve("little-traffic")
 
     async def _work(self, *, take: bool) -> None:
-        try:
+        with surviving("predict hit rates"):
             while take and await self._take() >= BUSY_BYTES:
                 await self._predict()
                 await asyncio.sleep(BUSY_SECONDS)
             await self._predict()
-        except Exception:  # noqa: BLE001 - only the curve is lost
-            _log.exception("curve.failed")
-            self._drop_model()
-            await asyncio.sleep(IDLE_SECONDS)
+            return
+        # It has failed, so the model may be half updated. A new one begins after a pause.
+        self._drop_model()
+        await asyncio.sleep(IDLE_SECONDS)
 
     async def _take(self) -> int:
         """Samples the log and delivers the sample; returns the bytes read. The model notices what gets lost."""

@@ -8,6 +8,9 @@ The old master leads every node through these steps, so that no call waits for a
 - ``follow``: the endpoint turns to the successor, and the node's providers register there.
 - ``serve``: the held calls go on. Or ``release``, if a step failed anywhere.
 
+A switchover is clean if the old MetaService ends with nothing in flight and no purge due. Only then can the successor
+trust the pool's blocks.
+
 The steps only save time. Without them the loops reach the same state, and calls miss meanwhile. New clients are
 admitted by the loops in either case.
 """
@@ -16,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import time
 from collections.abc import Sequence
 
@@ -23,7 +27,7 @@ import psutil
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.sockets import ALL_PORTS, listeners_on, socket_inodes
-from kvtierd.base.tasks import wait_until
+from kvtierd.base.tasks import suppressed, wait_until
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.node.state import Node
@@ -39,6 +43,17 @@ KILL_SECONDS = 10.0
 MEMCACHE_VERSION = "1.3."  # whose registration and replication the steps rely on
 
 
+class Step(enum.StrEnum):
+    """The steps that are described above. The values are sent to peers."""
+
+    CHECK = "check"
+    PRECONNECT = "preconnect"
+    HOLD = "hold"
+    FOLLOW = "follow"
+    SERVE = "serve"
+    RELEASE = "release"
+
+
 class Switchover:
     """The old master's side of one switchover."""
 
@@ -49,27 +64,24 @@ class Switchover:
         self._pool = pool
         self._mastership = mastership
         self._steps = steps
-        self._to = to
+        self._successor = to
         self._network = node.membership.network
         self._epoch = node.membership.leadership.epoch
         self._peers: list[str] = []
         self._server: psutil.Process | None = None
-        self._held = False  # every node has taken every step so far
+        self._in_step = False  # every node has taken every step so far
 
     async def run(self) -> None:
         """Hands mastership over to the successor, and returns when that is done. Raises ``KvtierError``."""
         handover = self._mastership.handover
         moving: asyncio.Task[None] | None = None
         try:
-            instance = await self._clean_instance()
-            clean = (
-                instance is not None and await self._quiesce() and instance == await self._clean_instance()
-            )
+            clean = await self._prepare_clean_end()
             handover.begin(self._epoch if clean else 0)  # the heartbeat tells the successor
-            await asyncio.gather(self._kill_meta(), self._network.send_heartbeats([self._to]))
+            await asyncio.gather(self._kill_meta(), self._network.send_heartbeats([self._successor]))
             # Alongside the hand-over, which also waits for voters that the majority does not need.
             moving = asyncio.create_task(self._move_clients(clean=clean))
-            await self._node.membership.coordinator.hand_over(self._to)
+            await self._node.membership.coordinator.hand_over(self._successor)
             await moving
         except BaseException:
             handover.failed()
@@ -80,16 +92,28 @@ class Switchover:
         finally:
             handover.end()
 
+    async def _prepare_clean_end(self) -> bool:
+        """Quiesces the pool, and returns whether the switchover is clean."""
+        instance = await self._clean_instance()
+        if instance is None:
+            return False
+        if not await self._quiesce():
+            return False
+        # Quiescing takes seconds. If the MetaService crashes meanwhile, the pool is quiet too, but its keys
+        # may point at wrong bytes. So the same instance must still run.
+        return await self._clean_instance() == instance
+
     async def _move_clients(self, *, clean: bool) -> None:
-        await self._step("follow", self._everyone)
-        if clean and self._held:
-            await self._step("serve", self._everyone)
+        """Turns all endpoints to the successor, and ends their hold."""
+        await self._step(Step.FOLLOW, self._everyone)
+        if clean and self._in_step:
+            await self._step(Step.SERVE, self._everyone)
         else:
             await self._release()
 
     async def _release(self) -> None:
         if self._peers:
-            await self._call("release", self._everyone)
+            await self._call(Step.RELEASE, self._everyone)
 
     @property
     def _everyone(self) -> list[str]:
@@ -102,84 +126,123 @@ class Switchover:
         """
         keeper = self._pool.keeper
         meta = self._node.view(META_ID)
-        if meta is None or meta.pid is None or keeper is None or keeper.view.purge_due:
+        if meta is None or meta.pid is None:
             return None
-        with contextlib.suppress(KvtierError):
-            if (status := await self._pool.ask_status()) is None or status.reachable:
+        if keeper is None or keeper.view.purge_due:
+            return None
+        # The endpoint is asked afresh, since it can notice a crash before the supervisor does.
+        with suppressed("ask the endpoint before a switchover", KvtierError):
+            status = await self._pool.ask_status()
+            if status is None or status.reachable:
                 return meta.instance
         return None
 
     async def _quiesce(self) -> bool:
+        """Lets the calls in flight end, and holds new ones if all nodes can. Returns whether the pool got quiet."""
         keeper = self._pool.keeper
         endpoint = self._pool.endpoint
         if keeper is None:
             return False
         if endpoint is None or not self._network.facts().memcache_version.startswith(MEMCACHE_VERSION):
             return await keeper.quiesce()
-        reached = await self._network.send_heartbeats(self._network.links)
-        self._peers = [n for n in sorted(reached) if (f := self._network.link(n).facts) and f.world_size]
-        self._held = self._to in self._peers
-        if not await self._step("check", self._everyone):
+        self._peers = await self._reachable_pool_peers()
+        self._in_step = self._successor in self._peers
+        if not await self._step(Step.CHECK, self._everyone):
             return await keeper.quiesce()
+
+        # Everything slow comes before the hold, which lasts for HOLD_SECONDS at most.
+        self._server = await self._find_server()
+        removals = await keeper.wait_for_no_removals()
+        await self._call(Step.PRECONNECT, [name for name in self._everyone if name != self._successor])
+        with suppressed("delay replication for a switchover", KvtierError):
+            await endpoint.delay_replication()
+
+        # A peer's calls pass its endpoint and then this node's. If this one held first, such a call would
+        # wait here while the peer counts it as in flight. So the peers hold first.
+        await self._step(Step.HOLD, self._peers)
+        await self._step(Step.HOLD, [self._network.node])
+        return await keeper.quiesce(removals if self._in_step else None)
+
+    async def _reachable_pool_peers(self) -> list[str]:
+        """The other nodes that answer now and have a part in the pool, which a witness has not."""
+        reached = await self._network.send_heartbeats(self._network.links)
+        peers = []
+        for name in sorted(reached):
+            facts = self._network.link(name).facts
+            if facts is not None and facts.world_size:
+                peers.append(name)
+        return peers
+
+    async def _find_server(self) -> psutil.Process | None:
+        """The MetaService's process, if it can be killed directly."""
         plan = self._node.plan
         meta = self._node.view(META_ID)
-        if plan is not None and plan.meta is not None and meta is not None and meta.pid is not None:
-            self._server = await asyncio.to_thread(_server_process, meta.pid, plan.meta.server_meta_url)
-        removals = await keeper.wait_for_no_removals()
-        await self._call("preconnect", [name for name in self._everyone if name != self._to])
-        with contextlib.suppress(KvtierError):
-            await endpoint.delay_replication()
-        # The peers first: a call of theirs that is held here would stay in flight there.
-        await self._step("hold", self._peers)
-        await self._step("hold", [self._network.node])
-        return await keeper.quiesce(removals if self._held else None)
+        if plan is None or plan.meta is None or meta is None or meta.pid is None:
+            return None
+        return await asyncio.to_thread(_server_process, meta.pid, plan.meta.server_meta_url)
 
     async def _kill_meta(self) -> None:
         """Kills the MetaService, and returns as soon as it cannot serve any more."""
-        node = self._node
         meta = self._node.view(META_ID)
         if meta is None or meta.pid is None:
             return
         await self._mastership.kill_meta("switchover")  # a stop by SIGTERM would take more than 4 s
-        if self._held and self._pool.endpoint is not None:
-            with contextlib.suppress(KvtierError, psutil.AccessDenied):
-                if self._server is not None and self._server.pid == meta.pid:
-                    # Once the signal is certainly sent, the 30 ms until the process is gone need no waiting for.
-                    with contextlib.suppress(psutil.NoSuchProcess):
-                        self._server.kill()
-                else:
-                    await self._pool.endpoint.wait_gone()
-                self._mastership.handover.meta_ended(meta.instance)
-                return
-        await wait_until(
-            lambda: (view := node.view(META_ID)) is None or view.pid is None, KILL_SECONDS, POLL_SECONDS
-        )
+        if self._in_step and await self._confirm_end_early(meta.pid):
+            self._mastership.handover.meta_ended(meta.instance)
+        else:
+            await wait_until(self._meta_has_exited, KILL_SECONDS, POLL_SECONDS)
 
-    async def _step(self, step: str, names: Sequence[str]) -> bool:
+    async def _confirm_end_early(self, meta_pid: int) -> bool:
+        """Returns whether the MetaService has certainly ended. Held calls then need not wait for the supervisor."""
+        endpoint = self._pool.endpoint
+        if endpoint is None:
+            return False
+        with suppressed("confirm the end of the MetaService", KvtierError, psutil.AccessDenied):
+            # The pids differ if the MetaService has restarted since _find_server.
+            if self._server is not None and self._server.pid == meta_pid:
+                # Once the signal is certainly sent, the 30 ms until the process is gone need no waiting for.
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    self._server.kill()
+            else:
+                await endpoint.wait_gone()
+            return True
+        return False
+
+    def _meta_has_exited(self) -> bool:
+        meta = self._node.view(META_ID)
+        return meta is None or meta.pid is None
+
+    async def _step(self, step: Step, names: Sequence[str]) -> bool:
         """Takes the step unless one has failed before. Returns whether all have succeeded."""
-        if self._held and (problems := await self._call(step, names)):
-            self._held = False
+        if not self._in_step:
+            return False
+        problems = await self._call(step, names)
+        if problems:
+            self._in_step = False
             self._node.events.add(
                 "info",
                 "cluster.calls-not-held",
-                f"calls miss until {self._to} serves: step {step} of the switchover failed on {problems[0]}",
+                f"calls miss until {self._successor} serves: step {step} of the switchover failed on {problems[0]}",
             )
-        return self._held
+        return self._in_step
 
-    async def _call(self, step: str, names: Sequence[str]) -> list[str]:
+    async def _call(self, step: Step, names: Sequence[str]) -> list[str]:
         """Asks these nodes to take the step, all at once, and returns the problems that they report."""
 
         async def call(name: str) -> str:
             try:
                 if name == self._network.node:
-                    await self._steps.take(name, self._epoch, step, self._to)
+                    await self._steps.take(name, self._epoch, step, self._successor)
                 else:
-                    await self._network.link(name).switchover_step(self._epoch, step, self._to, HOLD_SECONDS)
+                    await self._network.link(name).switchover_step(
+                        self._epoch, step, self._successor, HOLD_SECONDS
+                    )
             except KvtierError as error:
                 return f"{name}: {error.why or error.message}"
             return ""
 
-        return [problem for problem in await asyncio.gather(*map(call, names)) if problem]
+        problems = await asyncio.gather(*(call(name) for name in names))
+        return [problem for problem in problems if problem]
 
 
 class SwitchoverSteps:
@@ -190,70 +253,79 @@ class SwitchoverSteps:
         self._pool = pool
         self._mastership = mastership
         self._leader = ("", 0)  # the master that began the hold, and its epoch
-        self._until_seconds = 0.0
-        self._ended = asyncio.Event()
+        self._hold_until_seconds = 0.0
+        self._hold_ended = asyncio.Event()
 
     async def delay_round(self) -> None:
         """Keeps the daemon's loop from competing with the steps, but not so long that a lease could lapse."""
-        if time.monotonic() < self._until_seconds:
+        if time.monotonic() < self._hold_until_seconds:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(MAX_ROUND_DELAY_SECONDS):
-                    await self._ended.wait()
+                    await self._hold_ended.wait()
 
     async def take(self, sender: str, epoch: int, step: str, to: str) -> None:
         """Takes one step for ``sender``, which hands ``epoch`` over to ``to``. Raises ``KvtierError``."""
         endpoint = self._pool.endpoint
         if endpoint is None:
             raise ClusterError("it has no endpoint", code="cluster.not-fit")
-        if step in {"check", "preconnect", "hold"}:
-            leads = self._node.membership.knows_as_master(sender, epoch)
-        else:
-            leads = self._leader == (sender, epoch) and time.monotonic() < self._until_seconds
-        if not leads:
+        if not self._may_lead(sender, epoch, step):
             raise ClusterError(f"{sender} leads no switchover in epoch {epoch}", code="cluster.not-master")
         meta = self._node.view(META_ID)
         meta_pid = meta.pid if meta is not None else None
         match step:
-            case "check":
-                await endpoint.release(serve=False)  # an older endpoint refuses the command
-                status = await self._pool.ask_status()
-                if status is not None and any(c.layerwise and c.connected for c in status.clients):
-                    raise ClusterError(
-                        "the saves of a layer-wise engine must end first", code="cluster.not-fit"
-                    )
-                if meta_pid is not None:
-                    await endpoint.start_relays()
-            case "preconnect":
+            case Step.CHECK:
+                await self._check(endpoint, runs_meta=meta_pid is not None)
+            case Step.PRECONNECT:
                 await endpoint.preconnect(to)
-            case "hold":
+            case Step.HOLD:
                 self._leader = (sender, epoch)
-                self._until_seconds = time.monotonic() + HOLD_SECONDS
-                self._ended.clear()
+                self._hold_until_seconds = time.monotonic() + HOLD_SECONDS
+                self._hold_ended.clear()
                 await endpoint.hold(HOLD_SECONDS, meta_pid)
-            case "follow":
+            case Step.FOLLOW:
                 await self._follow(endpoint, epoch)
-            case "serve" | "release":
+            case Step.SERVE | Step.RELEASE:
                 try:
-                    await endpoint.release(serve=step == "serve" and self._may_serve())
+                    await endpoint.release(serve=step == Step.SERVE and self._may_serve())
                 finally:
-                    self._until_seconds = 0.0
-                    self._ended.set()
+                    self._hold_until_seconds = 0.0
+                    self._hold_ended.set()
             case _:
                 raise ClusterError("the step is not known", code="cluster.not-fit")
 
-    async def _follow(self, endpoint: EndpointControl, old_epoch: int) -> None:
-        membership = self._node.membership
+    def _may_lead(self, sender: str, epoch: int, step: str) -> bool:
+        """Whether ``sender`` may ask for this step."""
+        if step in {Step.CHECK, Step.PRECONNECT, Step.HOLD}:
+            return self._node.membership.knows_as_master(sender, epoch)
+        # The later steps run alongside the hand-over, so this node may know the successor as the master
+        # already. They are accepted from the node that began the hold, for as long as the hold lasts.
+        return self._leader == (sender, epoch) and time.monotonic() < self._hold_until_seconds
 
-        def succeeded() -> bool:
-            leadership = membership.leadership
-            view = membership.view
-            if membership.is_master:
-                return leadership.epoch > old_epoch and boottime_seconds() >= leadership.serve_after_seconds
-            return view is not None and view.epoch > old_epoch and view.master != membership.network.node
+    async def _check(self, endpoint: EndpointControl, *, runs_meta: bool) -> None:
+        """Raises ``KvtierError`` unless this node's calls can be held."""
+        await endpoint.release(serve=False)  # an older endpoint refuses the command
+        status = await self._pool.ask_status()
+        if status is not None and any(client.layerwise and client.connected for client in status.clients):
+            raise ClusterError("the saves of a layer-wise engine must end first", code="cluster.not-fit")
+        if runs_meta:
+            await endpoint.start_relays()
+
+    def _has_new_master(self, old_epoch: int) -> bool:
+        """Whether a later epoch has begun: under another node, or under this one, which may serve by now."""
+        membership = self._node.membership
+        leadership = membership.leadership
+        view = membership.view
+        if membership.is_master:
+            return leadership.epoch > old_epoch and boottime_seconds() >= leadership.serve_after_seconds
+        return view is not None and view.epoch > old_epoch and view.master != membership.network.node
+
+    async def _follow(self, endpoint: EndpointControl, old_epoch: int) -> None:
+        """Waits for the new master, turns the endpoint to it, and waits until the providers have registered."""
+        membership = self._node.membership
 
         cache = membership.network.leader_cache
         deadline = time.monotonic() + HOLD_SECONDS
-        while not succeeded():
+        while not self._has_new_master(old_epoch):
             if time.monotonic() >= deadline:
                 raise ClusterError("no new master is known yet", code="cluster.not-master")
             await cache.changed(cache.entry, FOLLOW_POLL_SECONDS)
@@ -279,7 +351,9 @@ class SwitchoverSteps:
 def _server_process(pid: int, url: str) -> psutil.Process | None:
     """The process if it listens at ``url`` itself, unlike docker's client or a wrapper."""
     inodes = socket_inodes(pid) or ()
-    if any(one.inode in inodes and url.endswith(f":{one.port}") for one in listeners_on(ALL_PORTS)):
+    if any(
+        listener.inode in inodes and url.endswith(f":{listener.port}") for listener in listeners_on(ALL_PORTS)
+    ):
         with contextlib.suppress(psutil.Error):
             return psutil.Process(pid)
     return None

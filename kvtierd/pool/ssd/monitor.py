@@ -68,10 +68,8 @@ class SsdMonitor:
         start, until = self._checked.get(spec.id, (None, 0.0))
         if start == self._next_start(spec.id) and self._now() < until:
             return None
-        if (view := self._node.view(spec.id)) is not None and view.state not in {
-            UnitState.BACKOFF,
-            UnitState.FAILED,
-        }:
+        view = self._node.view(spec.id)
+        if view is not None and view.state not in {UnitState.BACKOFF, UnitState.FAILED}:
             self._starting.add(spec.id)
         return f"waits for the check of {', '.join(spec.disks)}"
 
@@ -132,11 +130,11 @@ class SsdMonitor:
         if self._failed:
             await self._turn_off(dict(self._failed))
 
-    async def _why_not_overwrite(self, disk: SsdDisk) -> str:
-        found = await inspect_disk(HostView(), disk.path, self._node.settings.paths.state)
-        if error := refusal(found):
+    async def _why_not_overwrite(self, disk: SsdDisk) -> str | None:
+        inspected = await inspect_disk(HostView(), disk.path, self._node.settings.paths.state)
+        if error := refusal(inspected):
             return error.message
-        return "" if found.identity == disk.identity else f"{disk.path} is another disk now"
+        return None if inspected.identity == disk.identity else f"{disk.path} is another disk now"
 
     async def _turn_off(self, failed: dict[str, str]) -> None:
         try:

@@ -81,3 +81,18 @@ def test_a_follower_outlives_a_head_that_finishes_its_requests(pair):
     head, follower = pair
     follower.pairing.update("b", follower.run(), {"a": head.run(state="stopping")}, "a", 100)
     assert not follower.pairing.broken
+
+
+def test_a_part_does_not_start_while_its_old_partner_still_runs(pair):
+    head, follower = pair
+    follower.running = False
+    follower.round(100)
+    assert not follower.running
+    assert why_not_start("b", follower.heard) == "waits for the last run of its part on a to end"
+
+    head.heard["b"] = follower.run()
+    head.round(101)
+    follower.heard["a"] = head.run()
+    follower.round(102)
+    assert not head.running
+    assert follower.running

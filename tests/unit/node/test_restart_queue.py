@@ -37,7 +37,7 @@ class Host:
             lambda view: self.connected.get(view.id),
             lambda: None,
             lambda: self.constraints,
-            lambda _: "",
+            lambda _: None,
         )
         self.now = 0.0
 
