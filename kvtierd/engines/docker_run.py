@@ -93,17 +93,19 @@ class _Run:
             return self._create_and_attend(arguments)
 
     def _remove_leftover(self) -> None:
-        found = self._docker.container(self._options.name) if self._options.name else None
-        if found is None:
+        leftover = self._docker.container(self._options.name) if self._options.name else None
+        if leftover is None:
             return
-        if not found.belongs_to(self._options.owner):
-            whose = f"belongs to the kvtierd of {found.owner}" if found.owner else "was not made by kvtierd"
+        if not leftover.belongs_to(self._options.owner):
+            whose = (
+                f"belongs to the kvtierd of {leftover.owner}" if leftover.owner else "was not made by kvtierd"
+            )
             raise HostError(
                 f"a container named {self._options.name} exists and {whose}",
                 hint=f"Stop that kvtierd's units, or remove or rename the container ({self._docker.program} rename).",
                 code="docker.foreign",
             )
-        self._docker.remove(found.id)
+        self._docker.remove(leftover.id)
 
     def _arguments(self) -> list[str]:
         """Returns the arguments of ``docker create``."""
@@ -226,39 +228,45 @@ def _exit_status(state: ContainerState) -> int:
 
 def _without_missing(arguments: list[str], paths: list[str]) -> list[str]:
     """Drops the first ``-v`` of each path that the host lacks."""
-    kept = list(arguments)
+    remaining = list(arguments)
     for path in paths:
         try:
             Path(path).stat()
         except (FileNotFoundError, NotADirectoryError):
-            at = next(
-                at for at, word in enumerate(kept) if word == "-v" and kept[at + 1].startswith(f"{path}:")
-            )
-            del kept[at : at + 2]
+            for at, word in enumerate(remaining):
+                if word == "-v" and remaining[at + 1].startswith(f"{path}:"):
+                    del remaining[at : at + 2]
+                    break
             # Hosts have npu-smi in one of two places.
             if not any(os.path.exists(other) for other in paths if Path(other).name == Path(path).name):  # noqa: PTH110 - never raises
                 print(f"kvtierd: {path} is not on this host, so it is not mounted", file=sys.stderr)
         except OSError:
             continue  # docker's daemon may see what this user may not
-    return kept
+    return remaining
 
 
 def _strict_mounts(options: list[str]) -> list[str]:
     """Each ``-v`` of a host's path as ``--mount``, with which docker refuses a missing source instead of creating it."""
     result = list(options)
     for at, word in enumerate(options[:-1]):
-        if word in {"-v", "--volume"} and (
-            match := re.fullmatch(r"(/[^:]*):(/[^:]*)(:ro)?", options[at + 1])
-        ):
-            fields = [
-                "type=bind",
-                f"source={match[1]}",
-                f"target={match[2]}",
-                *(["readonly"] if match[3] else []),
-            ]
-            quoted = ('"' + f.replace('"', '""') + '"' if re.search('[,"]', f) else f for f in fields)
-            result[at : at + 2] = "--mount", ",".join(quoted)
+        if word not in {"-v", "--volume"}:
+            continue
+        match = re.fullmatch(r"(/[^:]*):(/[^:]*)(:ro)?", options[at + 1])
+        if match is None:
+            continue
+        source, target, read_only = match.groups()
+        fields = ["type=bind", f"source={source}", f"target={target}"]
+        if read_only:
+            fields.append("readonly")
+        result[at : at + 2] = ["--mount", ",".join(map(_csv_field, fields))]
     return result
+
+
+def _csv_field(text: str) -> str:
+    """Quotes a field of ``--mount``, whose value docker reads as CSV."""
+    if "," in text or '"' in text:
+        return '"' + text.replace('"', '""') + '"'
+    return text
 
 
 def _joined(option: str, image_env: Mapping[str, str]) -> str:

@@ -108,7 +108,7 @@ class KeyKeeper:
         self._on_disk[spec.id] = identity.weights
 
         if node.membership.clustered:
-            # A heartbeat gives the partners the new id, and its answer brings theirs.
+            # The answers bring the partners' current keys, so that no restart rests on an old report.
             partner_nodes = {name for name, _ in self._partner_units(spec)}
             await node.membership.network.send_heartbeats(partner_nodes)
         # The engine may also have restarted during the heartbeats. A request would then hit the new run,

@@ -61,11 +61,11 @@ class EngineMonitor:
 
     def problems(self) -> list[str]:
         """Says whose metrics or output cannot be read."""
-        found = (*sorted(self.scraper.problems.items()), *sorted(self.lines.problems.items()))
-        return [f"{unit}: {text}" for unit, text in found]
+        problems = (*sorted(self.scraper.problems.items()), *sorted(self.lines.problems.items()))
+        return [f"{unit}: {text}" for unit, text in problems]
 
-    def _without_probes(self, unit_id: str, seen: EngineObservation) -> EngineObservation:
-        return self.hangs.without_probes(unit_id, seen)
+    def _without_probes(self, unit_id: str, observation: EngineObservation) -> EngineObservation:
+        return self.hangs.without_probes(unit_id, observation)
 
     async def close(self) -> None:
         self.hangs.cancel()

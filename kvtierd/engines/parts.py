@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import enum
+
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.tasks import Background
 from kvtierd.cluster.peers.facts import EnginePart
@@ -9,6 +11,14 @@ from kvtierd.node.state import Node
 
 POLL_SECONDS = 2.0
 FRESH_SECONDS = 15.0
+
+
+class PartState(enum.StrEnum):
+    """How a part runs. The values are sent to peers."""
+
+    WAITING = "waiting"  # it has no process, or is stopping
+    L3_ON = "l3-on"
+    L3_OFF = "l3-off"
 
 
 class EngineParts:
@@ -35,12 +45,11 @@ class EngineParts:
     def publish(self, parts: dict[EnginePart, tuple[str, ...]]) -> None:
         """Records this node's parts of engines for the next heartbeat, each with the nodes of its engine."""
         network = self._node.membership.network
-        before, self.own = self.own, tuple(parts)
-        changed = before != self.own
-        if changed or (
-            any(part.state != "l3-on" or not part.pool_ready for part in parts)
-            and boottime_seconds() >= self._poll_at
-        ):
+        changed = self.own != tuple(parts)
+        self.own = tuple(parts)
+        at_rest = all(part.state == PartState.L3_ON and part.pool_ready for part in parts)
+        poll_is_due = not at_rest and boottime_seconds() >= self._poll_at
+        if changed or poll_is_due:
             self._poll_at = boottime_seconds() + POLL_SECONDS
             if names := set().union(*parts.values()) & network.links.keys():
                 self._polls.start("ask the head of an engine", network.send_heartbeats(names))

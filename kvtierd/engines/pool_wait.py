@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 
 from kvtierd.cluster.peers.facts import EnginePart
-from kvtierd.engines.parts import EngineParts
+from kvtierd.engines.parts import EngineParts, PartState
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.plan.engine import EngineDriver
@@ -72,8 +72,11 @@ def _problem(use: PoolUse, why_no_pool: str | None, *, has_other_parts: bool) ->
         return "the pool is ready now; its restart is queued"
     if has_other_parts:
         return ""
-    unjoined = "it has not joined yet; if that lasts, see its log and restart it"
-    return why_no_pool or (unjoined if use is PoolUse.UNJOINED else "")
+    if why_no_pool:
+        return why_no_pool
+    if use is PoolUse.UNJOINED:
+        return "it has not joined yet; if that lasts, see its log and restart it"
+    return ""
 
 
 class PoolWait:
@@ -109,10 +112,10 @@ class PoolWait:
             needs = why_needs_pool(spec, self._node.settings, self._driver(spec))
             return f"{why}; cannot start without the pool: {needs}"
         self._waits[spec.id].begin(self._now())
-        if after != "restart" and self._is_over(spec, plan):
+        if after != "restart" and self._wait_is_over(spec, plan):
             return None
         limit = format_duration(wait_seconds(self._node.settings, plan))
-        silent = self._silent(spec)
+        silent = self._why_parts_are_silent(spec)
         return f"{why}; starts without the pool after {limit}{f', but {silent}' if silent else ''}"
 
     def units(self, plan: NodePlan) -> Sequence[UnitSpec]:
@@ -137,14 +140,16 @@ class PoolWait:
         node = self._node
         use = self._use(spec)
         others = self._others(spec)
-        l3_off = use is PoolUse.L3_OFF
+        runs_with_l3_off = use is PoolUse.L3_OFF
         view = node.view(spec.id) if others or use is not PoolUse.USUAL else None
         if view is None:
             node.supervisor.set_problem(spec.id, PROBLEM_SOURCE, None)
             return spec
         why = self._why_no_pool(spec, node.units()) or self._why_not_elsewhere(spec)
-        if l3_off:
-            why = why or self._silent(spec)  # a part that cannot follow would take the engine down
+        if runs_with_l3_off:
+            why = why or self._why_parts_are_silent(
+                spec
+            )  # a part that cannot follow would take the engine down
         if why is None:
             self._waits[spec.id].since = None
         problem = _problem(use, why, has_other_parts=bool(others))
@@ -152,21 +157,29 @@ class PoolWait:
         node.supervisor.set_problem(
             spec.id, PROBLEM_SOURCE, f"{WITHOUT_POOL}: {problem}" if degraded else None
         )
-        if head := self._head(spec):
+        if head := self._remote_head_node(spec):
             part = others[head]
-            off = part.state == "l3-off" if part and part.state != "waiting" else l3_off
+            if part is None or part.state == PartState.WAITING:
+                wants_l3_off = runs_with_l3_off  # the head has not decided, so this part stays as it is
+            else:
+                wants_l3_off = part.state == PartState.L3_OFF
         else:
-            off = why is not None and (l3_off or self._gives_up(spec, view, plan))
-        self._request_restart(view, head, off=off, wanted=bool(view.pid) and off != l3_off and node.planned)
-        return without_pool(spec, self._driver(spec), plan.files) if off else spec
+            wants_l3_off = why is not None and (runs_with_l3_off or self._gives_up(spec, view, plan))
+        needs_restart = bool(view.pid) and wants_l3_off != runs_with_l3_off and node.planned
+        self._request_restart(view, head, off=wants_l3_off, wanted=needs_restart)
+        return without_pool(spec, self._driver(spec), plan.files) if wants_l3_off else spec
 
     def _gives_up(self, spec: UnitSpec, view: UnitView, plan: NodePlan) -> bool:
         """Whether the engine, or another part of it, has waited long enough to start with L3 off."""
-        if any(part and part.state == "waiting" for part in self._others(spec).values()):
+        if any(part and part.state == PartState.WAITING for part in self._others(spec).values()):
             self._waits[spec.id].begin(self._now())
         elif view.pid is not None:
             return False
-        return self._is_over(spec, plan) and self._after_wait(spec) == "restart" and not self._silent(spec)
+        return (
+            self._wait_is_over(spec, plan)
+            and self._after_wait(spec) == "restart"
+            and not self._why_parts_are_silent(spec)
+        )
 
     def _nodes(self, spec: UnitSpec) -> tuple[str, ...]:
         if not (spec.uses_pool and self._node.membership.clustered):
@@ -175,31 +188,34 @@ class PoolWait:
 
     def _others(self, spec: UnitSpec) -> dict[str, EnginePart | None]:
         """The engine's parts on other nodes."""
-        own = self._node.plan and self._node.plan.node
-        return {name: self.parts.on(name, spec.id) for name in self._nodes(spec) if name != own}
+        local_node = self._node.plan.node if self._node.plan is not None else None
+        return {name: self.parts.on(name, spec.id) for name in self._nodes(spec) if name != local_node}
 
-    def _head(self, spec: UnitSpec) -> str:
+    def _remote_head_node(self, spec: UnitSpec) -> str:
         """The other node that decides for this part, or ""."""
-        return next((name for name in self._nodes(spec)[:1] if name in self._others(spec)), "")
+        nodes = self._nodes(spec)
+        if nodes and nodes[0] in self._others(spec):
+            return nodes[0]
+        return ""
 
     def _own_part(self, spec: UnitSpec) -> EnginePart | None:
         node = self._node
         view = node.view(spec.id) if node.planned and self._nodes(spec) else None
         if view is None or view.state in {UnitState.STOPPED, UnitState.FAILED}:
             return None
-        l3 = "l3-off" if node.supervisor.running_spec(spec).awaits_pool else "l3-on"
-        state = l3 if view.pid and view.state is not UnitState.STOPPING else "waiting"
+        l3 = PartState.L3_OFF if node.supervisor.running_spec(spec).awaits_pool else PartState.L3_ON
+        state = l3 if view.pid and view.state is not UnitState.STOPPING else PartState.WAITING
         return EnginePart(spec.id, state, self._why_no_pool(spec, node.units()) is None)
 
     def _why_not_elsewhere(self, spec: UnitSpec) -> str | None:
         others = self._others(spec)
-        head = self._head(spec)
+        head = self._remote_head_node(spec)
         if missing := [name for name, part in others.items() if part and not part.pool_ready]:
             return f"waits for the pool on {', '.join(missing)}"
         part = others.get(head)
-        return f"its head on {head} runs with L3 off" if part and part.state == "l3-off" else None
+        return f"its head on {head} runs with L3 off" if part and part.state == PartState.L3_OFF else None
 
-    def _silent(self, spec: UnitSpec) -> str | None:
+    def _why_parts_are_silent(self, spec: UnitSpec) -> str | None:
         names = [name for name, part in self._others(spec).items() if part is None]
         return f"its part on {', '.join(names)} is stopped or does not answer" if names else None
 
@@ -225,23 +241,29 @@ class PoolWait:
         return self._now() - wait.unjoined_since >= JOIN_SECONDS
 
     def _request_restart(self, view: UnitView, head: str, *, off: bool, wanted: bool) -> None:
-        asked = self._waits[view.id].restart
+        last_request = self._waits[view.id].restart
         if not wanted:
-            if asked and asked.state == "waiting":
-                asked.end("dropped", "the pool's state has changed")
-        elif not (asked and asked.pending and asked.before and asked.before.instance == view.instance):
-            if head:  # the head's restart was budgeted, and it cannot serve until this part follows
-                reason = f"its head on {head} was started with L3 {'off' if off else 'on'}"
-            else:
-                reason = "another part has no pool" if off else f"it {WITHOUT_POOL}, which is ready now"
-            cause = "" if head or off else "pool-ready"
-            self._waits[view.id].restart = self._node.queue_restart(
-                Restart(
-                    view.id, "recovery", reason, cause, drain=not head, force=bool(head), budgeted=not head
-                )
-            )
+            if last_request and last_request.state == "waiting":
+                last_request.end("dropped", "the pool's state has changed")
+            return
+        if (
+            last_request
+            and last_request.pending
+            and last_request.before
+            and last_request.before.instance == view.instance
+        ):
+            return  # this run's restart is already queued
+        if head:  # the head's restart was budgeted, and it cannot serve until this part follows
+            reason = f"its head on {head} was started with L3 {'off' if off else 'on'}"
+            restart = Restart(view.id, "recovery", reason, drain=False, force=True)
+        elif off:
+            restart = Restart(view.id, "recovery", "another part has no pool", budgeted=True)
+        else:
+            reason = f"it {WITHOUT_POOL}, which is ready now"
+            restart = Restart(view.id, "recovery", reason, cause="pool-ready", budgeted=True)
+        self._waits[view.id].restart = self._node.queue_restart(restart)
 
-    def _is_over(self, spec: UnitSpec, plan: NodePlan) -> bool:
+    def _wait_is_over(self, spec: UnitSpec, plan: NodePlan) -> bool:
         since = self._waits[spec.id].since
         return since is not None and self._now() - since >= wait_seconds(self._node.settings, plan)
 

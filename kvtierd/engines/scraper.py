@@ -32,6 +32,14 @@ class TimedObservation(NamedTuple):
     at_seconds: float
 
 
+class _Parsed(NamedTuple):
+    """A driver's last answer, and the metrics that it was for, without those that the driver ignores."""
+
+    target: ScrapeTarget
+    text: str
+    observation: EngineObservation
+
+
 class EngineScraper:
     """Holds each engine's latest observation (``samples``) and scrape error (``problems``).
 
@@ -54,7 +62,7 @@ class EngineScraper:
         self.samples: dict[str, TimedObservation] = {}
         self.problems: dict[str, str] = {}
         self._targets: dict[str, ScrapeTarget] = {}
-        self._parsed: dict[str, tuple[ScrapeTarget, str, EngineObservation]] = {}
+        self._parsed: dict[str, _Parsed] = {}
         self._calls = DeadlineCalls()
 
     async def scrape(self, targets: Mapping[str, ScrapeTarget]) -> None:
@@ -100,8 +108,8 @@ class EngineScraper:
         relevant = (
             _samples_starting_with(ignored).sub("", text) if ignored and isinstance(ignored, tuple) else text
         )
-        if last is not None and last[:2] == (target, relevant):
-            return last[2]
+        if last is not None and last.target == target and last.text == relevant:
+            return last.observation
         answer: object = await self._calls.ask(
             f"observe() for {target.unit_id}",
             lambda: target.driver.observe(text),
@@ -109,9 +117,9 @@ class EngineScraper:
         )
         if not isinstance(answer, EngineObservation):
             raise TypeError(f"observe() returned {type(answer).__name__}")
-        if last is not None and last[2] == answer:
-            answer = last[2]  # the same object lets later steps reuse their results
-        self._parsed[target.unit_id] = target, relevant, answer
+        if last is not None and last.observation == answer:
+            answer = last.observation  # the same object lets later steps reuse their results
+        self._parsed[target.unit_id] = _Parsed(target, relevant, answer)
         return answer
 
 

@@ -28,7 +28,7 @@ from kvtierd.gateway.workers import Confirmation, WorkerReport, count_engines, r
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import ModelWorkers
 from kvtierd.plan.addresses import engine_hosts
-from kvtierd.plan.gateway import GatewayDriver, GatewayPlan, WorkerState
+from kvtierd.plan.gateway import GatewayDriver, GatewayPlan, Worker, WorkerState
 from kvtierd.settings import GatewaySettings
 
 CLAIM_SECONDS = 15.0  # a node that is silent for this long loses its turn to restart
@@ -66,7 +66,7 @@ class LocalGateway:
         self._writing = asyncio.Lock()
         self._calls = DeadlineCalls()
         self._asking = Job("gateway workers")
-        self._seen = Confirmation(running=False)
+        self._last_answer = Confirmation(running=False)
         self.placeholders = Placeholders()
 
     @property
@@ -88,15 +88,13 @@ class LocalGateway:
     def by_model(self) -> tuple[ModelWorkers, ...]:
         """How many engines of each model and role the gateway routes to; empty while that is not known."""
         plan = self._plan
-        if plan is None or not self._seen.running or self._seen.problem:
+        if plan is None or not self._last_answer.running or self._last_answer.problem:
             return ()
         routed: collections.Counter[tuple[str, str]] = collections.Counter()
         for entry in (entry for report in self.reports.values() for entry in report.engines):
-            if (worker := entry.worker) is not None and worker.id in self._seen.routed:
-                name = worker.served_name or next(
-                    (n for n, m in plan.models.items() if m == worker.model), worker.model
-                )
-                routed[name, worker.role] += 1
+            worker = entry.worker
+            if worker is not None and worker.id in self._last_answer.routed:
+                routed[_served_name(worker, plan), worker.role] += 1
         roles = ("prefill", "decode") if plan.disaggregated else ("both",)
         expected = {(name, role) for name in self._known_names(plan) for role in roles}
         return tuple(ModelWorkers(*key, routed[key]) for key in sorted(expected | routed.keys()))
@@ -127,8 +125,8 @@ class LocalGateway:
         for gone in self.reports.keys() - peers - {self.name, sender}:
             del self.reports[gone]
         claims = {
-            name: known.restart
-            for name, known in self.reports.items()
+            name: last_report.restart
+            for name, last_report in self.reports.items()
             if time.monotonic() - self._heard_seconds.get(name, self._started_seconds) < CLAIM_SECONDS
         }
         self._turn = restart_turn(claims, self._turn)
@@ -153,10 +151,10 @@ class LocalGateway:
         """What the gateway last said of the workers in a report."""
         ids = [entry.worker.id for entry in report.engines if entry.worker is not None]
         return dataclasses.replace(
-            self._seen,
-            routed={i: self._seen.routed[i] for i in ids if i in self._seen.routed},
+            self._last_answer,
+            routed={i: self._last_answer.routed[i] for i in ids if i in self._last_answer.routed},
             excluded={i: self._excluded[i] for i in ids if i in self._excluded},
-            problem=self._write_problem or self._seen.problem,
+            problem=self._write_problem or self._last_answer.problem,
             turn=self._turn,
         )
 
@@ -191,14 +189,14 @@ class LocalGateway:
         )
         workers, self._excluded = choose(disaggregated=plan.disaggregated)
         view = self._node.view(plan.unit or "")
-        known = self._known_names(plan)
+        served_names = self._known_names(plan)
         if not workers and view is not None and view.stale:
             # The roles may have changed, and nothing was restarted yet.
             (workers, self._excluded) = choose(disaggregated=not plan.disaggregated)
-            known = set()
+            served_names = set()
         workers = [
             *workers,
-            *await self.placeholders.beside(workers, known, disaggregated=plan.disaggregated),
+            *await self.placeholders.beside(workers, served_names, disaggregated=plan.disaggregated),
         ]
         self._note_listed(name for worker in workers for name in (worker.id, worker.url))
         try:
@@ -228,15 +226,17 @@ class LocalGateway:
     async def _ask(self, plan: GatewayPlan) -> None:
         view = self._node.view(plan.unit or "")
         if view is None or view.pid is None:
-            self._seen = Confirmation(running=False)
+            self._last_answer = Confirmation(running=False)
             return
         try:
             states = await list_workers(plan, self._driver(plan), timeout_seconds=ASK_SECONDS)
             routed = self.placeholders.observe({name for name, state in states.items() if state.routable})
             in_flight = {name: max(0, states[name].in_flight or 0) for name in routed}
-            self._seen = Confirmation(in_flight, counts=count_engines(self.reports.values(), in_flight))
+            self._last_answer = Confirmation(
+                in_flight, counts=count_engines(self.reports.values(), in_flight)
+            )
         except KvtierError as error:
-            self._seen = Confirmation(problem=error.message_with_reason())
+            self._last_answer = Confirmation(problem=error.message_with_reason())
         else:
             if self.placeholders.outdated:
                 await self._write()
@@ -266,3 +266,13 @@ class LocalGateway:
                 )
                 self._node.events.add("error", "gateway.unlisted-worker", message, unit=plan.unit or "")
         self._unlisted = set(unlisted)
+
+
+def _served_name(worker: Worker, plan: GatewayPlan) -> str:
+    """A worker that reports no name has that of its model in the settings, or else the model's own."""
+    if worker.served_name:
+        return worker.served_name
+    for name, model in plan.models.items():
+        if model == worker.model:
+            return name
+    return worker.model

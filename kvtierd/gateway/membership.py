@@ -174,14 +174,13 @@ class GatewayMembership:
 
     async def _send(self, name: str, report: WorkerReport) -> Confirmation:
         """Never raises, so that the reports go on. Any failure becomes the answer's problem."""
-        problem = ""
         with surviving(f"report engines to {name}"):
             try:
-                return await self._deliver(name, report)
+                answer = await self._deliver(name, report)
             except Exception as error:
-                problem = describe_exception(error)
-                raise
-        return Confirmation(problem=problem)
+                answer = Confirmation(problem=describe_exception(error))
+                raise  # to be logged and counted
+        return answer
 
     async def _deliver(self, name: str, report: WorkerReport) -> Confirmation:
         try:

@@ -115,13 +115,14 @@ class Launcher:
                         self._answer(peer)
         finally:
             crashed = self._child.poll() is not None
-            for each in (*self._listeners, self._control, self._channel):
-                each.close()
+            for sock in (*self._listeners, self._control, self._channel):
+                sock.close()
             children = (self._child, *self._draining)
             for child in children:
                 child.terminate()
-            for child in () if crashed else children:
-                child.wait()  # bounded by the unit's stop timeout
+            if not crashed:
+                for child in children:
+                    child.wait()  # bounded by the unit's stop timeout
 
     def _answer(self, peer: socket.socket) -> None:
         _, uid, _ = struct.unpack("3I", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
@@ -138,14 +139,15 @@ class Launcher:
             return
         self._channel.close()
         self._draining.append(self._child)
-        for child in self._draining[:-MAX_OLD_SERVERS][-1:]:
-            child.terminate()  # its streams still finish
+        if len(self._draining) > MAX_OLD_SERVERS:
+            # Still older ones were terminated by earlier restarts. Its streams still finish.
+            self._draining[-MAX_OLD_SERVERS - 1].terminate()
         self._child, self._channel = started
         peer.send(OK.encode())
 
     def _start(self, argv: list[str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
         channel, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        fds = [each.fileno() for each in (theirs, *self._listeners)]
+        fds = [sock.fileno() for sock in (theirs, *self._listeners)]
         try:
             with theirs:
                 child = subprocess.Popen([*argv, *map(str, fds)], pass_fds=fds)
@@ -246,12 +248,12 @@ def _find_listener(port: int) -> tuple[int, int, bytes] | None:
 
 def _is_on_port(fd: int, port: int, *, listening: bool) -> bool:
     with contextlib.suppress(OSError):  # no socket, or closed meanwhile
-        found = socket.socket(fileno=fd)
+        sock = socket.socket(fileno=fd)
         try:
-            listens = bool(found.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
-            return listens == listening and found.getsockname()[1:2] == (port,)
+            listens = bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
+            return listens == listening and sock.getsockname()[1:2] == (port,)
         finally:
-            found.detach()
+            sock.detach()
     return False
 
 

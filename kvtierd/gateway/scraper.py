@@ -32,12 +32,14 @@ class GatewayScraper:
 
     async def poll(self, target: GatewayTarget, clock: Callable[[], float]) -> None:
         try:
-            seen = await client.observe(target.plan, target.driver)
+            observation = await client.observe(target.plan, target.driver)
         except client.GatewayError as error:
             self._problem = ": ".join(filter(None, (error.message, error.why)))
         else:
-            self._counters.take(clock(), target.instance, {name: getattr(seen, name) for name in COUNTERS})
-            self._latest = seen
+            self._counters.take(
+                clock(), target.instance, {name: getattr(observation, name) for name in COUNTERS}
+            )
+            self._latest = observation
             self._problem = ""
         self._instance = target.instance
 

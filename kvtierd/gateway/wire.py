@@ -100,7 +100,7 @@ def _worker(wire: pb.ReportedEngine, sender: str) -> Worker:
         local_only=wire.local_only,
         served_name=text("served_name", wire.served_name),
         # A later release may know more kinds.
-        handover=next((known for known in get_args(Handover) if known == wire.handover), ""),
+        handover=next((kind for kind in get_args(Handover) if kind == wire.handover), ""),
     )
     if not is_well_formed(worker, sender):
         raise malformed(f"the id or the address of worker {wire.id[:80]!r}")

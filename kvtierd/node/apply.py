@@ -124,11 +124,7 @@ class SettingsApplier:
             settings = node.settings if self.accepted else self._requested
             with contextlib.nullcontext() if self.accepted else self._shown_in_status():
                 new = await self._new_plan(settings, node.plugins, None, restart_changed=restart_changed)
-                if (
-                    self.accepted
-                    and node.plan is not None
-                    and (new.plan.dies, -new.gaps) <= (node.plan.dies, -self._gaps)
-                ):
+                if self.accepted and not self._is_better(new):
                     return False
                 await self._accept(new, restart_changed=restart_changed)
             if new.plan.dies > dies:
@@ -136,6 +132,15 @@ class SettingsApplier:
                     if view.state is UnitState.FAILED and new.plan.unit(view.id) is not None:
                         node.supervisor.request_start(view.id)
             return True
+
+    def _is_better(self, new: _Candidate) -> bool:
+        """Whether it has more NPUs than the plan in force, or as many and fewer gaps."""
+        plan = self.node.plan
+        if plan is None:
+            return True
+        if new.plan.dies != plan.dies:
+            return new.plan.dies > plan.dies
+        return new.gaps < self._gaps
 
     async def reload(self, restart_changed: bool) -> pb.ReloadReply:
         """Reads the settings, makes a plan and applies it; a refused plan changes nothing.
@@ -353,8 +358,8 @@ class SettingsApplier:
             plan = despite_docker(plan)
         # Only a disk that a reload adds can refuse the plan. One that has failed, or is missing at boot, stays off.
         disks = plan.ssd.disks if plan.ssd else ()
-        known = set(node.settings.pool.ssd) - adjusted.ssd_off.keys()
-        if off := {d.name: d.off for d in disks if d.off and d.name in known}:
+        disks_in_use = set(node.settings.pool.ssd) - adjusted.ssd_off.keys()
+        if off := {d.name: d.off for d in disks if d.off and d.name in disks_in_use}:
             return await self._new_plan(
                 settings, plugins, adjusted.without_ssds(off), restart_changed=restart_changed
             )
@@ -442,16 +447,18 @@ class SettingsApplier:
 
     def _report_problems(self, plan: NodePlan, programs: list[str]) -> None:
         """Adds an event for each new problem with a plugin or program, not again with every reload."""
-        found: dict[str, tuple[Severity, str]] = dict.fromkeys(programs, ("warning", "unit.open-program"))
+        problems: dict[str, tuple[Severity, str]] = dict.fromkeys(programs, ("warning", "unit.open-program"))
         for plugin in self.node.plugins.plugins:
             if plugin.problem:
-                found[f"plugin {plugin.name}: {plugin.problem}"] = ("error", "plugin.broken")
-            found |= {f"plugin {plugin.name}: {text}": ("warning", "plugin.old") for text in plugin.warnings}
-        found |= dict.fromkeys(plan.left_out.values(), ("error", "engine.left-out"))
-        for text, (severity, code) in found.items():
+                problems[f"plugin {plugin.name}: {plugin.problem}"] = ("error", "plugin.broken")
+            problems |= {
+                f"plugin {plugin.name}: {text}": ("warning", "plugin.old") for text in plugin.warnings
+            }
+        problems |= dict.fromkeys(plan.left_out.values(), ("error", "engine.left-out"))
+        for text, (severity, code) in problems.items():
             if text not in self._reported:
                 self.node.events.add(severity, code, text)
-        self._reported = set(found)
+        self._reported = set(problems)
 
     async def _apply_plan(self, new: _Candidate, *, restart_changed: bool) -> pb.ReloadReply:
         node = self.node
@@ -505,9 +512,9 @@ class SettingsApplier:
                 node.events.add("info", "ssd.on", f"the SSD {disk.name} is used again", unit=disk.unit)
             elif disk.off and not was_off:
                 node.events.add("error", "ssd.off", f"the pool runs without the SSD {disk.name}: {disk.off}")
-                found = new.inventory.disk(disk.name)
+                inspected = new.inventory.disk(disk.name)
                 owner = owners.get(disk.name, "")
-                if (found.holds or found.used_by) and owner in node.supervisor.running_digests():
+                if (inspected.holds or inspected.used_by) and owner in node.supervisor.running_digests():
                     node.queue_restart(Restart(owner, "settings", disk.off, force=True))
 
     def restart_changed(self, plan: NodePlan) -> None:

@@ -47,9 +47,8 @@ DEFAULT_SETTINGS = Path("/etc/kvtierd/kvtierd.toml")
 SOCKET_NAME = "kvtierd.sock"
 EMULATION_VARIABLE = "EMULATED_ASCEND_ROOT"
 MAX_INVENTORY_BYTES = 4 * 1024 * 1024
-_FAILED_QUERIES: dict[
-    str, tuple[float, dict[str, Any]]
-] = {}  # engines that could not be asked; the daemon plans often
+# Engines that could not be asked are remembered, since the daemon plans often.
+_FAILED_QUERIES: dict[str, tuple[float, dict[str, Any]]] = {}
 
 
 def cache_directory() -> Path:
@@ -168,8 +167,8 @@ async def inventory_of_this_host(
 
     # A container's interpreter is not on this host.
     preferred = settings.meta.python if settings.meta.runner == "host" else None
-    named = [e.python for e in settings.engine if e.python and e.runner == "host"]
-    pythons = list(dict.fromkeys([preferred or sys.executable, *named]))
+    engine_pythons = [e.python for e in settings.engine if e.python and e.runner == "host"]
+    pythons = list(dict.fromkeys([preferred or sys.executable, *engine_pythons]))
     packages = sorted({d.package for d in plugins.drivers.values() if d.package})
     homes = (
         (settings.meta.home,) if settings.meta.runtime == "binary" and settings.meta.runner == "host" else ()
@@ -180,7 +179,7 @@ async def inventory_of_this_host(
         else {"npu_smi_timeout_seconds": command_seconds, "python_timeout_seconds": command_seconds}
     )
     host = view or HostView()
-    found = await take_inventory(
+    inventory = await take_inventory(
         host,
         python=pythons,
         users=interpreter_users(settings),
@@ -191,20 +190,19 @@ async def inventory_of_this_host(
         **limits,
     )
     if settings.node.series == "emulated" and host.live:
-        found = await asyncio.to_thread(_with_emulated_shm, found, settings)
+        inventory = await asyncio.to_thread(_with_emulated_shm, inventory, settings)
     cache = cache_directory().parent
-    asker = Asker(host, settings, make_toolchain(settings), found)
+    asker = Asker(host, settings, make_toolchain(settings), inventory)
     environments = await asker.environments(packages, cache, command_seconds or ASK_SECONDS)
-    found = found.model_copy(update={"environments": environments})
-    engines = installed_engines(asker, plugins, found, default_python=pythons[0])
-    profiles = await (
-        ask_engines(engines, cache, failed=_FAILED_QUERIES)
-        if command_seconds is None
+    inventory = inventory.model_copy(update={"environments": environments})
+    engines = installed_engines(asker, plugins, inventory, default_python=pythons[0])
+    if command_seconds is None:
+        profiles = await ask_engines(engines, cache, failed=_FAILED_QUERIES)
+    else:
         # A copy: what fails within a short limit may still answer the planner.
-        else ask_engines(engines, cache, seconds=command_seconds, failed=dict(_FAILED_QUERIES))
-    )
+        profiles = await ask_engines(engines, cache, seconds=command_seconds, failed=dict(_FAILED_QUERIES))
     hybrid = await asyncio.to_thread(_hybrid_models, settings, host)
-    return found.model_copy(update={"engines": profiles, "hybrid_models": hybrid})
+    return inventory.model_copy(update={"engines": profiles, "hybrid_models": hybrid})
 
 
 def _with_emulated_shm(inventory: Inventory, settings: Settings) -> Inventory:
@@ -217,16 +215,16 @@ def _with_emulated_shm(inventory: Inventory, settings: Settings) -> Inventory:
 
 def _hybrid_models(settings: Settings, host: HostView) -> dict[str, bool]:
     """Whether each model directory of the settings has hybrid attention, where its config.json tells."""
-    found = {}
+    hybrid_by_model = {}
     for model in {engine.model for engine in settings.engine if engine.model.startswith("/")}:
         text = host.text(f"{model}/config.json")
         if text and (hybrid := is_hybrid(text)) is not None:
-            found[model] = hybrid
-    return found
+            hybrid_by_model[model] = hybrid
+    return hybrid_by_model
 
 
 def installed_engines(
-    asker: Asker, plugins: PluginSet, found: Inventory, *, default_python: str
+    asker: Asker, plugins: PluginSet, inventory: Inventory, *, default_python: str
 ) -> list[Installation]:
     """The engines of the settings that can be asked for their options, each installation once."""
     from kvtierd.host.engine_profiles import Installation
@@ -234,15 +232,15 @@ def installed_engines(
     installations: dict[tuple[str, str], Installation] = {}
     for engine in asker.settings.engine:
         driver = plugins.bounded.get(engine.plugin)
-        start = start_environment(asker.settings, engine, found)
-        install = start.install if start.image else found.install_in(engine.python or default_python)
+        start = start_environment(asker.settings, engine, inventory)
+        install = start.install if start.image else inventory.install_in(engine.python or default_python)
         if driver is None or install is None or driver.package not in install.packages:
             continue
         python = install.python or start.python
         version = install.packages[driver.package]
         # Of the operator's variables only the search paths: the others may be secrets, or ask for a card.
         paths = {name: value for name, value in engine.env.items() if name in SEARCH_PATHS}
-        env, _ = expand_references(with_npu_env({}, ascend_env(start, found), python), paths, start)
+        env, _ = expand_references(with_npu_env({}, ascend_env(start, inventory), python), paths, start)
         if (source := driver.profile(version)).start:
             installations[driver.package, start.image or python] = Installation(
                 driver.package,
@@ -275,11 +273,10 @@ def read_inventory(path: Path) -> Inventory:
             f"{path} is not an inventory", why=why, hint=hint, code="inventory.invalid"
         ) from None
     except ValueError as error:
+        lines = str(error).splitlines()
         raise KvtierError(
             f"{path} is not an inventory",
-            why=str(error).splitlines()[0]
-            if len(str(error).splitlines()) == 1
-            else "; ".join(str(error).splitlines()[1:3]),
+            why=lines[0] if len(lines) == 1 else "; ".join(lines[1:3]),
             hint=record,
             code="inventory.invalid",
         ) from None

@@ -91,18 +91,15 @@ class Cards:
         now = self._now()
         reading = self._reading
         ended_at = view.last_exit.at_unix_seconds if view.last_exit else 0.0
-        if view.state not in {
-            UnitState.PLANNED,
-            UnitState.BACKOFF,
-            UnitState.STOPPED,
-        }:  # the view is from before its end
-            ended_at = now
-        known = reading is not None and reading.began_unix_seconds >= ended_at
-        fresh = known and reading is not None and reading.is_fresh(now)
+        if view.state not in {UnitState.PLANNED, UnitState.BACKOFF, UnitState.STOPPED}:
+            ended_at = now  # the view is from before its end
+        # A reading that began while the last run lived may still show that run's HBM as used.
+        read_since_exit = reading is not None and reading.began_unix_seconds >= ended_at
+        fresh = read_since_exit and reading is not None and reading.is_fresh(now)
         # For one try only: if the HBM stays in use, that run does not become ready, and the next one waits.
         freeing = self._has_served.get(spec.id, "") == view.instance and now - ended_at < FREEING_SECONDS
-        faults = self._faults(spec, reading, freeing=freeing or not known) if reading else []
-        if not fresh and (due or faults or not known):
+        faults = self._faults(spec, reading, freeing=freeing or not read_since_exit) if reading else []
+        if not fresh and (due or faults or not read_since_exit):
             self._job.start(self._read, plan.units)
         if due and not fresh and not faults:
             return _READING if self._is_patient(view, now) else None
@@ -131,28 +128,33 @@ class Cards:
         lines = [f"{unit} cannot start: {reason}" for unit, reason in waiting.items()]
         lines += [fault for fault in self._unhealthy.values() if not any(fault in line for line in lines)]
         plan = self._node.plan
-        return lines + (
-            [self._npu_smi_problem] if self._npu_smi_problem and plan and not plan.emulated else []
-        )
+        if self._npu_smi_problem and plan is not None and not plan.emulated:
+            lines.append(self._npu_smi_problem)
+        return lines
 
     async def close(self) -> None:
         """Cancels a reading in progress."""
         await self._job.close()
 
     def _is_patient(self, view: UnitView, now: float) -> bool:
-        if view.id not in self._asked_at or self._asked_at[view.id][0] != view.instance:
-            self._asked_at[view.id] = view.instance, now
+        """Whether this start still waits for npu-smi's answer. The wait begins with the first call for it."""
+        instance, since = self._asked_at.get(view.id, (view.instance, now))
+        if instance != view.instance:
+            since = now
+        self._asked_at[view.id] = (view.instance, since)
         limit_seconds = PATIENCE_SECONDS if view.instance else FIRST_PATIENCE_SECONDS
-        return 0 <= now - self._asked_at[view.id][1] < limit_seconds
+        return 0 <= now - since < limit_seconds
 
     def _faults(self, spec: UnitSpec, reading: _Reading, *, freeing: bool) -> list[str]:
         npus = reading.npus
-        own = reading.unit_pids.get(spec.id, frozenset())
-        ours = reading.owned_pids | own
+        unit_pids = reading.unit_pids.get(spec.id, frozenset())
+        ours = reading.owned_pids | unit_pids
         if freeing:
             npus = tuple(npu.model_copy(update={"hbm_used_bytes": None}) for npu in npus)
             ours |= reading.gone_pids
-        return start_faults(spec, self._node.settings, npus, reading.processes, ours, own | reading.gone_pids)
+        return start_faults(
+            spec, self._node.settings, npus, reading.processes, ours, unit_pids | reading.gone_pids
+        )
 
     async def _read(self, units: Sequence[UnitSpec]) -> None:
         began = self._now()

@@ -15,6 +15,7 @@ from kvtierd.base.openat import hand_over, make_directory, stat_components
 from kvtierd.base.secrets.files import existing_secret, new_secret
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import HUGEPAGES, PLAN
+from kvtierd.base.tasks import suppressed
 from kvtierd.errors import KvtierError
 from kvtierd.host.hugepage_files import HugepageFiles
 from kvtierd.host.hugepages import Hugepages
@@ -129,10 +130,10 @@ async def owned_pages(settings: Settings, default_size_bytes: int | None) -> int
     size = settings.pool.hugepage_size or default_size_bytes
     if size is None or not (Path(settings.paths.state) / HUGEPAGES.name).exists():
         return 0
-    try:
-        return await asyncio.to_thread(hugepage_manager(settings, lambda _: None).own_pages, size)
-    except KvtierError:
-        return 0
+    pages = 0
+    with suppressed("count the reserved hugepages", KvtierError):
+        pages = await asyncio.to_thread(hugepage_manager(settings, lambda _: None).own_pages, size)
+    return pages  # noqa: RET504 - the block may end early
 
 
 def save_plan(settings: Settings, plan: NodePlan) -> None:

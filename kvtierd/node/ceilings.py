@@ -26,24 +26,30 @@ class LocalPool:
     meta_runs: bool = False
 
 
-def agreed_ceilings(own: LocalPool, peers: Mapping[str, NodeFacts], expected: Set[str]) -> Ceilings | None:
+def agreed_ceilings(local: LocalPool, peers: Mapping[str, NodeFacts], expected: Set[str]) -> Ceilings | None:
     """Returns the ceilings that this node must plan with, or ``None`` if it is known that nothing of the pool runs.
 
     Args:
-        own: This node.
+        local: This node.
         peers: The last facts of the other nodes, however old: units outlive a daemon that has gone silent.
         expected: The other nodes that have a part in the pool.
     """
-    if own.members_run:
-        return own.ceilings
-    planned = sorted((f for f in peers.values() if f.world_size), key=lambda f: (f.role != "master", f.node))
-    with_members = [f for f in planned if f.members_run]
-    released = list(filter(_is_older, planned))
-    with_meta = [] if own.meta_runs else [f for f in planned if f.meta_runs]
-    if binding := [*with_members, *released, *with_meta]:
+    if local.members_run:
+        return local.ceilings
+    planned = sorted(
+        (facts for facts in peers.values() if facts.world_size),
+        key=lambda facts: (facts.role != "master", facts.node),
+    )
+    with_members = [facts for facts in planned if facts.members_run]
+    of_older_releases = list(filter(_is_older, planned))
+    with_meta = [] if local.meta_runs else [facts for facts in planned if facts.meta_runs]
+    if binding := [*with_members, *of_older_releases, *with_meta]:
         return Ceilings(world_size=binding[0].world_size, rank_bytes=binding[0].max_rank_bytes)
     # A MetaService keeps the world size of its first rank.
-    return own.ceilings if own.meta_runs or not expected <= peers.keys() else None
+    if local.meta_runs:
+        return local.ceilings
+    heard_from_all = expected <= peers.keys()
+    return None if heard_from_all else local.ceilings
 
 
 def local_pool(node: Node) -> LocalPool:

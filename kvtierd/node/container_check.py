@@ -33,8 +33,8 @@ async def container_problems(settings: Settings, view: HostView) -> dict[str, Ho
     sections = container_sections(settings)
     program = settings.node.container_client
     checks = (asyncio.to_thread(_problem, section, program, view) for section in sections.values())
-    found = await asyncio.gather(*checks)
-    return {unit: problem for unit, problem in zip(sections, found, strict=True) if problem is not None}
+    problems = await asyncio.gather(*checks)
+    return {unit: problem for unit, problem in zip(sections, problems, strict=True) if problem is not None}
 
 
 def _problem(section: MetaSettings | EngineSettings, program: str, view: HostView) -> HostError | None:
@@ -43,16 +43,16 @@ def _problem(section: MetaSettings | EngineSettings, program: str, view: HostVie
     own_id = _OWN_CONTAINER.search(view.text("/proc/self/mountinfo") or "")
     try:
         docker.image(section.image or "")
-        own = docker.container(own_id[1]) if own_id else None
+        daemon_container = docker.container(own_id[1]) if own_id else None
     except HostError as error:
         if error.stable_code == "docker.denied" and not is_root:
             return HostError(
                 f"docker was not asked: {error.message}", hint="Run this as root.", code=NOT_ASKED
             )
         return error
-    if own is None:
+    if daemon_container is None:
         return _missing_source(section, view)
-    if own.host_config.get("PidMode") == "host":
+    if daemon_container.host_config.get("PidMode") == "host":
         return None  # the sources of mounts are the host's, and docker checks them at the start
     return HostError(
         "kvtierd runs in a container without --pid=host, so it cannot see the processes of its units' containers",
@@ -79,13 +79,13 @@ def _missing_source(section: MetaSettings | EngineSettings, view: HostView) -> H
 
 def with_container_problems(plan: NodePlan, problems: dict[str, HostError]) -> NodePlan:
     """Refuses a plan whose containers cannot start."""
-    found = {
+    by_message = {
         error.message: Refusal(code=error.stable_code, message=error.message, hint=error.hint)
         for unit, error in problems.items()
         if plan.unit(unit) is not None
     }
-    notes = _as_notes([one for one in found.values() if one.code == NOT_ASKED])
-    refusals = [one for one in found.values() if one.code != NOT_ASKED]
+    notes = _as_notes([refusal for refusal in by_message.values() if refusal.code == NOT_ASKED])
+    refusals = [refusal for refusal in by_message.values() if refusal.code != NOT_ASKED]
     return plan.model_copy(update={"refusals": (*refusals, *plan.refusals), "notes": (*plan.notes, *notes)})
 
 
@@ -94,10 +94,12 @@ def despite_docker(plan: NodePlan) -> NodePlan:
 
     This is for settings that are in force anyway, so that their other units can run.
     """
-    of_docker = [one for one in plan.refusals if one.code.startswith(CODE_PREFIX)]
-    others = tuple(one for one in plan.refusals if one not in of_docker)
+    of_docker = [refusal for refusal in plan.refusals if refusal.code.startswith(CODE_PREFIX)]
+    others = tuple(refusal for refusal in plan.refusals if refusal not in of_docker)
     return plan.model_copy(update={"refusals": others, "notes": (*plan.notes, *_as_notes(of_docker))})
 
 
 def _as_notes(refusals: Sequence[Refusal]) -> list[Note]:
-    return [Note(code=one.code, message=f"{one.message}. {one.hint}".strip()) for one in refusals]
+    return [
+        Note(code=refusal.code, message=f"{refusal.message}. {refusal.hint}".strip()) for refusal in refusals
+    ]

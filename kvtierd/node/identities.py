@@ -58,7 +58,7 @@ class Identities:
     async def read(self, keys: KeyPlan, user: str | None) -> WeightsIdentity:
         """Samples the weights as they are now. A child process reads them, with the engine's rights and a deadline."""
         if keys.stated or not keys.weights:
-            return WeightsIdentity(weights=keys.stated and short_hash(keys.stated))
+            return WeightsIdentity(weights=short_hash(keys.stated) if keys.stated else "")
         files: dict[str, dict[str, str]] = {path: {} for path in keys.weights if path.startswith("/")}
         try:
             async with asyncio.timeout(READ_SECONDS):
@@ -66,46 +66,65 @@ class Identities:
         except (HostError, OSError) as error:
             why = str(error)[:200] or f"that took more than {READ_SECONDS:g} s"
             return WeightsIdentity(problem=f"shares no blocks until a restart can read its weights: {why!a}")
-        parts = [files.get(path) or [path, path in files and keys.image] for path in keys.weights]
-        found = WeightsIdentity(weights=short_hash(parts), by_name=not all(map(files.get, keys.weights)))
-        if absent := next((path[:200] for path in files if not files[path]), ""):
-            found.problem = f"has only a name in its keys, since {absent!a} is not found; set weights_id"
-        return found
+        # What is hashed here goes into the keys. Any change of its form makes the stored blocks unreachable.
+        parts: list[object] = []
+        for path in keys.weights:
+            if path not in files:
+                parts.append([path, False])  # a name, such as that on a model hub
+            elif not files[path]:
+                parts.append([path, keys.image])  # not on this host, but perhaps in the image
+            else:
+                parts.append(files[path])
+        all_sampled = all(files.get(path) for path in keys.weights)
+        identity = WeightsIdentity(weights=short_hash(parts), by_name=not all_sampled)
+        absent = [path[:200] for path in files if not files[path]]
+        if absent:
+            identity.problem = (
+                f"has only a name in its keys, since {absent[0]!a} is not found; set weights_id"
+            )
+        return identity
 
     async def _sample(self, files: dict[str, dict[str, str]], user: str | None) -> None:
+        """Fills ``files``, for each of its paths, with the fingerprint of each file by name."""
         account = file_owner(user)
-        known = self._stored.files
+        cache = self._stored.files
         pipe = asyncio.subprocess.PIPE
         ids = [*account.owner, *account.process["extra_groups"]] if account else []
         command = (sys.executable, "-I", "-S", weight_samples.__file__)
         child = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=pipe)
         assert child.stdin and child.stdout and child.stderr  # noqa: PT018 - they are pipes
         try:
-            child.stdin.write(json.dumps([list(files), known, ids]).encode())
+            child.stdin.write(json.dumps([list(files), cache, ids]).encode())
             child.stdin.close()
-            async for line in child.stdout:  # so that the next try goes on where this one ends
-                path, name, stamp, files[path][name] = json.loads(line)
-                known[stamp] = known.pop(stamp, files[path][name])
-            said = (await child.stderr.read()).decode(errors="replace").splitlines()
+            # Each fingerprint is cached as it comes, so that a try after a timeout goes on where this one ends.
+            async for line in child.stdout:
+                path, name, stamp, fingerprint = json.loads(line)
+                files[path][name] = fingerprint
+                cache[stamp] = cache.pop(stamp, fingerprint)  # moves it to the end, which is pruned last
+            error_lines = (await child.stderr.read()).decode(errors="replace").splitlines()
             if await child.wait():
-                raise HostError(said[-1] if said else "their reader was killed")
+                raise HostError(error_lines[-1] if error_lines else "their reader was killed")
         finally:
             with contextlib.suppress(ProcessLookupError):
                 child.kill()
 
-    def fill(self, spec: UnitSpec, keys: KeyPlan, own: WeightsIdentity, shared: str) -> UnitSpec:
+    def fill(self, spec: UnitSpec, keys: KeyPlan, sampled: WeightsIdentity, shared: str) -> UnitSpec:
         """Records a start and returns the specification with the identity filled in.
 
         If the weights could not be read, the engine gets keys that no other has.
         """
-        identity = short_hash(own.weights or secrets.token_hex(), shared, keys.options)
-        self._stored.started[spec.id] = spec.digest, dataclasses.replace(own, shared=shared, in_keys=identity)
+        identity = short_hash(sampled.weights or secrets.token_hex(), shared, keys.options)
+        self._stored.started[spec.id] = (
+            spec.digest,
+            dataclasses.replace(sampled, shared=shared, in_keys=identity),
+        )
         for stamp in list(self._stored.files)[:-MAX_FILES]:
             del self._stored.files[stamp]
         with suppressed("save the identities of weights", StateError):  # a full disk stops no engine
             self._file.write(self._stored.model_dump(mode="json"))
         if keys.link:
-            _link(Path(keys.link[0]).with_name(identity), keys.link[1])
+            link_path, model = keys.link
+            _link(Path(link_path).with_name(identity), model)
         argv = tuple(word.replace(IDENTITY_MARK, identity) for word in spec.argv)
         env = {name: value.replace(IDENTITY_MARK, identity) for name, value in spec.env.items()}
         return spec.model_copy(update={"argv": argv, "env": env, "planned_digest": spec.digest})

@@ -41,8 +41,8 @@ class PoolFit:
 
     def add_facts(self, facts: NodeFacts) -> NodeFacts:
         """Returns the heartbeat's facts with what runs of the pool here."""
-        own = local_pool(self._node)
-        return dataclasses.replace(facts, members_run=own.members_run, meta_runs=own.meta_runs)
+        local = local_pool(self._node)
+        return dataclasses.replace(facts, members_run=local.members_run, meta_runs=local.meta_runs)
 
     def round(self) -> None:
         """Tells the peers when this node's part of the pool starts or stops, and plans again if that is due."""
@@ -50,8 +50,8 @@ class PoolFit:
         plan = self._node.plan
         if plan is None or plan.meta is None:
             return
-        own = local_pool(node)
-        runs = (own.members_run, own.meta_runs)
+        local = local_pool(node)
+        runs = (local.members_run, local.meta_runs)
         if runs != self._announced and node.membership.clustered and node.membership.send_heartbeats():
             self._announced = runs
         oversized = bool(plan.hugepages.pages and node.oversized_members(plan))
@@ -84,9 +84,9 @@ class PoolFit:
     def why_unknown(self) -> str | None:
         """Why a member may not join the master's MetaService yet: no node has told with which ceilings it runs."""
         node = self._node
-        own = local_pool(node)
+        local = local_pool(node)
         peers = node.membership.peer_facts(math.inf).values()
-        if not node.membership.clustered or own.members_run or own.meta_runs:
+        if not node.membership.clustered or local.members_run or local.meta_runs:
             return None
         if any(f.members_run or f.meta_runs for f in peers) or has_older_peers(node):
             return None

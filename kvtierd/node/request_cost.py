@@ -33,14 +33,14 @@ def failing_requests(
     removed = set(changes.removed_units)
     engines = [unit.id for unit in before.units if unit.kind == "engine" and unit.id in restarted | removed]
     workers = before.gateway.workers if before.gateway else {}
-    found = _gateway_outage(before, after, restarted)
+    sentences = _gateway_outage(before, after, restarted)
     if at_once := [unit for unit in engines if unit in together]:
-        found.append(
+        sentences.append(
             f"members of the new pool cannot join the old one, so {listed(at_once)} must stop at once:"
             " this node serves nothing until an engine is ready again"
         )
     if direct := [unit for unit in engines if unit not in workers and unit not in together]:
-        found.append(
+        sentences.append(
             f"those that clients send to {listed(direct)} while down, since no gateway routes around that"
         )
     for unit in (unit for unit in engines if unit in workers and unit not in together):
@@ -52,8 +52,8 @@ def failing_requests(
         if _kind(workers[unit]) not in others:
             model = workers[unit].served_name or workers[unit].model
             until = "another one is ready" if unit in removed else "it is ready again"
-            found.append(f"those for {model}, until {until}: no other engine takes over from {unit}")
-    return found
+            sentences.append(f"those for {model}, until {until}: no other engine takes over from {unit}")
+    return sentences
 
 
 def _kind(worker: Worker) -> tuple[str, str]:

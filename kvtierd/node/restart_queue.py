@@ -187,9 +187,8 @@ class RestartQueue:
             under_way = any(r.state == "running" and _same_instance(r, unit) for r in self.requests)
             shares_a_stop = not restart.force and (stopping or under_way)
             restart.detail = "" if shares_a_stop else self.why_wait(restart)
-            restart.needs_turn = not (shares_a_stop or restart.detail or restart.force) and self._is_listed(
-                unit.id
-            )
+            is_decided = shares_a_stop or restart.force or bool(restart.detail)
+            restart.needs_turn = not is_decided and self._is_listed(unit.id)
             if restart.needs_turn and self._routing is not None:
                 restart.detail = self._routing.why_not_our_turn() or ""
             if restart.detail:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from kvtierd.base.tasks import Job
+from kvtierd.base.tasks import Job, suppressed
 from kvtierd.errors import KvtierError
 from kvtierd.node.state import Node
 from kvtierd.settings import Settings, load_settings
@@ -40,15 +40,20 @@ class SettingsWatch:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._job.wait(), READ_SECONDS)
 
+    async def _read_if_changed(self) -> Settings | None:
+        fingerprint = await asyncio.to_thread(fingerprint_of, self._node.settings_file)
+        if fingerprint == self._fingerprint:
+            return self._written
+        self._fingerprint = fingerprint
+        return await asyncio.to_thread(load_settings, self._node.settings_file)
+
     async def _read(self) -> None:
         node = self._node
         before = self._written
-        try:
-            fingerprint = await asyncio.to_thread(fingerprint_of, node.settings_file)
-            if fingerprint != self._fingerprint:
-                self._fingerprint = fingerprint
-                self._written = await asyncio.to_thread(load_settings, node.settings_file)
-        except (KvtierError, OSError):
-            self._written = None
-        if node.plan_state.accepted and before != self._written == node.settings:
+        written = None
+        with suppressed("read the settings", KvtierError, OSError):
+            written = await self._read_if_changed()
+        self._written = written
+        back_to_accepted = written != before and written == node.settings
+        if node.plan_state.accepted and back_to_accepted:
             node.plan_problem = ""  # the edit that was refused has been taken back

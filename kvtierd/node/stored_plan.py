@@ -10,7 +10,7 @@ import re
 from typing import Any
 
 from kvtierd.plan.direct import master_urls
-from kvtierd.plan.model import DirectPlan, MetaAddress, NodePlan
+from kvtierd.plan.model import DirectPlan, FileSpec, MetaAddress, NodePlan, UnitSpec
 
 _SERVER_FILES = ("mmc-meta.conf", "mmc-local-admin.conf")  # these name this node, whichever is the master
 
@@ -30,18 +30,20 @@ def _failover_plan(plan: NodePlan, direct: DirectPlan, meta: MetaAddress, master
     def replace(text: str) -> str:
         return old_url.sub(lambda match: urls[match[0]], text)
 
-    files = tuple(
-        f if f.path.endswith(_SERVER_FILES) else f.model_copy(update={"content": replace(f.content)})
-        for f in plan.files
-    )
-    units = tuple(
-        u.model_copy(
-            update={"argv": tuple(map(replace, u.argv)), "env": {k: replace(v) for k, v in u.env.items()}}
-        )
-        if u.kind in {"pool", "engine"}
-        else u
-        for u in plan.units
-    )
+    def redirected_file(file: FileSpec) -> FileSpec:
+        if file.path.endswith(_SERVER_FILES):
+            return file
+        return file.model_copy(update={"content": replace(file.content)})
+
+    def redirected_unit(unit: UnitSpec) -> UnitSpec:
+        if unit.kind not in {"pool", "engine"}:
+            return unit
+        argv = tuple(replace(word) for word in unit.argv)
+        env = {name: replace(value) for name, value in unit.env.items()}
+        return unit.model_copy(update={"argv": argv, "env": env})
+
+    files = tuple(redirected_file(file) for file in plan.files)
+    units = tuple(redirected_unit(unit) for unit in plan.units)
     meta = meta.model_copy(
         update={
             "client_meta_url": replace(meta.client_meta_url),

@@ -111,7 +111,8 @@ class ClientRecovery:
             return None
         if why_disconnected(client, self.meta.ranks):
             return False
-        return client.linked or (True if client.ranks and self.meta.ranks is not None else None)
+        has_registered_ranks = bool(client.ranks) and self.meta.ranks is not None
+        return True if client.linked or has_registered_ranks else None
 
     def step(self, meta: MetaServiceState, clients: Mapping[str, PoolClient], now_seconds: float) -> None:
         """Updates the clients' records with a new sample."""
@@ -121,11 +122,13 @@ class ClientRecovery:
         replaced = (meta.epoch, meta.instance) != (before.epoch, before.instance)
         changed = replaced or not (meta.up and before.up)
         # After a daemon restart in a settled epoch, a missing engine was not lost to a change of MetaService.
-        expect_engines = changed and meta.epoch and (self.generation or meta.epoch != self.settled_epoch)
-        self.generation += changed and meta.up
-        holder_seconds = (
-            DIRECT_HOLDER_DEADLINE_SECONDS if meta.epoch and not meta.instance else HOLDER_DEADLINE_SECONDS
-        )
+        resumes_settled_epoch = self.generation == 0 and meta.epoch == self.settled_epoch
+        clustered = meta.epoch != 0
+        expect_engines = changed and clustered and not resumes_settled_epoch
+        if changed and meta.up:
+            self.generation += 1
+        direct = clustered and not meta.instance
+        holder_seconds = DIRECT_HOLDER_DEADLINE_SECONDS if direct else HOLDER_DEADLINE_SECONDS
         missing = {}
         overdue = {}
         for unit, client in clients.items():

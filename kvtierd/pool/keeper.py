@@ -68,10 +68,11 @@ class Endpoint(Protocol):
 
 async def _mode_of(endpoint: Endpoint) -> str | None:
     """Returns the endpoint's mode, or ``None`` if the endpoint does not answer."""
+    mode = None
     with suppressed("ask the endpoint for its mode", KvtierError):
         status = await endpoint.status()
-        return str(status["mode"])
-    return None
+        mode = str(status["mode"])
+    return mode  # noqa: RET504 - the block may end early
 
 
 class TierKeeper:
@@ -212,9 +213,10 @@ class TierKeeper:
 
     async def _flushed(self) -> int | None:
         """How many blocks this MetaService has written to SSDs; ``None`` if it does not answer."""
+        count = None
         with suppressed("read the MetaService's count of writes to SSDs", KvtierError):
-            return sum(map(int, _FLUSH_METRIC.findall(await self._client.metrics_text())))
-        return None
+            count = sum(map(int, _FLUSH_METRIC.findall(await self._client.metrics_text())))
+        return count  # noqa: RET504 - the block may end early
 
     async def _wait_for_flushes(self) -> bool:
         count = await self._flushed()
@@ -255,7 +257,7 @@ class TierKeeper:
 
     async def _execute(self, action: Action) -> None:
         try:
-            if action == "purge":
+            if action == Action.PURGE:
                 self._purge_task = spawn("purge the pool", self._purge_and_report())
             elif self._endpoint is not None:
                 await self._command_endpoint(self._endpoint, action)
@@ -263,13 +265,13 @@ class TierKeeper:
             self._events.add("warning", "tier.action-failed", f"{action}: {error.message}")
 
     async def _command_endpoint(self, endpoint: Endpoint, action: Action) -> None:
-        if action == "serve":
+        if action == Action.SERVE:
             await endpoint.serve()
-        elif action == "recover":
+        elif action == Action.RECOVER:
             await endpoint.recover()
-        elif action == "admit-all":
+        elif action == Action.ADMIT_ALL:
             await endpoint.admit("all")
-        elif action == "cut":
+        elif action == Action.CUT:
             self._events.add(
                 "warning", "tier.role-lost", "a rank's role report was lost: cutting the connections once"
             )

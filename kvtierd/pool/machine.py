@@ -15,6 +15,7 @@ Why it is needed (measured on MemCache 1.3.0):
 from __future__ import annotations
 
 import dataclasses
+import enum
 from typing import Any, Literal, Self
 
 from kvtierd.memcache.health import ExpectedPool, PoolState, joinable, pool_ready, unknown_roles
@@ -33,7 +34,17 @@ LOST_MEMBER_REMEDY = (
     " kvtierctl stop --all, then kvtierctl start --all"
 )
 
-Action = Literal["recover", "serve", "admit-all", "cut", "purge"]
+
+class Action(enum.StrEnum):
+    """What the keeper is to do. All but the purge are commands to the endpoint."""
+
+    RECOVER = "recover"
+    SERVE = "serve"
+    ADMIT_ALL = "admit-all"
+    CUT = "cut"
+    PURGE = "purge"
+
+
 State = Literal["down", "meta_up", "pool_ready", "joinable"]
 Phase = Literal["fresh", "recovering", "serving"]
 _DESCRIPTIONS: dict[State, str] = {
@@ -166,7 +177,9 @@ class TierMachine:
             # The instance is the same, but its clients were cut off (a hang, a restarted endpoint): survivors first.
             self._begin_recovery(sample, unclean=False)
         if sample.pool is None:
-            reason = (not sample.meta_up and sample.meta_problem) or "the MetaService does not answer"
+            reason = "the MetaService does not answer"
+            if not sample.meta_up and sample.meta_problem:
+                reason = sample.meta_problem
             self.view = self._make_view("down", (reason,))
             return ()
         actions = (
@@ -181,9 +194,11 @@ class TierMachine:
         """The purge that ``step`` asked for has ended. One that failed is asked for again after a pause."""
         purged = self._purging
         self._purging = None
+        # If the MetaService was replaced during the purge, its survivors may replay wrong keys after it.
+        # So a purge counts only for the instance for which it began.
         if ok and purged == self._instance:
             self._purge_due = False
-        elif not ok:  # a successful purge of an earlier instance does not count for this one
+        elif not ok:
             self._next_purge_seconds = now_seconds + PURGE_PAUSE_SECONDS
 
     def _new_instance(self, sample: TierInputs) -> None:
@@ -193,9 +208,8 @@ class TierMachine:
             return
         # A recovering endpoint saw a crash: the quiesce had expired before the stop.
         died = not sample.clean_stop or sample.endpoint_mode == "recover" or sample.inherited
-        self._begin_recovery(
-            sample, unclean=died and not sample.handed_over and not (first and sample.first_start)
-        )
+        first_in_cluster = first and sample.first_start
+        self._begin_recovery(sample, unclean=died and not sample.handed_over and not first_in_cluster)
 
     def _begin_recovery(self, sample: TierInputs, *, unclean: bool) -> None:
         self._phase = "recovering"
@@ -211,22 +225,23 @@ class TierMachine:
     def _recover(self, sample: TierInputs, pool: PoolState) -> tuple[Action, ...]:
         actions: list[Action] = []
         if self._purge_due and sample.endpoint_mode == "serve":
-            actions.append("recover")
+            actions.append(Action.RECOVER)
         actions += self._recover_roles(sample, pool)
         if self._since_seconds is None:
             self._since_seconds = sample.now_seconds
-        waited = sample.now_seconds - self._since_seconds
-        back, _ = joinable(pool, self._members)
-        missing = sample.survivors_missing if sample.clients_alive else 0
-        if ((not back and self._members) or missing) and waited < sample.survivors_seconds:
+        waited_seconds = sample.now_seconds - self._since_seconds
+        members_are_back, _ = joinable(pool, self._members)
+        survivors_missing = sample.survivors_missing if sample.clients_alive else 0
+        ranks_missing = bool(self._members) and not members_are_back
+        if (ranks_missing or survivors_missing) and waited_seconds < sample.survivors_seconds:
             return tuple(actions)
-        if not back:
+        if not members_are_back:
             self._given_up = tuple(sorted(set(self._members) - {r.rank for r in pool.cluster.ranks}))
             self._members = {r: role for r, role in self._members.items() if r not in self._given_up}
         if self._purge_due:
             if self._purging is None and sample.now_seconds >= self._next_purge_seconds:
                 self._purging = self._instance
-                actions.append("purge")
+                actions.append(Action.PURGE)
             return tuple(actions)
         self._phase = "serving"
         self._learn_members(pool)
@@ -248,9 +263,9 @@ class TierMachine:
         """
         actions: list[Action] = []
         if sample.endpoint_mode == "recover" or (restarted and sample.endpoint_mode == "quiesce"):
-            actions.append("serve")
+            actions.append(Action.SERVE)
         if sample.endpoint_admission == "survivors":
-            actions.append("admit-all")
+            actions.append(Action.ADMIT_ALL)
         return tuple(actions)
 
     def _recover_roles(self, sample: TierInputs, pool: PoolState) -> list[Action]:
@@ -266,7 +281,7 @@ class TierMachine:
             return []
         self._cuts += 1
         self._next_cut_seconds = sample.now_seconds + CUT_PAUSE_SECONDS
-        return ["cut"]
+        return [Action.CUT]
 
     def _role_is_lost(self, sample: TierInputs) -> bool:
         since = self._unknown_since_seconds

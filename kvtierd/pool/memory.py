@@ -65,7 +65,8 @@ class PoolMemory:
         node = self._node
         in_engines = plan.pool.placement == "engine"
         providers = [u.id for u in plan.units if u.kind == "pool" or (in_engines and u.uses_pool)]
-        instances = [view.instance if (view := node.view(unit)) and view.pid else None for unit in providers]
+        views = [node.view(unit) for unit in providers]
+        instances = [view.instance if view and view.pid else None for view in views]
         if instances == self._checked:
             return
         self.note = ""

@@ -47,6 +47,11 @@ class TierMonitor:
         self._next_seconds = next_tick(time.monotonic(), STEADY_SECONDS)
         await self._sample()
 
+    def _clients_may_be_alive(self) -> bool:
+        if self._pool.endpoint is None or self._node.membership.clustered:
+            return True  # there may be clients on other nodes, which only the MetaService knows
+        return any(view.kind in {"pool", "engine"} and view.pid for view in self._node.supervisor.views())
+
     async def _sample(self) -> None:
         node = self._node
         link = self._pool
@@ -72,14 +77,15 @@ class TierMonitor:
         if pool is not None and node.plan is not None:
             recovering = keeper.view.phase == "recovering" or instance != self._meta_instance
             self._ranks.sample(node.plan, pool, recovering=recovering)
+        meta_problem = "this node has no MetaService"
+        if meta is not None:
+            meta_problem = state_sentence("the MetaService", meta.state, meta.reason)
         await keeper.step(
             TierInputs(
                 now_seconds=time.monotonic(),
                 instance=instance,
                 meta_up=meta is not None and meta.state is UnitState.READY,
-                meta_problem=state_sentence("the MetaService", meta.state, meta.reason)
-                if meta
-                else "this node has no MetaService",
+                meta_problem=meta_problem,
                 pool=pool,
                 endpoint_mode=status.mode if status else None,
                 endpoint_admission=status.admission if status else None,
@@ -90,10 +96,7 @@ class TierMonitor:
                 survivors_missing=mastership.survivors_missing + remote.survivors_missing(),
                 inherited=direct and remote.inherited,
                 survivors_seconds=DEADLINE_SECONDS if direct else SURVIVORS_SECONDS,
-                # Without the endpoint, clients of other nodes may be there that only the MetaService knows.
-                clients_alive=link.endpoint is None
-                or membership.clustered
-                or any(v.kind in {"pool", "engine"} and v.pid for v in node.supervisor.views()),
+                clients_alive=self._clients_may_be_alive(),
             )
         )
         if direct or not self.endpoint_is_open:

@@ -50,6 +50,28 @@ def total(intervals: Sequence[Interval]) -> Interval:
     return Interval(at_seconds[-1], *map(sum, amounts))
 
 
+class _Means(NamedTuple):
+    """The variables of the regression for one interval. The first three are per request."""
+
+    loaded_tokens: float
+    seconds: float
+    tokens: float
+    requests_per_second: float
+    loaded_per_second: float
+    computed_per_second: float
+
+
+def _means(interval: Interval, *, saturated: bool) -> _Means:
+    return _Means(
+        loaded_tokens=interval.loaded_tokens / interval.requests,
+        seconds=interval.mean_seconds(saturated=saturated),
+        tokens=interval.tokens / interval.requests,
+        requests_per_second=0.0 if saturated else interval.requests / interval.seconds,
+        loaded_per_second=interval.loaded_tokens / interval.seconds,
+        computed_per_second=(interval.tokens - interval.loaded_tokens) / interval.seconds,
+    )
+
+
 def regression_saving(intervals: Sequence[Interval], *, saturated: bool) -> Saving | None:
     """The saving of the mean request; ``None`` if hits do not fall by chance.
 
@@ -58,40 +80,38 @@ def regression_saving(intervals: Sequence[Interval], *, saturated: bool) -> Savi
     """
     if len(intervals) < 2 * MIN_HARMLESS_PAIRS:
         return None
-    means = [
-        (
-            each.loaded_tokens / each.requests,
-            each.mean_seconds(saturated=saturated),
-            each.tokens / each.requests,
-            0.0 if saturated else each.requests / each.seconds,
-            each.loaded_tokens / each.seconds,
-            (each.tokens - each.loaded_tokens) / each.seconds,
-        )
-        for each in intervals
-    ]
-    steps = [tuple(map(operator.sub, *pair)) for pair in itertools.pairwise(means)]
+    means = [_means(interval, saturated=saturated) for interval in intervals]
+    steps = [_Means(*map(operator.sub, earlier, later)) for earlier, later in itertools.pairwise(means)]
     # A step of more than about 2.7 standard deviations is a change of the traffic rather than chance.
-    limit = 4 * sorted(abs(step[0]) for step in steps)[len(steps) // 2]
-    loaded, seconds, length, rate, loading, computing = zip(
-        *(step for step in steps if abs(step[0]) <= limit), strict=True
-    )
+    median_step = sorted(abs(step.loaded_tokens) for step in steps)[len(steps) // 2]
+    chance_steps = [step for step in steps if abs(step.loaded_tokens) <= 4 * median_step]
+    loaded, seconds, length, rate, loading, computing = zip(*chance_steps, strict=True)
     other_rate = _residual(rate, length)
-    x, y = (_residual(_residual(column, length), other_rate) for column in (loaded, seconds))
-    variance = _dot(x, x)
+    # What length and rate explain is taken out of both sides before the slope is fitted.
+    loaded_residuals = _residual(_residual(loaded, length), other_rate)
+    time_residuals = _residual(_residual(seconds, length), other_rate)
+    variance = _dot(loaded_residuals, loaded_residuals)
     if variance <= MIN_INDEPENDENT_VARIANCE * _dot(loaded, loaded):
         return None
     whole = total(intervals)
     scale = whole.loaded_tokens / whole.requests / variance
-    saved = -scale * _dot(x, y)
+    saved = -scale * _dot(loaded_residuals, time_residuals)
     # Requests that come in bursts wait for each other: the kind that looks slower must not be the burstier one.
-    hits = _dot(loading, loading) / whole.loaded_tokens
-    misses = _dot(computing, computing) / max(1.0, whole.tokens - whole.loaded_tokens)
-    slower, faster = (misses, hits) if saved > 0 else (hits, misses)
+    hit_dispersion = _dot(loading, loading) / whole.loaded_tokens
+    miss_dispersion = _dot(computing, computing) / max(1.0, whole.tokens - whole.loaded_tokens)
+    slower, faster = (miss_dispersion, hit_dispersion) if saved > 0 else (hit_dispersion, miss_dispersion)
     if slower > MAX_DISPERSION_RATIO * faster:
         return None
     # Three robust standard errors. Each interval is in two steps, which adds half to the variance.
-    error = 3 * scale * math.sqrt(1.5) * math.hypot(*map(operator.mul, x, _residual(y, x)))
-    return Saving(saved, error, whole.mean_seconds(saturated=saturated) + max(0.0, saved), len(x))
+    error = (
+        3
+        * scale
+        * math.sqrt(1.5)
+        * math.hypot(*map(operator.mul, loaded_residuals, _residual(time_residuals, loaded_residuals)))
+    )
+    return Saving(
+        saved, error, whole.mean_seconds(saturated=saturated) + max(0.0, saved), len(loaded_residuals)
+    )
 
 
 def trial_saving(with_l3: Sequence[Interval], without_l3: Sequence[Interval]) -> Saving | None:
@@ -118,7 +138,7 @@ def trial_saving(with_l3: Sequence[Interval], without_l3: Sequence[Interval]) ->
     uncertainty *= max(1.0, slower.tokens / slower.requests / (faster.tokens / faster.requests))
     if not saturated:
         extra_load = max(0.0, slower.tokens / slower.seconds / (faster.tokens / faster.seconds) - 1)
-        fixed_seconds = min(each.mean_seconds() for each in (*with_l3, *without_l3))
+        fixed_seconds = min(interval.mean_seconds() for interval in (*with_l3, *without_l3))
         queue_length = (faster.ttft_seconds - faster.requests * fixed_seconds) / faster.seconds
         headroom = 1 - extra_load * min(1 + queue_length, faster.ttft_seconds / faster.seconds)
         if headroom <= 0:
@@ -132,5 +152,6 @@ def _dot(left: Sequence[float], right: Sequence[float]) -> float:
 
 
 def _residual(values: Sequence[float], regressor: Sequence[float]) -> list[float]:
+    """What is left of ``values`` after a least-squares line through the origin is subtracted."""
     slope = _dot(values, regressor) / (_dot(regressor, regressor) or 1.0)
-    return [value - slope * each for value, each in zip(values, regressor, strict=True)]
+    return [value - slope * predictor for value, predictor in zip(values, regressor, strict=True)]

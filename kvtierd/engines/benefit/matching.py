@@ -7,6 +7,8 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
+from kvtierd.engines.benefit.names import Verdict
+
 MIN_PAIRS: Final = 10
 MIN_HARMLESS_PAIRS: Final = 30
 """Fewer may by chance hold none of the loads that stall."""
@@ -46,15 +48,15 @@ class Saving(NamedTuple):
     pairs: int
 
     @property
-    def verdict(self) -> str:
+    def verdict(self) -> Verdict:
         margin = MIN_EFFECT * self.baseline_seconds
         if self.seconds + self.error_seconds < -margin:
-            return "harms"
+            return Verdict.HARMS
         if self.pairs < MIN_HARMLESS_PAIRS:
-            return "unknown"
+            return Verdict.UNKNOWN
         if self.seconds - self.error_seconds > margin:
-            return "pays"
-        return "neutral" if abs(self.seconds) + self.error_seconds < 2 * margin else "unknown"
+            return Verdict.PAYS
+        return Verdict.NEUTRAL if abs(self.seconds) + self.error_seconds < 2 * margin else Verdict.UNKNOWN
 
 
 class MatchedPairs:
@@ -67,12 +69,12 @@ class MatchedPairs:
     def __init__(
         self, treated: Sequence[Prefills], controls: Sequence[Prefills], length: Callable[[Prefills], float]
     ) -> None:
-        def band(each: Prefills) -> int:
-            return 1 << int(math.log2(max(1.0, length(each))))
+        def band(sample: Prefills) -> int:
+            return 1 << int(math.log2(max(1.0, length(sample))))
 
         self._requests: collections.Counter[int] = collections.Counter()
-        for each in treated:
-            self._requests[band(each)] += each.requests
+        for sample in treated:
+            self._requests[band(sample)] += sample.requests
         self._pairs: dict[int, list[tuple[Prefills, Prefills]]] = {}
         for pair in _pairs(treated, controls):
             self._pairs.setdefault(band(pair[0]), []).append(pair)
@@ -81,19 +83,21 @@ class MatchedPairs:
     def saving(self, from_tokens: float = 0, below_tokens: float = math.inf) -> Saving | None:
         """The saving in this range of bands; ``None`` without enough pairs."""
         wanted = {b: count for b, count in self._requests.items() if from_tokens <= b < below_tokens}
-        known = {b: count for b, count in wanted.items() if b in self.bands}
-        count = sum(len(self._pairs[b]) for b in known)
-        if count < MIN_PAIRS or math.fsum(b * n for b, n in known.items()) < MIN_COVERAGE * math.fsum(
-            b * n for b, n in wanted.items()
-        ):
+        paired_bands = {b: count for b, count in wanted.items() if b in self.bands}
+        count = sum(len(self._pairs[b]) for b in paired_bands)
+        paired_tokens = math.fsum(band * requests for band, requests in paired_bands.items())
+        all_tokens = math.fsum(band * requests for band, requests in wanted.items())
+        if count < MIN_PAIRS or paired_tokens < MIN_COVERAGE * all_tokens:
             return None
         seconds = baseline = scaling = variance = 0.0
-        for band, requests in known.items():
+        for band, requests in paired_bands.items():
             pairs = self._pairs[band]
-            weight = requests / sum(known.values())
+            weight = requests / sum(paired_bands.values())
             size = len(pairs)
-            scaled = [control.seconds * one.tokens / control.tokens for one, control in pairs]
-            savings = [expected - one.seconds for expected, (one, _) in zip(scaled, pairs, strict=True)]
+            scaled = [control.seconds * treated.tokens / control.tokens for treated, control in pairs]
+            savings = [
+                expected - treated.seconds for expected, (treated, _) in zip(scaled, pairs, strict=True)
+            ]
             mean = sum(savings) / size
             seconds += weight * mean
             baseline += weight * sum(scaled) / size
@@ -108,13 +112,15 @@ class MatchedPairs:
 def _pairs(treated: Sequence[Prefills], controls: Sequence[Prefills]) -> Iterator[tuple[Prefills, Prefills]]:
     """Pairs each request that did not queue with the latest unpaired request of the other group in the same class."""
     unpaired: dict[tuple[object, bool], list[Prefills]] = collections.defaultdict(list)
-    for each, is_treated in sorted([(t, True) for t in treated] + [(c, False) for c in controls]):
-        if each.queued:
+    for sample, is_treated in sorted([(t, True) for t in treated] + [(c, False) for c in controls]):
+        if sample.queued:
             continue
-        sizes = (each.requests, each.tokens, each.prompt_tokens)
-        like = (*(int(2 * math.log2(size)) for size in sizes), (each.running // 2).bit_length())
-        others = unpaired[like, not is_treated]
-        if others and each.at_seconds - others[-1].at_seconds <= MAX_GAP_SECONDS:
-            yield (each, others.pop()) if is_treated else (others.pop(), each)
+        sizes = (sample.requests, sample.tokens, sample.prompt_tokens)
+        size_classes = tuple(int(2 * math.log2(size)) for size in sizes)  # two for each doubling
+        load_class = (sample.running // 2).bit_length()
+        sample_class = (size_classes, load_class)
+        others = unpaired[sample_class, not is_treated]
+        if others and sample.at_seconds - others[-1].at_seconds <= MAX_GAP_SECONDS:
+            yield (sample, others.pop()) if is_treated else (others.pop(), sample)
         else:
-            unpaired[like, is_treated].append(each)
+            unpaired[sample_class, is_treated].append(sample)

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from kvtierd.base.wording import unit_name
+from kvtierd.engines.benefit.names import Method, Reason, Verdict
 from kvtierd.observe.benefit import Benefit
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.quantities import format_size
@@ -13,41 +14,42 @@ from kvtierd.quantities import format_size
 GROW_GAIN: Final = 0.05
 SHRINK_LOSS: Final = 0.01
 _TRIAL: Final = "compare with L3 off during usual traffic, for ten minutes to an hour: {off}"
-METHODS: Final = {
-    "pairs": "a request on average",
-    "regression": "a request on average, estimated from how TTFT varies with the hits",
-    "saturated-regression": "of engine time a request, estimated from how throughput varies with the hits",
-    "trial": "a request, against L3 off",
-    "paired-trial": "a request, against L3 off",
-    "saturated-trial": "of engine time a request, against L3 off",
+METHODS: Final[dict[str, str]] = {
+    Method.PAIRS: "a request on average",
+    Method.REGRESSION: "a request on average, estimated from how TTFT varies with the hits",
+    Method.SATURATED_REGRESSION: "of engine time a request, estimated from how throughput varies with the hits",
+    Method.TRIAL: "a request, against L3 off",
+    Method.PAIRED_TRIAL: "a request, against L3 off",
+    Method.SATURATED_TRIAL: "of engine time a request, against L3 off",
 }
-REASONS: Final = {
-    "no-metrics": (
+# For each reason, its explanation and the advice.
+REASONS: Final[dict[str, tuple[str, str]]] = {
+    Reason.NO_METRICS: (
         "its metrics lack TTFT or prompt tokens by source",
         "measure with kvtierctl bench compare",
     ),
-    "few-requests": ("too few requests so far", "wait for more traffic"),
-    "few-hits": ("too few requests hit in the pool", "if prompts repeat, run kvtierctl verify {unit}"),
-    "few-misses": ("too few requests were computed in full", _TRIAL),
-    "unlike": ("too few hits and misses of like length and load", f"wait, or {_TRIAL}"),
-    "noisy": ("the comparisons so far are too few or vary too much", f"wait, or {_TRIAL}"),
-    "busy": (
+    Reason.FEW_REQUESTS: ("too few requests so far", "wait for more traffic"),
+    Reason.FEW_HITS: ("too few requests hit in the pool", "if prompts repeat, run kvtierctl verify {unit}"),
+    Reason.FEW_MISSES: ("too few requests were computed in full", _TRIAL),
+    Reason.UNLIKE: ("too few hits and misses of like length and load", f"wait, or {_TRIAL}"),
+    Reason.NOISY: ("the comparisons so far are too few or vary too much", f"wait, or {_TRIAL}"),
+    Reason.BUSY: (
         "requests overlap, and the hits' effect does not stand out",
         f"if that lasts for an hour, {_TRIAL}",
     ),
-    "inconclusive": (
+    Reason.INCONCLUSIVE: (
         "against L3 off, the difference is smaller than the traffic's own variation",
         "replay one dataset both ways with kvtierctl bench run, then bench compare",
     ),
-    "slow-but-busy": (
+    Reason.SLOW_BUT_BUSY: (
         "hits are no faster, but may shorten the queue; only L3 off can show which weighs more",
         _TRIAL,
     ),
 }
-_HEADS: Final = {
-    "pays": "the pool pays",
-    "neutral": "the pool makes no difference",
-    "harms": "the pool harms",
+_HEADS: Final[dict[str, str]] = {
+    Verdict.PAYS: "the pool pays",
+    Verdict.NEUTRAL: "the pool makes no difference",
+    Verdict.HARMS: "the pool harms",
 }
 
 
@@ -72,7 +74,8 @@ def benefit_reports(snapshot: Snapshot) -> list[dict[str, Any]]:
 def summarize(benefit: Benefit, price_bytes: int | None = None) -> str:
     parts = []
     if benefit.verdict not in _HEADS:
-        parts.append(REASONS.get(benefit.reason, REASONS["noisy"])[0])
+        explanation, _ = REASONS.get(benefit.reason, REASONS[Reason.NOISY])
+        parts.append(explanation)
     if benefit.net_saving_seconds is not None:
         error = _seconds(benefit.error_seconds or 0.0)
         parts.append(
@@ -84,9 +87,10 @@ def summarize(benefit: Benefit, price_bytes: int | None = None) -> str:
         )
     if benefit.miss_cost_seconds is not None and benefit.miss_cost_seconds >= 0.001:
         parts.append(f"a miss takes {_seconds(benefit.miss_cost_seconds)} longer than without the pool")
-    if benefit.verdict == "pays" and price_bytes:
+    if benefit.verdict == Verdict.PAYS and price_bytes:
         parts.append(f"{format_size(price_bytes)} of DRAM for an hour saves an engine-hour")
-    if benefit.verdict == "pays" and "trial" not in benefit.method and benefit.miss_cost_seconds is None:
+    by_trial = benefit.method in {Method.TRIAL, Method.PAIRED_TRIAL, Method.SATURATED_TRIAL}
+    if benefit.verdict == Verdict.PAYS and not by_trial and benefit.miss_cost_seconds is None:
         parts.append("its cost to misses is not measured")
     return f"{_HEADS.get(benefit.verdict, 'cannot tell yet whether the pool pays')}: {'; '.join(parts)}"
 
@@ -96,33 +100,36 @@ def advise(engine: EngineSnapshot, benefit: Benefit, hit_rates: Mapping[float, f
     name = engine.unit.removeprefix("kvtier-engine-")
     unit = unit_name(engine.unit)
     for_good = f'set args.l3 = "off" for engine {name} and run kvtierctl apply'
-    off = f"kvtierctl l3 detach {unit}" if engine.can_switch_l3 else for_good
+    how_to_turn_off = f"kvtierctl l3 detach {unit}" if engine.can_switch_l3 else for_good
     if engine.l3_detached or not engine.uses_pool:
-        if benefit.verdict in {"harms", "neutral"}:
+        if benefit.verdict in {Verdict.HARMS, Verdict.NEUTRAL}:
             return f"to keep L3 off after a restart, remove l3_switch, {for_good}" if engine.uses_pool else ""
-        on = f"kvtierctl l3 attach {unit}" if engine.uses_pool else "remove args.l3 and run kvtierctl apply"
-        if benefit.verdict == "unknown" and benefit.reason != "inconclusive":
-            return f"L3 is off; wait for the verdict, or if requests pile up: {on}"
-        return f"L3 is off; to end the comparison: {on}"
+        how_to_turn_on = (
+            f"kvtierctl l3 attach {unit}" if engine.uses_pool else "remove args.l3 and run kvtierctl apply"
+        )
+        if benefit.verdict == Verdict.UNKNOWN and benefit.reason != Reason.INCONCLUSIVE:
+            return f"L3 is off; wait for the verdict, or if requests pile up: {how_to_turn_on}"
+        return f"L3 is off; to end the comparison: {how_to_turn_on}"
     if benefit.min_load_tokens and benefit.min_load_setting:
         setting = f"{benefit.min_load_setting} = {benefit.min_load_tokens}"
         return f"only long loads save time: set {setting} for engine {name} and run kvtierctl apply"
-    if benefit.verdict == "harms":
-        return f"serve without the pool: {off}"
-    if benefit.verdict == "neutral":
-        return f"it may still raise throughput (kvtierctl bench compare); if not: {off}"
-    if benefit.verdict != "pays":
-        return REASONS.get(benefit.reason, REASONS["noisy"])[1].format(unit=unit, off=off)
+    if benefit.verdict == Verdict.HARMS:
+        return f"serve without the pool: {how_to_turn_off}"
+    if benefit.verdict == Verdict.NEUTRAL:
+        return f"it may still raise throughput (kvtierctl bench compare); if not: {how_to_turn_off}"
+    if benefit.verdict != Verdict.PAYS:
+        _, advice = REASONS.get(benefit.reason, REASONS[Reason.NOISY])
+        return advice.format(unit=unit, off=how_to_turn_off)
     return _size_advice(hit_rates)
 
 
 def _size_advice(hit_rates: Mapping[float, float]) -> str:
-    if (now := hit_rates.get(1)) is None:
+    if (current_rate := hit_rates.get(1)) is None:
         return ""
     for factor in (2, 4):
-        if hit_rates.get(factor, 0) - now >= GROW_GAIN:
-            return f"grow: {factor} times [pool] dram would hit {hit_rates[factor]:.0%} instead of {now:.0%}"
-    if 0.5 in hit_rates and now - hit_rates[0.5] <= SHRINK_LOSS:
+        if hit_rates.get(factor, 0) - current_rate >= GROW_GAIN:
+            return f"grow: {factor} times [pool] dram would hit {hit_rates[factor]:.0%} instead of {current_rate:.0%}"
+    if 0.5 in hit_rates and current_rate - hit_rates[0.5] <= SHRINK_LOSS:
         return f"shrink: half of [pool] dram would still hit {hit_rates[0.5]:.0%}"
     return ""
 

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from kvtierd.engines.benefit.intervals import MIN_REQUESTS, MIN_SECONDS, Interval, total
 from kvtierd.engines.benefit.matching import Prefills
+from kvtierd.engines.benefit.names import Reason
 from kvtierd.engines.benefit.verdict import judge
 from kvtierd.engines.hangs.probe_filter import MAX_PROBE_TOKENS
 from kvtierd.observe.benefit import Benefit
@@ -72,7 +73,7 @@ class BenefitTracker:
     def take(
         self,
         at_seconds: float,
-        seen: EngineObservation,
+        observation: EngineObservation,
         *,
         instance: str | None,
         uses_pool: bool = True,
@@ -82,22 +83,27 @@ class BenefitTracker:
         """Records one scrape. ``lookups`` are running totals: the node's calls, and their seconds."""
         if (instance, uses_pool, detached) != self._mode:
             self._change_mode(instance, uses_pool=uses_pool, detached=detached)
-        totals = _totals(seen)
+        totals = _totals(observation)
         previous = self._previous
         self._previous = totals
         if totals is None:
-            self.benefit = self.benefit or Benefit(reason="no-metrics")
+            self.benefit = self.benefit or Benefit(reason=Reason.NO_METRICS)
             return
         if previous is None or any(now < before for now, before in zip(totals, previous, strict=True)):
             self._counted = previous = totals
             self._scrapes.clear()
             self._interval = Interval(at_seconds)
             self._lookups = lookups
-        # Without a gauge for the queue: one request that waits while nothing is computed waits for its load.
-        own_load = int(totals.computed == previous.computed)
-        has_queue = seen.queued > 0 if seen.queued is not None else (seen.waiting or 0) > own_load
-        self._scrapes.append(_Scrape(at_seconds, seen.running or 0, has_queue))
-        self._min_queued = min(self._min_queued, (seen.waiting or 0) if seen.queued is None else seen.queued)
+        if observation.queued is not None:
+            queue_length = observation.queued
+            has_queue = queue_length > 0
+        else:
+            # Without a gauge for the queue: one request that waits while nothing is computed waits for its load.
+            queue_length = observation.waiting or 0
+            loading_requests = 1 if totals.computed == previous.computed else 0
+            has_queue = queue_length > loading_requests
+        self._scrapes.append(_Scrape(at_seconds, observation.running or 0, has_queue))
+        self._min_queued = min(self._min_queued, queue_length)
         if self._counted is not None and totals.requests > previous.requests:
             increase = _Totals(*(now - before for now, before in zip(totals, self._counted, strict=True)))
             self._counted = totals
@@ -111,7 +117,8 @@ class BenefitTracker:
 
         They are kept if the restart only switched L3 for a comparison.
         """
-        if instance != self._mode[0] and uses_pool == self._mode[1]:
+        previous_instance, used_pool, _ = self._mode
+        if instance != previous_instance and uses_pool == used_pool:
             for samples in self._histories:
                 samples.clear()
             self.benefit = None
@@ -119,27 +126,34 @@ class BenefitTracker:
         self._previous = None
 
     def _add(self, increase: _Totals, *, has_l3: bool) -> None:
-        seconds, computed, loaded, local = (total / increase.requests for total in increase[1:])
+        """Records the requests that got their first token since the last scrape, as one sample of their means."""
+        seconds = increase.seconds / increase.requests
+        computed = increase.computed / increase.requests
+        loaded = increase.loaded / increase.requests
+        local = increase.local / increase.requests
         tokens = max(1.0, computed + loaded)
         samples = self._with_l3 if has_l3 else self._without_l3
         scrapes = list(self._scrapes)
         now = scrapes[-1].at_seconds
         before = scrapes[-2].at_seconds
         # Only the load at arrival counts. Leaving out whatever overlaps later requests would hide the slow loads.
-        first = sum(scrape.at_seconds <= before - seconds for scrape in scrapes) - 1
+        index_at_arrival = sum(scrape.at_seconds <= before - seconds for scrape in scrapes) - 1
         arrival = (before + now) / 2 - seconds
         tokens_ahead = 0.0
         for other in reversed(samples):
             if other.at_seconds < arrival:
                 break
-            if other.at_seconds - other.seconds <= now - seconds + (now - before) / 2:
+            arrived_earlier = other.at_seconds - other.seconds <= now - seconds + (now - before) / 2
+            if arrived_earlier:
                 tokens_ahead += other.requests * (other.tokens - other.loaded_tokens)
-        queued = (
-            first < 0 or tokens_ahead > tokens / 4 or any(s.has_queue for s in scrapes[first : first + 3])
+        arrival_unobserved = index_at_arrival < 0
+        queue_at_arrival = any(
+            scrape.has_queue for scrape in scrapes[index_at_arrival : index_at_arrival + 3]
         )
+        queued = arrival_unobserved or queue_at_arrival or tokens_ahead > tokens / 4
         requests = int(increase.requests)
         sample = Prefills(
-            now, requests, seconds, tokens, loaded, tokens + local, scrapes[first].running, queued
+            now, requests, seconds, tokens, loaded, tokens + local, scrapes[index_at_arrival].running, queued
         )
         samples.append(sample)
         if has_l3 and requests == 1:
@@ -156,21 +170,24 @@ class BenefitTracker:
             calls = lookups[0] - self._lookups[0]
             call_seconds = lookups[1] - self._lookups[1]
         self._lookups = lookups
+        lookups_are_valid = calls > 0 and call_seconds >= 0  # a restarted endpoint counts from zero
         step = Interval(
-            at_seconds,
-            seconds,
-            seconds if self._min_queued >= increase.requests else 0.0,
-            increase.requests,
-            increase.seconds,
-            max(1.0, increase.computed + increase.loaded),
-            increase.loaded,
-            *((calls, call_seconds) if calls > 0 and call_seconds >= 0 else ()),
+            at_seconds=at_seconds,
+            seconds=seconds,
+            saturated_seconds=seconds if self._min_queued >= increase.requests else 0.0,
+            requests=increase.requests,
+            ttft_seconds=increase.seconds,
+            tokens=max(1.0, increase.computed + increase.loaded),
+            loaded_tokens=increase.loaded,
+            lookups=calls if lookups_are_valid else 0.0,
+            lookup_seconds=call_seconds if lookups_are_valid else 0.0,
         )
         self._min_queued = math.inf
         interval = self._interval = total((self._interval, step))
         if interval.seconds >= MIN_SECONDS and interval.requests >= MIN_REQUESTS:
             if interval.ttft_seconds > 0:
-                (self._intervals_on if has_l3 else self._intervals_off).append(interval)
+                intervals = self._intervals_on if has_l3 else self._intervals_off
+                intervals.append(interval)
             self._interval = Interval(at_seconds)
 
     def _refresh(self, now_seconds: float) -> None:
@@ -194,13 +211,13 @@ class BenefitTracker:
             )
 
 
-def _totals(seen: EngineObservation) -> _Totals | None:
+def _totals(observation: EngineObservation) -> _Totals | None:
     values = (
-        seen.ttft_count,
-        seen.ttft_sum_seconds,
-        seen.prefill_computed_tokens,
-        seen.prefill_l3_tokens,
-        seen.prefill_local_tokens,
+        observation.ttft_count,
+        observation.ttft_sum_seconds,
+        observation.prefill_computed_tokens,
+        observation.prefill_l3_tokens,
+        observation.prefill_local_tokens,
     )
     valid = [value for value in values if value is not None and 0 <= value <= MAX_COUNT]
     return _Totals(*valid) if len(valid) == len(values) else None

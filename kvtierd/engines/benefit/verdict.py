@@ -12,12 +12,13 @@ from typing import Final
 
 from kvtierd.engines.benefit.intervals import Interval, regression_saving, total, trial_saving
 from kvtierd.engines.benefit.matching import MIN_PAIRS, MatchedPairs, Prefills, Saving
+from kvtierd.engines.benefit.names import Method, Reason, Verdict
 from kvtierd.observe.benefit import Benefit
 
 MAX_TRIAL_SECONDS: Final = 3600.0
 MAX_UTILIZATION: Final = 0.7
 """If an engine could be busier than this without the pool, even slow loads may pay by shortening its queue."""
-_NEVER_NEUTRAL: Final = ("regression", "saturated-regression", "saturated-trial")
+_NEVER_NEUTRAL: Final = (Method.REGRESSION, Method.SATURATED_REGRESSION, Method.SATURATED_TRIAL)
 """These also find no difference if the counters lag, or if the arrivals set the throughput."""
 
 
@@ -30,68 +31,73 @@ def judge(
 ) -> Benefit:
     """Decides whether the pool saves this engine time. ``singles`` are the samples with L3 that hold one request each."""
     if not intervals_on:
-        return Benefit(reason="few-requests")
+        return Benefit(reason=Reason.FEW_REQUESTS)
     whole = total(intervals_on)
     per_second = whole.requests / whole.seconds
-    hits = [each for each in singles if each.loaded_tokens]
-    misses = [each for each in singles if not each.loaded_tokens]
+    hits = [sample for sample in singles if sample.loaded_tokens]
+    misses = [sample for sample in singles if not sample.loaded_tokens]
     reason = _obstacle(singles, hits, misses, with_l3)
-    by_load = MatchedPairs(hits, misses, lambda each: each.loaded_tokens)
-    hit = None if reason else by_load.saving()
-    found = Benefit(
-        reason=reason or ("noisy" if hit else "unlike"),
+    by_load = MatchedPairs(hits, misses, lambda sample: sample.loaded_tokens)
+    hit_saving = None if reason else by_load.saving()
+    benefit = Benefit(
+        reason=reason or (Reason.NOISY if hit_saving else Reason.UNLIKE),
         # A request that the engine's own tiers serve needs no lookup; further ones, before writes, delay nobody.
         miss_cost_seconds=whole.lookup_seconds / max(whole.lookups, whole.requests)
         if whole.lookups
         else None,
         min_load_tokens=None if reason else _break_even_tokens(by_load),
     )
-    estimates: list[tuple[str, Saving | None]] = []
+    estimates: list[tuple[Method, Saving | None]] = []  # the most trusted first; the first clear one decides
     computed_seconds: dict[str, float] = {}  # for the methods that cannot see the queue without L3
     if intervals_off:
         saturated = whole.saturated and total(intervals_off).saturated
-        net, miss = (
-            MatchedPairs(t, without_l3, lambda each: each.tokens).saving() for t in (with_l3, misses)
-        )
+        net_saving = MatchedPairs(with_l3, without_l3, lambda sample: sample.tokens).saving()
+        miss_saving = MatchedPairs(misses, without_l3, lambda sample: sample.tokens).saving()
         estimates.append(
-            ("saturated-trial" if saturated else "trial", trial_saving(intervals_on, intervals_off))
+            (Method.SATURATED_TRIAL if saturated else Method.TRIAL, trial_saving(intervals_on, intervals_off))
         )
-        if net and reason != "busy":
-            estimates.append(("paired-trial", net))
-            computed_seconds["paired-trial"] = net.baseline_seconds
-        if miss and miss.verdict != "unknown":
-            found = dataclasses.replace(found, miss_cost_seconds=max(0.0, -miss.seconds))
-    if hit and hit.verdict == "neutral" and sum(each.requests > 1 for each in with_l3) > len(with_l3) / 4:
-        hit = None  # tokens that are counted before their first token blur any difference
-    cost_seconds = found.miss_cost_seconds or 0.0
-    if hit:
+        if net_saving and reason != Reason.BUSY:
+            estimates.append((Method.PAIRED_TRIAL, net_saving))
+            computed_seconds[Method.PAIRED_TRIAL] = net_saving.baseline_seconds
+        if miss_saving and miss_saving.verdict != Verdict.UNKNOWN:
+            benefit = dataclasses.replace(benefit, miss_cost_seconds=max(0.0, -miss_saving.seconds))
+    often_in_groups = sum(sample.requests > 1 for sample in with_l3) > len(with_l3) / 4
+    if hit_saving and hit_saving.verdict == Verdict.NEUTRAL and often_in_groups:
+        hit_saving = None  # tokens that are counted before their first token blur any difference
+    cost_seconds = benefit.miss_cost_seconds or 0.0
+    if hit_saving:
         share = len(hits) / len(singles)
-        mean = Saving(share * hit.seconds, share * hit.error_seconds, share * hit.baseline_seconds, hit.pairs)
-        estimates.append(("pairs", _less_lookups(mean, cost_seconds, whole)))
-        computed_seconds["pairs"] = hit.baseline_seconds - cost_seconds
-        if hit.verdict != "unknown":
-            found = dataclasses.replace(found, hit_saving_seconds=hit.seconds, hit_share=share)
+        mean = Saving(
+            share * hit_saving.seconds,
+            share * hit_saving.error_seconds,
+            share * hit_saving.baseline_seconds,
+            hit_saving.pairs,
+        )
+        estimates.append((Method.PAIRS, _less_lookups(mean, cost_seconds, whole)))
+        computed_seconds[Method.PAIRS] = hit_saving.baseline_seconds - cost_seconds
+        if hit_saving.verdict != Verdict.UNKNOWN:
+            benefit = dataclasses.replace(benefit, hit_saving_seconds=hit_saving.seconds, hit_share=share)
     slope = regression_saving(intervals_on, saturated=whole.saturated)
     if slope:
-        method = "saturated-regression" if whole.saturated else "regression"
+        method = Method.SATURATED_REGRESSION if whole.saturated else Method.REGRESSION
         estimates.append((method, _less_lookups(slope, cost_seconds, whole)))
-        computed_seconds["regression"] = whole.mean_seconds() + slope.seconds - cost_seconds
-    peak_per_second = sorted(each.requests / each.seconds for each in intervals_on)[
-        len(intervals_on) * 4 // 5
-    ]
+        computed_seconds[Method.REGRESSION] = whole.mean_seconds() + slope.seconds - cost_seconds
+    rates = sorted(interval.requests / interval.seconds for interval in intervals_on)
+    peak_per_second = rates[len(rates) * 4 // 5]  # the 80th percentile
     for method, saving in estimates:
-        if (
-            saving is None
-            or saving.verdict == "unknown"
-            or (saving.verdict == "neutral" and method in _NEVER_NEUTRAL)
-        ):
+        if saving is None or saving.verdict == Verdict.UNKNOWN:
+            continue
+        if saving.verdict == Verdict.NEUTRAL and method in _NEVER_NEUTRAL:
             continue
         # TTFT without L3 is at least the time that a request would occupy the engine.
-        if saving.verdict != "pays" and peak_per_second * computed_seconds.get(method, 0.0) > MAX_UTILIZATION:
-            found = dataclasses.replace(found, reason="slow-but-busy", min_load_tokens=None)
+        if (
+            saving.verdict != Verdict.PAYS
+            and peak_per_second * computed_seconds.get(method, 0.0) > MAX_UTILIZATION
+        ):
+            benefit = dataclasses.replace(benefit, reason=Reason.SLOW_BUT_BUSY, min_load_tokens=None)
             continue
         return dataclasses.replace(
-            found,
+            benefit,
             verdict=saving.verdict,
             reason="",
             method=method,
@@ -100,9 +106,9 @@ def judge(
             pairs=saving.pairs,
             saved_ratio=saving.seconds * per_second,
         )
-    if sum(each.seconds for each in intervals_off) >= MAX_TRIAL_SECONDS:
-        found = dataclasses.replace(found, reason="inconclusive")
-    return dataclasses.replace(found, hit_saving_seconds=None, hit_share=None)
+    if sum(interval.seconds for interval in intervals_off) >= MAX_TRIAL_SECONDS:
+        benefit = dataclasses.replace(benefit, reason=Reason.INCONCLUSIVE)
+    return dataclasses.replace(benefit, hit_saving_seconds=None, hit_share=None)
 
 
 def _less_lookups(saving: Saving, lookup_seconds: float, whole: Interval) -> Saving:
@@ -113,7 +119,8 @@ def _less_lookups(saving: Saving, lookup_seconds: float, whole: Interval) -> Sav
     low = 0.0
     high = lookup_seconds
     if not whole.saturated:  # if it blocks, the queue multiplies it (M/M/1)
-        low, high = high, high * (1 + whole.ttft_seconds / whole.seconds) ** 2
+        low = lookup_seconds
+        high = lookup_seconds * (1 + whole.ttft_seconds / whole.seconds) ** 2
     return saving._replace(
         seconds=saving.seconds - (low + high) / 2, error_seconds=saving.error_seconds + (high - low) / 2
     )
@@ -123,33 +130,33 @@ def _obstacle(
     singles: Sequence[Prefills],
     hits: Sequence[Prefills],
     misses: Sequence[Prefills],
-    every: Sequence[Prefills],
+    all_samples: Sequence[Prefills],
 ) -> str:
     """Why hits cannot be compared with misses, or ""."""
-    if len(every) < 2 * MIN_PAIRS:
-        return "few-requests"
-    loaded = _loaded_share(every)
+    if len(all_samples) < 2 * MIN_PAIRS:
+        return Reason.FEW_REQUESTS
+    loaded = _loaded_share(all_samples)
     if not loaded:
-        return "few-hits"
+        return Reason.FEW_HITS
     typical = _loaded_share(singles)
     # If most hits or most misses come in bursts, the single ones are just the ends of those.
     if (
         typical < loaded / 2
         or 1 - typical < (1 - loaded) / 2
-        or len(singles) < min(len(every) / 2, 4 * MIN_PAIRS)
+        or len(singles) < min(len(all_samples) / 2, 4 * MIN_PAIRS)
     ):
-        return "busy"
-    for name, group in (("few-hits", hits), ("few-misses", misses)):
+        return Reason.BUSY
+    for name, group in ((Reason.FEW_HITS, hits), (Reason.FEW_MISSES, misses)):
         if len(group) < MIN_PAIRS:
             return name
-        if sum(not each.queued for each in group) < len(group) / 10:
-            return "busy"
+        if sum(not sample.queued for sample in group) < len(group) / 10:
+            return Reason.BUSY
     return ""
 
 
 def _loaded_share(samples: Sequence[Prefills]) -> float:
-    tokens = sum(each.requests * each.tokens for each in samples)
-    return sum(each.requests * each.loaded_tokens for each in samples) / max(1.0, tokens)
+    tokens = sum(sample.requests * sample.tokens for sample in samples)
+    return sum(sample.requests * sample.loaded_tokens for sample in samples) / max(1.0, tokens)
 
 
 def _break_even_tokens(by_load: MatchedPairs) -> int | None:
@@ -158,12 +165,8 @@ def _break_even_tokens(by_load: MatchedPairs) -> int | None:
         nearest = by_load.saving(lower, band)
         below = by_load.saving(0, band)
         above = by_load.saving(band)
-        if (
-            nearest
-            and nearest.seconds < 0
-            and below
-            and above
-            and (below.verdict, above.verdict) == ("harms", "pays")
-        ):
+        if nearest is None or below is None or above is None:
+            continue
+        if nearest.seconds < 0 and below.verdict == Verdict.HARMS and above.verdict == Verdict.PAYS:
             return 2 * lower
     return None

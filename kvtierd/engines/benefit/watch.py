@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
+from kvtierd.engines.benefit.names import Reason
 from kvtierd.engines.benefit.tracker import BenefitTracker
 from kvtierd.engines.hangs.probe_filter import MAX_PROBE_TOKENS
 from kvtierd.engines.scraper import TimedObservation
@@ -24,7 +25,7 @@ class BenefitWatch:
     def of(self, unit: UnitSpec) -> Benefit | None:
         """What the pool does for this engine; ``None`` without recent requests that could use it."""
         benefit = self._trackers[unit.id].benefit if unit.id in self._trackers else None
-        if benefit is None or (benefit.reason == "no-metrics" and not unit.uses_pool):
+        if benefit is None or (benefit.reason == Reason.NO_METRICS and not unit.uses_pool):
             return None
         setting = getattr(self._node.plugins.drivers.get(unit.plugin or ""), "min_load_setting", "")
         return dataclasses.replace(benefit, min_load_setting=str(setting))
@@ -32,9 +33,9 @@ class BenefitWatch:
     def take(self, unit_id: str, sample: TimedObservation) -> None:
         """Passes a new observation to the engine's tracker."""
         node = self._node
-        seen = sample.observation
+        observation = sample.observation
         if node.plan is None or (
-            unit_id not in self._trackers and (seen.l1_query_tokens or 0) <= MAX_PROBE_TOKENS
+            unit_id not in self._trackers and (observation.l1_query_tokens or 0) <= MAX_PROBE_TOKENS
         ):
             return
         spec = node.plan.unit(unit_id)
@@ -42,7 +43,9 @@ class BenefitWatch:
         if spec is None or view is None or not node.settings.has_pool:
             return
         if unit_id not in self._trackers:
-            self._trackers = {unit: kept for unit, kept in self._trackers.items() if node.plan.unit(unit)}
+            self._trackers = {
+                unit: tracker for unit, tracker in self._trackers.items() if node.plan.unit(unit)
+            }
             self._trackers[unit_id] = BenefitTracker()
         status = self._pool.status
         lookups = None
@@ -50,7 +53,7 @@ class BenefitWatch:
             lookups = status.timed_lookups, status.lookup_microseconds / 1e6
         self._trackers[unit_id].take(
             sample.at_seconds,
-            seen,
+            observation,
             instance=view.instance,
             uses_pool=node.supervisor.running_spec(spec).uses_pool,
             detached=node.detached.is_off(unit_id, view.instance),

@@ -63,8 +63,10 @@ class HangDetector:
         """Why the engine may be hung although there is no verdict yet; else ""."""
         if self._stalled_since is None:
             return ""
-        if self._activity and (stopped := self._activity[-1][1].stopped):
-            return f"{stopped} is stopped by a signal"
+        if self._activity:
+            _, latest = self._activity[-1]
+            if latest.stopped:
+                return f"{latest.stopped} is stopped by a signal"
         if now_seconds - self._stalled_since >= limits.short_seconds:
             return f"nothing has moved in it for over {format_duration(limits.short_seconds)}"
         return ""
@@ -93,7 +95,7 @@ class HangDetector:
     def check(
         self,
         now_seconds: float,
-        seen: EngineObservation | None,
+        observation: EngineObservation | None,
         activity: Activity,
         limits: HangLimits,
         *,
@@ -103,15 +105,15 @@ class HangDetector:
 
         Args:
             now_seconds: A monotonic clock.
-            seen: Its current metrics; ``None`` when they cannot be read.
+            observation: Its current metrics; ``None`` when they cannot be read.
             activity: Of its processes.
             limits: From the settings.
             pool_away: It uses the pool, and calls into the pool may block now.
         """
         counters = self._counters
-        if seen is not None:
-            counters = _counters(seen)
-            self._paused = seen.paused is not None
+        if observation is not None:
+            counters = _counters(observation)
+            self._paused = observation.paused is not None
         if counters != self._counters or self._paused or now_seconds - self._checked_at > MAX_GAP_SECONDS:
             self._reset(now_seconds)
             self._counters = counters
@@ -120,7 +122,7 @@ class HangDetector:
         self._checked_at = now_seconds
         if pool_away:
             self._excused_until = now_seconds + POOL_GRACE_SECONDS
-        has_requests = seen is not None and bool(seen.running or seen.waiting)
+        has_requests = observation is not None and bool(observation.running or observation.waiting)
         if not has_requests and not self._probe_waits:
             self._stalled_since = None
             return ""
@@ -133,19 +135,23 @@ class HangDetector:
         while self._activity[0][0] < now_seconds - limits.short_seconds:
             self._activity.popleft()
 
-        recent = [each for _, each in self._activity]
+        recent = [sample for _, sample in self._activity]
         what = "requests wait" if has_requests else "a request for one token waits"
-        short = f"{what} and nothing has moved for over {format_duration(limits.short_seconds)}"
+        short_stall_text = f"{what} and nothing has moved for over {format_duration(limits.short_seconds)}"
         if now_seconds - self._stalled_since >= limits.short_seconds and all(a.stopped for a in recent):
-            return f"{activity.stopped} is stopped by a signal; {short}"
+            return f"{activity.stopped} is stopped by a signal; {short_stall_text}"
         if self._verdict:
             return self._verdict
         stalled_seconds = now_seconds - max(self._stalled_since, self._excused_until)
         idle = 2 * sum(a.busy for a in recent) < len(recent)  # answering a scrape makes it busy for a moment
         if stalled_seconds >= limits.short_seconds and idle and self._probe_waits:
-            self._verdict = f"its processes are idle; {short}"
+            self._verdict = f"its processes are idle; {short_stall_text}"
         # Without a progress counter a long queue is indistinguishable from a deadlock that spins.
-        elif stalled_seconds >= limits.long_seconds and seen is not None and seen.progress is not None:
+        elif (
+            stalled_seconds >= limits.long_seconds
+            and observation is not None
+            and observation.progress is not None
+        ):
             self._verdict = f"{what} and nothing has moved for over {format_duration(limits.long_seconds)}"
         return self._verdict
 
@@ -155,9 +161,14 @@ class HangDetector:
         self._probe_waits = False
 
 
-def _counters(seen: EngineObservation) -> tuple[object, ...]:
+def _counters(observation: EngineObservation) -> tuple[object, ...]:
     """Returns the figures that only a working scheduler changes.
 
     L1's use is one, since it grows with each chunk of a prefill; the queue is not, since it grows in a hang too.
     """
-    return (seen.progress, seen.l1_query_tokens, seen.l1_used_ratio, seen.ttft_buckets)
+    return (
+        observation.progress,
+        observation.l1_query_tokens,
+        observation.l1_used_ratio,
+        observation.ttft_buckets,
+    )

@@ -30,27 +30,31 @@ class ProbeFilter:
         self._tokens_due = min(self._tokens_due + 1, 2)
         self._ttft_due = min(self._ttft_due + 1, 2)
 
-    def apply(self, seen: EngineObservation) -> EngineObservation:
+    def apply(self, observation: EngineObservation) -> EngineObservation:
         """Returns the observation with the probes' tokens and requests subtracted."""
-        if seen is self._last:  # the scrape has not changed
+        if observation is self._last:  # the scrape has not changed
             return self._filtered
         last = self._last
-        self._last = seen
-        increase = {name: (getattr(seen, name) or 0) - (getattr(last, name) or 0) for name in _TOKENS}
+        self._last = observation
+        increase = {name: (getattr(observation, name) or 0) - (getattr(last, name) or 0) for name in _TOKENS}
         if self._tokens_due and increase["l1_query_tokens"]:
             self._tokens_due -= 1
             if 0 < increase["l1_query_tokens"] <= MAX_PROBE_TOKENS:
                 self._tokens.update(increase)
-        if self._ttft_due and (requests := Counter(seen.ttft_buckets) - Counter(last.ttft_buckets)):
-            self._ttft_due -= 1
-            if max(requests.values()) == 1:
-                self._buckets.update(requests)
+        if self._ttft_due:
+            requests = Counter(observation.ttft_buckets) - Counter(last.ttft_buckets)
+            if requests:
+                self._ttft_due -= 1
+                if max(requests.values()) == 1:
+                    self._buckets.update(requests)
         update: dict[str, object] = {
-            name: max(0, value - own)
-            for name, own in self._tokens.items()
-            if (value := getattr(seen, name)) is not None
+            name: max(0, value - probe_tokens)
+            for name, probe_tokens in self._tokens.items()
+            if (value := getattr(observation, name)) is not None
         }
-        if seen.ttft_buckets:
-            update["ttft_buckets"] = {b: max(0, n - self._buckets[b]) for b, n in seen.ttft_buckets.items()}
-        self._filtered = seen.model_copy(update=update)
+        if observation.ttft_buckets:
+            update["ttft_buckets"] = {
+                b: max(0, n - self._buckets[b]) for b, n in observation.ttft_buckets.items()
+            }
+        self._filtered = observation.model_copy(update=update)
         return self._filtered

@@ -54,13 +54,14 @@ class EngineProcesses:
         awaited = [process for pid in holders for process in procfs.process_tree(pid, table)]
         now = time.monotonic()
         used = sum(p.cpu_ticks for p in processes) / os.sysconf("SC_CLK_TCK")
-        (then, used_then), self._usage = self._usage, (now, used)
-        return Activity(
-            stopped=next((_name(p) for p in processes if p.state == "T"), ""),
-            busy=not processes
-            or used - used_then >= BUSY_SHARE * (now - then)
-            or any(thread.state in "RD" for p in processes + awaited for thread, _ in _threads(p.pid)),
-        )
+        then, used_then = self._usage
+        self._usage = (now, used)
+        stopped = next((_name(process) for process in processes if process.state == "T"), "")
+        uses_cpu = used - used_then >= BUSY_SHARE * (now - then)
+        if uses_cpu or not processes:
+            return Activity(stopped=stopped, busy=True)
+        threads = (thread for process in processes + awaited for thread, _ in _threads(process.pid))
+        return Activity(stopped=stopped, busy=any(thread.state in "RD" for thread in threads))
 
     def dump_stacks(self, logs: Path, reason: str) -> Path:
         """Writes each thread's state and, with py-spy, the Python stacks into a new file below ``logs``.
@@ -114,7 +115,8 @@ class EngineProcesses:
         if done.returncode:
             return f"no Python stacks: py-spy says: {done.stderr.strip()[:500]}"
         # It begins with the command line, which may hold a secret of settings that have changed since.
-        return str(done.stdout[max(done.stdout.find("\nPython v"), 0) :][:MAX_STACK_CHARS].strip())
+        stacks_at = max(done.stdout.find("\nPython v"), 0)
+        return str(done.stdout[stacks_at : stacks_at + MAX_STACK_CHARS].strip())
 
 
 def _name(process: procfs.Stat) -> str:

@@ -26,17 +26,17 @@ class ProcessCache:
 
     def __init__(self) -> None:
         self._inputs: object = None
-        self._found: list[tuple[UnitView, int | None, set[int]]] = []
+        self._processes: list[tuple[UnitView, int | None, set[int]]] = []
 
     async def find(
         self, units: Sequence[tuple[UnitView, Sequence[str]]], rows: Sequence[EndpointClient]
     ) -> list[tuple[UnitView, int | None, set[int]]]:
         """Returns the same as ``_find_processes``, from a cache. A result that lacks a unit's processes is not cached."""
         inputs = (units, [row.pid for row in rows])
-        if inputs != self._inputs or not all(processes for _, _, processes in self._found):
-            self._found = await asyncio.to_thread(_find_processes, units, rows)
+        if inputs != self._inputs or not all(processes for _, _, processes in self._processes):
+            self._processes = await asyncio.to_thread(_find_processes, units, rows)
             self._inputs = inputs
-        return self._found
+        return self._processes
 
 
 async def find_clients(
@@ -55,7 +55,7 @@ async def find_clients(
             continue
         if not node.supervisor.running_spec(spec).awaits_pool:
             units.append((view, spec.argv))
-    found = {}
+    clients = {}
     for view, pid, processes in await (cache or ProcessCache()).find(units, rows or ()):
         client = PoolClient(view.id, view.instance, holder=view.kind == "pool")
         if pid is not None and rows is not None:
@@ -64,8 +64,8 @@ async def find_clients(
             client = await _by_sockets(client, pid, plan.direct)
         if client.holder and not client.ranks:
             client = dataclasses.replace(client, ranks=await _logged_rank(node, pool, client))
-        found[view.id] = client
-    return found
+        clients[view.id] = client
+    return clients
 
 
 def _find_processes(
@@ -78,12 +78,12 @@ def _find_processes(
 
 
 def _by_endpoint(client: PoolClient, pids: set[int], rows: Sequence[EndpointClient]) -> PoolClient:
-    own = [row for row in rows if row.pid in pids and row.joined]
+    unit_rows = [row for row in rows if row.pid in pids and row.joined]
     return dataclasses.replace(
         client,
-        linked=all(row.back for row in own) if own else None,
-        fenced=any(row.fenced for row in own),
-        ranks={row.rank: row.provider for row in own if row.rank is not None},
+        linked=all(row.back for row in unit_rows) if unit_rows else None,
+        fenced=any(row.fenced for row in unit_rows),
+        ranks={row.rank: row.provider for row in unit_rows if row.rank is not None},
     )
 
 
@@ -101,8 +101,11 @@ async def _by_sockets(client: PoolClient, pid: int, direct: DirectPlan) -> PoolC
 
 async def _logged_rank(node: Node, pool: PoolLink, holder: PoolClient) -> Mapping[int, bool]:
     """The rank that the pool holder logged when it joined; a client keeps its rank when it reconnects."""
-    known = pool.recovery.clients.get(holder.unit)
-    if known is not None and known.instance == holder.instance:
-        return known.ranks
+    last_sample = pool.recovery.clients.get(holder.unit)
+    if last_sample is not None and last_sample.instance == holder.instance:
+        return last_sample.ranks
     lines = await node.backend.tail(holder.unit, TAIL_LINES)
-    return dict.fromkeys([int(match[1]) for line in lines if (match := _RANK.search(line))][-1:], True)
+    for line in reversed(lines):
+        if match := _RANK.search(line):
+            return {int(match[1]): True}  # a holder's rank provides memory
+    return {}

@@ -114,15 +114,17 @@ class CurveFeed:
         self._curve = PoolCurve("little-traffic")
 
     async def _work(self, *, take: bool) -> None:
+        succeeded = False
         with surviving("predict hit rates"):
             while take and await self._take() >= BUSY_BYTES:
                 await self._predict()
                 await asyncio.sleep(BUSY_SECONDS)
             await self._predict()
-            return
-        # It has failed, so the model may be half updated. A new one begins after a pause.
-        self._drop_model()
-        await asyncio.sleep(IDLE_SECONDS)
+            succeeded = True
+        if not succeeded:
+            # The model may be half updated, so a new one begins after a pause.
+            self._drop_model()
+            await asyncio.sleep(IDLE_SECONDS)
 
     async def _take(self) -> int:
         """Samples the log and delivers the sample; returns the bytes read. The model notices what gets lost."""

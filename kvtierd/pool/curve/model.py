@@ -13,7 +13,7 @@ import collections
 import itertools
 import math
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvtierd.observe.curve import FACTORS, POINTS_PER_POOL, PoolCurve
 from kvtierd.observe.shards import GROUPS, DepthDistribution, sampling_error
@@ -32,6 +32,14 @@ LATE_SECONDS: Final = 10.0  # by then every node has delivered an access
 RESAMPLE_SECONDS: Final = 3600.0
 _BUCKETS_PER_OCTAVE: Final = 32
 _FILL_LEVELS: Final = 5  # between the eviction thresholds
+
+
+class _LookupCounts(NamedTuple):
+    """Running totals of looked-up keys, as the MetaService counts them and as the nodes have delivered them."""
+
+    at_seconds: float
+    at_meta: int
+    delivered: int
 
 
 class _Tally:
@@ -59,7 +67,7 @@ class _Tally:
         """The mean hit rate over each set of sizes."""
         hits = _distribution(self.depths, missing).hits
         references = max(self.counts["references"] + missing, 1.0)
-        return [min(1.0, sum(map(hits, some)) / len(some) / references) for some in sizes]
+        return [min(1.0, sum(map(hits, size_set)) / len(size_set) / references) for size_set in sizes]
 
 
 class CurveModel:
@@ -69,7 +77,7 @@ class CurveModel:
         self.level = 0
         self.queued: list[KeyAccess] = []
         self._lookups = 0
-        self._coverage: collections.deque[tuple[float, int, int]] = collections.deque()
+        self._coverage: collections.deque[_LookupCounts] = collections.deque()
         self._stack = LruStack()
         self._stack_level = 0
         self._looked_up: dict[int, int] = {}  # depth in bytes by key, until its load or store
@@ -173,15 +181,17 @@ class CurveModel:
         history = self._coverage
         if (counted := pool.totals.get("looked_up_keys")) is None:
             return False
-        history.append((now_seconds, counted, self._lookups))
-        while history[0][0] < now_seconds - COVERAGE_SECONDS:
+        history.append(_LookupCounts(now_seconds, counted, self._lookups))
+        while history[0].at_seconds < now_seconds - COVERAGE_SECONDS:
             history.popleft()
+        oldest = history[0]
         # The MetaService's interval lies within ours, since both counts arrive late.
-        inner = [
-            n for at, n, _ in history if history[0][0] + LATE_SECONDS <= at <= now_seconds - LATE_SECONDS
-        ]
+        from_seconds = oldest.at_seconds + LATE_SECONDS
+        until_seconds = now_seconds - LATE_SECONDS
+        inner = [counts.at_meta for counts in history if from_seconds <= counts.at_seconds <= until_seconds]
         expected = inner[-1] - inner[0] if inner else 0
-        return expected >= MIN_REFERENCES and self._lookups - history[0][2] < MIN_COVERAGE * expected
+        delivered = self._lookups - oldest.delivered
+        return expected >= MIN_REFERENCES and delivered < MIN_COVERAGE * expected
 
     def _curve(self, pool: PoolSnapshot) -> PoolCurve | None:
         whole = _Tally()
@@ -201,6 +211,7 @@ class CurveModel:
         sizes = {factor: [factor * capacity_bytes * fill for fill in fills] for factor in factors}
 
         def missing(tally: _Tally, share: float) -> float:
+            """The hits that the sample lacks, judged by its ``share`` of all loads; negative if it has too many."""
             hits_per_load = counts["hits"] / counts["loads"] if counts["loads"] else 1.0
             return (self._all_loads * share - tally.counts["loads"]) * hits_per_load if self.level else 0.0
 

@@ -54,26 +54,30 @@ def sample_requests(requests: Iterable[tuple[float, int, bytes]], level: int) ->
     """Samples requests (time, opcode, frame) at this level or a higher one, which is returned too."""
     accesses: list[KeyAccess] = []
     totals: collections.Counter[tuple[int, int]] = collections.Counter()
-    leased: tuple[float, list[bytes]] = (0.0, [])
+    leased_at_seconds = 0.0
+    leased_keys: list[bytes] = []
     for at, opcode, frame in requests:
         keys, sizes = framing.request_keys(opcode, frame)
         kind = AccessKind.STORE
         if opcode in framing.LOOKUP_OPCODES:
             kind = AccessKind.LOOKUP
             totals[round(at), AccessKind.ALL_LOOKUPS] += len(keys)
-            if keys == leased[1] and 0 <= at - leased[0] < STEP_SECONDS:
+            if keys == leased_keys and 0 <= at - leased_at_seconds < STEP_SECONDS:
                 continue  # a part of that load, which would make the next rank's lease a new reference
         elif opcode in framing.READ_OPCODES:
             kind = AccessKind.LOAD
             totals[round(at), AccessKind.ALL_LOADS] += len(keys)
-            leased = (at, keys) if keys and opcode == framing.Opcode.BATCH_UPDATE_LEASE else leased
+            if keys and opcode == framing.Opcode.BATCH_UPDATE_LEASE:
+                leased_at_seconds = at
+                leased_keys = keys
         elif opcode == framing.Opcode.REMOVE_ALL:
             accesses.append(KeyAccess(at, AccessKind.PURGE))
+        # The upper half of a key's hash selects it, so the lower half is computed only for selected keys.
         limit = key_limit(level) >> 32
-        accesses += [
-            KeyAccess(at, kind, high << 32 | crc32(keys[index][::-1]), sizes[index] if sizes else 0)
-            for index, high in enumerate(map(crc32, keys))
-            if high < limit
-        ]
+        for index, high in enumerate(map(crc32, keys)):
+            if high < limit:
+                low = crc32(keys[index][::-1])
+                size_bytes = sizes[index] if sizes else 0
+                accesses.append(KeyAccess(at, kind, high << 32 | low, size_bytes))
         level = thin_out(accesses, level)
     return accesses + [KeyAccess(at, kind, 0, count) for (at, kind), count in totals.items()], level

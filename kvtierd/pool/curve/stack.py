@@ -41,13 +41,13 @@ class LruStack:
 
     def compact(self, key_limit: int, max_bytes: float) -> None:
         """Keeps the keys below ``key_limit`` that begin within ``max_bytes`` of the top."""
-        kept = [(key, self.sizes[slot]) for key, slot in self.slots.items() if key < key_limit]
+        sampled = [(key, self.sizes[slot]) for key, slot in self.slots.items() if key < key_limit]
         self.slots = {}
         self.sizes = []
         self._sums = []
         self.total_bytes = 0
-        above_bytes = sum(size for _, size in kept)
-        for key, size in kept:
+        above_bytes = sum(size for _, size in sampled)
+        for key, size in sampled:
             above_bytes -= size
             if above_bytes < max_bytes:
                 self.push(key, size)

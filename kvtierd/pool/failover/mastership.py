@@ -240,7 +240,8 @@ class Mastership:
         view = self._membership.view
         keeper = self._pool.keeper
         target = self.clients.target
-        if not up or (target is not None and not (target.master and target.epoch == epoch)):
+        points_at_master = target is None or (bool(target.master) and target.epoch == epoch)
+        if not up or not points_at_master:
             return MetaServiceState(epoch)
         ranks = None
         if self._membership.is_master:
@@ -332,12 +333,10 @@ class Mastership:
         if view is not None and view.master != self._membership.name:
             self.handover.saw_other_master(view.epoch)
         self._membership.network.leadership = leadership  # sent with the heartbeat
-        before, self._reported = self._reported, leadership
-        if before is not None and (before.role, before.epoch, before.master) == (
-            leadership.role,
-            leadership.epoch,
-            leadership.master,
-        ):
+        before = self._reported
+        self._reported = leadership
+        term = (leadership.role, leadership.epoch, leadership.master)
+        if before is not None and (before.role, before.epoch, before.master) == term:
             return
         node = self._node
         if leadership.role == "master":
@@ -396,7 +395,8 @@ class Mastership:
     def _write_deadline(self, until_seconds: float) -> bool:
         """Gives the guard the end of the lease. Returns false if the MetaService has no guard."""
         plan = self._node.plan
-        if plan is None or (meta := plan.unit(META_ID)) is None or not meta.guard_file:
+        meta = plan.unit(META_ID) if plan is not None else None
+        if meta is None or not meta.guard_file:
             return False
         write_deadline(self._lease_file, until_seconds)
         return True

@@ -151,115 +151,123 @@ ReconcileAction = (
 )
 
 
-def reconcile(seen: ReconcileInput) -> tuple[ReconcileAction, ...]:
+def reconcile(inputs: ReconcileInput) -> tuple[ReconcileAction, ...]:
     """Returns the actions that bring this node in line with the cluster's master, in the order to run them."""
-    if _is_master(seen):
-        return tuple(_master_actions(seen))
-    return tuple(_follower_actions(seen))
+    if _is_master(inputs):
+        return tuple(_master_actions(inputs))
+    return tuple(_follower_actions(inputs))
 
 
-def _is_master(seen: ReconcileInput) -> bool:
-    return seen.leadership.role == "master" and seen.now_seconds < seen.leadership.until_seconds
+def _is_master(inputs: ReconcileInput) -> bool:
+    return inputs.leadership.role == "master" and inputs.now_seconds < inputs.leadership.until_seconds
 
 
-def _master_actions(seen: ReconcileInput) -> list[ReconcileAction]:
-    leadership = seen.leadership
-    endpoint = seen.endpoint
-    found: list[ReconcileAction] = []
-    if leadership.until_seconds != seen.armed_until_seconds:
-        found.append(ArmGuard(leadership.until_seconds))
-    early = leadership.serve_after_seconds - seen.now_seconds
-    ends = leadership.until_seconds - seen.now_seconds < START_MARGIN_SECONDS
-    if seen.handing_over:
-        found.append(SuspendMeta("mastership is being handed over"))
-    elif seen.meta.running or (early <= 0 and not ends):
-        found.append(WantMeta())
-    elif early > 0:
-        found.append(SuspendMeta(f"waiting for the previous master to stop: {early:.1f}s more"))
-    if endpoint is not None and early <= 0 and not seen.handing_over:
+def _master_actions(inputs: ReconcileInput) -> list[ReconcileAction]:
+    leadership = inputs.leadership
+    endpoint = inputs.endpoint
+    actions: list[ReconcileAction] = []
+    if leadership.until_seconds != inputs.armed_until_seconds:
+        actions.append(ArmGuard(leadership.until_seconds))
+    wait_seconds = leadership.serve_after_seconds - inputs.now_seconds
+    lease_ends_soon = leadership.until_seconds - inputs.now_seconds < START_MARGIN_SECONDS
+    if inputs.handing_over:
+        actions.append(SuspendMeta("mastership is being handed over"))
+    elif inputs.meta.running or (wait_seconds <= 0 and not lease_ends_soon):
+        actions.append(WantMeta())
+    elif wait_seconds > 0:
+        actions.append(SuspendMeta(f"waiting for the previous master to stop: {wait_seconds:.1f}s more"))
+    if endpoint is not None and wait_seconds <= 0 and not inputs.handing_over:
         # Wait until the previous MetaService has stopped, or it would report the moved ranks as lost to those that
         # remain. An equal epoch means that the endpoint has restarted.
-        later = leadership.epoch > endpoint.epoch
-        if later or (leadership.epoch == endpoint.epoch and endpoint.target != seen.node):
-            found.append(PointEndpoint(leadership.epoch, seen.node))
-    if not seen.handing_over:
-        found += _redirect_clients(seen, leadership.epoch, seen.node)
-    found.append(Publish(leadership.epoch, _tier_state(seen), _served_instance_id(seen)))
-    return found
+        is_later_epoch = leadership.epoch > endpoint.epoch
+        if is_later_epoch or (leadership.epoch == endpoint.epoch and endpoint.target != inputs.node):
+            actions.append(PointEndpoint(leadership.epoch, inputs.node))
+    if not inputs.handing_over:
+        actions += _redirect_clients(inputs, leadership.epoch, inputs.node)
+    actions.append(Publish(leadership.epoch, _tier_state(inputs), _served_instance_id(inputs)))
+    return actions
 
 
-def _redirect_clients(seen: ReconcileInput, epoch: int, master: str) -> list[ReconcileAction]:
+def _redirect_clients(inputs: ReconcileInput, epoch: int, master: str) -> list[ReconcileAction]:
     """Redirects clients, never to a lower epoch. No delay is needed: a client stays until its MetaService ends."""
-    clients = seen.clients
+    clients = inputs.clients
     if clients is None or epoch < clients.epoch or (epoch, master) == (clients.epoch, clients.master):
         return []
     return [PointClients(epoch, master)]
 
 
-def _tier_state(seen: ReconcileInput) -> str:
+def _tier_state(inputs: ReconcileInput) -> str:
     """The tier state to publish. A MetaService is up once it answers, so that clients can reconnect early."""
-    endpoint = seen.endpoint
-    if seen.now_seconds < seen.leadership.serve_after_seconds and not seen.meta.running:
+    endpoint = inputs.endpoint
+    if inputs.now_seconds < inputs.leadership.serve_after_seconds and not inputs.meta.running:
         return "down"  # the tier state may be left from an earlier term of this node
-    if seen.clients is not None:
-        up = seen.meta.ready and seen.tier_state == "down" and not seen.handing_over
-        return "meta_up" if up else seen.tier_state
-    pointed = endpoint is not None and (endpoint.epoch, endpoint.target) == (seen.leadership.epoch, seen.node)
-    answers = pointed and endpoint is not None and (endpoint.instance_id or seen.meta.ready)
-    return "meta_up" if answers and seen.tier_state == "down" and not seen.handing_over else seen.tier_state
+    if inputs.clients is not None:
+        up = inputs.meta.ready and inputs.tier_state == "down" and not inputs.handing_over
+        return "meta_up" if up else inputs.tier_state
+    pointed = endpoint is not None and (endpoint.epoch, endpoint.target) == (
+        inputs.leadership.epoch,
+        inputs.node,
+    )
+    answers = pointed and endpoint is not None and (endpoint.instance_id or inputs.meta.ready)
+    return (
+        "meta_up"
+        if answers and inputs.tier_state == "down" and not inputs.handing_over
+        else inputs.tier_state
+    )
 
 
-def _served_instance_id(seen: ReconcileInput) -> str:
+def _served_instance_id(inputs: ReconcileInput) -> str:
     """The instance id of the MetaService that is open to all clients, or ""."""
-    endpoint = seen.endpoint
-    if seen.clients is not None:
-        return f"epoch {seen.leadership.epoch}" if seen.tier_serving and seen.meta.running else ""
+    endpoint = inputs.endpoint
+    if inputs.clients is not None:
+        return f"epoch {inputs.leadership.epoch}" if inputs.tier_serving and inputs.meta.running else ""
     opened = (
-        seen.tier_serving
+        inputs.tier_serving
         and endpoint is not None
-        and endpoint.epoch == seen.leadership.epoch
+        and endpoint.epoch == inputs.leadership.epoch
         and endpoint.mode == "serve"
         and endpoint.admission == "all"
     )
     return endpoint.instance_id if opened and endpoint is not None else ""
 
 
-def _follower_actions(seen: ReconcileInput) -> list[ReconcileAction]:
-    leadership = seen.leadership
-    view = seen.view
-    endpoint = seen.endpoint
-    found: list[ReconcileAction] = []
-    known = leadership.role != "unknown"
-    if known and seen.now_seconds < seen.permit_until_seconds:
-        if seen.permit_until_seconds != seen.armed_until_seconds:
-            found.append(ArmGuard(seen.permit_until_seconds))
-        found.append(WantMeta())
+def _follower_actions(inputs: ReconcileInput) -> list[ReconcileAction]:
+    leadership = inputs.leadership
+    view = inputs.view
+    endpoint = inputs.endpoint
+    actions: list[ReconcileAction] = []
+    role_is_known = leadership.role != "unknown"
+    if role_is_known and inputs.now_seconds < inputs.permit_until_seconds:
+        if inputs.permit_until_seconds != inputs.armed_until_seconds:
+            actions.append(ArmGuard(inputs.permit_until_seconds))
+        actions.append(WantMeta())
     else:
-        if seen.meta.running and known:
-            found.append(KillMeta(_why_not_here(seen)))
-        if known or not seen.meta.running:
-            found.append(SuspendMeta(_why_not_here(seen)))
-    if view is None or view.master == seen.node:
-        return found
-    found += _redirect_clients(seen, view.epoch, view.master)
+        if inputs.meta.running and role_is_known:
+            actions.append(KillMeta(_standby_reason(inputs)))
+        if role_is_known or not inputs.meta.running:
+            actions.append(SuspendMeta(_standby_reason(inputs)))
+    if view is None or view.master == inputs.node:
+        return actions
+    actions += _redirect_clients(inputs, view.epoch, view.master)
     if endpoint is None:
-        return found
-    later = view.epoch > endpoint.epoch
-    if later or (view.epoch == endpoint.epoch and endpoint.target != view.master):
+        return actions
+    is_later_epoch = view.epoch > endpoint.epoch
+    if is_later_epoch or (view.epoch == endpoint.epoch and endpoint.target != view.master):
         if view.tier_state != "down":  # then the MetaService before it has certainly ended
-            found.append(PointEndpoint(view.epoch, view.master))
+            actions.append(PointEndpoint(view.epoch, view.master))
     elif (
         view.epoch == endpoint.epoch
         and (endpoint.mode == "recover" or endpoint.admission == "survivors")
-        and view.served_life == endpoint.instance_id != ""
+        and endpoint.instance_id
+        and endpoint.instance_id == view.served_life
     ):
-        found.append(OpenEndpoint())
-    return found
+        actions.append(OpenEndpoint())
+    return actions
 
 
-def _why_not_here(seen: ReconcileInput) -> str:
-    leadership = seen.leadership
-    view = seen.view
+def _standby_reason(inputs: ReconcileInput) -> str:
+    leadership = inputs.leadership
+    view = inputs.view
     if leadership.role == "master":
         return "its lease has ended"
     if leadership.role == "unknown":

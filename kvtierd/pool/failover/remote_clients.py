@@ -36,7 +36,8 @@ class RemoteClients:
             return False
         links = self._membership.network.links.values()
         return any(
-            k.facts is not None and k.facts.clean_epoch == self._handover.previous_epoch for k in links
+            link.facts is not None and link.facts.clean_epoch == self._handover.previous_epoch
+            for link in links
         )
 
     @property
@@ -65,8 +66,13 @@ class RemoteClients:
         missing = 0
         for name, link in self._membership.network.links.items():
             facts = link.facts
-            ago = self._membership.network.contact(name).last_contact_seconds
-            if facts is None or ago is None or ago > FRESH_SECONDS or not facts.world_size:
+            silent_seconds = self._membership.network.contact(name).last_contact_seconds
+            if (
+                facts is None
+                or silent_seconds is None
+                or silent_seconds > FRESH_SECONDS
+                or not facts.world_size
+            ):
                 continue
             missing += facts.survivors_missing if facts.endpoint_life == instance else 1
         return missing

@@ -197,6 +197,7 @@ class Switchover:
         endpoint = self._pool.endpoint
         if endpoint is None:
             return False
+        confirmed = False
         with suppressed("confirm the end of the MetaService", KvtierError, psutil.AccessDenied):
             # The pids differ if the MetaService has restarted since _find_server.
             if self._server is not None and self._server.pid == meta_pid:
@@ -205,8 +206,8 @@ class Switchover:
                     self._server.kill()
             else:
                 await endpoint.wait_gone()
-            return True
-        return False
+            confirmed = True
+        return confirmed  # noqa: RET504 - the block may end early
 
     def _meta_has_exited(self) -> bool:
         meta = self._node.view(META_ID)

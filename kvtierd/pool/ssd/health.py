@@ -28,12 +28,12 @@ class DiskHealth:
 
 def complaints(health: DiskHealth) -> str:
     """Everything that the disk reports as wrong, or ""."""
-    found = list(health.warnings)
+    texts = list(health.warnings)
     if health.temperature_ok is False:
-        found.append("its temperature is outside its limits")
+        texts.append("its temperature is outside its limits")
     if health.media_errors:
-        found.append(f"it has had {counted(health.media_errors, 'media error')}")
-    return "; ".join(found)
+        texts.append(f"it has had {counted(health.media_errors, 'media error')}")
+    return "; ".join(texts)
 
 
 def life_left_days(health: DiskHealth, written_bytes_per_day: float) -> float | None:

@@ -104,8 +104,10 @@ async def _erase(view: HostView, disk: Disk) -> None:
         if not disks.is_same_disk(view, disk.path, disk.identity):
             raise OSError("another disk has taken its place")
         parts = disks.partitions(view, disk.path)
-        own = [p for p in parts if (disks.describe(view, p).identity or "").startswith(f"{disk.identity}@")]
-        await run("wipefs", "--all", "--force", *own, disk.path)
+        verified_partitions = [
+            p for p in parts if (disks.describe(view, p).identity or "").startswith(f"{disk.identity}@")
+        ]
+        await run("wipefs", "--all", "--force", *verified_partitions, disk.path)
         stream.write(bytes(disks.MIN_BYTES))  # headers that libblkid does not know
         stream.flush()
         os.fsync(stream)

@@ -34,19 +34,19 @@ def tier_report(snapshot: Snapshot) -> dict[str, Any]:
 
 def ssd_problems(snapshot: Snapshot) -> list[str]:
     """Describes failed, failing, hot and unreadable disks. Disks that are switched off are reported by the plan instead."""
-    found = [f"the SSD {disk.name} {problem}" for disk in snapshot.disks if (problem := _problem(disk))]
+    problems = [f"the SSD {disk.name} {problem}" for disk in snapshot.disks if (problem := _problem(disk))]
     pool = snapshot.pool
     if pool is None or pool.ssd is None:
-        return found
+        return problems
     owners = {segment.rank: segment for segment in pool.segments if segment.unit}
     for rank, count in pool.ssd.failed_disks.items():
         remedy = "restart its owner"
         if owner := owners.get(rank):
             remedy = f"run kvtierctl restart {owner.unit} on {owner.node}"
-        found.append(
+        problems.append(
             f"MemCache stopped using {count} SSD(s) of rank {rank} after I/O errors; check dmesg, then {remedy}"
         )
-    return found
+    return problems
 
 
 def _problem(disk: DiskSnapshot) -> str:
@@ -91,5 +91,6 @@ def _summary(disk: DiskSnapshot) -> str:
         return f"{writes}; wear unknown" + (f" ({disk.health_problem})" if disk.health_problem else "")
     life = ""
     if (days := disk.life_left_days) is not None:
-        life = f", about {f'{days / 365:.0f} years' if days >= 730 else f'{days:.0f} days'} left at this rate"
+        time_left = f"{days / 365:.0f} years" if days >= 730 else f"{days:.0f} days"
+        life = f", about {time_left} left at this rate"
     return f"{writes}; {disk.wear_used_percent} % of its rated life used{life}"

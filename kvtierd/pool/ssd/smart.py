@@ -134,7 +134,10 @@ def _ata_figures(report: dict[str, Any]) -> tuple[int | None, int | None]:
     if written is None:
         units = dict.fromkeys(("Lifetime_Writes_GiB", "Host_Writes_GiB", "Total_Writes_GiB"), 2**30)
         units |= {"Host_Writes_32MiB": 2**25, "Total_LBAs_Written": sector_bytes}
-        written = next((_scaled(attributes[n]["raw"], u) for n, u in units.items() if n in attributes), None)
+        for name, unit_bytes in units.items():
+            if name in attributes:
+                written = _scaled(attributes[name]["raw"], unit_bytes)
+                break
         # No SSD loses a percent of its life by being filled once: such a count has a larger unit than its name says.
         if wear and written and written < wear * report.get("user_capacity", {}).get("bytes", 0):
             written = None

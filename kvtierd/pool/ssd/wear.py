@@ -7,7 +7,7 @@ import collections
 import dataclasses
 import math
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvtierd.host.disks import written_bytes
 from kvtierd.host.view import HostView
@@ -23,6 +23,11 @@ SPACING_SECONDS: Final = 600.0
 RECHECK_SECONDS: Final = 120.0  # so that an alert rests on several readings, and ends soon after its cause
 
 
+class _WriteCount(NamedTuple):
+    at_seconds: float
+    written_bytes: int
+
+
 class _DiskHistory:
     def __init__(self) -> None:
         self.health = DiskHealth()
@@ -31,7 +36,7 @@ class _DiskHistory:
         self.written_bytes: int | None = None
         self.bytes_per_day: float | None = None
         self.span_seconds = 0.0
-        self._points: collections.deque[tuple[float, int]] = collections.deque()
+        self._points: collections.deque[_WriteCount] = collections.deque()
 
     def take_health(self, now_seconds: float, health: DiskHealth) -> None:
         """A disk that no longer gives a verdict keeps its last figures and a failure, but does not count as well."""
@@ -58,13 +63,13 @@ class _DiskHistory:
         self.span_seconds = 0.0
         if written is None:
             return
-        if not points or now_seconds - points[-1][0] >= SPACING_SECONDS:
-            points.append((now_seconds, written))
-        while len(points) > 1 and points[1][0] <= now_seconds - DAY_SECONDS:
+        if not points or now_seconds - points[-1].at_seconds >= SPACING_SECONDS:
+            points.append(_WriteCount(now_seconds, written))
+        while len(points) > 1 and points[1].at_seconds <= now_seconds - DAY_SECONDS:
             points.popleft()
-        self.span_seconds = now_seconds - points[0][0]
+        self.span_seconds = now_seconds - points[0].at_seconds
         if self.span_seconds >= MIN_SPAN_SECONDS:
-            self.bytes_per_day = (written - points[0][1]) * DAY_SECONDS / self.span_seconds
+            self.bytes_per_day = (written - points[0].written_bytes) * DAY_SECONDS / self.span_seconds
 
 
 class DiskWatch:

@@ -2,6 +2,7 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -104,3 +105,35 @@ async def test_a_rule_that_gives_up_takes_its_request_back(node):
     acting.cancel()
     node.supervisor.show(B)
     assert await one_round(node) == []
+
+
+async def test_the_debug_log_has_each_decision_of_the_queue_once(node, monkeypatch):
+    log = mock.Mock()
+    monkeypatch.setattr("kvtierd.daemon.restarts.log", log)
+    restarter = Restarter(node, make_pool(node), GatewayMembership(node, str), None)
+
+    def logged_in_two_rounds():
+        log.reset_mock()
+        restarter.round(None)
+        restarter.round(None)
+        calls = log.debug.call_args_list
+        assert all(call.kwargs["unit"] == A for call in calls)
+        return [(call.args[0], call.kwargs.get("why") or call.kwargs.get("outcome")) for call in calls]
+
+    node.supervisor.show(B, "starting")
+    first = node.queue_restart(Restart(A, "settings", "why", drain=False))
+    assert logged_in_two_rounds() == [("restart.queued", None), ("restart.waits", first.detail)]
+    node.supervisor.show(B, "backoff")
+    assert logged_in_two_rounds() == [("restart.waits", first.detail)]
+
+    node.queue_restart(Restart(A, "settings", "again", drain=False))
+    node.supervisor.show(B)
+    assert logged_in_two_rounds() == [
+        ("restart.ended", "dropped"),
+        ("restart.queued", None),
+        ("restart.turn", None),
+        ("restart.begins", None),
+    ]
+    await asyncio.gather(*restarter._tasks._tasks)
+    node.supervisor.show(A, run="2")
+    assert logged_in_two_rounds() == [("restart.ended", "done")]

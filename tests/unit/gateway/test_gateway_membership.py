@@ -2,9 +2,11 @@
 
 import json
 import types
+from unittest import mock
 
 import pytest
 
+from kvtierd.base import tasks
 from kvtierd.gateway import local as local_gateway
 from kvtierd.gateway import membership as gateway
 from kvtierd.gateway.smg import SmgDriver
@@ -175,3 +177,13 @@ async def test_a_node_without_a_gateway_learns_how_many_engines_all_nodes_have(l
     await follower.close()
     assert counts == [("", 2, 2), ("code", 1, 2)]
     assert not lab.gateway.status().counts, "it lists them all"
+
+
+async def test_reports_go_on_after_a_failure(lab, monkeypatch):
+    monkeypatch.setattr(tasks, "_failures", {})
+    with mock.patch.object(lab.gateway.local, "accept", side_effect=RuntimeError("a bug")):
+        lab.node.supervisor.show(A, run="2")
+        await lab.reach("unknown", "unknown")
+        await until(tasks.repeated_failures)
+    await lab.reach("in", "in")
+    assert tasks.repeated_failures() == []

@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 
+from kvtierd.base import tasks
 from kvtierd.cli.hugepages import HugepagesAction, hugepages
 from kvtierd.errors import KvtierError
 from kvtierd.node import apply as applier
@@ -151,3 +152,12 @@ def test_the_boot_service_goes_by_the_last_plan_too(host, monkeypatch):
     monkeypatch.setattr("kvtierd.node.carry_out.hugepage_manager", lambda *_: keeper)
     hugepages(HugepagesAction.RESERVE, host.file)
     keeper.reserve.assert_called_once_with(host.node.plan.hugepages)
+
+
+async def test_looking_for_cards_goes_on_after_a_failure(monkeypatch):
+    monkeypatch.setattr(tasks, "_failures", {})
+    monkeypatch.setattr("kvtierd.node.replanning.POLL_SECONDS", 0)
+    devices = mock.Mock(side_effect=[frozenset(), OSError(), OSError(), asyncio.CancelledError()])
+    with pytest.raises(asyncio.CancelledError):
+        await Replanner(None, None, lambda: None, devices=devices).run()
+    assert [failure.name for failure in tasks.repeated_failures()] == ["look for new cards"]
