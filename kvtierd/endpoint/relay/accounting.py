@@ -3,12 +3,14 @@
 Accounting for many frames in one loop, with warm processor caches, costs much less than doing it as each one passes.
 Readers never see the delay: whatever a batch changes is behind a property, here or in ``ClientProcess``, that
 accounts for the batch first.
+
+Both sides make requests, and an answer has the sequence number and opcode of its request. So a frame is an answer if
+the other side has such a request open, and otherwise a new request.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import math
 import struct
 
@@ -29,7 +31,9 @@ SERVER_TO_CLIENT = 3
 
 ACCESS_TIME = struct.Struct("<d")  # before each frame in the access log
 _LOGGED_OPCODES = LOOKUP_OPCODES | READ_OPCODES | WRITE_OPCODES | {int(Opcode.REMOVE_ALL)}
-_REGISTER, _BATCH_QUERY, _LEASE = map(int, (Opcode.REGISTER, Opcode.BATCH_QUERY, Opcode.BATCH_UPDATE_LEASE))
+_REGISTER = int(Opcode.REGISTER)
+_BATCH_QUERY = int(Opcode.BATCH_QUERY)
+_LEASE = int(Opcode.BATCH_UPDATE_LEASE)
 
 
 @dataclasses.dataclass(slots=True)
@@ -43,10 +47,10 @@ class LinkActivity:
     begun_keys: int = 0  # of puts, gets and leases that the client has not completed
     layerwise_at: float = -math.inf  # when the last layer-wise save or load began
     hit_at: float = -math.inf  # when a lookup last found a key, which a read may follow
-    read_at: float = -math.inf
+    read_at: float = -math.inf  # when the last read went to the server
     queried_at: float = -math.inf  # when the client last made the lookup of a layer-wise engine
     last_register: Key | None = None  # the request that ends the client's registration
-    last_lookup: Key | None = None
+    last_lookup: Key | None = None  # only the latest lookup is timed
     last_lookup_at: float = 0.0
 
 
@@ -57,8 +61,8 @@ class FrameAccounting:
 
     def __init__(self, client: ClientProcess, now: float) -> None:
         self._client = client
-        self._activity = LinkActivity(now, now)
-        self._batch: list[tuple[int, bytes, float]] = []
+        self._activity = LinkActivity(busy_since=now, forwarded_at=now)
+        self._batch: list[tuple[int, bytes, float]] = []  # the arguments of each ``record``
         self._batch_bytes = 0
         self._due_at = now
         self.near_limit = False  # whether the requests of one more batch could exceed MAX_IN_FLIGHT
@@ -70,7 +74,7 @@ class FrameAccounting:
         return self._activity
 
     def record(self, event: int, frame: bytes, now: float) -> None:
-        """Adds a whole frame to the batch."""
+        """Adds a whole frame to the batch, and accounts for the batch if it is full or old."""
         batch = self._batch
         if not batch:
             self._client.defer(self._account_batch)
@@ -81,7 +85,10 @@ class FrameAccounting:
             self._client.catch_up()
 
     def _account_batch(self) -> None:
-        """The one place where frames are accounted for, in every mode and state of the link."""
+        """The one place where frames are accounted for, in every mode and state of the link.
+
+        The loop runs for every frame. It uses local names, and notes forwarded requests itself, to save calls.
+        """
         batch = self._batch
         self._batch = []
         self._batch_bytes = 0
@@ -94,92 +101,129 @@ class FrameAccounting:
         accesses: list[bytes] = []
         for event, frame, at in batch:
             _, opcode, _, sequence, _ = read_header(frame)
-            key = (sequence, opcode)
+            request = (sequence, opcode)
+
+            # The server answers the client, or makes a request of its own.
             if event == SERVER_TO_CLIENT:
-                keys = in_flight.pop(key, None)
-                if keys is not None:
-                    hits = traffic.counters.lookup_hits
-                    activity.begun_keys += _count_answer(traffic, opcode, frame, keys)
-                    if traffic.counters.lookup_hits > hits:
-                        activity.hit_at = at
-                    if key == activity.last_lookup:
-                        traffic.counters.timed_lookups += 1
-                        traffic.counters.lookup_microseconds += round(1e6 * (at - activity.last_lookup_at))
+                key_count = in_flight.pop(request, None)
+                if key_count is not None:
+                    _account_answer(activity, traffic, request, frame, key_count, at)
                 elif len(server_requests) < MAX_IN_FLIGHT:
-                    server_requests.add(key)
-            elif server_requests and event != FORWARDED and key in server_requests:
-                server_requests.discard(key)
-            else:
-                keys = framing.key_count(opcode, frame)
-                if event != FORWARDED:
-                    traffic.numbers.note(sequence, at)
-                    _count_request(traffic, opcode, frame, keys)
-                    if opcode == _BATCH_QUERY:
-                        activity.queried_at = at
-                        traffic.queries = True
-                    activity.begun_keys = max(0, activity.begun_keys - framing.finished_keys(opcode, frame))
-                if event != RECEIVED:
-                    if not in_flight:
-                        activity.busy_since = at
-                    activity.forwarded_at = at
-                    in_flight[key] = keys
-                    if opcode in LOOKUP_OPCODES:
-                        activity.last_lookup = key
-                        activity.last_lookup_at = at
-                    elif opcode in READ_OPCODES and keys:
-                        activity.read_at = at
-                    if framing.begins_layerwise_copy(opcode, frame):
-                        activity.layerwise_at = at
-                        traffic.layerwise = True
-                    if log_accesses is not None and opcode in _LOGGED_OPCODES:
-                        accesses += ACCESS_TIME.pack(at), frame
-                    elif opcode == _REGISTER and framing.ends_registration(frame):
-                        activity.last_register = key
+                    server_requests.add(request)
+                continue
+
+            # The client answers the server.
+            is_new = event != FORWARDED
+            if is_new and server_requests and request in server_requests:
+                server_requests.discard(request)
+                continue
+
+            # The client makes a request. It counts even if the endpoint answers it.
+            key_count = framing.key_count(opcode, frame)
+            if is_new:
+                _account_request(activity, traffic, request, frame, key_count, at)
+            if event == RECEIVED:
+                continue
+
+            # The request goes to the server.
+            if not in_flight:
+                activity.busy_since = at
+            activity.forwarded_at = at
+            in_flight[request] = key_count
+            if opcode in LOOKUP_OPCODES:
+                activity.last_lookup = request
+                activity.last_lookup_at = at
+            elif opcode in READ_OPCODES and key_count:
+                activity.read_at = at
+            elif opcode == _REGISTER and framing.ends_registration(frame):
+                activity.last_register = request
+            if framing.begins_layerwise_copy(opcode, frame):
+                activity.layerwise_at = at
+                traffic.layerwise = True
+            if log_accesses is not None and opcode in _LOGGED_OPCODES:
+                accesses += (ACCESS_TIME.pack(at), frame)
+
         if accesses and log_accesses is not None:
             log_accesses(accesses)
         self.near_limit = len(in_flight) + MAX_BATCH_FRAMES > MAX_IN_FLIGHT
         if self._client.record_unanswered is not None:
-            waiting = [frame.sequence for frame, _, _ in activity.requests.held[:1]]
-            waiting += [sequence for sequence, _ in itertools.islice(in_flight, 1)]
             self._client.record_unanswered(
-                self._client.identity.pid, min([*waiting, traffic.numbers.oldest_unseen])
+                self._client.identity.pid, _oldest_unanswered(activity.requests, traffic)
             )
 
 
-def _count_request(traffic: ClientTraffic, opcode: int, frame: bytes, keys: int) -> None:
+def _oldest_unanswered(requests: InFlightRequests, traffic: ClientTraffic) -> int:
+    """The sequence number from which on requests would be lost if the endpoint were killed now."""
+    oldest = traffic.numbers.oldest_unseen
+    if requests.held:
+        first_held, _, _ = requests.held[0]
+        oldest = min(oldest, first_held.sequence)
+    if requests.in_flight:
+        first_sequence, _ = next(iter(requests.in_flight))
+        oldest = min(oldest, first_sequence)
+    return oldest
+
+
+def _account_request(
+    activity: LinkActivity, traffic: ClientTraffic, request: Key, frame: bytes, key_count: int, at: float
+) -> None:
+    """Accounts for the arrival of a client's request."""
+    sequence, opcode = request
+    traffic.numbers.note(sequence, at)
     counters = traffic.counters
     counters.requests += 1
     if opcode in DATA_OPCODES:
         traffic.seen_data_request = True
         if opcode in LOOKUP_OPCODES:
-            counters.lookups += keys
+            counters.lookups += key_count
         elif opcode in READ_OPCODES:
-            counters.reads += keys
+            counters.reads += key_count
     elif opcode == _REGISTER and framing.brings_memory(frame):
         traffic.provider = True
+    if opcode == _BATCH_QUERY:
+        activity.queried_at = at
+        traffic.queries = True
+    finished_keys = framing.finished_keys(opcode, frame)
+    activity.begun_keys = max(0, activity.begun_keys - finished_keys)
 
 
-def _count_answer(traffic: ClientTraffic, opcode: int, frame: bytes, keys: int) -> int:
-    """Returns for how many keys the client has begun a copy that it will end with a further request."""
+def _account_answer(
+    activity: LinkActivity, traffic: ClientTraffic, request: Key, frame: bytes, key_count: int, at: float
+) -> None:
+    """Accounts for the server's answer to a request for ``key_count`` keys.
+
+    A layer-wise load queries its keys, leases them and queries them again. Both queries look like lookups and were
+    counted as such. They are taken out of the counters here, as soon as they turn out to be a part of a load.
+    """
+    _, opcode = request
     counters = traffic.counters
-    granted = 0
-    if opcode == _BATCH_QUERY and keys == traffic.last_leased_keys:  # a load asks again, under its leases
-        counters.lookups -= keys
+    hits_before = counters.lookup_hits
+    granted_keys = 0  # the client now copies these, and ends the copy with a further request
+    is_query_after_lease = opcode == _BATCH_QUERY and key_count == traffic.last_leased_keys
+    if is_query_after_lease:
+        counters.lookups -= key_count
         traffic.last_leased_keys = 0
     elif opcode in LOOKUP_OPCODES:
-        hits = framing.lookup_hits(opcode, frame, keys)
+        hits = framing.lookup_hits(opcode, frame, key_count)
         counters.lookup_hits += hits
         traffic.last_found_keys = hits if opcode == _BATCH_QUERY else 0
     elif opcode in WRITE_OPCODES:
-        granted = framing.granted_keys(opcode, frame, keys)
-        counters.writes += granted
+        granted_keys = framing.granted_keys(opcode, frame, key_count)
+        counters.writes += granted_keys
     elif opcode in READ_OPCODES:
-        granted = framing.granted_keys(opcode, frame, keys)
-        counters.read_hits += granted
-    if opcode == _LEASE:  # the query before it was the beginning of this load
-        asked_again = min(granted, traffic.last_found_keys)
-        counters.lookups -= asked_again
-        counters.lookup_hits -= asked_again
-        traffic.last_found_keys = traffic.last_found_keys - asked_again
-        traffic.last_leased_keys = granted
-    return granted
+        granted_keys = framing.granted_keys(opcode, frame, key_count)
+        counters.read_hits += granted_keys
+
+    if opcode == _LEASE:
+        queried_before_lease = min(granted_keys, traffic.last_found_keys)
+        counters.lookups -= queried_before_lease
+        counters.lookup_hits -= queried_before_lease
+        traffic.last_found_keys -= queried_before_lease
+        traffic.last_leased_keys = granted_keys
+
+    activity.begun_keys += granted_keys
+    if counters.lookup_hits > hits_before:
+        activity.hit_at = at
+    if request == activity.last_lookup:
+        counters.timed_lookups += 1
+        counters.lookup_microseconds += round(1e6 * (at - activity.last_lookup_at))

@@ -7,25 +7,32 @@ States::
       +--cut--> LEAVING                       +--forced--> HOLDING (answers withheld)
       +--framing not understood--> PLAIN (bytes pass unchanged)
 
-A server that says nothing for a while, with data requests in flight, is *silent*: the calls are answered as misses,
-new ones at once, and the connection is kept. When the server speaks again everything goes on; its answers
-to what was given up are dropped. The connection is given up only after a long silence, because a pool holder that loses
-it and comes back may not be taken back by the others (measured; see ``peers.hop``).
+The *server* is the MetaService. A *miss* is an answer that the endpoint makes up, so that the engine computes instead.
+A *held* request waits in the endpoint. A *carried* answer or request moves to the client's next link.
 
-A layer-wise save or load copies for a whole forward pass without a frame. A client is not sent to the next MetaService
-meanwhile, since that one would give the memory to others as soon as all survivors are back.
+**The server is silent.** If it sends nothing for a while with data requests in flight, those and new ones get misses.
+When it speaks again, relaying goes on and its late answers are dropped. The connection is given up only after a long
+silence, because the others may not take back a pool holder that has lost it (measured; see ``peers.hop``).
 
-An ORPHAN keeps its client: every request is answered at once, so no caller blocks while the MetaService is
-away. Only when a MetaService is there again is the client sent to it, by closing the connection (clients
-dial again within milliseconds of a FIN and register again). The close happens when the client is quiet. If it
-never is, answers are withheld until all of its threads wait for one; then comes the FIN, and the answers on the
-client's next connection: a thread that is woken at the very moment of the FIN may take a number for a request
-that never gets out (seen in 3 of 4 runs with four busy threads). What still slips through is caught twice:
-requests that arrive behind the FIN (``ClientProcess.carry``) and numbers that never arrive (``SequenceTracker``).
+**The server is lost.** The link becomes an ORPHAN. It keeps its client and answers with misses, so no caller blocks.
 
-A lost request can only be answered with an error, since its kind is unknown, and that ends a layer-wise engine. So the
-FIN waits for the next lookup of such a client if one is likely: a thread that waits for an answer begins no call.
-A stopping endpoint does the same, and leaves the answer to its successor in the state file.
+**The link is cut.** A FIN sends the client to the next server: it dials and registers again within milliseconds.
+The FIN races with the client's threads. One that begins a call at that moment may take a sequence number for a request
+that never gets out, and then waits 60 s (seen in 3 of 4 runs with four busy threads). So a cut has these steps:
+
+1. LEAVING waits until the client is quiet.
+2. If it never is, HOLDING holds its requests until all of its threads wait. A thread that waits begins no call.
+3. The FIN is sent. The answers are carried, since they would wake the threads at the very moment of the FIN.
+4. LEFT reads the requests that crossed the FIN, and carries their answers too (``ClientProcess.carry``).
+5. The next link wakes the callers whose numbers have never arrived (``SequenceTracker``).
+
+**The client is layer-wise.** A cut takes two more precautions:
+
+- A save or load copies for a whole forward pass without a frame. An ORPHAN is not cut meanwhile, since the next
+  server would give that memory to others as soon as all survivors are back.
+- Step 5 can only answer with an error, since the kind of the request is unknown, and that ends a layer-wise engine.
+  So if a lookup is likely to come, the FIN waits until it is held. A stopping endpoint does the same, and leaves the
+  answer to its successor in the state file.
 """
 
 from __future__ import annotations
@@ -60,6 +67,7 @@ from kvtierd.memcache.framing import Frame, Opcode
 
 _BATCH_UPDATE = int(Opcode.BATCH_UPDATE)
 _BATCH_QUERY = int(Opcode.BATCH_QUERY)
+_OPCODE_OFFSET = 2  # of the opcode's low byte in a frame
 # Enum members are slow to look up.
 _RELAY = LinkState.RELAY
 _SERVE = Mode.SERVE
@@ -79,32 +87,34 @@ class Link:
         self, client: ClientProcess, mode: Mode, now: float, times: LinkTimes, *, connected: bool = True
     ) -> None:
         self.client = client
-        self.process = client.with_rank(client.rank)
+        self.process = client.with_rank(client.rank)  # differs if processes share the client's address
         self.state = LinkState.RELAY if connected else LinkState.ORPHAN
         self.plain_reason = ""
         self.silent = False  # the server has said nothing for too long
         self._accounting = FrameAccounting(client, now)
-        # No batch changes the byte counts or the abandoned requests, so using these need not end one.
-        self._bytes = client.counters
-        self._abandoned = self._flight.abandoned
-        self._from_client = framing.FrameDecoder()
-        self._from_server = framing.FrameDecoder()
+        # Shortcuts for the hot path. Reading ``client.counters`` or ``_requests`` ends the accounting's batch,
+        # which is needless for byte counts and abandoned requests: no batch changes them.
+        self._byte_counters = client.counters
+        self._abandoned = self._requests.abandoned
+        self._client_decoder = framing.FrameDecoder()
+        self._server_decoder = framing.FrameDecoder()
         self._mode = mode
         self._mode_since = now
         self._times = times
         self._server_spoke_at = now
         self._client_spoke_at = now
-        self._entered_at = now
+        self._state_since = now
+        # Carried answers wait until then after the handshake; None once that time has passed.
         self._settles_at: float | None = now + times.settle
         self._has_server = connected
-        self._deliveries: list[bytes] = []
+        self._carried_answers: list[bytes] = []
         self._shutdown_at: float | None = None
         self._cut_due = False  # as soon as the client's layer-wise copy has ended
         self._replication_replies: list[bytes] | None = None  # a list while they are delayed
         self._created_at = now
-        # Whether the numbers behind the last one were tried: only on a link that follows another, and not where
-        # several processes may be behind one address.
-        self._guessed = not (client.identity.is_process and client.numbers.next_ones())
+        # If the last request before a FIN was lost, no gap shows it, and its number must be guessed once.
+        # That needs an earlier link, and numbers that come from a single process.
+        self._guess_due = client.identity.is_process and bool(client.numbers.next_ones())
 
     @classmethod
     def plain(cls, client: ClientProcess, now: float, times: LinkTimes, reason: str) -> Link:
@@ -123,19 +133,20 @@ class Link:
             return times.fast_tick
         if self.state is LinkState.PLAIN:
             return math.inf
-        waits = self.pending or self.state is LinkState.LEFT or self._cut_due or not self._guessed
-        seconds = times.tick if waits or self._mode in (Mode.QUIESCE, Mode.HOLD) else math.inf
+        awaits_timeout = self.pending or self.state is LinkState.LEFT or self._cut_due or self._guess_due
+        seconds = times.tick if awaits_timeout or self._mode in (Mode.QUIESCE, Mode.HOLD) else math.inf
         if self._settles_at is not None:
             seconds = min(seconds, self._settles_at - now)
-        if held := self._flight.held:
-            seconds = min(seconds, held[0][2] + times.hold - now)
+        if held := self._requests.held:
+            _, _, held_since = held[0]
+            seconds = min(seconds, held_since + times.hold - now)
         return seconds
 
     @property
     def pending(self) -> bool:
         """Something waits for an answer."""
-        gaps = self.client.identity.is_process and self.client.numbers.gaps
-        return bool(self._flight) or self.silent or gaps
+        has_gaps = self.client.identity.is_process and self.client.numbers.gaps
+        return bool(self._requests) or self.silent or has_gaps
 
     @property
     def unfinished(self) -> bool:
@@ -158,8 +169,8 @@ class Link:
     @property
     def registered(self) -> bool:
         """The server has all of the client's blobs."""
-        last = self._accounting.activity.last_register
-        return self._has_server and last is not None and last not in self.in_flight
+        last_request = self._accounting.activity.last_register
+        return self._has_server and last_request is not None and last_request not in self.in_flight
 
     @property
     def replication_delayed(self) -> bool:
@@ -174,12 +185,12 @@ class Link:
     @property
     def in_flight(self) -> dict[tuple[int, int], int]:
         """Requests that the server has and has not answered: sequence number and opcode, number of keys."""
-        return self._flight.in_flight
+        return self._requests.in_flight
 
     @property
     def congested(self) -> bool:
         """Whether too many requests are pending, so that reading from the client must pause."""
-        return not self._transparent() and self._flight.over_limit
+        return not self._transparent() and self._requests.over_limit
 
     @property
     def open(self) -> bool:
@@ -187,7 +198,7 @@ class Link:
         return self.state not in (LinkState.LEFT, LinkState.CLOSED)
 
     @property
-    def _flight(self) -> InFlightRequests:
+    def _requests(self) -> InFlightRequests:
         return self._accounting.activity.requests
 
     @property
@@ -211,47 +222,53 @@ class Link:
     # -- events ----------------------------------------------------------------------------------
 
     def pass_to_server(self, data: bytes, now: float, send: Callable[[bytes], None]) -> bool:
-        """``client_data`` for the usual read, sending before anything else. If false, call that instead."""
-        frame = self._from_client.feed_single(data) if self._transparent() else None
+        """The hot path of ``client_data``: sends a single frame at once, without making actions.
+
+        Returns whether it took the data. If not, the caller must give it to ``client_data``.
+        """
+        frame = self._client_decoder.feed_single(data) if self._transparent() else None
         if frame is None:
             return False
-        if frame:
+        if frame:  # empty while the decoder waits for the rest
             send(frame)
             self._accounting.record(CLIENT_TO_SERVER, frame, now)
-        self._bytes.bytes_from_client += len(data)
+        self._byte_counters.bytes_from_client += len(data)
         self._client_spoke_at = now
         return True
 
     def pass_to_client(self, data: bytes, now: float, send: Callable[[bytes], None]) -> bool:
-        """The same for ``server_data``."""
-        frame = self._from_server.feed_single(data) if self._transparent() else None
+        """The hot path of ``server_data``; see ``pass_to_server``."""
+        frame = self._server_decoder.feed_single(data) if self._transparent() else None
         if frame is None:
             return False
-        if frame:
-            send(self.client.harmless(frame) if frame[2] == _BATCH_UPDATE else frame)
+        if frame:  # empty while the decoder waits for the rest
+            may_end_save = frame[_OPCODE_OFFSET] == _BATCH_UPDATE
+            send(self.client.harmless(frame) if may_end_save else frame)
             self._accounting.record(SERVER_TO_CLIENT, frame, now)
-            self._bytes.bytes_to_client += len(frame)
+            self._byte_counters.bytes_to_client += len(frame)
         self._server_spoke_at = now
         return True
 
     def client_data(self, data: bytes, now: float) -> list[Action]:
-        self._bytes.bytes_from_client += len(data)
+        """Handles bytes from the client, in any state and mode."""
+        self._byte_counters.bytes_from_client += len(data)
         if self.state is LinkState.PLAIN:
             return [SendServer(data)]
         if self.state is LinkState.CLOSED:
             return []
         self._client_spoke_at = now
-        return self._decode(self._from_client, data, self._client_frame, now)
+        return self._decode(self._client_decoder, data, self._handle_client_frame, now)
 
     def server_data(self, data: bytes, now: float) -> list[Action]:
+        """Handles bytes from the server, in any state and mode. They end a silence."""
         if not self._has_server:
             return []
         self._server_spoke_at = now
         self.silent = False
         if self.state is LinkState.PLAIN:
-            self._bytes.bytes_to_client += len(data)
+            self._byte_counters.bytes_to_client += len(data)
             return [SendClient(data)]
-        return self._decode(self._from_server, data, self._server_frame, now)
+        return self._decode(self._server_decoder, data, self._handle_server_frame, now)
 
     def client_lost(self) -> list[Action]:
         """Handles the loss of the client.
@@ -261,15 +278,15 @@ class Link:
         """
         if self.state is LinkState.CLOSED:
             return []
-        plain = self.state is LinkState.PLAIN
-        self._enter(LinkState.CLOSED, self._entered_at)
+        was_plain = self.state is LinkState.PLAIN
+        self._enter(LinkState.CLOSED, self._state_since)
         self.client.detach(self)
         actions = self.resume_replication()
         if self._has_server:
             unanswered = frozenset(self._accounting.activity.server_requests)
-            retire = RetireServer(self._from_server.rest, unanswered, self._flight.awaited)
-            actions.append(DropServer() if plain else retire)
-        self._flight.forget()
+            retire = RetireServer(self._server_decoder.rest, unanswered, self._requests.awaited)
+            actions.append(DropServer() if was_plain else retire)
+        self._requests.forget()
         self._has_server = False
         return [*actions, CloseClient()]
 
@@ -277,7 +294,8 @@ class Link:
         """The MetaService closed the connection, or it broke."""
         if not self._has_server:
             return []
-        self._has_server = self.silent = False
+        self._has_server = False
+        self.silent = False
         if self.state is LinkState.PLAIN:
             self._enter(LinkState.CLOSED, now)
             return [DropServer(), CloseClient()]
@@ -285,10 +303,11 @@ class Link:
             return [DropServer()]  # a caller that is woken now would begin its next call as the FIN arrives
         if self.state is LinkState.RELAY:
             self._enter(LinkState.ORPHAN, now)
-        still_held = self._flight.release() if self._mode is Mode.HOLD else []
-        answers = self._send_answers(self._flight.take_answers())
+        # In a switchover, held requests wait for the next server. They are set aside while the rest get misses.
+        still_held = self._requests.release() if self._mode is Mode.HOLD else []
+        answers = self._send_answers(self._requests.take_answers())
         for request in still_held:
-            self._flight.hold(*request)
+            self._requests.hold(*request)
         return [DropServer(), *answers]
 
     def cut(self, now: float, *, shutdown: bool = False) -> list[Action]:
@@ -303,9 +322,10 @@ class Link:
         if self.state is LinkState.PLAIN:
             self._enter(LinkState.CLOSED, now)
             return [DropServer(), CloseClient()]
+        keeps_connection = self.client.left and not shutdown
         if self.state is LinkState.ORPHAN and not shutdown and now < self.copying_until:
             self._cut_due = True
-        elif self.state in (LinkState.RELAY, LinkState.ORPHAN) and (shutdown or not self.client.left):
+        elif self.state in (LinkState.RELAY, LinkState.ORPHAN) and not keeps_connection:
             self._enter(LinkState.LEAVING, now)
         return []
 
@@ -320,15 +340,17 @@ class Link:
         if mode in (Mode.QUIESCE, Mode.HOLD) or self.state is not LinkState.RELAY:
             return []
         actions: list[Action] = []
-        for frame, keys, _ in self._flight.release():
-            actions += self._data_request(frame, keys, now)
+        for frame, key_count, _ in self._requests.release():
+            actions += self._handle_data_request(frame, key_count, now)
         return actions
 
     def delay_replication(self) -> None:
         """Withholds the client's replies to REPLICATE until ``resume_replication``."""
-        self._replication_replies = self._replication_replies or []
+        if self._replication_replies is None:
+            self._replication_replies = []
 
     def resume_replication(self) -> list[Action]:
+        """Sends the replies that ``delay_replication`` has withheld."""
         replies = self._replication_replies
         self._replication_replies = None
         if not replies or not self._has_server:
@@ -338,21 +360,19 @@ class Link:
     def deliver(self, answer: bytes) -> list[Action]:
         """A carried answer for this process: sent when the client has settled."""
         if self._settles_at is not None:
-            self._deliveries.append(answer)
-            self._guessed |= bool(answer)  # the caller's next request will show what else was lost
+            self._carried_answers.append(answer)
+            if answer:
+                self._guess_due = False  # the caller's next request will show what else was lost
             return []
         return [self._to_client(answer)] if self.open else []
 
     def tick(self, now: float) -> list[Action]:
+        """Does what has become due with time; see ``tick_in_seconds``."""
         actions: list[Action] = []
         if self._settles_at is not None and now >= self._settles_at:
-            self._settles_at = None
-            if self._deliveries and self.open:
-                actions.append(self._to_client(b"".join(self._deliveries)))
-            self._deliveries.clear()
-            actions += self._adopt_requests(now)
-        actions += self._fill_gaps(now)
-        since = now - self._entered_at
+            actions += self._settle(now)
+        actions += self._wake_lost_callers(now)
+        seconds_in_state = now - self._state_since
         match self.state:
             case LinkState.RELAY:
                 actions += self._notice_silence(now)
@@ -361,25 +381,13 @@ class Link:
                 actions += self._expire_held(now)
                 if self._cut_due:
                     actions += self.cut(now)
-            case LinkState.LEAVING if self._expects_call(now):
-                self._entered_at = now
             case LinkState.LEAVING:
-                quiet = now - max(self._client_spoke_at, self._entered_at)
-                if self._mode is Mode.HOLD:
-                    # What would expire between two links is answered now.
-                    actions += self._expire_held(now, early=self._times.reconnect)
-                    quiet = now - self._client_spoke_at
-                if not self.in_flight and quiet >= self._times.quiet_gap:
-                    return [*actions, *self._leave(now)]
-                if since >= self._times.force_after:
-                    self._enter(LinkState.HOLDING, now)
-            case LinkState.HOLDING:
-                if since >= self._times.withhold:
-                    return [*actions, *self._leave(now)]
-            case LinkState.LEFT:
-                if since >= self._times.linger:
-                    self._enter(LinkState.CLOSED, now)
-                    actions.append(CloseClient(abort=True))
+                actions += self._leave_if_quiet(now)
+            case LinkState.HOLDING if seconds_in_state >= self._times.withhold:
+                actions += self._leave(now)
+            case LinkState.LEFT if seconds_in_state >= self._times.linger:
+                self._enter(LinkState.CLOSED, now)
+                actions.append(CloseClient(abort=True))
             case _:
                 pass
         return actions
@@ -393,6 +401,7 @@ class Link:
         handle: Callable[[Frame, float], list[Action]],
         now: float,
     ) -> list[Action]:
+        """Handles each frame that the data completes, and stops parsing at one that is not understood."""
         actions: list[Action] = []
         try:
             for frame in decoder.feed(data):
@@ -403,7 +412,8 @@ class Link:
             actions += self._go_plain(str(error), now)
         return actions
 
-    def _client_frame(self, frame: Frame, now: float) -> list[Action]:
+    def _handle_client_frame(self, frame: Frame, now: float) -> list[Action]:
+        """Handles a request of the client, or its answer to a request of the server."""
         if self._transparent():
             self._accounting.record(CLIENT_TO_SERVER, frame.raw, now)
             return [SendServer(frame.raw)]
@@ -414,37 +424,31 @@ class Link:
                 self._replication_replies.append(frame.raw)
                 return []
             return [SendServer(frame.raw)] if self._has_server else []
-        keys = framing.key_count(frame.opcode, frame.raw)
+        key_count = framing.key_count(frame.opcode, frame.raw)
         if self.state is LinkState.LEFT:
-            self.client.carry(miss(frame, keys), now)
+            self.client.carry(miss(frame, key_count), now)
             return []
+        # A request that finishes a copy passes in every mode, as does all that is not about data.
         if frame.opcode in framing.DATA_OPCODES and not framing.finished_keys(frame.opcode, frame.raw):
-            return self._data_request(frame, keys, now)
-        return self._forward(frame, keys, now)
+            return self._handle_data_request(frame, key_count, now)
+        return self._forward(frame, key_count, now)
 
-    def _expects_call(self, now: float) -> bool:
-        """Whether the FIN should wait for the next call of a layer-wise client.
-
-        A cut waits only if the client has looked up keys a moment ago, and not yet since.
-        """
-        if self._mode is Mode.HOLD or not self._carries_answers:
-            return False
-        if self._shutdown_at is not None:
-            return now < self._shutdown_at + self._times.last_call and not self.client.left
-        return now - self._times.next_query < self._accounting.activity.queried_at <= self._entered_at
-
-    def _data_request(self, frame: Frame, keys: int, now: float) -> list[Action]:
+    def _handle_data_request(self, frame: Frame, key_count: int, now: float) -> list[Action]:
+        """Holds a lookup, read or write, forwards it, or answers it with a miss, as state and mode demand."""
         if self.state is LinkState.LEAVING and self._carries_answers:
             orphan_looks_up = frame.opcode == _BATCH_QUERY and not self._has_server
             if orphan_looks_up or self._shutdown_at is not None:
+                # This is the call that ``_expects_call`` waited for: the FIN is safe while it is held.
                 self._enter(LinkState.HOLDING, now)
-        holds = self._mode is Mode.HOLD or (self._mode is Mode.QUIESCE and self._has_server)
-        if holds or self.state is LinkState.HOLDING:
-            return self._hold(frame, keys, now)
-        passes = self._mode is Mode.SERVE or (self._mode is Mode.DRAIN and not self._begins_work(frame, now))
-        if passes and not self.process.ranks_stale:
-            return self._forward(frame, keys, now)
-        return [self._synthetic(miss(frame, keys))]
+        mode_holds = self._mode is Mode.HOLD or (self._mode is Mode.QUIESCE and self._has_server)
+        if mode_holds or self.state is LinkState.HOLDING:
+            return self._hold(frame, key_count, now)
+        mode_allows = self._mode is Mode.SERVE or (
+            self._mode is Mode.DRAIN and not self._begins_work(frame, now)
+        )
+        if mode_allows and not self.process.ranks_stale:
+            return self._forward(frame, key_count, now)
+        return [self._send_answer(miss(frame, key_count))]
 
     def _begins_work(self, frame: Frame, now: float) -> bool:
         """Whether a request leads to a new load or layer-wise save.
@@ -455,102 +459,100 @@ class Link:
         if frame.opcode == _BATCH_QUERY and self.client.has_rank:
             activity = self._accounting.activity
             loading = activity.hit_at > activity.read_at or now < self.copying_until
-            return (
-                not loading and activity.hit_at > self._mode_since and now > self._mode_since + LOAD_SECONDS
-            )
+            hit_during_drain = activity.hit_at > self._mode_since
+            earlier_hits_had_time = now > self._mode_since + LOAD_SECONDS
+            return not loading and hit_during_drain and earlier_hits_had_time
         if frame.opcode in framing.LOOKUP_OPCODES:
             return True
-        return frame.opcode in framing.WRITE_OPCODES and framing.begins_layerwise_copy(
-            frame.opcode, frame.raw
-        )
+        is_write = frame.opcode in framing.WRITE_OPCODES
+        return is_write and framing.begins_layerwise_copy(frame.opcode, frame.raw)
 
-    def _adopt_requests(self, now: float) -> list[Action]:
-        """Takes over the requests that the client's previous link held; their time runs on."""
-        if not self.client.carried_requests or self.state not in (LinkState.RELAY, LinkState.ORPHAN):
-            return []
-        carried = self.client.carried_requests
-        self.client.carried_requests = []
-        for request in carried + self._flight.release():
-            self._flight.hold(*request)
-        return self.set_mode(self._mode, now)
-
-    def _hold(self, frame: Frame, keys: int, now: float) -> list[Action]:
-        self._flight.hold(frame, keys, now)
+    def _hold(self, frame: Frame, key_count: int, now: float) -> list[Action]:
+        self._requests.hold(frame, key_count, now)
         return []
 
-    def _forward(self, frame: Frame, keys: int, now: float) -> list[Action]:
+    def _forward(self, frame: Frame, key_count: int, now: float) -> list[Action]:
+        """Sends a request to the server, or stands in for a server that is lost or silent."""
         if not self._has_server:
             if self.state is LinkState.HOLDING:
-                return self._hold(frame, keys, now)
-            return [self._synthetic(miss(frame, keys))]
+                return self._hold(frame, key_count, now)
+            return [self._send_answer(miss(frame, key_count))]
         if self.silent and frame.opcode in URGENT_OPCODES:
-            answer = self._synthetic(miss(frame, keys))
+            answer = self._send_answer(miss(frame, key_count))
             finishes = frame.opcode == _BATCH_UPDATE or framing.finished_keys(frame.opcode, frame.raw)
-            if finishes and self._flight.give_up(frame.sequence, frame.opcode):
+            if finishes and self._requests.give_up(frame.sequence, frame.opcode):
                 return [SendServer(frame.raw), answer]  # it ends what the server has begun
             return [answer]
         self._accounting.record(FORWARDED, frame.raw, now)
         return [SendServer(frame.raw)]
 
-    def _server_frame(self, frame: Frame, now: float) -> list[Action]:
-        if self._abandoned and self._flight.pop_abandoned(frame.sequence, frame.opcode):
+    def _handle_server_frame(self, frame: Frame, now: float) -> list[Action]:
+        """Passes a frame to the client, unless it answers a request that has had its miss already."""
+        if self._abandoned and self._requests.pop_abandoned(frame.sequence, frame.opcode):
             return []
         self._accounting.record(SERVER_TO_CLIENT, frame.raw, now)
         return [self._to_client(self.client.harmless(frame.raw))] if self.open else []
 
     def _go_plain(self, reason: str, now: float) -> list[Action]:
+        """Stops parsing and passes on what is buffered. Closes the link if bytes may not pass unfiltered now."""
         self.plain_reason = reason
         if self.state is not LinkState.RELAY or self._mode in (Mode.RECOVER, Mode.HOLD):
-            return [*self.client_lost()]
+            return self.client_lost()
         self._enter(LinkState.PLAIN, now)
         self.in_flight.clear()
         actions = self.resume_replication()
-        actions += [SendServer(frame.raw) for frame, _, _ in self._flight.release()]
-        if self._from_client.rest:
-            actions.append(SendServer(self._from_client.rest))
-        if self._from_server.rest:
-            actions.append(SendClient(self._from_server.rest))
+        actions += [SendServer(frame.raw) for frame, _, _ in self._requests.release()]
+        if self._client_decoder.rest:
+            actions.append(SendServer(self._client_decoder.rest))
+        if self._server_decoder.rest:
+            actions.append(SendClient(self._server_decoder.rest))
         return actions
 
-    # -- synthetic answers -----------------------------------------------------------------------
+    # -- sending the client to its next link -------------------------------------------------------
 
-    def _notice_silence(self, now: float) -> list[Action]:
-        quiet = now - max(self._server_spoke_at, self._accounting.activity.busy_since)
-        if not (self.in_flight or self.silent) or quiet <= self._times.silence:
+    def _leave_if_quiet(self, now: float) -> list[Action]:
+        """Sends the FIN if the client is quiet, or begins HOLDING if that takes too long."""
+        if self._expects_call(now):
+            self._state_since = now  # this wait does not count towards ``force_after``
             return []
-        if quiet > self._times.registration_silence:
-            return self.server_lost(now)
-        if not self._flight.urgent:
-            return []
-        self.silent = True
-        return self._send_answers(self._flight.give_up_calls())
+        actions: list[Action] = []
+        if self._mode is Mode.HOLD:
+            # What would expire between two links is answered now. That moves ``_client_spoke_at``.
+            actions += self._expire_held(now, early_seconds=self._times.reconnect)
+            quiet_since = self._client_spoke_at
+        else:
+            quiet_since = max(self._client_spoke_at, self._state_since)
+        if not self.in_flight and now - quiet_since >= self._times.quiet_gap:
+            actions += self._leave(now)
+        elif now - self._state_since >= self._times.force_after:
+            self._enter(LinkState.HOLDING, now)
+        return actions
 
-    def _fill_gaps(self, now: float) -> list[Action]:
-        """Wakes callers whose requests never got out, see ``SequenceTracker``."""
-        client = self.client
-        if not client.identity.is_process or not self.open or self.state is LinkState.PLAIN:
-            return []
-        numbers = client.numbers.take_missing(now - self._times.missing)
-        if not self._guessed and now - self._created_at > self._times.guess_after:
-            self._guessed = True
-            # A request on this link would have shown the lost numbers as a gap.
-            if self._client_spoke_at <= self._created_at:
-                numbers += client.numbers.next_ones()  # perhaps quiet because its only thread is stuck
-        if not numbers:
-            return []
-        return [self._to_client(b"".join(framing.wake_up(number) for number in numbers))]
+    def _expects_call(self, now: float) -> bool:
+        """Whether the FIN should wait for the next call of a layer-wise client.
+
+        A cut waits only if the client has looked up keys a moment ago, and not yet since.
+        """
+        if self._mode is Mode.HOLD or not self._carries_answers:
+            return False
+        if self._shutdown_at is not None:
+            return now < self._shutdown_at + self._times.last_call and not self.client.left
+        queried_at = self._accounting.activity.queried_at
+        queried_recently = queried_at > now - self._times.next_query
+        queried_while_leaving = queried_at > self._state_since
+        return queried_recently and not queried_while_leaving
 
     def _leave(self, now: float) -> list[Action]:
-        """FIN, and the answers with it or on the client's next link."""
+        """Sends the FIN. Pending requests get their misses just before it, or on the client's next link."""
         self.client.detach(self)
         if not self._carries_answers:
-            actions = self._send_answers(self._flight.take_answers())
+            actions = self._send_answers(self._requests.take_answers())
         else:
             actions = []
-            if self._mode is Mode.HOLD and self._flight.held:
-                self.client.carried_requests += self._flight.release()
+            if self._mode is Mode.HOLD and self._requests.held:
+                self.client.carried_requests += self._requests.release()
                 self.client.carried_since = now
-            for answer in self._flight.take_answers():
+            for answer in self._requests.take_answers():
                 self.client.carry(answer, now)
         actions.append(FinishClient())
         if self._has_server:
@@ -559,26 +561,85 @@ class Link:
         self._enter(LinkState.LEFT, now)
         return actions
 
+    # -- continuing the client's previous link -----------------------------------------------------
+
+    def _settle(self, now: float) -> list[Action]:
+        """Sends the carried answers and takes over the carried requests, once, just after the handshake."""
+        self._settles_at = None
+        actions: list[Action] = []
+        if self._carried_answers and self.open:
+            actions.append(self._to_client(b"".join(self._carried_answers)))
+        self._carried_answers.clear()
+        return actions + self._adopt_requests(now)
+
+    def _adopt_requests(self, now: float) -> list[Action]:
+        """Takes over the requests that the client's previous link held; their time runs on."""
+        if not self.client.carried_requests or self.state not in (LinkState.RELAY, LinkState.ORPHAN):
+            return []
+        carried = self.client.carried_requests
+        self.client.carried_requests = []
+        for request in carried + self._requests.release():
+            self._requests.hold(*request)
+        return self.set_mode(self._mode, now)  # lets them go on, unless the mode still holds them
+
+    def _wake_lost_callers(self, now: float) -> list[Action]:
+        """Wakes callers whose requests never got out, see ``SequenceTracker``."""
+        client = self.client
+        if not client.identity.is_process or not self.open or self.state is LinkState.PLAIN:
+            return []
+        numbers = client.numbers.take_missing(now - self._times.missing)
+        if self._guess_due and now - self._created_at > self._times.guess_after:
+            self._guess_due = False
+            # A request on this link would have shown the lost numbers as a gap.
+            if self._client_spoke_at <= self._created_at:
+                numbers += client.numbers.next_ones()  # perhaps quiet because its only thread is stuck
+        if not numbers:
+            return []
+        return [self._to_client(b"".join(framing.wake_up(number) for number in numbers))]
+
+    # -- synthetic answers -----------------------------------------------------------------------
+
+    def _notice_silence(self, now: float) -> list[Action]:
+        """Gives up the data requests after a short silence of the server, and the server after a long one."""
+        silent_seconds = now - max(self._server_spoke_at, self._accounting.activity.busy_since)
+        owes_answers = self.in_flight or self.silent
+        if not owes_answers or silent_seconds <= self._times.silence:
+            return []
+        if silent_seconds > self._times.registration_silence:
+            return self.server_lost(now)
+        if not self._requests.urgent:
+            return []
+        self.silent = True
+        return self._send_answers(self._requests.give_up_calls())
+
     def _send_answers(self, answers: list[bytes]) -> list[Action]:
         self.client.counters.synthetic_answers += len(answers)
-        return [self._to_client(b"".join(map(self.client.harmless, answers)))] if answers else []
-
-    def _expire_held(self, now: float, early: float = 0.0) -> list[Action]:
-        held = self._flight.held
-        if not held or now - held[0][2] < self._times.hold - early:
+        if not answers:
             return []
-        # No FIN before its next call is held: a client that is reconnecting fails every call at once.
-        self._client_spoke_at = now + self._times.next_call
-        return [self._synthetic(miss(frame, keys)) for frame, keys, _ in self._flight.release()]
+        data = b"".join(map(self.client.harmless, answers))
+        return [self._to_client(data)]
 
-    def _synthetic(self, answer: bytes) -> Action:
+    def _expire_held(self, now: float, early_seconds: float = 0.0) -> list[Action]:
+        """Answers all held requests with misses once the oldest has waited long enough."""
+        held = self._requests.held
+        if not held:
+            return []
+        _, _, held_since = held[0]
+        if now - held_since < self._times.hold - early_seconds:
+            return []
+        # The misses wake callers, and a client that is reconnecting fails their next calls at once. So the
+        # client counts as speaking for a little longer, which delays the FIN until its next call is held.
+        self._client_spoke_at = now + self._times.next_call
+        return [self._send_answer(miss(frame, key_count)) for frame, key_count, _ in self._requests.release()]
+
+    def _send_answer(self, answer: bytes) -> Action:
         self.client.counters.synthetic_answers += 1
         return self._to_client(self.client.harmless(answer))
 
     def _to_client(self, data: bytes) -> SendClient:
-        self._bytes.bytes_to_client += len(data)
+        self._byte_counters.bytes_to_client += len(data)
         return SendClient(data)
 
     def _enter(self, state: LinkState, now: float) -> None:
         self.state = state
-        self._entered_at = now
+        self._state_since = now
