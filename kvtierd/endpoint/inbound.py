@@ -24,7 +24,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from kvtierd.base.tasks import Background, suppressed
+from kvtierd.base.tasks import Background, suppressed, surviving
 from kvtierd.endpoint.admission import Signal
 from kvtierd.endpoint.clients import ClientCounters
 from kvtierd.endpoint.config import EndpointConfig
@@ -111,21 +111,36 @@ class PeerListener:
     # -- lifecycle -------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Takes links until it is cancelled."""
-        if self.config.peer_listen is None:
+        """Takes links until it is cancelled. After an unexpected error it listens anew; open links stay."""
+        address = self.config.peer_listen
+        if address is None:
             return
+        while True:
+            with surviving("listening for peers"):
+                await self._listen(address)
+            self._listen_error = "an unexpected error; see the endpoint's log"
+            await asyncio.sleep(LISTEN_AGAIN_SECONDS)
+
+    async def _listen(self, address: Address) -> None:
         self.scale()
-        loop = asyncio.get_running_loop()
-        with await self._bind(self.config.peer_listen) as listener:
+        with await self._bind(address) as listener:
             while True:
-                try:
-                    accepted, address = await loop.sock_accept(listener)
-                except OSError as error:  # no descriptors left, or the connection was gone already
-                    _log.warning("cannot accept a link from a peer: %s", error)
-                    await asyncio.sleep(LISTEN_AGAIN_SECONDS / 10)
-                    continue
-                await self.relays.started()
-                self._arrived(accepted, str(address[0]))
+                await self._accept(listener)
+
+    async def _accept(self, listener: socket.socket) -> None:
+        """Waits for one connection and hands it to a relay."""
+        try:
+            accepted, address = await asyncio.get_running_loop().sock_accept(listener)
+        except OSError as error:  # no descriptors left, or the connection was gone already
+            _log.warning("cannot accept a link from a peer: %s", error)
+            await asyncio.sleep(LISTEN_AGAIN_SECONDS / 10)
+            return
+        try:
+            await self.relays.started()
+            self._arrived(accepted, str(address[0]))
+        except BaseException:
+            accepted.close()
+            raise
 
     async def _bind(self, address: Address) -> socket.socket:
         """Binds, retrying while the node's address is not up yet."""
@@ -243,7 +258,12 @@ class PeerListener:
         self._unknown[number] = host
         relay.connections.add(number)
         relay.load.add(number)
-        relay.send(["accept", number, accepted])
+        try:
+            relay.send(["accept", number, accepted])
+        except Exception:
+            # The relay will never report its end, so it would count against MAX_UNKNOWN for good.
+            self._forget(self._arrivals[number])
+            raise
 
     async def _admit(self, arrival: _Arrival, data: bytes, dns_names: list[str]) -> None:
         state = self._state

@@ -18,7 +18,7 @@ import sys
 import time
 from collections.abc import Callable
 
-from kvtierd.base.tasks import spawn
+from kvtierd.base.tasks import spawn, surviving
 from kvtierd.endpoint.activity import ActivitySummary
 from kvtierd.endpoint.admission import Signal
 from kvtierd.endpoint.config import EndpointConfig
@@ -137,7 +137,7 @@ class RelayPool:
         """Has at least this many relays."""
         while count > 1 and len(self._supervisors) < count:
             name = f"supervising relay process {len(self._supervisors) + 1}"
-            self._supervisors.append(spawn(name, self._supervise()))
+            self._supervisors.append(spawn(name, self._supervise(name)))
             self._starting.add(self._supervisors[-1])
 
     def stop_processes(self) -> None:
@@ -175,17 +175,18 @@ class RelayPool:
         """The latest report of every relay that may have links."""
         return [self.local.report(), *(p.report for p in self.processes if p.connections)]
 
-    async def _supervise(self) -> None:
+    async def _supervise(self, name: str) -> None:
         """Keeps one process running: replaces it at once, but ever more slowly if it keeps failing."""
         task = asyncio.current_task()
         delay_seconds = 0.0
         while True:
             started = time.monotonic()
-            try:
-                await self._run_process()
-            except OSError as error:
-                self.failures += 1
-                _log.error("cannot start a relay process: %s", error)
+            with surviving(name):
+                try:
+                    await self._run_process()
+                except OSError as error:
+                    self.failures += 1
+                    _log.error("cannot start a relay process: %s", error)
             if time.monotonic() - started > MAX_RESTART_DELAY_SECONDS:
                 delay_seconds = 0.0
             if delay_seconds:
@@ -221,6 +222,10 @@ class RelayPool:
                 await self._changed.wait(HEARTBEAT_SECONDS)
                 if process.connections:
                     await process.sync()
+        except Exception:
+            # As a failure, because only then are the other links cut together with those of this process.
+            process.kill("was ended after an error in its supervision")
+            raise
         finally:
             process.kill()
             with contextlib.suppress(subprocess.TimeoutExpired):

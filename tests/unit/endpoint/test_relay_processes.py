@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
 import signal
 import socket
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
+from kvtierd.base import tasks
+from kvtierd.endpoint import inbound, relay_pool
 from kvtierd.endpoint.commands import Commands
 from kvtierd.endpoint.config import parse_config
 from kvtierd.endpoint.dial import Dialer
@@ -21,7 +25,7 @@ from kvtierd.endpoint.peers.hop import ANSWER_BYTES, HELLO_BYTES, Hello, HopRepl
 from kvtierd.endpoint.relay_pool import RelayPool, automatic_processes
 from kvtierd.endpoint.service import EndpointService
 from kvtierd.endpoint.state import EndpointState
-from kvtierd.endpoint.targets import HopTlsFiles, PeerTarget, Target
+from kvtierd.endpoint.targets import Address, HopTlsFiles, PeerTarget, Target
 from kvtierd.errors import EndpointError
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Opcode
@@ -34,7 +38,7 @@ from tests.support.endpoint_lab import (
     answer_of,
     exist,
 )
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = pytest.mark.slow
 
@@ -238,6 +242,41 @@ async def test_the_endpoint_relays_when_no_process_starts(
     assert relays.choose() is relays.local_handle
     assert relays.failures >= 2
     relays.stop_processes()
+
+
+async def test_supervisors_go_on_after_unexpected_errors(tmp_path, monkeypatch):
+    monkeypatch.setattr(tasks, "_failures", {})
+    relays = RelayPool(parse_config(large_cluster(tmp_path, 1)), None, print, print)
+    with mock.patch.object(relay_pool.RelayProcess, "sync", side_effect=KeyError("x")):
+        relays.grow(2)
+        await until(lambda: len(tasks.repeated_failures()) == 2)
+        await relays.started()  # links do not wait while the supervisors pause
+    assert relays.failures >= 4
+    await until(lambda: len(relays.processes) == 2)
+    processes = [p.process for p in relays.processes]
+    relays.stop_processes()
+    await until(lambda: all(p.returncode is not None for p in processes))
+
+
+async def test_the_listener_goes_on_after_unexpected_errors(tmp_path, monkeypatch):
+    monkeypatch.setattr(tasks, "_failures", {})
+    monkeypatch.setattr(inbound, "LISTEN_AGAIN_SECONDS", 0.01)
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        address = unused.getsockname()
+    config = dataclasses.replace(parse_config(large_cluster(tmp_path, 1)), peer_listen=Address(*address))
+    listener = EndpointService(config).peer_listener
+    relay = listener.relays.local_handle
+    relay.send = mock.Mock(side_effect=KeyError("x"))
+    listening = asyncio.create_task(listener.run())
+    for _ in range(2):
+        await until(lambda: not listener._listen_error)
+        reader, writer = await asyncio.open_connection(*address)
+        assert await asyncio.wait_for(reader.read(), PATIENCE_SECONDS) == b""
+        writer.close()
+    assert [failure.name for failure in tasks.repeated_failures()] == ["listening for peers"]
+    assert not relay.connections
+    assert listening.cancel()
+    await asyncio.wait([listening])
 
 
 async def test_a_full_channel_keeps_the_order() -> None:
