@@ -6,11 +6,19 @@ The daemon uses every ``[cluster] mode`` through that interface.
 from __future__ import annotations
 
 import dataclasses
+import enum
 from collections.abc import Callable
-from typing import Literal, Protocol
+from typing import Protocol
 
-Role = Literal["master", "follower", "unknown"]
 FOREVER = float("inf")
+
+
+class NodeRole(enum.StrEnum):
+    """Whether this node is the master, in any mode of the cluster."""
+
+    MASTER = "master"
+    FOLLOWER = "follower"
+    UNKNOWN = "unknown"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -69,7 +77,7 @@ class LeadershipState:
             previous master's may still be running.
     """
 
-    role: Role
+    role: NodeRole
     epoch: int = 0
     master: str = ""
     why: str = ""

@@ -14,7 +14,7 @@ from kvtierd.base.events import EventLog
 from kvtierd.base.tasks import Job
 from kvtierd.cluster.coordination import Coordination, cluster_of_one
 from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
-from kvtierd.cluster.leadership import ClusterView, Coordinator, LeadershipState
+from kvtierd.cluster.leadership import ClusterView, Coordinator, LeadershipState, NodeRole
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.leader_cache import UNCONFIRMED_SECONDS
 from kvtierd.cluster.peers.network import PeerNetwork
@@ -137,14 +137,14 @@ class Membership:
     @property
     def is_master(self) -> bool:
         """Whether this node is the master now. A lease that has ended counts as none."""
-        return self.leadership.role == "master" and boottime_seconds() < self.leadership.until_seconds
+        return self.leadership.role == NodeRole.MASTER and boottime_seconds() < self.leadership.until_seconds
 
     @property
     def master(self) -> str:
         """The master's name, as far as this node knows."""
         leadership = self.leadership
         view = self.view
-        if leadership.role == "master":
+        if leadership.role == NodeRole.MASTER:
             return self.name
         return view.master if view is not None and view.epoch >= leadership.epoch else leadership.master
 
@@ -208,7 +208,7 @@ class Membership:
             role=leadership.role,
             epoch=max(leadership.epoch, view.epoch if view is not None else 0),
             # A former master's own view outlasts its term.
-            master="" if self.master == self.name and leadership.role != "master" else self.master,
+            master="" if self.master == self.name and leadership.role != NodeRole.MASTER else self.master,
             why=leadership.why,
             view_age_seconds=None if view is None else self.network.leader_cache.age_seconds(),
             certificate_ends_unix_seconds=None if certificate is None else certificate.ends_unix_seconds,
@@ -220,7 +220,7 @@ class Membership:
             return []
         problems = [self.network.problem, self._coordination.security.problem]
         problems += self._certificate_lines(fatal=True)
-        if self.leadership.role == "unknown":
+        if self.leadership.role == NodeRole.UNKNOWN:
             problems.append(": ".join(filter(None, ("who is the master is not known", self.leadership.why))))
         if self.is_master:
             problems += self._lost_voters()

@@ -15,7 +15,7 @@ from kvtierd.mmc_conf.lookup import find_key, keys_of
 from kvtierd.mmc_conf.parse import ConfEntry
 from kvtierd.mmc_conf.problems import ConfProblem, PathLookup, Severity
 from kvtierd.mmc_conf.sizes import align_up, alignment_bytes, format_mmc_size, parse_mmc_size
-from kvtierd.mmc_conf.urls import MAX_PORT, MmcUrl, UrlError, parse_url
+from kvtierd.mmc_conf.urls import MAX_PORT, MmcUrl, Reach, UrlError, parse_url
 from kvtierd.mmc_conf.values import parse_bool, read_url
 from kvtierd.mmc_conf.versions import MmcVersion
 
@@ -212,9 +212,9 @@ def _check_exposure(view: ConfView, *, allow_exposed: bool) -> None:
     severity: Severity = "warning" if allow_exposed else "error"
     for name in (META_URL, META_STORE_URL, METRICS_URL):
         url = view.url(name)
-        if url is None or url.reach == "loopback":
+        if url is None or url.reach == Reach.LOOPBACK:
             continue
-        where = {"any": "on every interface", "public": "on a public address"}.get(url.reach)
+        where = {Reach.ANY: "on every interface", Reach.PUBLIC: "on a public address"}.get(url.reach)
         if name == METRICS_URL:
             view.report(
                 name,

@@ -7,17 +7,27 @@ forms only.
 
 from __future__ import annotations
 
+import enum
 import ipaddress
 import re
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 MIN_PORT = 1025
 MAX_PORT = 65535
 
-Reach = Literal["loopback", "any", "private", "public", "name"]
 
 _HOST_NAME = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9-]{1,63}(?<!-))*\.?", re.ASCII)
 _ADDRESS = re.compile(r"(?:\[(?P<v6>[0-9A-Fa-f:.%\w]+)\]|(?P<host>[^:/\[\]\s]*)):(?P<port>\d+)", re.ASCII)
+
+
+class Reach(enum.StrEnum):
+    """From where an address can be reached."""
+
+    LOOPBACK = "loopback"
+    ANY = "any"  # every interface
+    PRIVATE = "private"
+    PUBLIC = "public"
+    NAME = "name"  # a host name, which is not resolved
 
 
 class UrlError(ValueError):
@@ -44,16 +54,16 @@ class MmcUrl(NamedTuple):
     def reach(self) -> Reach:
         """From where the address can be reached, without resolving names."""
         if self.host.rstrip(".").lower() == "localhost":
-            return "loopback"
+            return Reach.LOOPBACK
         try:
             address = ipaddress.ip_address(self.host)
         except ValueError:
-            return "name"
+            return Reach.NAME
         if address.is_loopback:
-            return "loopback"
+            return Reach.LOOPBACK
         if address.is_unspecified:
-            return "any"
-        return "public" if address.is_global else "private"
+            return Reach.ANY
+        return Reach.PUBLIC if address.is_global else Reach.PRIVATE
 
 
 def is_ip_address(text: str) -> bool:

@@ -38,7 +38,8 @@ from kvtierd.cluster.election.messages import (
     Persist,
     Send,
 )
-from kvtierd.cluster.leadership import ClusterView, LeadershipState, PeerContact
+from kvtierd.cluster.election.view import Role
+from kvtierd.cluster.leadership import ClusterView, LeadershipState, NodeRole, PeerContact
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.settings import ClusterSettings
@@ -143,9 +144,9 @@ class LeaseCoordinator:
         problem = self._problem
         if term is not None and self._now() < term.until_seconds:
             if self._elector is None:
-                return LeadershipState("unknown", term.epoch, "", problem, term.until_seconds)
+                return LeadershipState(NodeRole.UNKNOWN, term.epoch, "", problem, term.until_seconds)
             return LeadershipState(
-                "master",
+                NodeRole.MASTER,
                 term.epoch,
                 self._config.node,
                 problem or "a majority of the voters has granted the lease",
@@ -154,17 +155,17 @@ class LeaseCoordinator:
             )
         if term is not None:  # always report the expiry, whatever else is wrong
             why = "the lease has run out" + (f"; {problem}" if problem else "")
-            return LeadershipState("follower", term.epoch, "", why)
+            return LeadershipState(NodeRole.FOLLOWER, term.epoch, "", why)
         problem = problem or self._following.problem
         if problem or self._elector is None:
-            return LeadershipState("unknown", why=problem)
+            return LeadershipState(NodeRole.UNKNOWN, why=problem)
         view = self._following.view
         if view is not None and view.master != self._config.node:
             return LeadershipState(
-                "follower", view.epoch, view.master, f"{view.master} is the master: {view.why}"
+                NodeRole.FOLLOWER, view.epoch, view.master, f"{view.master} is the master: {view.why}"
             )
         why = self._why_lost or self._elector.view(self._now()).why or "no voter has won an election yet"
-        return LeadershipState("follower", view.epoch if view is not None else 0, "", why)
+        return LeadershipState(NodeRole.FOLLOWER, view.epoch if view is not None else 0, "", why)
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
         self._changed = changed
@@ -206,7 +207,7 @@ class LeaseCoordinator:
         Raises:
             ClusterError: ``cluster.not-master``, ``cluster.no-such-node``, ``cluster.unreachable``; nothing was given up.
         """
-        if self.leadership.role != "master":
+        if self.leadership.role != NodeRole.MASTER:
             raise ClusterError(
                 f"{self._config.node} is not the master, so it has nothing to hand over",
                 code="cluster.not-master",
@@ -279,7 +280,7 @@ class LeaseCoordinator:
         self._elector = elector
         self._failed = False
         self._problem = ""
-        if held is not None and elector.view(now).role == "master":
+        if held is not None and elector.view(now).role == Role.MASTER:
             # The MetaService is already running, unless this process is still waiting out the kill margin.
             serve_after = self._term.serve_after_seconds if self._term is not None else 0.0
             self._term = _Term(held.epoch, held.until_seconds, serve_after)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from kvtierd.cluster.coordinators.following import Following
-from kvtierd.cluster.leadership import LeadershipState, PeerContact
+from kvtierd.cluster.leadership import LeadershipState, NodeRole, PeerContact
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
 
@@ -31,16 +31,18 @@ class ObserverCoordinator:
         view = self._following.view
         problem = self._following.problem
         if problem:
-            return LeadershipState("unknown", why=problem)
+            return LeadershipState(NodeRole.UNKNOWN, why=problem)
         if view is None:
-            return LeadershipState("unknown", why="no peer has told this node of a master yet")
+            return LeadershipState(NodeRole.UNKNOWN, why="no peer has told this node of a master yet")
         if view.master == self._network.node:
             # It was a voter once, or another node of its name is.
             return LeadershipState(
-                "unknown", view.epoch, why="the others take this node for the master, but it has no vote"
+                NodeRole.UNKNOWN,
+                view.epoch,
+                why="the others take this node for the master, but it has no vote",
             )
         return LeadershipState(
-            "follower", view.epoch, view.master, f"{view.master} is the master: {view.why}"
+            NodeRole.FOLLOWER, view.epoch, view.master, f"{view.master} is the master: {view.why}"
         )
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from kvtierd.cluster.leadership import LeadershipState, PeerContact
+from kvtierd.cluster.leadership import LeadershipState, NodeRole, PeerContact
 from kvtierd.errors import ClusterError
 from kvtierd.settings import ClusterSettings
 
@@ -20,7 +20,7 @@ class StandaloneCoordinator:
 
     @property
     def leadership(self) -> LeadershipState:
-        return LeadershipState("master" if self._settings().mode == self.mode else "unknown")
+        return LeadershipState(NodeRole.MASTER if self._settings().mode == self.mode else NodeRole.UNKNOWN)
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
         await asyncio.Event().wait()

@@ -17,7 +17,7 @@ import structlog
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.tasks import Job, spawn, write_in_thread
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
-from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState, PeerContact
+from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState, NodeRole, PeerContact
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError, KvtierError
 
@@ -82,10 +82,10 @@ class StaticCoordinator:
         """This node's current role, epoch and master."""
         record = self._record
         if record is None:
-            return LeadershipState("unknown", why=self._problem)
+            return LeadershipState(NodeRole.UNKNOWN, why=self._problem)
         if self._serving:
             return LeadershipState(
-                "master",
+                NodeRole.MASTER,
                 record.epoch,
                 self._node,
                 "; ".join(filter(None, (self._why, self._problem))),
@@ -93,15 +93,15 @@ class StaticCoordinator:
                 self._serve_after_seconds,
             )
         if record.master == self._node:
-            return LeadershipState("unknown", record.epoch, "", self._problem or self._why_ineligible)
+            return LeadershipState(NodeRole.UNKNOWN, record.epoch, "", self._problem or self._why_ineligible)
         if not record.master:
             why = f"the settings name {self._named} now, which has not announced itself yet"
-            return LeadershipState("follower", record.epoch, "", why)
+            return LeadershipState(NodeRole.FOLLOWER, record.epoch, "", why)
         view = self._network.leader_cache.newest
         why = view.why if view is not None and view.epoch == record.epoch else ""
         why = f"{record.master} is the master: {why or 'as last known'}"
         return LeadershipState(
-            "follower", record.epoch, record.master, "; ".join(filter(None, (why, self._problem)))
+            NodeRole.FOLLOWER, record.epoch, record.master, "; ".join(filter(None, (why, self._problem)))
         )
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:

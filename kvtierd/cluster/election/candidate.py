@@ -24,6 +24,7 @@ from kvtierd.cluster.election.messages import (
     LeaseRequest,
     Persist,
     Probe,
+    Reason,
     Release,
     Send,
     Willing,
@@ -67,7 +68,7 @@ class Candidate:
     ) -> None:
         self.config = config
         self.voter = voter
-        self.role: Role = "follower"
+        self.role = Role.FOLLOWER
         self.epoch = 0
         # Request numbers start at random: a reply to an earlier process, mistaken for a current one, would start
         # the lease too late.
@@ -100,7 +101,7 @@ class Candidate:
         granted = (state.epoch, state.granted_to, state.granted_incarnation)
         if granted != (held.epoch, self.config.node, state.incarnation):
             return False
-        self.role = "master"
+        self.role = Role.MASTER
         self.epoch = self._asking_epoch = held.epoch
         self.until_seconds = held.until_seconds
         self._due_at_seconds = now_seconds
@@ -111,12 +112,14 @@ class Candidate:
     def next_wake_seconds(self) -> float:
         """The time of the next ``tick``. The elector schedules a follower's campaign."""
         return (
-            min(self.until_seconds, self._due_at_seconds) if self.role == "master" else self._due_at_seconds
+            min(self.until_seconds, self._due_at_seconds)
+            if self.role == Role.MASTER
+            else self._due_at_seconds
         )
 
     def expire(self, now_seconds: float, effects: list[Effect]) -> None:
         """Expires the lease. Runs before any input: a frozen process may wake to replies for an expired lease."""
-        if self.role != "master" or now_seconds < self.until_seconds:
+        if self.role != Role.MASTER or now_seconds < self.until_seconds:
             return
         effects.append(LeaseLost(self.epoch, self._why_lost(now_seconds)))
         self._may_run = max(self._may_run, self._asking_epoch)
@@ -128,7 +131,7 @@ class Candidate:
         """A master renews; a candidate that has waited long enough gives up."""
         if now_seconds < self._due_at_seconds:
             return
-        if self.role == "master":
+        if self.role == Role.MASTER:
             self._ask_for_lease(now_seconds, effects)
             while len(self._rounds) > MAX_ROUNDS:
                 del self._rounds[next(iter(self._rounds))]
@@ -138,7 +141,7 @@ class Candidate:
 
     def extend_lease(self, now_seconds: float, effects: list[Effect]) -> None:
         """A master renews now, for the longest lease that voters accept; so do its retries."""
-        if self.role == "master":
+        if self.role == Role.MASTER:
             self._extending = True
             self._due_at_seconds = now_seconds
             self.tick(now_seconds, effects)
@@ -163,9 +166,9 @@ class Candidate:
         Of two simultaneous candidates the one whose name sorts first continues; with the third voter down they
         would otherwise split the vote.
         """
-        if self._deferred or self.role not in {"follower", "probing"}:
+        if self._deferred or self.role not in {Role.FOLLOWER, Role.PROBING}:
             return
-        if self.role == "probing":
+        if self.role == Role.PROBING:
             if sender > self.config.node:
                 return
             self.become_follower()
@@ -175,9 +178,9 @@ class Candidate:
 
     def on_release(self, successor: str, now_seconds: float) -> None:
         """Schedules a campaign after this node's voter was released from its promise."""
-        if self.role == "probing":
+        if self.role == Role.PROBING:
             self.become_follower()
-        if self.role != "follower":
+        if self.role != Role.FOLLOWER:
             return
         self._campaign_soon(now_seconds)
         if successor == self.config.node:
@@ -188,7 +191,7 @@ class Candidate:
 
     def rival_gave_up(self, rival: str, now_seconds: float) -> None:
         """Campaigns early when the rival that blocked the last attempt releases its votes."""
-        if self.role == "follower" and rival in self._waits_for:
+        if self.role == Role.FOLLOWER and rival in self._waits_for:
             self._campaign_soon(now_seconds)
 
     # -- becoming the master
@@ -202,7 +205,7 @@ class Candidate:
         if now_seconds < free_at_seconds:
             self.campaign_at_seconds = free_at_seconds + self._jitter * config.spread_seconds
             return
-        self.role = "probing"
+        self.role = Role.PROBING
         self._highest = state.epoch
         self._start_round(PROBING, now_seconds, math.inf, 0.0)
         self._send_all(
@@ -221,7 +224,7 @@ class Candidate:
     def on_willing(self, answer: Willing, now_seconds: float, effects: list[Effect]) -> None:
         """Counts a pre-vote; with a majority, requests the lease."""
         vote_round = self._rounds.get(answer.number)
-        if self.role != "probing" or vote_round is None or answer.sender not in self.config.others:
+        if self.role != Role.PROBING or vote_round is None or answer.sender not in self.config.others:
             return
         vote_round.yes.add(answer.sender)
         self._highest = max(self._highest, answer.epoch)
@@ -229,7 +232,7 @@ class Candidate:
             return
         state = self.voter.state
         assert state is not None
-        self.role = "requesting"
+        self.role = Role.REQUESTING
         self.epoch = self._asking_epoch = max(self._highest, state.epoch) + 1
         self._rounds.clear()
         self._ask_for_lease(now_seconds, effects)
@@ -290,7 +293,7 @@ class Candidate:
         if len(vote_round.yes) != config.quorum:
             return
         until_seconds = vote_round.sent_at_seconds + vote_round.lease_seconds
-        if self.role == "master":
+        if self.role == Role.MASTER:
             self._renewed(grant.number, vote_round, until_seconds, effects)
         elif now_seconds < until_seconds:
             self._gained(vote_round, until_seconds, now_seconds, effects)
@@ -304,7 +307,7 @@ class Candidate:
         majority also backed the old master, and reports how long ago that promise ended.
         """
         config = self.config
-        self.role = "master"
+        self.role = Role.MASTER
         self._attempts = 0
         self._may_run = self.epoch
         self.until_seconds = until_seconds
@@ -320,10 +323,10 @@ class Candidate:
         self.refusals[refusal.sender] = refusal
         self._highest = max(self._highest, refusal.epoch)
         vote_round.no[refusal.sender] = refusal
-        if self.role != "master":
+        if self.role != Role.MASTER:
             if len(vote_round.no) > len(self.config.voters) - self.config.quorum:
                 self._give_up(now_seconds, effects)
-        elif refusal.reason == "stale-epoch" and refusal.epoch >= self._asking_epoch:
+        elif refusal.reason == Reason.STALE_EPOCH and refusal.epoch >= self._asking_epoch:
             # The voter took part in a failed campaign. Only a higher epoch can get its vote again.
             self._asking_epoch = refusal.epoch + 1
 
@@ -334,7 +337,7 @@ class Candidate:
         role = self.role
         (vote_round,) = self._rounds.values()
         self.become_follower()
-        if role == "requesting":
+        if role == Role.REQUESTING:
             self._release(epoch, "", now_seconds, effects)
         self._attempts += 1
         if now_seconds < self._chosen_until_seconds:
@@ -377,7 +380,7 @@ class Candidate:
 
     def become_follower(self) -> None:
         """Steps down and discards all pending rounds."""
-        self.role = "follower"
+        self.role = Role.FOLLOWER
         self.epoch = self._asking_epoch = 0
         self._extending = False
         self._rounds.clear()

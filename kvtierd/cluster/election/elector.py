@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import Literal
 
 from kvtierd.cluster.election.candidate import Candidate
 from kvtierd.cluster.election.config import ElectorConfig
@@ -31,11 +30,12 @@ from kvtierd.cluster.election.messages import (
     LeaseRequest,
     Persist,
     Probe,
+    Reason,
     Release,
     Send,
     Willing,
 )
-from kvtierd.cluster.election.view import ElectorView, describe_refusal
+from kvtierd.cluster.election.view import ElectorView, Role, describe_refusal
 from kvtierd.cluster.election.voter import Voter
 from kvtierd.errors import ClusterError
 
@@ -86,7 +86,7 @@ class Elector:
         """When ``tick`` has something to do, if no message comes before; infinity for never."""
         if self._first_effects:
             return -math.inf
-        if self.candidate.role != "follower":
+        if self.candidate.role != Role.FOLLOWER:
             return self.candidate.next_wake_seconds()
         if self._must_ask():
             return self._query_at_seconds
@@ -94,7 +94,7 @@ class Elector:
 
     def tick(self, now_seconds: float) -> list[Effect]:
         effects = self._begin(now_seconds)
-        if self.candidate.role != "follower":
+        if self.candidate.role != Role.FOLLOWER:
             self.candidate.tick(now_seconds, effects)
         elif self._must_ask():
             self._ask_for_epoch(now_seconds, effects)
@@ -141,7 +141,7 @@ class Elector:
             ClusterError: ``cluster.not-master``, ``cluster.switchover-target``; nothing was given up.
         """
         config = self.config
-        if self.candidate.role != "master" or now_seconds >= self.candidate.until_seconds:
+        if self.candidate.role != Role.MASTER or now_seconds >= self.candidate.until_seconds:
             raise ClusterError(
                 f"{config.node} is not the master, so it has nothing to hand over", code="cluster.not-master"
             )
@@ -170,7 +170,7 @@ class Elector:
     def view(self, now_seconds: float) -> ElectorView:
         candidate = self.candidate
         state = self.voter.state
-        if candidate.role == "master" and now_seconds < candidate.until_seconds:
+        if candidate.role == Role.MASTER and now_seconds < candidate.until_seconds:
             epoch = candidate.epoch
             master = self.config.node
             remaining_seconds = candidate.until_seconds - now_seconds
@@ -223,9 +223,7 @@ class Elector:
     def _mismatch(self, message: AnyMessage, effects: list[Effect]) -> None:
         """Rejects a peer with a different configuration, since its majority may not overlap with ours."""
         config = self.config
-        reason: Literal["cluster-differs", "digest-differs"] = (
-            "digest-differs" if message.cluster == config.cluster else "cluster-differs"
-        )
+        reason = Reason.DIGEST_DIFFERS if message.cluster == config.cluster else Reason.CLUSTER_DIFFERS
         if isinstance(message, Probe | LeaseRequest | EpochQuery):
             refusal = LeaseRefusal(config.cluster, config.digest, config.node, 0, message.number, reason)
             effects.append(Send(message.sender, refusal))
@@ -272,7 +270,7 @@ class Elector:
         self.candidate.learned(epoch, now_seconds)
 
     def _why_not_campaigning(self, now_seconds: float) -> str | None:
-        if self.candidate.role == "master":
+        if self.candidate.role == Role.MASTER:
             return None
         state = self.voter.state
         missing = ", ".join(self._epoch_recovery.waits_for())

@@ -7,19 +7,24 @@ duplicated or out of order; their handlers allow for that.
 from __future__ import annotations
 
 import dataclasses
-from typing import Literal, TypeAlias
+import enum
+from typing import TypeAlias
 
-Reason = Literal[
-    "promised",  # to the holder, for the remaining seconds
-    "reserved",  # for the target of a switchover, for the remaining seconds
-    "silent-after-boot",  # it cannot know what it promised before; for the remaining seconds
-    "stale-epoch",  # it has already taken part in a later term
-    "no-memory",  # its epoch file is missing and it has not yet learned the epoch from the others
-    "digest-differs",  # its voters, drift or kill margin are others
-    "cluster-differs",
-    "not-a-voter",
-    "lease",  # the length asked for is out of range
-]
+
+class Reason(enum.StrEnum):
+    """Why a voter refuses. The values are sent to other nodes."""
+
+    PROMISED = "promised"  # to the holder, for the remaining seconds
+    RESERVED = "reserved"  # for the target of a switchover, for the remaining seconds
+    SILENT_AFTER_BOOT = (
+        "silent-after-boot"  # it cannot know what it promised before; for the remaining seconds
+    )
+    STALE_EPOCH = "stale-epoch"  # it has already taken part in a later term
+    NO_MEMORY = "no-memory"  # its epoch file is missing and it has not yet learned the epoch from the others
+    DIGEST_DIFFERS = "digest-differs"  # its voters, drift or kill margin are others
+    CLUSTER_DIFFERS = "cluster-differs"
+    NOT_A_VOTER = "not-a-voter"
+    LEASE = "lease"  # the length asked for is out of range
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Literal
+import enum
 
-from kvtierd.cluster.election.messages import LeaseRefusal
+from kvtierd.cluster.election.messages import LeaseRefusal, Reason
 
-Role = Literal["follower", "probing", "requesting", "master"]
+
+class Role(enum.StrEnum):
+    """How far a candidate has come in an election."""
+
+    FOLLOWER = "follower"
+    PROBING = "probing"  # it asks whether the voters would grant a lease
+    REQUESTING = "requesting"  # it asks for the lease
+    MASTER = "master"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -34,13 +41,13 @@ def describe_refusal(refusal: LeaseRefusal) -> str:
     """A refusal as an operator reads it."""
     seconds = f"for {refusal.remaining_seconds:.1f} s"
     return {
-        "promised": f"it has promised its vote to {refusal.holder} {seconds}",
-        "reserved": f"a switchover to {refusal.holder} is under way, {seconds}",
-        "silent-after-boot": f"it has just started and does not vote {seconds}",
-        "stale-epoch": f"it has taken part in term {refusal.epoch} already",
-        "no-memory": "its epoch file is missing and it has not learned the epoch from the others yet",
-        "digest-differs": "its list of voters, clock drift or kill margin is not the same as here",
-        "cluster-differs": "it belongs to a cluster of another name",
-        "not-a-voter": "this node is not one of its voters",
-        "lease": "the length of the lease is out of range",
+        Reason.PROMISED: f"it has promised its vote to {refusal.holder} {seconds}",
+        Reason.RESERVED: f"a switchover to {refusal.holder} is under way, {seconds}",
+        Reason.SILENT_AFTER_BOOT: f"it has just started and does not vote {seconds}",
+        Reason.STALE_EPOCH: f"it has taken part in term {refusal.epoch} already",
+        Reason.NO_MEMORY: "its epoch file is missing and it has not learned the epoch from the others yet",
+        Reason.DIGEST_DIFFERS: "its list of voters, clock drift or kill margin is not the same as here",
+        Reason.CLUSTER_DIFFERS: "it belongs to a cluster of another name",
+        Reason.NOT_A_VOTER: "this node is not one of its voters",
+        Reason.LEASE: "the length of the lease is out of range",
     }[refusal.reason]

@@ -58,25 +58,25 @@ class Voter:
         sender = message.sender
         if state is None:
             return self._refuse(
-                message, "no-memory", remaining=max(0.0, self.promise_until_seconds - now_seconds)
+                message, Reason.NO_MEMORY, remaining=max(0.0, self.promise_until_seconds - now_seconds)
             )
         if sender not in self.config.voters:
-            return self._refuse(message, "not-a-voter")
+            return self._refuse(message, Reason.NOT_A_VOTER)
         if not 0.0 < message.lease_seconds <= MAX_LEASE_SECONDS:
-            return self._refuse(message, "lease")
+            return self._refuse(message, Reason.LEASE)
         is_holder = sender == state.granted_to and message.incarnation == state.granted_incarnation
         if now_seconds < self.promise_until_seconds and not is_holder:
-            reason: Reason = "silent-after-boot" if self._assumed else "promised"
+            reason = Reason.SILENT_AFTER_BOOT if self._assumed else Reason.PROMISED
             return self._refuse(message, reason, state.granted_to, self.promise_until_seconds - now_seconds)
         if now_seconds < self.reserved_until_seconds and sender != self.reserved_for:
             return self._refuse(
-                message, "reserved", self.reserved_for, self.reserved_until_seconds - now_seconds
+                message, Reason.RESERVED, self.reserved_for, self.reserved_until_seconds - now_seconds
             )
         # An epoch is granted to one node only, and never again after its release.
         may_renew = is_holder and not self.released
         epoch_is_used = message.epoch < state.epoch or (message.epoch == state.epoch and not may_renew)
         if type(message) is LeaseRequest and epoch_is_used:
-            return self._refuse(message, "stale-epoch", state.granted_to)
+            return self._refuse(message, Reason.STALE_EPOCH, state.granted_to)
         return None
 
     def free_at_seconds(self) -> float:

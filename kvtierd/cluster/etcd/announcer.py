@@ -11,7 +11,7 @@ import time
 import structlog
 
 from kvtierd.base.tasks import Background
-from kvtierd.cluster.leadership import ClusterView, LeadershipState
+from kvtierd.cluster.leadership import ClusterView, LeadershipState, NodeRole
 from kvtierd.cluster.peers.network import PeerNetwork
 
 _log = structlog.get_logger(__name__)
@@ -28,7 +28,7 @@ class Announcer:
     def on_leadership(self, leadership: LeadershipState) -> None:
         network = self._network
         network.leadership = leadership
-        if leadership.role != "master":
+        if leadership.role != NodeRole.MASTER:
             network.leader_cache.withdraw()
             self._announced_epoch = 0
             if leadership.master:

@@ -29,7 +29,7 @@ from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.keys import KeyHolder, Keys, KeyState
 from kvtierd.cluster.etcd.terms import Term, TermOverError, Terms
-from kvtierd.cluster.leadership import LeadershipState, PeerContact
+from kvtierd.cluster.leadership import LeadershipState, NodeRole, PeerContact
 from kvtierd.errors import ClusterError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import EtcdTlsSettings
@@ -102,7 +102,7 @@ class EtcdCoordinator:
         self._held_epoch = held_epoch
         self._fence = fence
         self._on_leadership = on_leadership
-        self._leadership = LeadershipState("unknown", highest_epoch, why="etcd has not answered yet")
+        self._leadership = LeadershipState(NodeRole.UNKNOWN, highest_epoch, why="etcd has not answered yet")
         self._term: Term | None = None
         self._eligible = True
         self._why_ineligible = ""
@@ -325,7 +325,7 @@ class EtcdCoordinator:
     def _publish_term(self, term: Term) -> None:
         self._publish(
             LeadershipState(
-                "master",
+                NodeRole.MASTER,
                 term.holder.epoch,
                 self.config.node,
                 term.why,
@@ -364,13 +364,13 @@ class EtcdCoordinator:
     def _lose(self, why: str) -> None:
         self._former = self._term
         self._term = None
-        self._publish(LeadershipState("follower", self._highest_epoch, why=why))
+        self._publish(LeadershipState(NodeRole.FOLLOWER, self._highest_epoch, why=why))
 
     def _ineligible_reason(self) -> str:
         return self._why_ineligible or "this node is not fit to be the master"
 
     def _follow(self, master: str, why: str) -> None:
-        self._publish(LeadershipState("follower", self._highest_epoch, master, why))
+        self._publish(LeadershipState(NodeRole.FOLLOWER, self._highest_epoch, master, why))
 
     def _failed(self, why: str) -> float:
         """One attempt has failed; seconds until the next one."""
@@ -381,7 +381,9 @@ class EtcdCoordinator:
             # What was known last stays: engines go on with that master's MetaService.
             last_leadership = self._leadership
             self._out_of_touch = True
-            self._publish(LeadershipState("unknown", last_leadership.epoch, last_leadership.master, why))
+            self._publish(
+                LeadershipState(NodeRole.UNKNOWN, last_leadership.epoch, last_leadership.master, why)
+            )
         self._failures += 1
         rounds = self._failures // len(self.config.endpoints)
         if self._failures % len(self.config.endpoints):

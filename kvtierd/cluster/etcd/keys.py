@@ -19,13 +19,18 @@ that is no longer eligible would still be next.
 from __future__ import annotations
 
 import dataclasses
+import enum
 
 from kvtierd.cluster.etcd.v3 import rpc_pb2 as pb
 from kvtierd.errors import ClusterError
 
-HELD = "held"
-RELEASED = "released"
-UNSURE = "unsure"
+
+class LastTerm(enum.StrEnum):
+    """The values of the key ``last``, which are explained above."""
+
+    HELD = "held"
+    RELEASED = "released"
+    UNSURE = "unsure"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -47,7 +52,7 @@ class KeyState:
     Attributes:
         revision: etcd's, of all its keys.
         raft_term: The member that answered had applied entries of this term.
-        last: ``HELD``, ``RELEASED``, ``UNSURE``, or "" when etcd knows of no term.
+        last: The text in etcd: a value of ``LastTerm`` if kvtierd wrote it, or "" when etcd knows of no term.
         successor: The target of a switchover; "" when there is none.
         base: See ``epoch-base``.
         last_mod, successor_mod, base_mod: Revisions of those keys, 0 when they are not there.
@@ -125,7 +130,7 @@ class Keys:
         )
 
     def gain(
-        self, seen: KeyState, node: str, boot: str, lease: int, *, base: int, last: str
+        self, seen: KeyState, node: str, boot: str, lease: int, *, base: int, last: LastTerm
     ) -> pb.TxnRequest:
         """Makes this node the master if nobody is and nothing else has changed since ``seen``."""
         changes = [
@@ -154,7 +159,9 @@ class Keys:
 
     def settle(self, holder: KeyHolder) -> pb.TxnRequest:
         """Records that the holder has waited out any unknown predecessor."""
-        return self._transaction([_unchanged(self.leader, holder.mod_revision)], [_put(self.last, HELD)])
+        return self._transaction(
+            [_unchanged(self.leader, holder.mod_revision)], [_put(self.last, LastTerm.HELD)]
+        )
 
     def release(self, holder: KeyHolder, to: str, lease: int, *, served: bool) -> pb.TxnRequest:
         """Ends the holder's term, whose MetaService has been stopped; the other node has a head start of that lease.
@@ -163,12 +170,12 @@ class Keys:
         """
         changes = [_delete(self.leader), _delete(self.boot), _put(self.next, to, lease)]
         if served:
-            changes.append(_put(self.last, RELEASED))
+            changes.append(_put(self.last, LastTerm.RELEASED))
         return self._transaction([_unchanged(self.leader, holder.mod_revision)], changes)
 
     def depose(self, holder: KeyHolder) -> pb.TxnRequest:
         """Ends a term of an epoch that nobody may follow. Its holder may not know yet, and serve for a while."""
-        changes = [_delete(self.leader), _delete(self.boot), _put(self.last, UNSURE)]
+        changes = [_delete(self.leader), _delete(self.boot), _put(self.last, LastTerm.UNSURE)]
         return self._transaction([_unchanged(self.leader, holder.mod_revision)], changes)
 
     def _transaction(self, conditions: list[pb.Compare], changes: list[pb.RequestOp]) -> pb.TxnRequest:

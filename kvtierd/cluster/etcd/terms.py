@@ -13,7 +13,7 @@ import structlog
 from kvtierd.base.tasks import suppressed
 from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
-from kvtierd.cluster.etcd.keys import HELD, RELEASED, UNSURE, KeyHolder, Keys, KeyState
+from kvtierd.cluster.etcd.keys import KeyHolder, Keys, KeyState, LastTerm
 
 _log = structlog.get_logger(__name__)
 
@@ -74,16 +74,16 @@ class Terms:
         config = self._config
         went_back = key_state.base + key_state.revision < highest_epoch
         base = highest_epoch if went_back else key_state.base
-        if went_back or key_state.last in {"", UNSURE}:
-            last = UNSURE
+        if went_back or key_state.last in {"", LastTerm.UNSURE}:
+            last = LastTerm.UNSURE
             wait_seconds = config.blind_wait_seconds
             why = "nobody had the lease in etcd; there may have been a master that it knows nothing of"
-        elif key_state.last == RELEASED:
-            last = HELD
+        elif key_state.last == LastTerm.RELEASED:
+            last = LastTerm.HELD
             wait_seconds = 0.0
             why = "the last master has handed over"
         else:
-            last = HELD
+            last = LastTerm.HELD
             wait_seconds = config.kill_wait_seconds
             why = "the lease of the last master has ended"
         sent = self._clock()
@@ -100,7 +100,7 @@ class Terms:
             until_seconds=sent + config.term_seconds(lease.TTL),
             serve_after_seconds=self._clock() + wait_seconds if wait_seconds else 0.0,
             why=why,
-            unsure=last == UNSURE,
+            unsure=last == LastTerm.UNSURE,
         )
 
     async def resume(self, holder: KeyHolder, last: str, serve_after_seconds: float | None) -> Term | None:
@@ -111,14 +111,16 @@ class Terms:
             last: As the snapshot has it.
             serve_after_seconds: ``None`` when it is not known: the process before this one may have been still waiting.
         """
-        wait_seconds = self._config.kill_wait_seconds if last == HELD else self._config.blind_wait_seconds
+        wait_seconds = (
+            self._config.kill_wait_seconds if last == LastTerm.HELD else self._config.blind_wait_seconds
+        )
         term = Term(
             holder=holder,
             raft_term=0,
             until_seconds=float("-inf"),
             serve_after_seconds=0.0,
             why="its lease in etcd was still there",
-            unsure=last == UNSURE,
+            unsure=last == LastTerm.UNSURE,
         )
         if not await self._attach(term):
             return None

@@ -12,7 +12,7 @@ import structlog
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.election.messages import AnyMessage
-from kvtierd.cluster.leadership import LeadershipState, PeerContact
+from kvtierd.cluster.leadership import LeadershipState, NodeRole, PeerContact
 from kvtierd.cluster.peers.facts import NodeFacts, differences
 from kvtierd.cluster.peers.heartbeat import HELLO_SECONDS, Heartbeat, round_seconds
 from kvtierd.cluster.peers.leader_cache import LeaderCache
@@ -63,7 +63,7 @@ class PeerNetwork:
     ) -> None:
         self.settings = settings
         self.node = node
-        self.leadership = LeadershipState("unknown")
+        self.leadership = LeadershipState(NodeRole.UNKNOWN)
         self.problem = ""
         self.refusals = Refusals(now)
         self._listening = False

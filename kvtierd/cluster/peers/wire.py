@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any, TypeVar, get_args
+from typing import Any, TypeVar
 
 from kvtierd.cluster.election.messages import (
     AnyMessage,
@@ -179,11 +179,11 @@ def election_from_wire(wire: pb.ElectionMessage) -> AnyMessage:
         return Grant(*base, seconds("idle", wire.grant.idle_seconds))
     if body == "refusal":
         refusal = wire.refusal
-        if refusal.reason not in get_args(Reason):
+        if refusal.reason not in tuple(Reason):
             raise malformed(f"{refusal.reason[:40]!r} is no reason")
         return LeaseRefusal(
             *base,
-            refusal.reason,  # type: ignore[arg-type]  # one of them, see above
+            Reason(refusal.reason),
             text("holder", refusal.holder),
             seconds("remaining", refusal.remaining_seconds),
         )

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import json
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from aiohttp import web
 from prometheus_client import generate_latest
@@ -23,11 +24,12 @@ from kvtierd_refengine.api import (
     parse_request,
 )
 from kvtierd_refengine.core import EngineCore, Event, Finished, QueueFullError, StoppingError, build
+from kvtierd_refengine.l3attach import AttachState
 from kvtierd_refengine.l3store import BlockStore
 from kvtierd_refengine.l3tier import L3Tier, TierBusyError, TierOptions
 from kvtierd_refengine.model import PRESETS, Model
 from kvtierd_refengine.options import EngineOptions
-from kvtierd_refengine.stats import EngineStats
+from kvtierd_refengine.stats import EngineStats, FinishReason
 from kvtierd_refengine.tokenizer import decode
 from kvtierd_refengine.weights import read_tensors
 
@@ -39,7 +41,14 @@ _SETTLE_POLL_SECONDS: Final = 0.02
 _METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-Status = Literal["starting", "ok", "stopping"]
+
+
+class Status(enum.StrEnum):
+    """The state of the engine, as ``/health`` shows it."""
+
+    STARTING = "starting"
+    OK = "ok"
+    STOPPING = "stopping"
 
 
 class EngineServer:
@@ -52,7 +61,7 @@ class EngineServer:
     def __init__(self, options: EngineOptions, store: BlockStore | None) -> None:
         self._options = options
         self._store = store
-        self._status: Status = "starting"
+        self._status = Status.STARTING
         self._core: EngineCore | None = None
         self._tier: L3Tier | None = None
         self._stats: EngineStats | None = None
@@ -91,23 +100,23 @@ class EngineServer:
         self._tier = tier
         self._reporter = asyncio.create_task(self._report(stats))
         # A restarted engine that is ready should find its warm tier at once; a missing one must not stop it.
-        while tier is not None and not tier.settled and self._status == "starting":  # noqa: ASYNC110 - set by threads
+        while tier is not None and not tier.settled and self._status == Status.STARTING:  # noqa: ASYNC110 - set by threads
             await asyncio.sleep(_SETTLE_POLL_SECONDS)
-        if self._status == "starting":
-            self._status = "ok"
+        if self._status == Status.STARTING:
+            self._status = Status.OK
         state = tier.state if tier else "off"
         _log.info("ready: model %s, %d KV blocks in L1, L3 %s", self._options.preset, core.pool.total, state)
 
     async def drain(self, timeout_seconds: float) -> bool:
         """Refuses new requests and waits for the running ones. False when some were still running."""
-        self._status = "stopping"
+        self._status = Status.STOPPING
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._idle.wait(), timeout_seconds)
         return self._idle.is_set()
 
     async def close(self) -> None:
         """Aborts running requests and leaves the pool. Takes about 7 s at most."""
-        self._status = "stopping"
+        self._status = Status.STOPPING
         if self._reporter is not None:
             self._reporter.cancel()
         if self._core is not None:
@@ -168,7 +177,7 @@ class EngineServer:
             block_bytes=core.pool.block_bytes,
             events=stats,
         )
-        stats.watch_l3(attached=lambda: tier.state == "attached", skipping=lambda: tier.skipping)
+        stats.watch_l3(attached=lambda: tier.state == AttachState.ATTACHED, skipping=lambda: tier.skipping)
         tier.start()
         return tier
 
@@ -189,7 +198,7 @@ class EngineServer:
         if tier:
             l3_state = tier.state
         elif self._store:
-            l3_state = "attaching"
+            l3_state = AttachState.ATTACHING
         body = {
             "status": self._status,
             "engine": "kvtierd reference engine",
@@ -200,7 +209,7 @@ class EngineServer:
                 "problem": tier.problem if tier else "",
             },
         }
-        return web.json_response(body, status=200 if self._status == "ok" else 503)
+        return web.json_response(body, status=200 if self._status == Status.OK else 503)
 
     async def _attach_l3(self, _request: web.Request) -> web.Response:
         """Attaches L3 and responds once that has succeeded or failed."""
@@ -209,9 +218,9 @@ class EngineServer:
             await asyncio.to_thread(tier.attach)
         except TierBusyError as error:
             raise ApiError(409, f"L3 cannot be attached now: {error}.", code="l3_busy") from None
-        while not tier.settled and self._status == "ok":  # noqa: ASYNC110 - set by threads
+        while not tier.settled and self._status == Status.OK:  # noqa: ASYNC110 - set by threads
             await asyncio.sleep(_SETTLE_POLL_SECONDS)
-        if tier.state != "attached":
+        if tier.state != AttachState.ATTACHED:
             why = tier.problem or "MemCache's init has not returned"
             raise ApiError(503, f"L3 is not attached: {why}. It is tried again.", code="l3_not_attached")
         return web.json_response({"l3": tier.state})
@@ -302,9 +311,9 @@ class EngineServer:
                 return await _whole(answer, events)
 
     def _accepting_core(self) -> EngineCore:
-        if self._status == "stopping":
+        if self._status == Status.STOPPING:
             raise ApiError(503, "The engine is stopping.", code="stopping")
-        if self._status == "starting":
+        if self._status == Status.STARTING:
             raise ApiError(503, "The engine is starting.", code="starting")
         return self.core
 
@@ -348,9 +357,9 @@ async def _whole(answer: ResponseBuilder, events: asyncio.Queue[Event]) -> web.R
     tokens: list[int] = []
     while not isinstance(event := await events.get(), Finished):
         tokens.append(event.token)
-    if event.reason == "error":
+    if event.reason == FinishReason.ERROR:
         raise ApiError(500, "The engine failed on this request; its log says why.")
-    if event.reason == "abort":
+    if event.reason == FinishReason.ABORT:
         raise ApiError(503, "The engine stopped before the answer was complete.", code="stopping")
     return web.json_response(answer.whole(decode(tokens), event.reason, event.usage))
 
@@ -373,7 +382,7 @@ async def _stream(
         while not isinstance(event := await events.get(), Finished):
             await send(json.dumps(answer.chunk(decode([event.token]), first=first)))
             first = False
-        if event.reason == "error":
+        if event.reason == FinishReason.ERROR:
             await send(json.dumps(error_body(500, "The engine failed on this request; its log says why.")))
         else:
             await send(json.dumps(answer.chunk("", finish_reason=event.reason, first=first)))

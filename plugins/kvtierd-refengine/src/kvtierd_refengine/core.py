@@ -14,17 +14,17 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final, Literal
+from typing import Final
 
 import numpy as np
 
 from kvtierd_refengine.blockpool import BlockPool, block_hashes
+from kvtierd_refengine.l3attach import AttachState
 from kvtierd_refengine.l3tier import L3Tier, LoadJob, SaveJob
 from kvtierd_refengine.model import FloatArray, Model
-from kvtierd_refengine.stats import EngineStats, Load, PromptTokens
+from kvtierd_refengine.stats import EngineStats, FinishReason, Load, PromptTokens
 from kvtierd_refengine.tokenizer import END_OF_TEXT, OUTPUT_TOKENS
 
-FinishReason = Literal["stop", "length", "abort", "error"]
 _log = logging.getLogger(__name__)
 _OUTPUT_TOKENS: Final = np.array(OUTPUT_TOKENS)
 # Random weights fall into loops. A token may not come again this soon, so that the text depends on all of the prompt.
@@ -219,14 +219,14 @@ class EngineCore:
             self._running.clear()
             self._loading.clear()
         for unfinished in rest:
-            self._finish(unfinished, "abort", keep_blocks=True)
+            self._finish(unfinished, FinishReason.ABORT, keep_blocks=True)
 
     def _drop_cancelled(self) -> None:
         """A loading sequence is left until the tier is done with its blocks."""
         for queue in (self._waiting, self._running):
             for sequence in [s for s in queue if s.cancelled]:
                 queue.remove(sequence)
-                self._finish(sequence, "abort")
+                self._finish(sequence, FinishReason.ABORT)
 
     def _take_loaded(self) -> None:
         while self._loaded:
@@ -281,7 +281,8 @@ class EngineCore:
         sequence.position = (sequence.l1_blocks + loaded) * size
         l1_tokens = sequence.l1_blocks * size
         total = len(sequence.prompt)
-        queried = total - l1_tokens if self._tier is not None and self._tier.state != "closed" else None
+        has_tier = self._tier is not None and self._tier.state != AttachState.CLOSED
+        queried = total - l1_tokens if has_tier else None
         self._stats.prompt_started(PromptTokens(total, l1_tokens, loaded * size, queried))
         self._running.append(sequence)
 
@@ -294,7 +295,7 @@ class EngineCore:
             return self._emit(sequence, logits)
         except Exception:  # noqa: BLE001 - one request's fault must not end the engine
             _log.exception("a request failed; the others go on")
-            self._finish(sequence, "error")
+            self._finish(sequence, FinishReason.ERROR)
             return False
 
     def _prefill_chunk(self, sequence: _Sequence) -> bool:
@@ -334,11 +335,11 @@ class EngineCore:
         sequence.output.append(token)
         self._stats.token()
         if token == END_OF_TEXT:
-            self._finish(sequence, "stop")
+            self._finish(sequence, FinishReason.STOP)
             return False
         self._send(sequence, Token(token))
         if len(sequence.output) >= sequence.max_tokens:
-            self._finish(sequence, "length")
+            self._finish(sequence, FinishReason.LENGTH)
             return False
         return True
 

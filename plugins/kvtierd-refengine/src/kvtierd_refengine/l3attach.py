@@ -10,18 +10,27 @@ or broken file and against faults of the pool, not against wrong values. Those n
 
 from __future__ import annotations
 
+import enum
 import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Literal
 
 from kvtierd_refengine.l3store import BlockStore, Span
 
-AttachState = Literal["attaching", "attached", "failed", "hung", "closed"]
 _log = logging.getLogger(__name__)
 _FIRST_RETRY_SECONDS = 2.0
 _MAX_RETRY_SECONDS = 30.0
+
+
+class AttachState(enum.StrEnum):
+    """The state of the engine's MemCache client, as ``/health`` shows it."""
+
+    ATTACHING = "attaching"
+    ATTACHED = "attached"
+    FAILED = "failed"
+    HUNG = "hung"  # ``init`` has not returned in time
+    CLOSED = "closed"
 
 
 class Attachment:
@@ -46,7 +55,7 @@ class Attachment:
         self._lock = threading.Lock()
         self._closing = threading.Event()
         self._settled = threading.Event()
-        self._state: AttachState = "attaching"
+        self._state = AttachState.ATTACHING
         self._since = clock()
         self._threads: list[threading.Thread] = []
         self.problem = ""
@@ -56,7 +65,7 @@ class Attachment:
         """``hung`` is an attempt that has passed the deadline; it may still become ``attached``."""
         with self._lock:
             late = self._clock() - self._since > self._deadline_seconds
-            return "hung" if self._state == "attaching" and late else self._state
+            return AttachState.HUNG if self._state == AttachState.ATTACHING and late else self._state
 
     def start(self) -> None:
         """Begins to join in the background."""
@@ -77,15 +86,15 @@ class Attachment:
     @property
     def settled(self) -> bool:
         """Whether the first attempt has an outcome, or has passed its deadline."""
-        return self._settled.is_set() or self.state == "hung"
+        return self._settled.is_set() or self.state == AttachState.HUNG
 
     def close(self, timeout_seconds: float) -> bool:
         """Leaves the pool. True if the client closed within the timeout or never joined."""
         self._closing.set()
         with self._lock:
             previous_state = self._state
-            self._state = "closed"
-        if previous_state != "attached":
+            self._state = AttachState.CLOSED
+        if previous_state != AttachState.ATTACHED:
             return True
         thread = self._in_thread(self._close_store, "l3-close")
         thread.join(timeout_seconds)
@@ -101,20 +110,20 @@ class Attachment:
         delay_seconds = self._first_retry_seconds
         while not self._closing.is_set():
             with self._lock:
-                # close() may have run since the loop's test; its "closed" must not be overwritten.
+                # close() may have run since the loop's test; its CLOSED must not be overwritten.
                 if self._closing.is_set():
                     return
                 self._since = self._clock()
-                self._state = "attaching"
+                self._state = AttachState.ATTACHING
             problem, may_retry = self._attempt()
             with self._lock:
                 closed_meanwhile = self._closing.is_set()
                 if closed_meanwhile:
-                    self._state = "closed"
+                    self._state = AttachState.CLOSED
                 elif problem:
-                    self._state = "failed"
+                    self._state = AttachState.FAILED
                 else:
-                    self._state = "attached"
+                    self._state = AttachState.ATTACHED
                 self.problem = problem
                 took_seconds = self._clock() - self._since
             if closed_meanwhile:
@@ -125,11 +134,11 @@ class Attachment:
             self._settled.set()
             if not problem:
                 _log.info("L3 attached in %.2f s", took_seconds)
-                self._on_change("attached")
+                self._on_change(AttachState.ATTACHED)
                 return
             retry = f"trying again in {delay_seconds:.0f} s" if may_retry else "not trying again"
             _log.warning("L3 not attached: %s. Serving from L1 only; %s.", problem, retry)
-            self._on_change("failed")
+            self._on_change(AttachState.FAILED)
             if not may_retry or self._closing.wait(delay_seconds):
                 return
             delay_seconds = min(2 * delay_seconds, _MAX_RETRY_SECONDS)
@@ -159,4 +168,4 @@ class Attachment:
             "it will attach if init still returns.",
             self._deadline_seconds,
         )
-        self._on_change("hung")
+        self._on_change(AttachState.HUNG)

@@ -6,6 +6,7 @@ own thread, which is abandoned on timeout. Its buffers stay in use until it retu
 
 from __future__ import annotations
 
+import enum
 import threading
 import time
 from collections.abc import Callable
@@ -14,10 +15,18 @@ from typing import Final, Generic, TypeVar, cast
 _Result = TypeVar("_Result")
 
 
-class TierUnavailableError(Exception):
-    """The tier gave no usable answer; ``reason`` is ``skipped``, ``timeout`` or ``error``."""
+class CallFailure(enum.StrEnum):
+    """Why a call to the tier gave no usable answer."""
 
-    def __init__(self, reason: str, message: str) -> None:
+    SKIPPED = "skipped"  # the call was not made
+    TIMEOUT = "timeout"
+    ERROR = "error"
+
+
+class TierUnavailableError(Exception):
+    """The tier gave no usable answer."""
+
+    def __init__(self, reason: CallFailure, message: str) -> None:
         super().__init__(message)
         self.reason = reason
 
@@ -103,7 +112,7 @@ class CallGuard:
         """
         with self._lock:
             if self._is_skipping():
-                raise TierUnavailableError("skipped", f"{what}: the tier is being skipped")
+                raise TierUnavailableError(CallFailure.SKIPPED, f"{what}: the tier is being skipped")
             self._in_flight += 1
         outcome: _CallResult[_Result] = _CallResult()
         try:
@@ -113,7 +122,7 @@ class CallGuard:
         except RuntimeError as error:  # the system gives no more threads
             with self._lock:
                 self._in_flight -= 1
-            raise TierUnavailableError("error", f"{what}: {error}") from error
+            raise TierUnavailableError(CallFailure.ERROR, f"{what}: {error}") from error
         if not outcome.done.wait(self.limit_seconds):
             with self._lock:
                 # The call may have returned between the timeout and this lock. Then _run does not call on_late,
@@ -123,10 +132,10 @@ class CallGuard:
             if outcome.abandoned:
                 message = f"{what} did not return within {self.limit_seconds:g} s"
                 self.trip(message)
-                raise TierUnavailableError("timeout", message)
+                raise TierUnavailableError(CallFailure.TIMEOUT, message)
         if outcome.error is not None:
             self.trip(f"{what}: {outcome.error}")
-            raise TierUnavailableError("error", f"{what}: {outcome.error}") from outcome.error
+            raise TierUnavailableError(CallFailure.ERROR, f"{what}: {outcome.error}") from outcome.error
         return cast("_Result", outcome.result)
 
     def _run(

@@ -7,28 +7,37 @@ through registered staging buffers (*lanes*) of a few blocks each, so a hung cal
 from __future__ import annotations
 
 import dataclasses
+import enum
 import logging
 import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, Literal, Protocol
+from typing import Final, Protocol
 
 import numpy as np
 import numpy.typing as npt
 
 from kvtierd_refengine.blockobject import HEADER_BYTES, WrongBytesError, object_key, seal, unseal
 from kvtierd_refengine.l3attach import Attachment, AttachState
-from kvtierd_refengine.l3guard import CallGuard, TierUnavailableError
+from kvtierd_refengine.l3guard import CallFailure, CallGuard, TierUnavailableError
 from kvtierd_refengine.l3store import KEY_GONE, SIZE_DIFFERS, BlockStore, Span
 
 FloatArray = npt.NDArray[np.float32]
-FailedLoad = Literal["wrong-bytes", "gone", "error", "timeout"]
 _log = logging.getLogger(__name__)
 _LANES: Final = CallGuard.MAX_STUCK + 1
 _LANE_BLOCKS: Final = 8
 _MAX_LOADS: Final = 64
 _CLOSE_SECONDS: Final = 5.0
+
+
+class FailedLoad(enum.StrEnum):
+    """Why a block was not loaded. The values label a metric."""
+
+    WRONG_BYTES = "wrong-bytes"
+    GONE = "gone"  # evicted between the lookup and the get
+    ERROR = "error"
+    TIMEOUT = "timeout"
 
 
 class TierBusyError(Exception):
@@ -137,7 +146,7 @@ class L3Tier:
     @property
     def usable(self) -> bool:
         """Attached and not being skipped."""
-        return self.state == "attached" and not self.skipping and not self._closed
+        return self.state == AttachState.ATTACHED and not self.skipping and not self._closed
 
     def start(self) -> None:
         """Begins to join the pool and to take jobs."""
@@ -179,9 +188,9 @@ class L3Tier:
             TierBusyError: a MemCache call has not returned, so the client cannot be closed; it goes on as before.
         """
         with self._switching:
-            if self.state == "closed":
+            if self.state == AttachState.CLOSED:
                 return
-            if self.state in {"attaching", "hung"}:
+            if self.state in {AttachState.ATTACHING, AttachState.HUNG}:
                 raise TierBusyError("MemCache's init has not returned")
             self._guard.shut()
             if not self._calls_end(timeout_seconds):
@@ -198,7 +207,7 @@ class L3Tier:
             TierBusyError: MemCache has not finished closing the client that was detached.
         """
         with self._switching:
-            if self._closed or self.state != "closed":
+            if self._closed or self.state != AttachState.CLOSED:
                 return
             if self._attachment.busy:
                 raise TierBusyError("MemCache has not closed its client yet")
@@ -268,7 +277,7 @@ class L3Tier:
         try:
             present = self._exists(keys)
         except TierUnavailableError as error:
-            if error.reason != "skipped":
+            if error.reason != CallFailure.SKIPPED:
                 self._events.failed_lookup()
             raise
         wanted = present.index(False) if False in present else len(present)
@@ -289,7 +298,7 @@ class L3Tier:
         if failed or len(codes) != len(keys):
             message = f"exist answered {failed[0] if failed else 'too little'}"
             self._guard.trip(message)
-            raise TierUnavailableError("error", message)
+            raise TierUnavailableError(CallFailure.ERROR, message)
         return [code == 1 for code in codes]
 
     def _load_batch(self, keys: Sequence[str], hashes: Sequence[bytes], blocks: Sequence[FloatArray]) -> int:
@@ -299,8 +308,9 @@ class L3Tier:
         try:
             codes = self._call_with_lane("get", lane, lambda: self._store.get(keys, spans))
         except TierUnavailableError as error:
-            if error.reason != "skipped":
-                self._events.failed_load("timeout" if error.reason == "timeout" else "error", len(keys))
+            if error.reason != CallFailure.SKIPPED:
+                reason = FailedLoad.TIMEOUT if error.reason == CallFailure.TIMEOUT else FailedLoad.ERROR
+                self._events.failed_load(reason, len(keys))
             raise
         good = 0
         try:
@@ -324,14 +334,14 @@ class L3Tier:
             self._reject(key, "the stored size differs")
         elif code == KEY_GONE:
             # Evicted between the lookup and the get: normal for a cache, no reason to skip the tier.
-            self._events.failed_load("gone", 1)
+            self._events.failed_load(FailedLoad.GONE, 1)
         else:
-            self._events.failed_load("error", 1)
+            self._events.failed_load(FailedLoad.ERROR, 1)
             self._guard.trip(f"get answered {code}")
 
     def _reject(self, key: str, why: str) -> None:
         """Counts a wrong object and removes it: a put would leave the old value in place."""
-        self._events.failed_load("wrong-bytes", 1)
+        self._events.failed_load(FailedLoad.WRONG_BYTES, 1)
         _log.error(
             "L3 returned wrong bytes for %s: %s. The block is computed instead, the object removed.", key, why
         )
@@ -399,7 +409,7 @@ class L3Tier:
             return self._free_lanes.get_nowait()
         except queue.Empty:
             raise TierUnavailableError(
-                "skipped", "every lane is held by a call that has not returned"
+                CallFailure.SKIPPED, "every lane is held by a call that has not returned"
             ) from None
 
     def _call_with_lane(self, what: str, lane: int, function: Callable[[], list[int]]) -> list[int]:
@@ -407,7 +417,7 @@ class L3Tier:
         try:
             return self._guard.call(what, function, on_late=lambda: self._free_lanes.put(lane))
         except TierUnavailableError as error:
-            if error.reason != "timeout":
+            if error.reason != CallFailure.TIMEOUT:
                 self._free_lanes.put(lane)
             raise
 

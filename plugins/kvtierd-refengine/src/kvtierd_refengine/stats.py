@@ -7,6 +7,7 @@ no name for starts with ``refengine:``.
 from __future__ import annotations
 
 import dataclasses
+import enum
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -22,8 +23,15 @@ _TTFT_BUCKETS: Final = (
     0.001, 0.005, 0.01, 0.02, 0.04, 0.06, 0.08, 0.1, 0.25, 0.5, 0.75, 1.0,
     2.5, 5.0, 7.5, 10.0, 20.0, 40.0, 80.0, 160.0, 640.0, 2560.0,
 )  # fmt: skip
-_FINISHED_REASONS: Final = ("stop", "length", "abort", "error")
-_FAILED_LOADS: Final[tuple[FailedLoad, ...]] = ("wrong-bytes", "gone", "error", "timeout")
+
+
+class FinishReason(enum.StrEnum):
+    """Why a request ended. The values appear in answers and label a metric."""
+
+    STOP = "stop"
+    LENGTH = "length"
+    ABORT = "abort"
+    ERROR = "error"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -105,7 +113,7 @@ class EngineStats:
             ("local_compute", "local_cache_hit", "external_kv_transfer"),
         )
         self._finished = counters(
-            "vllm:request_success", "Requests ended.", "finished_reason", _FINISHED_REASONS
+            "vllm:request_success", "Requests ended.", "finished_reason", tuple(FinishReason)
         )
         self.failed_requests = counter("refengine:failed_requests", "Requests refused or failed.")
         self._ttft = Histogram(
@@ -119,7 +127,7 @@ class EngineStats:
             "refengine:l3_failed_loads",
             "Blocks that L3 announced and could not deliver intact. They were computed instead.",
             "reason",
-            _FAILED_LOADS,
+            tuple(FailedLoad),
         )
         self._failed_lookups = counter("refengine:l3_failed_lookups", "L3 lookups without an answer.")
         self._saved = counter("refengine:l3_saved_blocks", "Blocks that L3 took.")
@@ -178,10 +186,10 @@ class EngineStats:
         with self._lock:
             self._generation_tokens += 1
 
-    def finished(self, reason: str) -> None:
+    def finished(self, reason: FinishReason) -> None:
         """A request has ended: stop, length, abort or error."""
         self._finished[reason].inc()
-        if reason == "error":
+        if reason == FinishReason.ERROR:
             self.failed_requests.inc()
 
     def failed_load(self, reason: FailedLoad, blocks: int) -> None:

@@ -8,19 +8,29 @@ The engine then serves without the tier and joins if ``init`` returns later.
 from __future__ import annotations
 
 import contextlib
+import enum
 import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Final, Literal
+from typing import Final
 
 from .store import BlockStore, Span
 
-State = Literal["joining", "joined", "failed", "hung", "left"]
 _log = logging.getLogger(__name__)
 _FIRST_RETRY_SECONDS: Final = 2.0
 _MAX_RETRY_SECONDS: Final = 30.0
+
+
+class State(enum.StrEnum):
+    """How far this process has come in joining the pool."""
+
+    JOINING = "joining"
+    JOINED = "joined"
+    FAILED = "failed"
+    HUNG = "hung"  # ``init`` has not returned in time
+    LEFT = "left"
 
 
 class Membership:
@@ -53,7 +63,7 @@ class Membership:
         self._lock = threading.Lock()
         self._leaving = threading.Event()
         self._settled = threading.Event()
-        self._state: State = "joining"
+        self._state = State.JOINING
 
     @property
     def state(self) -> State:
@@ -72,8 +82,8 @@ class Membership:
         self._settled.set()
         with self._lock:
             was = self._state
-            self._state = "left"
-        if was != "joined":
+            self._state = State.LEFT
+        if was != State.JOINED:
             return True
         thread = threading.Thread(target=self._close, name=f"kvtierd-{self._name}-leave", daemon=True)
         thread.start()
@@ -89,17 +99,17 @@ class Membership:
     def _run(self) -> None:
         delay = self._first_retry_seconds
         while not self._leaving.is_set():
-            self._set_state("joining")
+            self._set_state(State.JOINING)
             started = time.monotonic()
             problem, may_retry = self._attempt()
             self._settled.set()
             if self._leaving.is_set():
                 return
             if not problem:
-                self._set_state("joined")
+                self._set_state(State.JOINED)
                 _log.info("kvtierd: %s: joined the pool in %.2f s", self._name, time.monotonic() - started)
                 return
-            self._set_state("failed")
+            self._set_state(State.FAILED)
             after = f"trying again in {delay:.0f} s" if may_retry else "not trying again"
             _log.warning(
                 "kvtierd: %s: not in the pool: %s. Serving without it; %s.", self._name, problem, after
@@ -110,7 +120,7 @@ class Membership:
 
     def _set_state(self, state: State) -> None:
         with self._lock:
-            if self._state != "left":
+            if self._state != State.LEFT:
                 self._state = state
 
     def _attempt(self) -> tuple[str, bool]:
@@ -134,9 +144,9 @@ class Membership:
         if self._settled.wait(self._deadline_seconds):
             return
         with self._lock:
-            if self._state != "joining":
+            if self._state != State.JOINING:
                 return
-            self._state = "hung"
+            self._state = State.HUNG
         _log.warning(
             "kvtierd: %s: MemCache init has not returned for %.0f s. Serving without the pool; "
             "it is used if init still returns.",

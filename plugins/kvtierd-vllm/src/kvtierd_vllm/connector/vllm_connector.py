@@ -26,7 +26,7 @@ from .guard import TierGuard
 from .keys import KeyMaker, ModelIdentity
 from .kv_memory import KvMemory
 from .lookups import Lookups
-from .membership import Membership
+from .membership import Membership, State
 from .options import CONF_VARIABLE, Options
 from .planning import Planner, ScheduledRequest, StepPlan
 from .signals import kept_handlers
@@ -74,7 +74,7 @@ class _Tier:
         self._membership.start()
 
     def joined(self) -> bool:
-        return self._membership is not None and self._membership.state == "joined"
+        return self._membership is not None and self._membership.state == State.JOINED
 
     def leave(self) -> None:
         """Leaves the pool within a few seconds.
