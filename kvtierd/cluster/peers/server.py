@@ -21,7 +21,8 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.events import Event
-from kvtierd.cluster.election.messages import AnyMessage, LeaseRefusal
+from kvtierd.base.tasks import Background
+from kvtierd.cluster.election.messages import AnyMessage, LeaseRefusal, Reason
 from kvtierd.cluster.peers.events import events_to_wire
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.handshakes import Handshakes
@@ -60,6 +61,7 @@ UNREAD_SECONDS = 2.0  # a call of which no message has come by then: too large, 
 
 Context = grpc.aio.ServicerContext[Any, Any]
 _Reply = TypeVar("_Reply", pb.TakeOverReply, pb.PrepareReply, pb.SwitchoverStepReply, pb.ChangeHoldersReply)
+_Result = TypeVar("_Result")
 _log = structlog.get_logger(__name__)
 
 
@@ -166,6 +168,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         self._handshakes = handshakes
         self._now = now
         self._buckets: dict[str, _TokenBucket] = {}
+        self._background = Background()
         self.streams: dict[str, list[asyncio.Event]] = {}
 
     async def Elect(self, request: pb.ElectionMessage, context: Context) -> pb.ElectionReply:  # noqa: N802
@@ -179,7 +182,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
             await self._abort(context, peer, error)
         for answer in answers:
             if isinstance(answer, LeaseRefusal) and answer.reason in _WRONG:
-                self._refusals.note(peer, answer.reason, _WRONG[answer.reason])
+                self._refusals.note(peer, answer.reason.value, _WRONG[answer.reason])
         return pb.ElectionReply(answers=[election_to_wire(answer) for answer in answers])
 
     async def Hello(self, request: pb.HelloRequest, context: Context) -> pb.HelloReply:  # noqa: N802
@@ -205,8 +208,9 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         if self._handlers.take_over is None:
             await self._refuse(context, peer, "no-take-over", "this cluster's master is not named by hand")
         try:
-            # A cancelled call must not leave the transfer partially applied.
-            epoch = await asyncio.shield(asyncio.ensure_future(self._handlers.take_over(peer, request.epoch)))
+            epoch = await self._complete(
+                "taking over as master", self._handlers.take_over(peer, request.epoch)
+            )
         except KvtierError as error:
             return _refusal(pb.TakeOverReply, error)
         return pb.TakeOverReply(epoch=epoch)
@@ -260,9 +264,8 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         except ClusterError as error:
             await self._abort(context, peer, error)
         try:
-            # A cancelled call must not leave the change partially applied.
-            unit, memory_bytes = await asyncio.shield(
-                asyncio.ensure_future(self._handlers.change_holders(change))
+            unit, memory_bytes = await self._complete(
+                "changing pool holders", self._handlers.change_holders(change)
             )
         except KvtierError as error:
             return _refusal(pb.ChangeHoldersReply, error)
@@ -313,6 +316,24 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
             peer_streams.remove(over)
             if not peer_streams:
                 self.streams.pop(peer, None)
+
+    async def _complete(self, name: str, change: Awaitable[_Result]) -> _Result:
+        """Awaits a change that goes on if the caller hangs up, so that it is never left partially applied.
+
+        An unexpected error is logged under ``name``, whether or not the caller still waits.
+        """
+
+        async def result_or_refusal() -> _Result | KvtierError:
+            try:
+                return await change
+            except KvtierError as error:  # an answer for the caller, not a failure of the task
+                _log.debug("error.suppressed", what=name, error=error.message)
+                return error
+
+        outcome = await asyncio.shield(self._background.start(name, result_or_refusal()))
+        if isinstance(outcome, KvtierError):
+            raise outcome
+        return outcome
 
     def _view(self) -> pb.View:
         leader_cache = self._leader_cache
@@ -367,10 +388,10 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
 
 
 _WRONG = {
-    "digest-differs": "its list of voters, clock drift or kill margin is not the same as here",
-    "cluster-differs": "it belongs to a cluster of another name",
-    "not-a-voter": "it takes part in elections, but is not one of the voters here",
-    "lease": "the length of its lease is out of range",
+    Reason.DIGEST_DIFFERS: "its list of voters, clock drift or kill margin is not the same as here",
+    Reason.CLUSTER_DIFFERS: "it belongs to a cluster of another name",
+    Reason.NOT_A_VOTER: "it takes part in elections, but is not one of the voters here",
+    Reason.LEASE: "the length of its lease is out of range",
 }
 
 

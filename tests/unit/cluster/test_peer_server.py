@@ -10,9 +10,10 @@ import trustme
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from structlog.testing import capture_logs
 
+from kvtierd.base import tasks
 from kvtierd.base.events import Event
 from kvtierd.cluster.certificates.tls import PeerTls
-from kvtierd.cluster.election.messages import EpochAnswer, EpochQuery, LeaseRefusal
+from kvtierd.cluster.election.messages import EpochAnswer, EpochQuery, LeaseRefusal, Reason
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.peers import server as module
 from kvtierd.cluster.peers.facts import NodeFacts
@@ -153,7 +154,7 @@ async def test_an_election_message_goes_to_the_elector_and_its_answers_come_back
 
 async def test_a_voter_with_other_settings_is_counted_and_logged_once(secure):
     async def elect(message):
-        return [LeaseRefusal(CLUSTER, "digest", "a", 0, 7, "digest-differs")]
+        return [LeaseRefusal(CLUSTER, "digest", "a", 0, 7, Reason.DIGEST_DIFFERS)]
 
     secure.network.handlers.elect = elect
     other = secure.link_of("b")
@@ -203,6 +204,36 @@ async def test_taking_over_and_its_refusal_cross_with_code_reason_and_hint(secur
     assert (error.stable_code, error.message, error.why, error.hint) == (
         "cluster.unfit", "a cannot", "paused", "resume",
     )  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("error", "failures"), [(KeyError("x"), ["KeyError: 'x'"]), (ClusterError("no"), [])]
+)
+@pytest.mark.parametrize(("verb", "arguments"), [("take_over", ()), ("change_holders", ("token", "reason"))])
+async def test_only_an_unexpected_error_is_a_failure_after_the_caller_hung_up(
+    secure, monkeypatch, verb, arguments, error, failures
+):
+    monkeypatch.setattr(tasks, "_failures", {})
+    calls = []
+    changes = []
+
+    async def fail_after_the_call():
+        changes.append(asyncio.current_task())
+        await until(calls[0].done)
+        raise error
+
+    def handler(*_):
+        calls.append(asyncio.current_task())
+        return fail_after_the_call()
+
+    setattr(secure.network.handlers, verb, handler)
+    ask = getattr(secure.link_of("b"), verb)
+    caller = asyncio.create_task(ask("a", 4, *arguments, PATIENCE_SECONDS))
+    await until(lambda: changes)
+    caller.cancel()
+    await asyncio.wait([caller, *changes])
+    assert not changes[0].cancelled()
+    assert [failure.error for failure in tasks._failures.values()] == failures
 
 
 async def test_preparing_and_its_refusal_cross_with_code_reason_and_hint(secure):
