@@ -1,0 +1,34 @@
+"""The daemon's log at debug level, on a real node."""
+
+import json
+
+import pytest
+
+from kvtierd.workload.demo import DemoNode
+from tests.support.demo_node import quiet
+
+pytestmark = pytest.mark.real
+
+
+def test_it_explains_a_restart_from_the_request_to_ready():
+    node = DemoNode(quiet, pool="32MiB", orderly=False)
+    node.settings.write_text(node.settings.read_text().replace("[daemon]", '[daemon]\nlog_level = "debug"'))
+    with node:
+        node.restart_engine()
+        lines = [json.loads(line) for line in (node.directory / "kvtierd.log").read_text().splitlines()]
+
+    assert [line for line in lines if line["event"] == "task.failed"] == []
+    steps = [line for line in lines if line.get("unit") == "kvtier-engine-ref" and line["level"] == "debug"]
+    expected = [
+        {"event": "unit.gate"},  # the first start waits for the pool
+        {"event": "restart.requested"},
+        {"event": "restart.queued"},
+        {"event": "restart.turn"},
+        {"event": "unit.state", "state": "stopping"},
+        {"event": "unit.state", "state": "starting"},
+        {"event": "unit.probe"},
+        {"event": "unit.state", "state": "ready"},
+    ]
+    later_steps = iter(steps)
+    for fields in expected:
+        assert any(fields.items() <= step.items() for step in later_steps), (fields, steps)
