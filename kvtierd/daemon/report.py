@@ -12,12 +12,12 @@ from kvtierd.cluster.peers.facts import PartRun
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.benefit.report import benefit_reports
 from kvtierd.node.carry_out import HugepageState
-from kvtierd.observe.curve import PoolCurve
+from kvtierd.observe.curve import POINTS_PER_POOL, PoolCurve
 from kvtierd.observe.snapshot import DiskSnapshot, Snapshot, sum_known
 from kvtierd.plan.model import NodePlan
 from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.machine import TierView
-from kvtierd.pool.ssd.report import tier_report
+from kvtierd.pool.ssd.report import disk_summary, tier_figures, tier_state
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -146,24 +146,25 @@ def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: flo
 
 
 def _ssd_tier(snapshot: Snapshot) -> pb.Tier:
-    report = tier_report(snapshot)
-    summaries = [disk["summary"] for disk in report["disks"]]
+    ssd = tier_figures(snapshot)
+    state, reason = tier_state(snapshot)
+    read_at_seconds = snapshot.pool.metrics_at_seconds if snapshot.pool else None
     return pb.Tier(
-        name=report["name"],
-        where=report["where"],
-        state=report["state"],
-        reason=report["reason"],
-        capacity_bytes=report["capacity_bytes"],
-        used_bytes=report["used_bytes"],
-        hit_rate=report["hit_rate"],
-        hit_rate_5m=report["hit_rate_5m"],
-        read_share=report["read_share"],
-        age_seconds=report["age_seconds"],
-        disks=[_disk(disk, summary) for disk, summary in zip(snapshot.disks, summaries, strict=True)],
+        name="L4",
+        where="pool (SSD)",
+        state=state,
+        reason=reason,
+        capacity_bytes=ssd.capacity_bytes,
+        used_bytes=ssd.used_bytes,
+        hit_rate=ssd.hit_rate,
+        hit_rate_5m=ssd.hit_rates.get(300),
+        read_share=ssd.read_share,
+        age_seconds=None if read_at_seconds is None else snapshot.now_seconds - read_at_seconds,
+        disks=map(_disk, snapshot.disks),
     )
 
 
-def _disk(disk: DiskSnapshot, summary: str) -> pb.SsdDevice:
+def _disk(disk: DiskSnapshot) -> pb.SsdDevice:
     return pb.SsdDevice(
         name=disk.name,
         unit=disk.unit,
@@ -176,19 +177,18 @@ def _disk(disk: DiskSnapshot, summary: str) -> pb.SsdDevice:
         wear_used_percent=disk.wear_used_percent,
         life_left_days=disk.life_left_days,
         health_problem=disk.health_problem,
-        summary=summary,
+        summary=disk_summary(disk),
     )
 
 
 def _benefits(snapshot: Snapshot) -> list[pb.PoolBenefit]:
-    benefits = {engine.unit: engine.benefit for engine in snapshot.engines if engine.benefit is not None}
     messages = []
     for report in benefit_reports(snapshot):
-        benefit = benefits[report["unit"]]
+        benefit = report.benefit
         message = pb.PoolBenefit(
-            unit=report["unit"],
-            summary=report["summary"],
-            advice=report["advice"],
+            unit=report.unit,
+            summary=report.summary,
+            advice=report.advice,
             verdict=benefit.verdict,
             reason=benefit.reason,
             hit_saving_seconds=benefit.hit_saving_seconds,
@@ -210,12 +210,12 @@ def _curve(curve: PoolCurve | None) -> pb.HitRateCurve | None:
         return None
     points = [
         pb.HitRateCurve.Point(
-            factor=point["factor"],
-            pool_bytes=point["pool_bytes"],
-            hit_rate=point["hit_rate"],
-            lower_bound=point["lower_bound"],
+            factor=index / POINTS_PER_POOL,
+            pool_bytes=curve.capacity_bytes * index // POINTS_PER_POOL,
+            hit_rate=hit_rate,
+            lower_bound=index / POINTS_PER_POOL > curve.settled_factor,
         )
-        for point in curve.report()["points"]
+        for index, hit_rate in enumerate(curve.hit_rates)
     ]
     return pb.HitRateCurve(
         reason=curve.reason,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, Final
+from typing import Final
 
 FACTORS: Final = (0.5, 1.0, 2.0, 4.0)  # of the pool's size, for the status line and the metrics
 POINTS_PER_POOL: Final = 8
@@ -61,17 +61,3 @@ class PoolCurve:
         if rates and self.measured_hit_rate is not None:
             return f"{rates} of the blocks; measured {self.measured_hit_rate:.0%}"
         return rates or REASONS.get(self.reason, self.reason)
-
-    def report(self) -> dict[str, Any]:
-        """The fields of ``HitRateCurve`` in control.proto."""
-        points = [
-            {
-                "factor": index / POINTS_PER_POOL,
-                "pool_bytes": self.capacity_bytes * index // POINTS_PER_POOL,
-                "hit_rate": rate,
-                "lower_bound": index / POINTS_PER_POOL > self.settled_factor,
-            }
-            for index, rate in enumerate(self.hit_rates)
-        ]
-        fields = ("reason", "summary", "measured_hit_rate", "sampling_rate", "error")
-        return {name: getattr(self, name) for name in fields} | {"points": points}

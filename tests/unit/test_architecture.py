@@ -37,10 +37,11 @@ def test_a_class_name_means_one_thing():
 def test_every_module_that_calls_itself_pure_is_in_the_contract():
     (contract,) = (c for c in CONTRACTS if c["name"].startswith("Pure cores"))
     covered = tuple(f"{name}." for name in contract["source_modules"])
+    says_pure = re.compile(r"\b(Pure|PURE)\b")
     pure = []
     for file in (ROOT / "kvtierd").rglob("*.py"):
         source = file.read_text()
-        if "Pure" in source and re.search(r"\bPure\b", ast.get_docstring(ast.parse(source)) or ""):
+        if says_pure.search(source) and says_pure.search(ast.get_docstring(ast.parse(source)) or ""):
             pure.append(".".join(file.relative_to(ROOT).parts))
     assert pure
     assert [name for name in pure if not name.startswith(covered)] == []

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 from kvtierd.base.wording import unit_name
 from kvtierd.engines.benefit.names import Method, Reason, Verdict
@@ -53,21 +54,27 @@ _HEADS: Final[dict[str, str]] = {
 }
 
 
-def benefit_reports(snapshot: Snapshot) -> list[dict[str, Any]]:
-    """The fields of ``PoolBenefit`` in control.proto, for each engine that has a verdict."""
+@dataclasses.dataclass(frozen=True, slots=True)
+class BenefitReport:
+    """What the pool brings one engine, in figures and in words."""
+
+    unit: str
+    benefit: Benefit
+    summary: str
+    advice: str
+
+
+def benefit_reports(snapshot: Snapshot) -> list[BenefitReport]:
+    """A report for each engine that has a verdict."""
     reports = []
     price_bytes = _bytes_per_saved_hour(snapshot)
     curve = snapshot.curve
     hit_rates = curve.by_factor if curve and curve.settled_factor >= 1 and not curve.ssd else {}
     for engine in snapshot.engines:
         if (benefit := engine.benefit) is not None:
-            report = {
-                name: getattr(benefit, name) for name in Benefit.__dataclass_fields__ if name != "method"
-            }
+            summary = summarize(benefit, price_bytes)
             advice = advise(engine, benefit, hit_rates)
-            reports.append(
-                report | {"unit": engine.unit, "summary": summarize(benefit, price_bytes), "advice": advice}
-            )
+            reports.append(BenefitReport(engine.unit, benefit, summary, advice))
     return reports
 
 

@@ -2,34 +2,16 @@
 
 from __future__ import annotations
 
-import dataclasses
-from typing import Any
-
 from kvtierd.observe.snapshot import DiskSnapshot, Snapshot, SsdSnapshot
 from kvtierd.quantities import format_duration, format_size
 
-_IN_SUMMARY_ONLY = {"smart_up", "temperature_ok", "media_errors", "complaints"}
 
-
-def tier_report(snapshot: Snapshot) -> dict[str, Any]:
-    """The fields of L4's ``Tier`` message. Only the master has the pool's figures."""
+def tier_figures(snapshot: Snapshot) -> SsdSnapshot:
+    """The tier's figures. They are unknown except on a master whose MetaService answers."""
     pool = snapshot.pool
-    ssd = pool.ssd if pool and pool.ssd and not (pool.hung_seconds or pool.problem) else SsdSnapshot()
-    state, reason = _state(snapshot, ssd)
-    at_seconds = pool.metrics_at_seconds if pool else None
-    return {
-        "name": "L4",
-        "where": "pool (SSD)",
-        "state": state,
-        "reason": reason,
-        "capacity_bytes": ssd.capacity_bytes,
-        "used_bytes": ssd.used_bytes,
-        "hit_rate": ssd.hit_rate,
-        "hit_rate_5m": ssd.hit_rates.get(300),
-        "read_share": ssd.read_share,
-        "age_seconds": None if at_seconds is None else snapshot.now_seconds - at_seconds,
-        "disks": [_disk_report(disk) for disk in snapshot.disks],
-    }
+    if pool is None or pool.ssd is None or pool.hung_seconds or pool.problem:
+        return SsdSnapshot()
+    return pool.ssd
 
 
 def ssd_problems(snapshot: Snapshot) -> list[str]:
@@ -59,12 +41,14 @@ def _problem(disk: DiskSnapshot) -> str:
     return ""
 
 
-def _disk_report(disk: DiskSnapshot) -> dict[str, Any]:
-    fields = {name: value for name, value in dataclasses.asdict(disk).items() if name not in _IN_SUMMARY_ONLY}
-    return fields | {"summary": "; ".join(filter(None, (_summary(disk), disk.complaints)))}
+def disk_summary(disk: DiskSnapshot) -> str:
+    """A disk's writes, wear and complaints in one line."""
+    return "; ".join(filter(None, (_writes_and_wear(disk), disk.complaints)))
 
 
-def _state(snapshot: Snapshot, ssd: SsdSnapshot) -> tuple[str, str]:
+def tier_state(snapshot: Snapshot) -> tuple[str, str]:
+    """The tier's state, and the reason for it."""
+    ssd = tier_figures(snapshot)
     faults = [f"{disk.name} is off" for disk in snapshot.disks if disk.off]
     all_off = len(faults) == len(snapshot.disks) and not snapshot.peers and snapshot.is_master
     faults += [f"a disk of rank {rank} has failed" for rank in ssd.failed_disks]
@@ -78,7 +62,7 @@ def _state(snapshot: Snapshot, ssd: SsdSnapshot) -> tuple[str, str]:
     return "unknown", "no holder has reported a disk; a running one reports every 30 s"
 
 
-def _summary(disk: DiskSnapshot) -> str:
+def _writes_and_wear(disk: DiskSnapshot) -> str:
     if disk.off:
         return f"off: {disk.off}"
     writes = "writes a day are not known yet"

@@ -74,4 +74,4 @@ def test_advice(benefit, hit_rates, expected):
 
 def test_the_price_is_of_the_whole_pool():
     both = tuple(engine(n, benefit=Benefit("pays", saved_ratio=2.0)) for n in range(2))
-    assert "16GiB" in benefit_reports(snapshot(engines=both))[0]["summary"].replace(" ", "")
+    assert "16GiB" in benefit_reports(snapshot(engines=both))[0].summary.replace(" ", "")
