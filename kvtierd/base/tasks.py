@@ -29,6 +29,7 @@ _log = logging.getLogger(__name__)
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _sleepers: dict[tuple[asyncio.AbstractEventLoop, float], list[asyncio.Future[None]]] = {}
+_abandoned: set[asyncio.Future[Any]] = set()  # keeps shielded work from being garbage collected
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -240,9 +241,6 @@ class Background:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-_abandoned = Background()  # shielded work whose caller was cancelled
-
-
 async def run_shielded(name: str, work: Awaitable[_T]) -> _T:
     """Awaits work that goes on if the caller is cancelled, so that a change is not left partially applied.
 
@@ -253,10 +251,14 @@ async def run_shielded(name: str, work: Awaitable[_T]) -> _T:
     try:
         return await asyncio.shield(task)
     except asyncio.CancelledError:
-        _abandoned.start(name, _finish(name, task))
+        if task not in _abandoned:  # several callers can wait for the same task
+            _abandoned.add(task)
+            task.add_done_callback(functools.partial(_record_abandoned, name))
         raise
 
 
-async def _finish(name: str, work: Awaitable[object]) -> None:
-    with suppressed(name, KvtierError):
-        await work
+def _record_abandoned(name: str, task: asyncio.Future[Any]) -> None:
+    _abandoned.discard(task)
+    if not task.cancelled():
+        with surviving(name), suppressed(name, KvtierError):
+            task.result()

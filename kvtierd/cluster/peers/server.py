@@ -21,7 +21,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.events import Event
-from kvtierd.base.tasks import Background
+from kvtierd.base.tasks import run_shielded
 from kvtierd.cluster.election.messages import AnyMessage, LeaseRefusal, Reason
 from kvtierd.cluster.peers.events import events_to_wire
 from kvtierd.cluster.peers.facts import NodeFacts
@@ -61,7 +61,6 @@ UNREAD_SECONDS = 2.0  # a call of which no message has come by then: too large, 
 
 Context = grpc.aio.ServicerContext[Any, Any]
 _Reply = TypeVar("_Reply", pb.TakeOverReply, pb.PrepareReply, pb.SwitchoverStepReply, pb.ChangeHoldersReply)
-_Result = TypeVar("_Result")
 _log = structlog.get_logger(__name__)
 
 
@@ -168,7 +167,6 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         self._handshakes = handshakes
         self._now = now
         self._buckets: dict[str, _TokenBucket] = {}
-        self._background = Background()
         self.streams: dict[str, list[asyncio.Event]] = {}
 
     async def Elect(self, request: pb.ElectionMessage, context: Context) -> pb.ElectionReply:  # noqa: N802
@@ -208,9 +206,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         if self._handlers.take_over is None:
             await self._refuse(context, peer, "no-take-over", "this cluster's master is not named by hand")
         try:
-            epoch = await self._complete(
-                "taking over as master", self._handlers.take_over(peer, request.epoch)
-            )
+            epoch = await run_shielded("taking over as master", self._handlers.take_over(peer, request.epoch))
         except KvtierError as error:
             return _refusal(pb.TakeOverReply, error)
         return pb.TakeOverReply(epoch=epoch)
@@ -264,7 +260,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         except ClusterError as error:
             await self._abort(context, peer, error)
         try:
-            unit, memory_bytes = await self._complete(
+            unit, memory_bytes = await run_shielded(
                 "changing pool holders", self._handlers.change_holders(change)
             )
         except KvtierError as error:
@@ -316,24 +312,6 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
             peer_streams.remove(over)
             if not peer_streams:
                 self.streams.pop(peer, None)
-
-    async def _complete(self, name: str, change: Awaitable[_Result]) -> _Result:
-        """Awaits a change that goes on if the caller hangs up, so that it is never left partially applied.
-
-        An unexpected error is logged under ``name``, whether or not the caller still waits.
-        """
-
-        async def result_or_refusal() -> _Result | KvtierError:
-            try:
-                return await change
-            except KvtierError as error:  # an answer for the caller, not a failure of the task
-                _log.debug("error.suppressed", what=name, error=error.message)
-                return error
-
-        outcome = await asyncio.shield(self._background.start(name, result_or_refusal()))
-        if isinstance(outcome, KvtierError):
-            raise outcome
-        return outcome
 
     def _view(self) -> pb.View:
         leader_cache = self._leader_cache
