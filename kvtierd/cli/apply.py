@@ -132,7 +132,7 @@ def _apply_and_wait(
 ) -> int:
     """Returns the exit code."""
     from kvtierd.cli.progress import progress
-    from kvtierd.cli.rollout.verdict import CheckResult, Verdict
+    from kvtierd.cli.rollout.verdict import RolloutResult, RolloutVerdict
     from kvtierd.cli.rollout.watch import RolloutWatch
 
     with progress(quiet=as_json) as say:
@@ -142,7 +142,7 @@ def _apply_and_wait(
             say("")
             _print_applied(reply, announced_lines)
         verdict, checks = watch.wait()
-    decisive = CheckResult.FAIL if verdict == Verdict.BAD else CheckResult.UNKNOWN
+    decisive = RolloutResult.FAIL if verdict == RolloutVerdict.BAD else RolloutResult.UNKNOWN
     why = "; ".join(f"{check.name}: {check.detail}" for check in checks if check.result == decisive)
     if as_json:
         report = {"verdict": verdict, "why": why, "checks": [dataclasses.asdict(check) for check in checks]}
@@ -152,7 +152,7 @@ def _apply_and_wait(
         print_text(f"verdict: {verdict}")
         if why:
             print_text("the settings stay in force; to go back, restore the old file and run kvtierctl apply")
-    return 1 if verdict in {Verdict.BAD, Verdict.UNPROVEN} else 0
+    return 1 if verdict in {RolloutVerdict.BAD, RolloutVerdict.UNPROVEN} else 0
 
 
 def _print_applied(reply: pb.ReloadReply, announced_lines: list[str]) -> None:

@@ -32,7 +32,7 @@ MAX_CONCURRENT_STARTS = 4
 _log = structlog.get_logger(__name__)
 
 
-class Executor:
+class UnitExecutor:
     """Carries out what the supervisor has decided, stores the outcome in ``Managed`` and sets ``wake``."""
 
     def __init__(

@@ -17,7 +17,7 @@ from kvtierd.base.tasks import Job, next_tick, spawn, suppressed, surviving
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitKind, UnitSpec
 from kvtierd.units.backend import UnitBackend, UnitProcess
-from kvtierd.units.executor import Executor
+from kvtierd.units.executor import UnitExecutor
 from kvtierd.units.intents import StopIntents
 from kvtierd.units.lifecycle import advance, start_ends_at
 from kvtierd.units.managed import Managed
@@ -112,7 +112,7 @@ class Supervisor:
             running_units=self._running_units,
             explain_crash=explain_crash,
         )
-        self._executor = Executor(
+        self._executor = UnitExecutor(
             backend=self._backend,
             problems=self._problems,
             sampler=self._sampler,

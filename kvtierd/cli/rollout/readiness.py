@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import Final
 
 from kvtierd.base.wording import state_sentence
-from kvtierd.cli.rollout.verdict import CheckResult, RolloutCheck
+from kvtierd.cli.rollout.verdict import RolloutCheck, RolloutResult
 from kvtierd.control.v1 import control_pb2 as pb
 
 MAX_STARTS: Final = 3
@@ -40,7 +40,7 @@ def check_units(
         gave_up = unit.state == "failed" and (unit.id not in changed or unit.since != old.since)
         keeps_crashing = unit.state == "backoff" and unit.restarts - old.restarts >= MAX_STARTS
         if gave_up or keeps_crashing:
-            return RolloutCheck("units", CheckResult.FAIL, f"{unit.id} does not start: {unit.reason}")
+            return RolloutCheck("units", RolloutResult.FAIL, f"{unit.id} does not start: {unit.reason}")
         # A gateway is replaced in place and keeps its pid.
         old_process = unit.id in change.stale_units and unit.pid == old.pid and unit.kind != "gateway"
         if unit.state != "ready":
@@ -50,8 +50,8 @@ def check_units(
         elif unit.stale or old_process or unit.id in now.pending_restarts:
             waiting.append(f"{unit.id} has a restart pending")
     if waiting:
-        return RolloutCheck("units", CheckResult.UNKNOWN, "; ".join(waiting))
-    return RolloutCheck("units", CheckResult.PASS, f"{len(units)} ready")
+        return RolloutCheck("units", RolloutResult.UNKNOWN, "; ".join(waiting))
+    return RolloutCheck("units", RolloutResult.PASS, f"{len(units)} ready")
 
 
 def check_routing(engines: set[str], now: pb.StatusReply) -> RolloutCheck:
@@ -63,8 +63,8 @@ def check_routing(engines: set[str], now: pb.StatusReply) -> RolloutCheck:
         if name not in workers or workers[name].state != "in"
     ]
     if missing:
-        return RolloutCheck("gateway", CheckResult.UNKNOWN, "; ".join(missing))
-    return RolloutCheck("gateway", CheckResult.PASS, f"routes to {', '.join(sorted(engines))}")
+        return RolloutCheck("gateway", RolloutResult.UNKNOWN, "; ".join(missing))
+    return RolloutCheck("gateway", RolloutResult.PASS, f"routes to {', '.join(sorted(engines))}")
 
 
 def crashed(ready: list[pb.Unit], now: pb.StatusReply) -> RolloutCheck | None:
@@ -75,6 +75,6 @@ def crashed(ready: list[pb.Unit], now: pb.StatusReply) -> RolloutCheck | None:
         has_moved = unit.kind == "meta" and unit.state == "stopped"
         if has_ended and not has_moved:
             return RolloutCheck(
-                "units", CheckResult.FAIL, f"{unit.id} ended after it was ready: {unit.last_exit}"
+                "units", RolloutResult.FAIL, f"{unit.id} ended after it was ready: {unit.last_exit}"
             )
     return None

@@ -20,7 +20,7 @@ HIT_RATE_NOISE: Final = 0.02
 PROBE_SECONDS: Final = 10.0  # short prompts that are this rare count as idle probes
 
 
-class Verdict(enum.StrEnum):
+class RolloutVerdict(enum.StrEnum):
     """What ``apply --wait`` concludes about a change."""
 
     GOOD = "good"
@@ -30,7 +30,7 @@ class Verdict(enum.StrEnum):
     UNCHANGED = "unchanged"
 
 
-class CheckResult(enum.StrEnum):
+class RolloutResult(enum.StrEnum):
     """The result of one criterion."""
 
     PASS = "pass"  # noqa: S105 - not a password
@@ -82,7 +82,7 @@ class RolloutCheck:
     """One criterion and its result. ``name`` is stable, ``detail`` is for people."""
 
     name: str
-    result: CheckResult
+    result: RolloutResult
     detail: str
     before: float | None = None
     after: float | None = None
@@ -137,7 +137,7 @@ def check_failures(
     """Compares failure rates. It can fail on few requests, and without any before."""
     if after.failure_rate is None:
         return RolloutCheck(
-            name, CheckResult.UNKNOWN, "not in the metrics" if after.requests else "no requests"
+            name, RolloutResult.UNKNOWN, "not in the metrics" if after.requests else "no requests"
         )
     base = before.failure_rate or 0.0
     limit = base + limits.max_failure_increase
@@ -147,7 +147,7 @@ def check_failures(
     )
     return RolloutCheck(
         name,
-        CheckResult.FAIL if worse else CheckResult.PASS,
+        RolloutResult.FAIL if worse else RolloutResult.PASS,
         detail,
         before.failure_rate,
         after.failure_rate,
@@ -166,11 +166,11 @@ def judge_traffic(
     after = windows[-1]
     failures = check_failures("failed_requests", before, sum_traffic(windows), limits)
     warmed_up = (len(windows) - 1) * limits.window_seconds >= limits.warmup_seconds
-    final = failures.result == CheckResult.FAIL or warmed_up
+    final = failures.result == RolloutResult.FAIL or warmed_up
     served = min(before.served, after.served)
     detail = f"{before.served} -> {after.served} served in {limits.window_seconds:g} s (at least {limits.min_requests})"
     traffic = RolloutCheck(
-        "requests", CheckResult.PASS, detail, before.served, after.served, limits.min_requests
+        "requests", RolloutResult.PASS, detail, before.served, after.served, limits.min_requests
     )
     if served < limits.min_requests:
         checks = [_unknown(traffic, "too few to compare TTFT and hit rate"), failures]
@@ -179,17 +179,19 @@ def judge_traffic(
         _check_ttft(p, before, after, limits) for p in ((50, 95) if served >= MIN_P95_REQUESTS else (50,))
     ]
     cache.append(_check_hit_rate(before, after, limits))
-    final = final or all(check.result != CheckResult.FAIL for check in cache)
+    final = final or all(check.result != RolloutResult.FAIL for check in cache)
     if cold := _why_cold(before, windows, limits, blocks_lost=blocks_lost):
-        cache = [_unknown(check, cold) if check.result == CheckResult.FAIL else check for check in cache]
+        cache = [_unknown(check, cold) if check.result == RolloutResult.FAIL else check for check in cache]
     return [traffic, failures, *cache], final
 
 
-def verdict_of(checks: Sequence[RolloutCheck], passed: Verdict = Verdict.GOOD) -> Verdict:
+def verdict_of(
+    checks: Sequence[RolloutCheck], passed: RolloutVerdict = RolloutVerdict.GOOD
+) -> RolloutVerdict:
     results = {check.result for check in checks}
-    if CheckResult.FAIL in results:
-        return Verdict.BAD
-    return Verdict.UNPROVEN if CheckResult.UNKNOWN in results else passed
+    if RolloutResult.FAIL in results:
+        return RolloutVerdict.BAD
+    return RolloutVerdict.UNPROVEN if RolloutResult.UNKNOWN in results else passed
 
 
 def _why_cold(
@@ -216,23 +218,25 @@ def _check_ttft(
     old = quantile(before.ttft_buckets, percentile / 100)
     new = quantile(after.ttft_buckets, percentile / 100)
     if old is None or new is None:
-        return RolloutCheck(name, CheckResult.UNKNOWN, "not in the metrics")
+        return RolloutCheck(name, RolloutResult.UNKNOWN, "not in the metrics")
     limit = max(old * limits.max_ttft_ratio, old + TTFT_NOISE_SECONDS)
     detail = f"{old:.3f} -> {new:.3f} (limit {limit:.3f})"
-    return RolloutCheck(name, CheckResult.FAIL if new > limit else CheckResult.PASS, detail, old, new, limit)
+    return RolloutCheck(
+        name, RolloutResult.FAIL if new > limit else RolloutResult.PASS, detail, old, new, limit
+    )
 
 
 def _check_hit_rate(before: WindowTraffic, after: WindowTraffic, limits: Thresholds) -> RolloutCheck:
     old = before.hit_rate
     new = after.hit_rate
     if old is None or new is None:
-        return RolloutCheck("hit_rate", CheckResult.UNKNOWN, "not in the metrics")
+        return RolloutCheck("hit_rate", RolloutResult.UNKNOWN, "not in the metrics")
     limit = max(0.0, old - limits.max_hit_rate_drop)
     detail = f"{old:.1%} -> {new:.1%} (at least {limit:.1%})"
     return RolloutCheck(
-        "hit_rate", CheckResult.FAIL if new < limit else CheckResult.PASS, detail, old, new, limit
+        "hit_rate", RolloutResult.FAIL if new < limit else RolloutResult.PASS, detail, old, new, limit
     )
 
 
 def _unknown(check: RolloutCheck, why: str) -> RolloutCheck:
-    return dataclasses.replace(check, result=CheckResult.UNKNOWN, detail=f"{check.detail}: {why}")
+    return dataclasses.replace(check, result=RolloutResult.UNKNOWN, detail=f"{check.detail}: {why}")

@@ -18,10 +18,10 @@ from kvtierd.cli.rollout.readiness import (
     watched_units,
 )
 from kvtierd.cli.rollout.verdict import (
-    CheckResult,
     RolloutCheck,
+    RolloutResult,
+    RolloutVerdict,
     Thresholds,
-    Verdict,
     WindowTraffic,
     check_failures,
     gateway_traffic,
@@ -80,27 +80,29 @@ class RolloutWatch:
         self._change = self._client.reload(restart_changed=True)
         return self._change
 
-    def wait(self) -> tuple[Verdict, list[RolloutCheck]]:
+    def wait(self) -> tuple[RolloutVerdict, list[RolloutCheck]]:
         """The verdict and its checks."""
         plan = self._plan()
         status, checks = self._wait_ready(plan)
-        if verdict_of(checks) == Verdict.BAD or not _changes(self._change):
-            return verdict_of(checks, Verdict.UNCHANGED), checks
+        if verdict_of(checks) == RolloutVerdict.BAD or not _changes(self._change):
+            return verdict_of(checks, RolloutVerdict.UNCHANGED), checks
         if not self._limits.window_seconds:
-            return Verdict.READY, checks
+            return RolloutVerdict.READY, checks
         changed = changed_units(self._change)
         if stopped := [
             u.id for u in status.units if u.id in changed and (u.kind, u.state) == ("engine", "stopped")
         ]:
             detail = f"{', '.join(stopped)} is stopped, so its change was not tried"
-            return Verdict.UNPROVEN, [RolloutCheck("units", CheckResult.UNKNOWN, detail)]
+            return RolloutVerdict.UNPROVEN, [RolloutCheck("units", RolloutResult.UNKNOWN, detail)]
         ready = watched_units(self._before, self._change, status)
         traffic = self._compare(plan, ready)
         if ended := crashed(ready, self._status()):
-            return Verdict.BAD, [ended]
-        if verdict_of(traffic) != Verdict.BAD:
+            return RolloutVerdict.BAD, [ended]
+        if verdict_of(traffic) != RolloutVerdict.BAD:
             _, checks = self._wait_ready(plan)  # a unit may have become degraded meanwhile
-        return verdict_of(checks + traffic, Verdict.GOOD if traffic else Verdict.READY), checks + traffic
+        return verdict_of(
+            checks + traffic, RolloutVerdict.GOOD if traffic else RolloutVerdict.READY
+        ), checks + traffic
 
     def _wait_ready(self, plan: NodePlan) -> tuple[pb.StatusReply, list[RolloutCheck]]:
         deadline = time.monotonic() + self._limits.timeout_seconds
@@ -109,14 +111,14 @@ class RolloutWatch:
             status = self._status()
             checks = [check_units(self._before, self._change, status, [u.id for u in plan.units])]
             engines = workers & {u.id for u in watched_units(self._before, self._change, status)}
-            if engines and checks[0].result == CheckResult.PASS:
+            if engines and checks[0].result == RolloutResult.PASS:
                 checks.append(check_routing(engines, status))
             last = checks[-1]
-            if last.result != CheckResult.UNKNOWN:
+            if last.result != RolloutResult.UNKNOWN:
                 return status, checks
             if time.monotonic() >= deadline:
                 detail = f"after {self._limits.timeout_seconds:g} s, {last.detail}"
-                return status, [*checks[:-1], RolloutCheck(last.name, CheckResult.FAIL, detail)]
+                return status, [*checks[:-1], RolloutCheck(last.name, RolloutResult.FAIL, detail)]
             self._say(last.detail)
             time.sleep(POLL_SECONDS)
 
@@ -137,7 +139,7 @@ class RolloutWatch:
         start = last = self._scrape(plan)
         final = not engines and not gateway
         while not final:
-            pending = "".join(f"; {c.name}: {c.detail}" for c in checks if c.result != CheckResult.PASS)
+            pending = "".join(f"; {c.name}: {c.detail}" for c in checks if c.result != RolloutResult.PASS)
             self._say(f"measuring window {len(windows) + 1} after the change{pending}")
             if ended := self._watch_window(ready):
                 return [ended]
@@ -153,11 +155,11 @@ class RolloutWatch:
                 checks, final = judge_traffic(before, windows, limits, blocks_lost=lost)
             for unit in sorted(engines - last.engines.keys()):
                 why = self._scraper.problems.get(unit, "it has no metrics, or kvtierctl lacks its plugin")
-                checks.append(RolloutCheck("metrics", CheckResult.UNKNOWN, f"{unit}: {why}"))
+                checks.append(RolloutCheck("metrics", RolloutResult.UNKNOWN, f"{unit}: {why}"))
             if gateway:
                 after = gateway_traffic(start.gateway, last.gateway)
                 checks.append(check_failures("gateway_failures", self._gateway_baseline, after, limits))
-            final = final or verdict_of(checks) == Verdict.BAD
+            final = final or verdict_of(checks) == RolloutVerdict.BAD
         return checks
 
     def _watch_window(self, ready: list[pb.Unit]) -> RolloutCheck | None:

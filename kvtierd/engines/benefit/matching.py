@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from kvtierd.engines.benefit.names import Verdict
+from kvtierd.engines.benefit.names import BenefitVerdict
 
 MIN_PAIRS: Final = 10
 MIN_HARMLESS_PAIRS: Final = 30
@@ -48,15 +48,19 @@ class Saving(NamedTuple):
     pairs: int
 
     @property
-    def verdict(self) -> Verdict:
+    def verdict(self) -> BenefitVerdict:
         margin = MIN_EFFECT * self.baseline_seconds
         if self.seconds + self.error_seconds < -margin:
-            return Verdict.HARMS
+            return BenefitVerdict.HARMS
         if self.pairs < MIN_HARMLESS_PAIRS:
-            return Verdict.UNKNOWN
+            return BenefitVerdict.UNKNOWN
         if self.seconds - self.error_seconds > margin:
-            return Verdict.PAYS
-        return Verdict.NEUTRAL if abs(self.seconds) + self.error_seconds < 2 * margin else Verdict.UNKNOWN
+            return BenefitVerdict.PAYS
+        return (
+            BenefitVerdict.NEUTRAL
+            if abs(self.seconds) + self.error_seconds < 2 * margin
+            else BenefitVerdict.UNKNOWN
+        )
 
 
 class MatchedPairs:

@@ -3,7 +3,7 @@
 import enum
 
 
-class Verdict(enum.StrEnum):
+class BenefitVerdict(enum.StrEnum):
     """What the pool does for an engine."""
 
     PAYS = "pays"
@@ -12,7 +12,7 @@ class Verdict(enum.StrEnum):
     UNKNOWN = "unknown"
 
 
-class Reason(enum.StrEnum):
+class BenefitReason(enum.StrEnum):
     """Why there is no verdict."""
 
     NO_METRICS = "no-metrics"

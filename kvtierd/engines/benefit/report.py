@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvtierd.base.wording import unit_name
-from kvtierd.engines.benefit.names import Method, Reason, Verdict
+from kvtierd.engines.benefit.names import BenefitReason, BenefitVerdict, Method
 from kvtierd.observe.benefit import Benefit
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.quantities import format_size
@@ -25,32 +25,35 @@ METHODS: Final[dict[str, str]] = {
 }
 # For each reason, its explanation and the advice.
 REASONS: Final[dict[str, tuple[str, str]]] = {
-    Reason.NO_METRICS: (
+    BenefitReason.NO_METRICS: (
         "its metrics lack TTFT or prompt tokens by source",
         "measure with kvtierctl bench compare",
     ),
-    Reason.FEW_REQUESTS: ("too few requests so far", "wait for more traffic"),
-    Reason.FEW_HITS: ("too few requests hit in the pool", "if prompts repeat, run kvtierctl verify {unit}"),
-    Reason.FEW_MISSES: ("too few requests were computed in full", _TRIAL),
-    Reason.UNLIKE: ("too few hits and misses of like length and load", f"wait, or {_TRIAL}"),
-    Reason.NOISY: ("the comparisons so far are too few or vary too much", f"wait, or {_TRIAL}"),
-    Reason.BUSY: (
+    BenefitReason.FEW_REQUESTS: ("too few requests so far", "wait for more traffic"),
+    BenefitReason.FEW_HITS: (
+        "too few requests hit in the pool",
+        "if prompts repeat, run kvtierctl verify {unit}",
+    ),
+    BenefitReason.FEW_MISSES: ("too few requests were computed in full", _TRIAL),
+    BenefitReason.UNLIKE: ("too few hits and misses of like length and load", f"wait, or {_TRIAL}"),
+    BenefitReason.NOISY: ("the comparisons so far are too few or vary too much", f"wait, or {_TRIAL}"),
+    BenefitReason.BUSY: (
         "requests overlap, and the hits' effect does not stand out",
         f"if that lasts for an hour, {_TRIAL}",
     ),
-    Reason.INCONCLUSIVE: (
+    BenefitReason.INCONCLUSIVE: (
         "against L3 off, the difference is smaller than the traffic's own variation",
         "replay one dataset both ways with kvtierctl bench run, then bench compare",
     ),
-    Reason.SLOW_BUT_BUSY: (
+    BenefitReason.SLOW_BUT_BUSY: (
         "hits are no faster, but may shorten the queue; only L3 off can show which weighs more",
         _TRIAL,
     ),
 }
 _HEADS: Final[dict[str, str]] = {
-    Verdict.PAYS: "the pool pays",
-    Verdict.NEUTRAL: "the pool makes no difference",
-    Verdict.HARMS: "the pool harms",
+    BenefitVerdict.PAYS: "the pool pays",
+    BenefitVerdict.NEUTRAL: "the pool makes no difference",
+    BenefitVerdict.HARMS: "the pool harms",
 }
 
 
@@ -81,7 +84,7 @@ def benefit_reports(snapshot: Snapshot) -> list[BenefitReport]:
 def summarize(benefit: Benefit, price_bytes: int | None = None) -> str:
     parts = []
     if benefit.verdict not in _HEADS:
-        explanation, _ = REASONS.get(benefit.reason, REASONS[Reason.NOISY])
+        explanation, _ = REASONS.get(benefit.reason, REASONS[BenefitReason.NOISY])
         parts.append(explanation)
     if benefit.net_saving_seconds is not None:
         error = _seconds(benefit.error_seconds or 0.0)
@@ -94,10 +97,10 @@ def summarize(benefit: Benefit, price_bytes: int | None = None) -> str:
         )
     if benefit.miss_cost_seconds is not None and benefit.miss_cost_seconds >= 0.001:
         parts.append(f"a miss takes {_seconds(benefit.miss_cost_seconds)} longer than without the pool")
-    if benefit.verdict == Verdict.PAYS and price_bytes:
+    if benefit.verdict == BenefitVerdict.PAYS and price_bytes:
         parts.append(f"{format_size(price_bytes)} of DRAM for an hour saves an engine-hour")
     by_trial = benefit.method in {Method.TRIAL, Method.PAIRED_TRIAL, Method.SATURATED_TRIAL}
-    if benefit.verdict == Verdict.PAYS and not by_trial and benefit.miss_cost_seconds is None:
+    if benefit.verdict == BenefitVerdict.PAYS and not by_trial and benefit.miss_cost_seconds is None:
         parts.append("its cost to misses is not measured")
     return f"{_HEADS.get(benefit.verdict, 'cannot tell yet whether the pool pays')}: {'; '.join(parts)}"
 
@@ -109,23 +112,23 @@ def advise(engine: EngineSnapshot, benefit: Benefit, hit_rates: Mapping[float, f
     for_good = f'set args.l3 = "off" for engine {name} and run kvtierctl apply'
     how_to_turn_off = f"kvtierctl l3 detach {unit}" if engine.can_switch_l3 else for_good
     if engine.l3_detached or not engine.uses_pool:
-        if benefit.verdict in {Verdict.HARMS, Verdict.NEUTRAL}:
+        if benefit.verdict in {BenefitVerdict.HARMS, BenefitVerdict.NEUTRAL}:
             return f"to keep L3 off after a restart, remove l3_switch, {for_good}" if engine.uses_pool else ""
         how_to_turn_on = (
             f"kvtierctl l3 attach {unit}" if engine.uses_pool else "remove args.l3 and run kvtierctl apply"
         )
-        if benefit.verdict == Verdict.UNKNOWN and benefit.reason != Reason.INCONCLUSIVE:
+        if benefit.verdict == BenefitVerdict.UNKNOWN and benefit.reason != BenefitReason.INCONCLUSIVE:
             return f"L3 is off; wait for the verdict, or if requests pile up: {how_to_turn_on}"
         return f"L3 is off; to end the comparison: {how_to_turn_on}"
     if benefit.min_load_tokens and benefit.min_load_setting:
         setting = f"{benefit.min_load_setting} = {benefit.min_load_tokens}"
         return f"only long loads save time: set {setting} for engine {name} and run kvtierctl apply"
-    if benefit.verdict == Verdict.HARMS:
+    if benefit.verdict == BenefitVerdict.HARMS:
         return f"serve without the pool: {how_to_turn_off}"
-    if benefit.verdict == Verdict.NEUTRAL:
+    if benefit.verdict == BenefitVerdict.NEUTRAL:
         return f"it may still raise throughput (kvtierctl bench compare); if not: {how_to_turn_off}"
-    if benefit.verdict != Verdict.PAYS:
-        _, advice = REASONS.get(benefit.reason, REASONS[Reason.NOISY])
+    if benefit.verdict != BenefitVerdict.PAYS:
+        _, advice = REASONS.get(benefit.reason, REASONS[BenefitReason.NOISY])
         return advice.format(unit=unit, off=how_to_turn_off)
     return _size_advice(hit_rates)
 

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from kvtierd.engines.benefit.intervals import MIN_REQUESTS, MIN_SECONDS, Interval, total
 from kvtierd.engines.benefit.matching import Prefills
-from kvtierd.engines.benefit.names import Reason
+from kvtierd.engines.benefit.names import BenefitReason
 from kvtierd.engines.benefit.verdict import judge
 from kvtierd.engines.hangs.probe_filter import MAX_PROBE_TOKENS
 from kvtierd.observe.benefit import Benefit
@@ -87,7 +87,7 @@ class BenefitTracker:
         previous = self._previous
         self._previous = totals
         if totals is None:
-            self.benefit = self.benefit or Benefit(reason=Reason.NO_METRICS)
+            self.benefit = self.benefit or Benefit(reason=BenefitReason.NO_METRICS)
             return
         if previous is None or any(now < before for now, before in zip(totals, previous, strict=True)):
             self._counted = previous = totals

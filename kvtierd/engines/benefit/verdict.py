@@ -12,7 +12,7 @@ from typing import Final
 
 from kvtierd.engines.benefit.intervals import Interval, regression_saving, total, trial_saving
 from kvtierd.engines.benefit.matching import MIN_PAIRS, MatchedPairs, Prefills, Saving
-from kvtierd.engines.benefit.names import Method, Reason, Verdict
+from kvtierd.engines.benefit.names import BenefitReason, BenefitVerdict, Method
 from kvtierd.observe.benefit import Benefit
 
 MAX_TRIAL_SECONDS: Final = 3600.0
@@ -31,7 +31,7 @@ def judge(
 ) -> Benefit:
     """Decides whether the pool saves this engine time. ``singles`` are the samples with L3 that hold one request each."""
     if not intervals_on:
-        return Benefit(reason=Reason.FEW_REQUESTS)
+        return Benefit(reason=BenefitReason.FEW_REQUESTS)
     whole = total(intervals_on)
     per_second = whole.requests / whole.seconds
     hits = [sample for sample in singles if sample.loaded_tokens]
@@ -40,7 +40,7 @@ def judge(
     by_load = MatchedPairs(hits, misses, lambda sample: sample.loaded_tokens)
     hit_saving = None if reason else by_load.saving()
     benefit = Benefit(
-        reason=reason or (Reason.NOISY if hit_saving else Reason.UNLIKE),
+        reason=reason or (BenefitReason.NOISY if hit_saving else BenefitReason.UNLIKE),
         # A request that the engine's own tiers serve needs no lookup; further ones, before writes, delay nobody.
         miss_cost_seconds=whole.lookup_seconds / max(whole.lookups, whole.requests)
         if whole.lookups
@@ -56,13 +56,13 @@ def judge(
         estimates.append(
             (Method.SATURATED_TRIAL if saturated else Method.TRIAL, trial_saving(intervals_on, intervals_off))
         )
-        if net_saving and reason != Reason.BUSY:
+        if net_saving and reason != BenefitReason.BUSY:
             estimates.append((Method.PAIRED_TRIAL, net_saving))
             computed_seconds[Method.PAIRED_TRIAL] = net_saving.baseline_seconds
-        if miss_saving and miss_saving.verdict != Verdict.UNKNOWN:
+        if miss_saving and miss_saving.verdict != BenefitVerdict.UNKNOWN:
             benefit = dataclasses.replace(benefit, miss_cost_seconds=max(0.0, -miss_saving.seconds))
     often_in_groups = sum(sample.requests > 1 for sample in with_l3) > len(with_l3) / 4
-    if hit_saving and hit_saving.verdict == Verdict.NEUTRAL and often_in_groups:
+    if hit_saving and hit_saving.verdict == BenefitVerdict.NEUTRAL and often_in_groups:
         hit_saving = None  # tokens that are counted before their first token blur any difference
     cost_seconds = benefit.miss_cost_seconds or 0.0
     if hit_saving:
@@ -75,7 +75,7 @@ def judge(
         )
         estimates.append((Method.PAIRS, _less_lookups(mean, cost_seconds, whole)))
         computed_seconds[Method.PAIRS] = hit_saving.baseline_seconds - cost_seconds
-        if hit_saving.verdict != Verdict.UNKNOWN:
+        if hit_saving.verdict != BenefitVerdict.UNKNOWN:
             benefit = dataclasses.replace(benefit, hit_saving_seconds=hit_saving.seconds, hit_share=share)
     slope = regression_saving(intervals_on, saturated=whole.saturated)
     if slope:
@@ -85,16 +85,16 @@ def judge(
     rates = sorted(interval.requests / interval.seconds for interval in intervals_on)
     peak_per_second = rates[len(rates) * 4 // 5]  # the 80th percentile
     for method, saving in estimates:
-        if saving is None or saving.verdict == Verdict.UNKNOWN:
+        if saving is None or saving.verdict == BenefitVerdict.UNKNOWN:
             continue
-        if saving.verdict == Verdict.NEUTRAL and method in _NEVER_NEUTRAL:
+        if saving.verdict == BenefitVerdict.NEUTRAL and method in _NEVER_NEUTRAL:
             continue
         # TTFT without L3 is at least the time that a request would occupy the engine.
         if (
-            saving.verdict != Verdict.PAYS
+            saving.verdict != BenefitVerdict.PAYS
             and peak_per_second * computed_seconds.get(method, 0.0) > MAX_UTILIZATION
         ):
-            benefit = dataclasses.replace(benefit, reason=Reason.SLOW_BUT_BUSY, min_load_tokens=None)
+            benefit = dataclasses.replace(benefit, reason=BenefitReason.SLOW_BUT_BUSY, min_load_tokens=None)
             continue
         return dataclasses.replace(
             benefit,
@@ -107,7 +107,7 @@ def judge(
             saved_ratio=saving.seconds * per_second,
         )
     if sum(interval.seconds for interval in intervals_off) >= MAX_TRIAL_SECONDS:
-        benefit = dataclasses.replace(benefit, reason=Reason.INCONCLUSIVE)
+        benefit = dataclasses.replace(benefit, reason=BenefitReason.INCONCLUSIVE)
     return dataclasses.replace(benefit, hit_saving_seconds=None, hit_share=None)
 
 
@@ -134,10 +134,10 @@ def _obstacle(
 ) -> str:
     """Why hits cannot be compared with misses, or ""."""
     if len(all_samples) < 2 * MIN_PAIRS:
-        return Reason.FEW_REQUESTS
+        return BenefitReason.FEW_REQUESTS
     loaded = _loaded_share(all_samples)
     if not loaded:
-        return Reason.FEW_HITS
+        return BenefitReason.FEW_HITS
     typical = _loaded_share(singles)
     # If most hits or most misses come in bursts, the single ones are just the ends of those.
     if (
@@ -145,12 +145,12 @@ def _obstacle(
         or 1 - typical < (1 - loaded) / 2
         or len(singles) < min(len(all_samples) / 2, 4 * MIN_PAIRS)
     ):
-        return Reason.BUSY
-    for name, group in ((Reason.FEW_HITS, hits), (Reason.FEW_MISSES, misses)):
+        return BenefitReason.BUSY
+    for name, group in ((BenefitReason.FEW_HITS, hits), (BenefitReason.FEW_MISSES, misses)):
         if len(group) < MIN_PAIRS:
             return name
         if sum(not sample.queued for sample in group) < len(group) / 10:
-            return Reason.BUSY
+            return BenefitReason.BUSY
     return ""
 
 
@@ -167,6 +167,10 @@ def _break_even_tokens(by_load: MatchedPairs) -> int | None:
         above = by_load.saving(band)
         if nearest is None or below is None or above is None:
             continue
-        if nearest.seconds < 0 and below.verdict == Verdict.HARMS and above.verdict == Verdict.PAYS:
+        if (
+            nearest.seconds < 0
+            and below.verdict == BenefitVerdict.HARMS
+            and above.verdict == BenefitVerdict.PAYS
+        ):
             return 2 * lower
     return None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from kvtierd.engines.benefit.names import Reason
+from kvtierd.engines.benefit.names import BenefitReason
 from kvtierd.engines.benefit.tracker import BenefitTracker
 from kvtierd.engines.hangs.probe_filter import MAX_PROBE_TOKENS
 from kvtierd.engines.scraper import TimedObservation
@@ -25,7 +25,7 @@ class BenefitWatch:
     def of(self, unit: UnitSpec) -> Benefit | None:
         """What the pool does for this engine; ``None`` without recent requests that could use it."""
         benefit = self._trackers[unit.id].benefit if unit.id in self._trackers else None
-        if benefit is None or (benefit.reason == Reason.NO_METRICS and not unit.uses_pool):
+        if benefit is None or (benefit.reason == BenefitReason.NO_METRICS and not unit.uses_pool):
             return None
         setting = getattr(self._node.plugins.drivers.get(unit.plugin or ""), "min_load_setting", "")
         return dataclasses.replace(benefit, min_load_setting=str(setting))

@@ -47,7 +47,7 @@ MAX_CLIENTS = 32
 TERMINATING_SIGNALS = frozenset({signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGQUIT})
 
 
-class Phase(StrEnum):
+class _Phase(StrEnum):
     """How far the unit is on the way to its end. The value is part of the status."""
 
     RUNNING = "running"
@@ -83,7 +83,7 @@ class Keeper:
         )
         self.listener = socket.socket(fileno=options["listener"])
         self.clients: dict[int, Client] = {}
-        self.phase = Phase.RUNNING
+        self.phase = _Phase.RUNNING
         self.next_kill_at = 0.0
         self.killing_since = 0.0
         self.stop_deadline = 0.0
@@ -126,7 +126,7 @@ class Keeper:
         self.selector.register(wake_read, selectors.EVENT_READ, lambda: drain(wake_read))
         while True:
             self.advance(time.monotonic())
-            if self.phase == Phase.ENDED:
+            if self.phase == _Phase.ENDED:
                 break
             for key, _ in self.selector.select(self.seconds_to_wait(time.monotonic())):
                 key.data()
@@ -134,12 +134,12 @@ class Keeper:
 
     def seconds_to_wait(self, now: float) -> float | None:
         """The timeout for the next ``select``; ``None`` if nothing is scheduled."""
-        if self.phase == Phase.KILLING:
+        if self.phase == _Phase.KILLING:
             return max(0.0, self.next_kill_at - now)
         waits = [] if self.is_parent else [POLL_SECONDS]
-        if self.guard_file and self.phase != Phase.ENDED:
+        if self.guard_file and self.phase != _Phase.ENDED:
             waits.append(min(guard_file.POLL_SECONDS, max(0.0, self.guard_until - boottime_seconds())))
-        if self.phase == Phase.STOPPING:
+        if self.phase == _Phase.STOPPING:
             waits.append(max(0.0, self.stop_deadline - now))
         return min(waits, default=None)
 
@@ -149,18 +149,18 @@ class Keeper:
             self.got_sigterm = False
             self.add_note("its shim was told to end by SIGTERM")
             self.begin_stop(self.record["stop_signal"], self.record["stop_timeout_seconds"])
-        if self.guard_file and self.phase in {Phase.RUNNING, Phase.STOPPING}:
+        if self.guard_file and self.phase in {_Phase.RUNNING, _Phase.STOPPING}:
             self.enforce_lease(now)
         all_gone = self.reap_children() if self.is_parent else not self.poll_adopted_unit(now)
         if self.main_exit is not None and all_gone:
-            self.phase = Phase.ENDED
+            self.phase = _Phase.ENDED
             return
-        if self.main_exit is not None and self.phase in {Phase.RUNNING, Phase.STOPPING}:
+        if self.main_exit is not None and self.phase in {_Phase.RUNNING, _Phase.STOPPING}:
             self.note_leftovers = True
             self.begin_killing(now, grace=LEFTOVER_GRACE_SECONDS)
-        elif self.phase == Phase.STOPPING and now >= self.stop_deadline:
+        elif self.phase == _Phase.STOPPING and now >= self.stop_deadline:
             self.begin_killing(now, grace=0.0)
-        if self.phase == Phase.KILLING and now >= self.next_kill_at:
+        if self.phase == _Phase.KILLING and now >= self.next_kill_at:
             self.kill_all(now)
 
     def enforce_lease(self, now: float) -> None:
@@ -180,7 +180,7 @@ class Keeper:
 
     def begin_killing(self, now: float, grace: float) -> None:
         """Enters the phase in which SIGKILL is sent until no process is left."""
-        self.phase = Phase.KILLING
+        self.phase = _Phase.KILLING
         self.killing_since = self.next_kill_at = now + grace
         if self.is_parent and self.main_exit is None:  # not reaped, so the id is still the unit's
             try:
@@ -230,7 +230,7 @@ class Keeper:
     def poll_adopted_unit(self, now: float) -> bool:
         """For a unit that another shim started: True while any of its processes is alive."""
         main = procfs.find_process(self.record["pid"], self.record["start_ticks"])
-        if main is None or self.phase != Phase.RUNNING or now >= self.next_scan_at:
+        if main is None or self.phase != _Phase.RUNNING or now >= self.next_scan_at:
             self.next_scan_at = now + SCAN_SECONDS
             self.scan_adopted_unit()
         if self.main_exit is None and main is None:
@@ -276,10 +276,10 @@ class Keeper:
     def begin_stop(self, signum: int, timeout_seconds: float) -> None:
         """Sends the stop signal and schedules SIGKILL. A second call can only shorten the timeout."""
         deadline = time.monotonic() + timeout_seconds
-        if self.phase == Phase.STOPPING:
+        if self.phase == _Phase.STOPPING:
             self.stop_deadline = min(self.stop_deadline, deadline)
-        elif self.phase == Phase.RUNNING:
-            self.phase = Phase.STOPPING
+        elif self.phase == _Phase.RUNNING:
+            self.phase = _Phase.STOPPING
             self.stop_deadline = deadline
             self.notify_followers()
         if self.main_exit is None:
@@ -345,7 +345,7 @@ class Keeper:
     def status(self) -> dict[str, Any]:
         """The current record plus the in-memory state."""
         return self.record | {
-            "exit": self.record["exit"] or (self.main_exit if self.phase == Phase.ENDED else None),
+            "exit": self.record["exit"] or (self.main_exit if self.phase == _Phase.ENDED else None),
             "phase": self.phase,
             "stuck": self.stuck,
             "dropped_bytes": self.log.dropped_bytes,
@@ -398,7 +398,7 @@ class Keeper:
             if not 0.0 <= timeout_seconds <= MAX_STOP_SECONDS:  # also NaN, which is never over
                 raise ValueError("timeout_seconds is out of range")
             self.mark_end_requested()
-            if self.phase == Phase.ENDED:
+            if self.phase == _Phase.ENDED:
                 self.send(client, {"ok": True, "status": self.status()})
                 return
             client.waits_for_end = True
@@ -420,7 +420,7 @@ class Keeper:
         if signum in TERMINATING_SIGNALS:
             self.mark_end_requested()
         if signum == signal.SIGKILL:
-            if self.phase != Phase.KILLING:
+            if self.phase != _Phase.KILLING:
                 self.begin_killing(time.monotonic(), grace=0.0)
             elif self.main_exit is not None:
                 self.next_kill_at = 0.0  # no grace for what is left
