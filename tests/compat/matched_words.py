@@ -36,6 +36,11 @@ def codes_and_variables() -> dict[str, Any]:
         elif isinstance(node, ast.Assign | ast.AnnAssign) and isinstance(node.value, ast.Constant):
             for name in filter(str.isupper, _constant_names(node)):
                 constants.setdefault(name, set()).add(str(node.value.value))
+        elif isinstance(node, ast.AnnAssign) and isinstance(
+            node.value, ast.Dict
+        ):  # a table, perhaps of codes
+            for entry in node.value.values:
+                constants.setdefault(ast.unparse(node.target), set()).update(_texts(entry, {}))
         elif (
             isinstance(node, ast.Constant) and isinstance(node.value, str) and VARIABLE.fullmatch(node.value)
         ):
@@ -67,6 +72,10 @@ def _texts(value: Any, constants: dict[str, set[str]]) -> set[str]:
     """The texts that an argument can be, as far as they are written down."""
     if isinstance(value, ast.IfExp):
         return _texts(value.body, constants) | _texts(value.orelse, constants)
+    if isinstance(value, ast.Call) and getattr(value.func, "attr", "") == "get" and len(value.args) == 2:
+        return _texts(value.func.value, constants) | _texts(
+            value.args[1], constants
+        )  # TABLE.get(key, default)
     if isinstance(value, ast.Name):
         return constants.get(value.id, set())
     return {value.value} if isinstance(value, ast.Constant) and isinstance(value.value, str) else set()
