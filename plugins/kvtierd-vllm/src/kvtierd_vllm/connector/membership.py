@@ -23,7 +23,7 @@ _FIRST_RETRY_SECONDS: Final = 2.0
 _MAX_RETRY_SECONDS: Final = 30.0
 
 
-class State(enum.StrEnum):
+class State(str, enum.Enum):  # noqa: UP042 - the engine's Python may be 3.10, which lacks StrEnum
     """How far this process has come in joining the pool."""
 
     JOINING = "joining"
