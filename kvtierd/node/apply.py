@@ -309,12 +309,14 @@ class SettingsApplier:
                 code="plan.needs-apply",
             )
         before = {u.id: u.digest for u in self.node.plan.units} if self.node.plan else {}
+        running_digests = self.node.supervisor.running_digests()
         moved = []
         for spec in plan.units:
             if spec.kind not in {"meta", "endpoint"} or spec.id not in running:
                 continue
             changed = before.get(spec.id, spec.digest) != spec.digest
-            if changed and not spec.earlier_digest:
+            # After a downgrade, a unit differs from the stored plan and yet runs just as the new one says.
+            if changed and not spec.accepts(running_digests.get(spec.id, "")):
                 moved.append(spec.id)
         if moved and not restart_changed:
             raise PlanError(

@@ -69,3 +69,13 @@ async def test_without_an_upgrade_a_changed_host_makes_units_stale(node):
     await make_applier(node).reload(False)
     node.plan = earlier.model_copy(update={"made_by": node.plan.made_by})
     assert {A, B} <= set((await make_applier(node).reload(True)).stale_units)
+
+
+async def test_back_on_the_version_that_started_the_units_nothing_needs_a_restart(node):
+    other_version = node.plan
+    await make_applier(node).reload(False)
+    node.supervisor.run(node.plan.units)
+    node.plan = other_version
+    reply = await make_applier(node).reload(False)
+    assert list(reply.stale_units) == []
+    assert queued(node) == []
