@@ -22,6 +22,7 @@ from kvtierd.base.clock import boottime_seconds
 from kvtierd.errors import KvtierError
 
 REPEATED_FAILURES = 2
+RECOVERED_SECONDS = 60.0
 FORGET_FAILURES_SECONDS = 3600.0  # longer than every period; work that is never done again cannot succeed
 
 # The standard library's logging, because the endpoint uses this module and does without structlog.
@@ -90,6 +91,17 @@ def surviving(name: str) -> Iterator[None]:
         _record_failure(name, error)
     else:
         _failures.pop(name, None)
+
+
+@contextlib.contextmanager
+def surviving_endless(name: str) -> Iterator[None]:
+    """Like ``surviving``, for a block that does not end while all is well. It has recovered once it has run for a while."""
+    recovery = asyncio.get_running_loop().call_later(RECOVERED_SECONDS, _failures.pop, name, None)
+    try:
+        with surviving(name):
+            yield
+    finally:
+        recovery.cancel()
 
 
 @contextlib.contextmanager

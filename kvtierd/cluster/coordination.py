@@ -18,7 +18,7 @@ from typing import Any
 from kvtierd import __version__
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.events import EventLog
-from kvtierd.base.tasks import Background, sleep_to_tick, surviving
+from kvtierd.base.tasks import Background, sleep_to_tick, surviving_endless
 from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
@@ -99,7 +99,7 @@ async def _report_validity(security: PeerTls, events: EventLog) -> None:
 async def _keep_running(what: str, run: Callable[[], Awaitable[None]], events: EventLog) -> None:
     """Runs it again after a failure, which becomes an event and must not end the daemon."""
     while True:
-        with surviving(f"cluster {what}"):
+        with surviving_endless(f"cluster {what}"):
             try:
                 await run()
             except KvtierError as error:

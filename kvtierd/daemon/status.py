@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from kvtierd.base.secrets.redact import redact
-from kvtierd.base.tasks import repeated_failures
+from kvtierd.base.tasks import TaskFailure, repeated_failures
 from kvtierd.base.wording import counted
 from kvtierd.daemon.gates import Gates
 from kvtierd.daemon.report import Decisions, NodeState, partly_stopped, tier_messages, unit_problems
@@ -121,7 +121,9 @@ class StatusCollector:
         problems += self.pool.problems(views)
         problems += self.engines.problems()
         problems += self.storage.problems()
-        problems += _task_problems()
+        problems += _task_problems(repeated_failures(), log="kvtierd's log")
+        if (endpoint := self.pool.status) is not None:
+            problems += _task_problems(endpoint.failing_tasks, log="kvtierctl logs endpoint")
         return [text for text in problems if text]
 
     def _notes(self) -> list[str]:
@@ -138,17 +140,16 @@ class StatusCollector:
         return [*notes, *self.keys.notes, *filter(None, [self.gates.pool_memory.note])]
 
 
-def _task_problems() -> list[str]:
-    """Describes the daemon's background work that keeps failing."""
-    failures = repeated_failures()
+def _task_problems(failures: Sequence[TaskFailure], *, log: str) -> list[str]:
+    """Describes background work that keeps failing. ``log`` says where its tracebacks are."""
     problems = []
     for failure in failures[:MAX_FAILING_TASKS]:
         error = redact(failure.error)[:MAX_ERROR_CHARS]  # masked first: a cut secret may not be recognised
         problems.append(
             f'the task "{failure.name}" has failed {failure.count} times in a row ({error});'
-            " look for task.failed in kvtierd's log, and if the host is not the cause,"
+            f" look for its name in {log}, and if the host is not the cause,"
             " report it with kvtierctl support-bundle"
         )
     if unlisted := failures[MAX_FAILING_TASKS:]:
-        problems.append(f"kvtierd's log names {counted(len(unlisted), 'more failing task')}")
+        problems.append(f"{log} names {counted(len(unlisted), 'more failing task')}")
     return problems

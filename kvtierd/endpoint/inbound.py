@@ -24,7 +24,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from kvtierd.base.tasks import Background, suppressed, surviving
+from kvtierd.base.tasks import Background, suppressed, surviving_endless
 from kvtierd.endpoint.admission import Signal
 from kvtierd.endpoint.clients import ClientCounters
 from kvtierd.endpoint.config import EndpointConfig
@@ -116,7 +116,7 @@ class PeerListener:
         if address is None:
             return
         while True:
-            with surviving("listening for peers"):
+            with surviving_endless("listening for peers"):
                 await self._listen(address)
             self._listen_error = "an unexpected error; see the endpoint's log"
             await asyncio.sleep(LISTEN_AGAIN_SECONDS)

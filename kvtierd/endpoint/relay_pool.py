@@ -18,7 +18,7 @@ import sys
 import time
 from collections.abc import Callable
 
-from kvtierd.base.tasks import spawn, surviving
+from kvtierd.base.tasks import spawn, surviving_endless
 from kvtierd.endpoint.activity import ActivitySummary
 from kvtierd.endpoint.admission import Signal
 from kvtierd.endpoint.config import EndpointConfig
@@ -181,7 +181,7 @@ class RelayPool:
         delay_seconds = 0.0
         while True:
             started = time.monotonic()
-            with surviving(name):
+            with surviving_endless(name):
                 try:
                     await self._run_process()
                 except OSError as error:

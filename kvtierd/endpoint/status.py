@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import TYPE_CHECKING, Any
 
+from kvtierd.base.tasks import repeated_failures
 from kvtierd.endpoint.identity import is_alive
 from kvtierd.endpoint.relay.actions import LinkState
 from kvtierd.endpoint.targets import PeerTarget, target_dict
@@ -37,6 +39,7 @@ def status(service: EndpointService) -> dict[str, Any]:
     - ``clients``: a list of ``ClientProcess.as_dict``, connected ones first; ``back``: it has a link to the present
       MetaService; and ``totals`` in the same counters.
     - ``access_log_bytes``: all that was written to the ``access_log``, which version 0.1.0 lacks.
+    - ``failing_tasks``: [{name, count, error, at_seconds}]: its background work that keeps failing; since 0.4.0.
     """
     state = service.state
     state.clients.forget_ended(is_alive)
@@ -72,6 +75,7 @@ def status(service: EndpointService) -> dict[str, Any]:
             "reasons": sorted({link.plain_reason for link in plain})[:8],
         },
         "refused": service.refused,
+        "failing_tasks": [dataclasses.asdict(failure) for failure in repeated_failures()],
         "started_unix_seconds": service.started_unix_seconds,
         "outbound": _outbound(service),
         "inbound": service.peer_listener.as_dict(),

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from pydantic import AliasPath, BaseModel, Field
 
+from kvtierd.base.tasks import TaskFailure
+
 
 class EndpointClient(BaseModel, frozen=True, populate_by_name=True):
     """A client process. ``pid`` is 0 if the endpoint cannot find it; ``back``: it has reached the present MetaService."""
@@ -54,6 +56,7 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
     lookup_microseconds: int = Field(0, validation_alias=AliasPath("totals", "lookup_microseconds"))
     relay_processes: tuple[object, ...] = Field((), validation_alias=AliasPath("inbound", "relay_processes"))
     relay_failures: int = Field(0, validation_alias=AliasPath("inbound", "relay_failures"))
+    failing_tasks: tuple[TaskFailure, ...] = ()
 
     @property
     def is_open(self) -> bool:

@@ -24,7 +24,7 @@ from typing import Any
 import structlog
 
 from kvtierd.base.clock import boottime_seconds, kernel_boot_id
-from kvtierd.base.tasks import spawn, suppressed, surviving
+from kvtierd.base.tasks import spawn, suppressed, surviving_endless
 from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.keys import KeyHolder, Keys, KeyState
@@ -400,7 +400,7 @@ class EtcdCoordinator:
     async def _watch(self) -> None:
         """Wakes the loop when a key changes. The loop reads the keys itself, so this affects only latency."""
         while True:
-            with surviving("watching etcd"), suppressed("watching etcd", EtcdError):
+            with surviving_endless("watching etcd"), suppressed("watching etcd", EtcdError):
                 async with contextlib.aclosing(self.client.watch(self._keys.watch())) as answers:
                     async for answer in answers:
                         self._wake.set()

@@ -17,7 +17,7 @@ from dbus_fast.errors import AuthError, DBusError
 from dbus_fast.message import Message
 from dbus_fast.unpack import unpack_variants
 
-from kvtierd.base.tasks import spawn, suppressed, surviving
+from kvtierd.base.tasks import spawn, suppressed, surviving_endless
 from kvtierd.errors import UnitError
 
 SYSTEMD = "org.freedesktop.systemd1"
@@ -204,7 +204,7 @@ class SystemdBus:
         backoff = FIRST_BACKOFF_SECONDS
         while True:
             reconnected = False
-            with surviving("reconnecting to the message bus"):
+            with surviving_endless("reconnecting to the message bus"):
                 await self._wait_for_disconnect()
                 with suppressed("connecting to the message bus", UnitError):
                     async with self._connecting:

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import structlog
 
-from kvtierd.base.tasks import spawn, suppressed, surviving
+from kvtierd.base.tasks import spawn, suppressed, surviving_endless
 from kvtierd.errors import UnitError
 from kvtierd.units.backend import UnitProcess
 
@@ -347,7 +347,7 @@ class LastLines:
         while True:
             # From a little earlier: between its start and its first read nothing may be missed.
             since = f"--since=@{time.time() - OVERLAP_SECONDS:.0f}"
-            with surviving("following the journal"):
+            with surviving_endless("following the journal"):
                 try:
                     async with _running(_arguments("--follow", "--no-tail", since, *match)) as process:
                         assert process.stdout is not None

@@ -14,6 +14,8 @@ from kvtierd.control.handlers import shielded
 from kvtierd.daemon import loop
 from kvtierd.daemon.notify import configure_logging
 from kvtierd.daemon.status import MAX_FAILING_TASKS
+from kvtierd.pool.endpoint_status import EndpointStatus
+from kvtierd.pool.link import PoolLink
 from kvtierd.settings import Settings
 from kvtierd.units.choice import Choice
 from tests.support.mentions import InOrder
@@ -91,6 +93,25 @@ async def test_a_failed_round_of_supervision_is_survived(daemon):
     assert not await daemon._try_round()
     assert await task_problems(daemon) == [InOrder("supervise", "ValueError")]
     assert await daemon._try_round()
+
+
+async def test_endless_work_has_recovered_once_it_has_run_for_a_while(monkeypatch, virtual_time):
+    monkeypatch.setattr(tasks, "_failures", {})
+    for _ in range(2):
+        with tasks.surviving_endless("watching"):
+            raise ValueError("broken")
+    await asyncio.sleep(2 * tasks.RECOVERED_SECONDS)
+    with tasks.surviving_endless("watching"):
+        assert [failure.count for failure in tasks.repeated_failures()] == [2]
+        await asyncio.sleep(2 * tasks.RECOVERED_SECONDS)
+        assert tasks.repeated_failures() == []
+
+
+async def test_failing_work_of_the_endpoint_is_a_problem_too(daemon, monkeypatch):
+    failure = {"name": "admitting a client", "count": 3, "error": "ValueError: broken", "at_seconds": 1.0}
+    endpoint = EndpointStatus.model_validate({"failing_tasks": [failure]})
+    monkeypatch.setattr(PoolLink, "status", property(lambda _: endpoint), raising=False)
+    assert await task_problems(daemon) == [InOrder("admitting a client", "3 times", "logs endpoint")]
 
 
 async def test_the_problems_are_bounded(daemon, log_lines):
