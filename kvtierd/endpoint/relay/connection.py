@@ -30,12 +30,18 @@ class MetaConnection(ClientConnection):
         self.link: Link | None = None
 
     def start_link(self, link: Link, server: ServerConnection | None, handshake_reply: bytes) -> None:
-        """The handshake is done: ``handshake_reply`` goes to the client, early bytes into the link."""
+        """The handshake is done: ``handshake_reply`` goes to the client, early bytes into the link.
+
+        Both sides must get their bytes in the order in which they were meant, so the steps keep this order.
+        """
         self.link = link
         self.server = server
         link.client.attach(link, self._deliver)
+        # The client reads the handshake's reply before any frame.
         self.transport.write(handshake_reply[: framing.SERVER_HANDSHAKE_BYTES])
+        # Its threads still wait for the answers that were kept back when its last link was cut.
         self.run(link.deliver(link.client.take_carried()))
+        # Either side may have sent frames right behind its handshake.
         if len(handshake_reply) > framing.SERVER_HANDSHAKE_BYTES:
             self.run(link.server_data(handshake_reply[framing.SERVER_HANDSHAKE_BYTES :], time.monotonic()))
         if self.early:
@@ -43,7 +49,7 @@ class MetaConnection(ClientConnection):
             self.early.clear()
             self.run(link.client_data(early, time.monotonic()))
         if server is not None:
-            server.begin()
+            server.begin()  # from now on, its bytes come to server_data
         self.update_flow_control()
 
     def data_received(self, data: bytes) -> None:
@@ -53,7 +59,9 @@ class MetaConnection(ClientConnection):
             super().data_received(data)
             return
         now = time.monotonic()
-        if server is None or not link.pass_to_server(data, now, server.write):
+        # The fast path writes a plain frame at once. What it does not take goes through the link's actions.
+        forwarded = server is not None and link.pass_to_server(data, now, server.write)
+        if not forwarded:
             self.run(link.client_data(data, now))
             if link.congested:
                 self.update_flow_control()
@@ -63,15 +71,16 @@ class MetaConnection(ClientConnection):
         if link is None:
             return
         now = time.monotonic()
-        if not link.pass_to_client(data, now, self.write):
+        forwarded = link.pass_to_client(data, now, self.write)
+        if not forwarded:
             self.run(link.server_data(data, now))
         if not self.reading:
             self.update_flow_control()
 
     def server_gone(self) -> None:
         """The MetaService closed this connection."""
-        self.server = None
-        self._events.backend_lost()
+        self.server = None  # before the link acts, so that nothing is written to the closed connection
+        self._events.backend_lost()  # only asks for a check, which runs later
         if self.link is not None:
             self.run(self.link.server_lost(time.monotonic()))
 
@@ -82,6 +91,7 @@ class MetaConnection(ClientConnection):
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
+        # This follows eof_received, or comes alone after a reset. A second client_lost does nothing.
         if self.link is not None:
             self.run(self.link.client_lost())
         super().connection_lost(exc)
@@ -91,12 +101,16 @@ class MetaConnection(ClientConnection):
         if self.link is None:
             return super().wants_bytes()
         if self.link.state is LinkState.LEFT:
+            # Our FIN is out. Requests that cross it need an answer on the next link, and the client's close must be seen.
             return True
         blocked = self.write_paused or self.link.congested
         return not blocked and (self.server is None or not self.server.write_paused)
 
     def cut(self, *, shutdown: bool = False) -> None:
-        """Close in a quiet moment."""
+        """Makes the client reconnect. It returns at once: the link waits for a quiet moment, driven by ``tick``.
+
+        ``shutdown``: the endpoint is stopping, so the client's next link will be to another process.
+        """
         if self.link is None:
             self.transport.close()
         else:
@@ -107,13 +121,16 @@ class MetaConnection(ClientConnection):
             actions = self.link.tick(now)
             if actions:
                 self.run(actions)
-                if self.link.silent or isinstance(actions[0], DropServer):
+                # A link that gives up a silent MetaService drops it before it answers the waiting calls.
+                gave_up_server = isinstance(actions[0], DropServer)
+                if self.link.silent or gave_up_server:
                     self._events.backend_lost()
             if not self.reading:
                 self.update_flow_control()
 
     def run(self, actions: list[Action]) -> None:
         """Carries out what the link decided. Consecutive frames for one side take one system call."""
+        # Only neighbours are grouped: a close or a FIN must stay behind the bytes before it.
         for kind, group in itertools.groupby(actions, type):
             if kind is SendServer or kind is SendClient:
                 side = self.server if kind is SendServer else self
