@@ -10,6 +10,7 @@ import math
 import secrets
 import socket
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from kvtierd.base.tasks import Background, spawn
@@ -45,7 +46,14 @@ _OVERRIDES = {Mode.HOLD: "switchover", Mode.DRAIN: "before a planned action"}
 
 
 class EndpointService:
-    """The running endpoint. ``start`` binds everything, ``run`` serves until ``stop`` is called."""
+    """The running endpoint. ``start`` binds everything, ``run`` serves until ``stop`` is called.
+
+    There are three modes, each derived from the one before:
+
+    1. ``state.mode`` is what the daemon has ordered, or what a death of the MetaService has caused. It is saved.
+    2. ``state.link_mode`` overrides it for a while, as during a drain or without a master.
+    3. ``_applied_mode`` is what the links were last told. Only ``mode_changed`` tells them, so call it after each change.
+    """
 
     def __init__(self, config: EndpointConfig, config_path: Path | None = None) -> None:
         self.config = config
@@ -132,23 +140,28 @@ class EndpointService:
             for task in done:
                 task.result()
             await self.drain(DRAIN_SECONDS)
-            self._drained_for_stop = True
+            self._drained_for_stop = True  # with no await in between; see ``drain``
             await self._finish_replication()
         finally:
-            for server in self._servers:
-                server.close()
-            listening.cancel()
-            self.peer_listener.close()
-            await self._close_links()
-            self._numbers.close()
-            for task in tasks:
-                task.cancel()
-            await self._background.close()
-            await asyncio.gather(*tasks, listening, return_exceptions=True)
-            if self._control is not None:
-                await self._control.close()
-            self._saver.save_now()
-            self.admission_control.close()
+            await self._shut_down(tasks, listening)
+
+    async def _shut_down(self, loops: Sequence[asyncio.Task[object]], listening: asyncio.Task[None]) -> None:
+        # Listening ends first: a client whose link is cut dials again within milliseconds.
+        for server in self._servers:
+            server.close()
+        listening.cancel()
+        self.peer_listener.close()
+        await self._close_links()
+        self._numbers.close()  # only now, because links record their unanswered calls in it
+        for task in loops:
+            task.cancel()
+        await self._background.close()
+        await asyncio.gather(*loops, listening, return_exceptions=True)
+        if self._control is not None:
+            await self._control.close()
+        # Saving comes last, when no link, loop or command changes the state any more.
+        self._saver.save_now()
+        self.admission_control.close()
 
     def stop(self) -> None:
         self._stopping.set()
@@ -156,7 +169,9 @@ class EndpointService:
     async def drain(self, timeout_seconds: float) -> None:
         """Lets the loads and saves under way end while no new ones begin, for at most so long.
 
-        The caller must set the next mode before it awaits anything, and call ``mode_changed``.
+        On return the drain no longer counts, but the links have not been told. The caller must set the next mode
+        before it awaits anything, and call ``mode_changed``. Otherwise another task's ``mode_changed`` would let new
+        loads begin just before the action that the drain was for.
         """
         deadline = time.monotonic() + timeout_seconds
         self.state.drains += 1
@@ -173,24 +188,33 @@ class EndpointService:
     async def drain_until_ended(self, pid: int) -> None:
         """Drains for the stop of a process that provides memory. New loads and saves begin when it has ended."""
         await self.drain(DRAIN_SECONDS)
+        # With no await in between, the links stay in the drain. ``_serve_after`` takes this count back.
         self.state.drains += 1
         self._background.start("ending a drain", self._serve_after(identity_of(pid)))
 
     async def _serve_after(self, process: Identity | None) -> None:
+        """Ends the drain that ``drain_until_ended`` has begun."""
         deadline = time.monotonic() + DRAIN_SECONDS
-        while process is not None and is_alive(process) and time.monotonic() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(POLL_SECONDS)
-        self.state.drains -= 1
+        try:
+            while process is not None and is_alive(process) and time.monotonic() < deadline:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_SECONDS)
+        finally:
+            self.state.drains -= 1
         self.mode_changed()
+
+    @property
+    def _target_is_local(self) -> bool:
+        """Whether this endpoint connects to a MetaService itself, not through the master's endpoint."""
+        return isinstance(self.state.target, Target)
 
     async def _finish_replication(self) -> None:
         """Answers misses until the MetaService has nothing to replicate: it hangs if the reply's link is closed."""
         self.mode_changed()
-        if not isinstance(self.state.target, Target):
+        if not self._target_is_local:
             return  # the master's endpoint replies for our clients
         deadline = time.monotonic() + CLOSE_SECONDS
         while (now := time.monotonic()) < deadline:
-            if self.is_quiet(now, 0.0, CLOSE_SECONDS):
+            if self.is_quiet(now, started=0.0, quiet_seconds=CLOSE_SECONDS):
                 return
             await asyncio.sleep(POLL_SECONDS)
 
@@ -294,6 +318,7 @@ class EndpointService:
     def mode_changed(self) -> None:
         """Propagates the mode to all links and wakes the connections that wait for admission."""
         stopping = self._drained_for_stop
+        # A stopping endpoint answers with misses, as in a recovery, but must not save that mode for its successor.
         mode = Mode.RECOVER if stopping else self.state.link_mode
         if mode is not self._applied_mode:
             self._applied_mode = mode
@@ -327,15 +352,16 @@ class EndpointService:
         self.state.cut_unix_seconds = time.time()
         for connection in connected:
             connection.cut()
-        self.state.set_connection_generation(secrets.randbits(63) | 1)
+        self.state.set_connection_generation(secrets.randbits(63) | 1)  # never 0, which means none
         self._wake_ticker.set()
         return len(connected) + self.peer_listener.drop()
 
     def _relay_failed(self) -> None:
         """Some links broke, so all must: as after a restart of the endpoint, survivors reconnect first."""
-        if not isinstance(self.state.target, Target):
+        if not self._target_is_local:
             return  # they were links to a former MetaService
-        _log.warning("%d links are cut because a relay process failed", self.cut())
+        link_count = self.cut()
+        _log.warning("%d links are cut because a relay process failed", link_count)
         self.state.admit(Admission.SURVIVORS)
         if self.state.mode is Mode.QUIESCE and not self.state.quiesced:
             self.state.serve()  # the quiesce fails: nobody knows what was in flight

@@ -20,7 +20,7 @@ from kvtierd.units.views import UnitView
 Listing = Literal["in", "fallback", "out"]
 RestartClaim = Literal["", "waiting", "running"]
 
-ADOPTED_SECONDS = 90.0  # for the token proof of an adopted engine
+ADOPTED_SECONDS = 90.0  # how long an adopted engine keeps its listing without having generated a token
 _URL = re.compile(r"https?://(?P<host>[\w.-]+|\[[\da-fA-F:.]+\]):(?P<port>\d{1,5})", re.ASCII)
 
 
@@ -123,35 +123,46 @@ def engine_entry(
         suspect: Why it may be hung.
     """
     if view.pid is None or before is None or before.instance != view.instance:
-        before = EngineEntry(view.id, view.instance or "")
+        before = EngineEntry(view.id, view.instance or "")  # nothing carries over from another run
+    # A run that was listed keeps its worker, since a new plan does not move it.
     worker = before.worker or planned
     if isinstance(worker, str):
         return EngineEntry(view.id, before.instance, reason=worker)
     if isinstance(planned, Worker) and not worker.served_name and planned.model == worker.model:
         # An earlier release has listed it.
         worker = worker.model_copy(update={"served_name": planned.served_name})
-    carried_over = dataclasses.replace(
-        before, worker=worker if before.worker else None, served_name=worker.served_name, role=worker.role
+    why_unfit = unfit or ("it is being drained" if draining else "")
+    listing, reason = _next_listing(view, before, now_unix_seconds, unfit=why_unfit, suspect=suspect)
+    has_been_listed = before.worker is not None or listing == "in"
+    return dataclasses.replace(
+        before,
+        worker=worker if has_been_listed else None,
+        listing=listing,
+        reason=reason,
+        served_name=worker.served_name,
+        role=worker.role,
     )
 
-    def entry(listing: Listing, reason: str) -> EngineEntry:
-        return dataclasses.replace(carried_over, listing=listing, reason=reason)
 
+def _next_listing(
+    view: UnitView, before: EngineEntry, now_unix_seconds: float, *, unfit: str, suspect: str
+) -> tuple[Listing, str]:
+    """Whether the gateway should list this run of an engine, and why not. The first case that applies decides."""
     if view.pid is None or view.state is UnitState.STOPPING:
-        return entry("out", f"it is {_STATES.get(view.state, view.state)}")
-    if draining or unfit:
-        return entry("out", unfit or "it is being drained")
+        return "out", f"it is {_STATES.get(view.state, view.state)}"
+    if unfit:
+        return "out", unfit
     if view.serving and not suspect:
-        return dataclasses.replace(entry("in", ""), worker=worker)
+        return "in", ""
+    was_listed = before.listing != "out"
     if view.started:
-        return entry(
-            "out" if before.listing == "out" else "fallback", suspect or "it fails its health checks"
-        )
-    if before.listing == "out":
-        return entry("out", "it has not generated a token yet")
+        return "fallback" if was_listed else "out", suspect or "it fails its health checks"
+    if not was_listed:
+        return "out", "it has not generated a token yet"
+    # It is listed although it has not started under this daemon: it was adopted, and probably still serves.
     if view.state is UnitState.STARTING and now_unix_seconds - view.since_unix_seconds > ADOPTED_SECONDS:
-        return entry("fallback", "it has not generated a token since kvtierd started")
-    return carried_over
+        return "fallback", "it has not generated a token since kvtierd started"
+    return before.listing, before.reason
 
 
 _STATES: Mapping[str, str] = {
@@ -202,23 +213,31 @@ def worker_list(
         if node != here and not is_well_formed(worker, node):
             continue  # saved by an earlier release; the id may be another node's
         why = None if node == here else _why_not_from_peer(worker, node, here, peer_hosts)
+        is_prefill_or_decode = worker.role != "both"
         if why is not None:
             excluded[worker.id] = why
-        elif (worker.role != "both") != disaggregated:
+        elif is_prefill_or_decode != disaggregated:
             excluded[worker.id] = f"the gateway on {here} takes no engine of role {worker.role}"
         else:
             offered.append((entry, worker))
     workers = [worker for _, worker in offered]
+    # The name "" groups the workers whose name does not count: all of them if only one model is served, and
+    # otherwise those whose name is not known.
     names = _names(workers) if models is not None else {worker.id: "" for worker in workers}
     if models is None or not mixed_weights:
         excluded |= _with_other_weights(workers, names, {"": model or "", **(models or {})})
     offered = [(entry, worker) for entry, worker in offered if worker.id not in excluded]
     healthy = {(names[w.id], w.role) for e, w in offered if e.listing == "in"}
     by_address: dict[tuple[str, int], Worker] = {}
-    for entry, worker in sorted(offered, key=lambda pair: (pair[0].listing != "in", pair[1].id)):
+    # Of workers with one address the first gets it, so healthy ones come first. The id keeps the choice stable.
+    by_priority = sorted(offered, key=lambda pair: (pair[0].listing != "in", pair[1].id))
+    for entry, worker in by_priority:
+        address = _host_and_port(worker)
         if entry.listing == "fallback" and (names[worker.id], worker.role) in healthy:
             excluded[worker.id] = entry.reason
-        elif by_address.setdefault(_host_and_port(worker), worker) is not worker:
+        elif address not in by_address:
+            by_address[address] = worker
+        else:
             excluded[worker.id] = f"another worker has the address {worker.url}"
     return sorted(by_address.values(), key=lambda w: w.id), excluded
 
@@ -239,6 +258,7 @@ def _with_other_weights(
     excluded = {}
     for worker in workers:
         name = names[worker.id]
+        # While no engine has the wanted model any other will do, and min picks the same one each time.
         served = wanted[name] if wanted.get(name) in offered[name] else min(offered[name])
         if not name and len(offered) > 1:
             excluded[worker.id] = (

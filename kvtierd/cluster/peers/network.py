@@ -74,6 +74,7 @@ class PeerNetwork:
         self._voters = frozenset(voters)
         self._security = security
         self._retired: list[PeerLink] = []
+        # Other objects keep these two collections, so they are changed in place and never replaced.
         self.links = {peer.name: self._make_link(peer.name) for peer in settings.peers if peer.name != node}
         self._may_be_master = {peer.name for peer in settings.nodes}
         self.leader_cache = LeaderCache(node, self._may_be_master, self.refusals, now=now)
