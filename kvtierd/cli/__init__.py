@@ -36,7 +36,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         result = app(argv, prog_name="kvtierctl", standalone_mode=False, terminal_width=piped_width())
         code = result if isinstance(result, int) else 0
-        sys.stdout.flush()
+        sys.stdout.flush()  # so that a closed pipe is noticed here, and not at exit
     except typer.Exit as exit_:
         code = exit_.exit_code
     except usage_error as error:

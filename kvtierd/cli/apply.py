@@ -26,6 +26,7 @@ _DAY_SECONDS = 86400
 
 
 def _wait_option(metavar: str, text: str, low: float, high: float) -> Any:
+    """A numeric option that needs --wait. ``_check_usage`` recognizes these options by their help panel."""
     return typer.Option(metavar=metavar, help=text, min=low, max=high, rich_help_panel=_WAIT_PANEL)
 
 

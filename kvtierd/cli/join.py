@@ -61,7 +61,8 @@ def join(
     if not force:
         _refuse_to_replace(target, bundle, wanted)
     trusted_by = bundle.check(wanted, ask_peers=True)
-    bundle.install_certificates(wanted.cluster.tls)
+    bundle.install_certificates(wanted.cluster.tls)  # the first change to this host: checks belong above
+    # In ``bundle.private``, the empty name stands for the main settings file.
     private = {f"{DROP_IN_DIRECTORY}/{name}" if name else target.name for name in bundle.private}
     saved = []
     for name, text in files.items():

@@ -129,7 +129,7 @@ def stop(
             ids = _resolve(client, [unit, *more], wait)
             units = [client.control_unit(unit_id, "ACTION_STOP", wait).unit for unit_id in ids]
         else:
-            _planned_status(client, wait)
+            _planned_status(client, wait)  # waits until the daemon knows its units
             units = list(client.stop_all(wait).units)
     _show_all(units, as_json, wanted={"stopped", "failed"} if all_units or wait > 0 else set())
 
@@ -228,6 +228,7 @@ def _resolve(client: ControlClient, names: list[str], wait_seconds: float) -> li
 
 
 def _show_all(units: list[pb.Unit], as_json: bool, *, wanted: set[str]) -> None:
+    """Prints the units. Exits 1 unless each is in a ``wanted`` state or on standby; an empty set accepts any state."""
     if as_json:
         print_json([message_dict(u) for u in units])
     else:
@@ -248,7 +249,7 @@ def _control(
     force: bool = False,
 ) -> None:
     with connect(settings, socket) as client:
-        _planned_status(client, wait)
+        _planned_status(client, wait)  # waits until the daemon knows its units
         reply = client.control_unit(unit, f"ACTION_{action.upper()}", wait, force=force)
     answer = reply.unit
     final_warnings.update(filter(None, [reply.note]))

@@ -61,6 +61,7 @@ def _has_ended(link: socket.socket, pid: int) -> bool:
     try:
         process = link.getsockopt(socket.SOL_SOCKET, SO_PEERPIDFD)
     except OSError as error:
+        # Only a kernel without the option (ENOPROTOOPT) falls back on /proc. Any other error refuses the caller.
         stat = procfs.read_stat(pid)
         return error.errno != errno.ENOPROTOOPT or stat is None or stat.ended
     try:

@@ -103,6 +103,7 @@ def _arguments(request: Message) -> dict[str, Any]:
         if field.has_presence and not request.HasField(field.name):
             value = None
         elif field.name in FIELD_LIMITS:
+            # NaN fails the comparison too, and so becomes zero.
             value = min(value, FIELD_LIMITS[field.name]) if value > 0 else field.default_value
         arguments[field.name] = value
     return arguments

@@ -71,11 +71,11 @@ class ControlServer:
             )
         self._remove_stale()
         listener = socket.socket(socket.AF_UNIX)
-        umask = os.umask(0o117)
+        umask = os.umask(0o117)  # it holds for the whole process, so nothing is awaited until it is restored
         try:
             listener.bind(str(self._path))
             self._private_dir.mkdir(exist_ok=True)
-            self._private_dir.chmod(0o700)
+            self._private_dir.chmod(0o700)  # a mode given to mkdir would lose its search bit to the umask
             for path, server in self._servers.items():
                 server.add_insecure_port(f"unix:{path}")
         except (OSError, RuntimeError) as error:
@@ -88,7 +88,7 @@ class ControlServer:
             os.chown(self._path, -1, grp.getgrnam(SOCKET_GROUP).gr_gid)
         for service in ("", SERVICE.full_name):
             await self._health.set(service, health_pb2.HealthCheckResponse.SERVING)
-        await self._proxy.start(listener)
+        await self._proxy.start(listener)  # last: it passes callers on to the servers at once
 
     async def close(self, grace_seconds: float = 1.0) -> None:
         """Ends streams and stops listening."""
@@ -96,7 +96,7 @@ class ControlServer:
             self._path.unlink()
         await self._health.enter_graceful_shutdown()
         await asyncio.gather(*(server.stop(grace_seconds) for server in self._servers.values()))
-        await self._proxy.close()
+        await self._proxy.close()  # after the servers, whose last replies pass through it
         shutil.rmtree(self._private_dir, ignore_errors=True)
 
     async def _server_for(self, link: socket.socket) -> Path:

@@ -91,9 +91,10 @@ class Counters:
         self._instance: str | None = None
         self._at_seconds = self._began_seconds = -math.inf
         self._rings = {window: _Ring(window) for window in windows_seconds}
+        # The points in the rings refer to this mapping. Replace it: a change in place would alter their history.
         self._totals: dict[str, float] = {}
         self._valid_values: dict[str, object] | None = None  # the last sample, unless it was flagged
-        self._late: set[str] = set()
+        self._late: set[str] = set()  # lazy counters that count as zero in the samples before their first
         self._flags: collections.OrderedDict[str, None] = collections.OrderedDict()
         self.flagged = 0
 
@@ -129,7 +130,8 @@ class Counters:
             lazy: Counters that the source exports only after their first increment.
 
         Returns:
-            Each counter's increase since the previous sample, except for new counters.
+            Each counter's increase since the previous sample, except for new counters that do not start from zero.
+            It can be negative, when a fall turns out not to have been a restart.
         """
         if not math.isfinite(at_seconds) or at_seconds <= self._at_seconds:
             if at_seconds != self._at_seconds:

@@ -170,6 +170,7 @@ class _EngineHistory:
             **_token_counters(observation),
         }
         for kind, buckets in ((_TTFT, observation.ttft_buckets), (_LOAD, observation.l3_load_buckets)):
+            # Buckets are cumulative, so the highest are kept: they include the counts of those left out.
             for bound, count in sorted((buckets or {}).items())[-MAX_BUCKETS:]:
                 values[_bucket_name(kind, bound)] = count
         increase = self._counters.take(at_seconds, sample.engine.instance, values, lazy={_FAILED_LOADS})
@@ -231,7 +232,7 @@ class _EngineHistory:
 
 @functools.lru_cache(maxsize=1024)
 def _bucket_name(kind: str, bound: float) -> str:
-    """Cached, so that all stored samples share one string."""
+    """Cached, so that all stored samples share one string. ``_buckets`` reads the bound back from the name."""
     return f"{kind}{bound!r}"
 
 
@@ -262,7 +263,7 @@ class _PoolHistory:
         self._counters = Counters()
         self._log = Counters()
         self._instance: str | None = None
-        self._answered_seconds = -math.inf
+        self._answered_seconds = -math.inf  # until the instance answers: when it was first seen
         self._answered = False
         self._flagged = 0
         self._last: PoolSnapshot | None = None
@@ -274,6 +275,7 @@ class _PoolHistory:
             self._log.take(now_seconds, "log", {_LOG_EVICTED: sample.log.evicted_keys})
         if sample.instance is None:
             return None
+        # The counters outlive an instance: they add up across its restarts. Its other history does not.
         if sample.instance != self._instance:
             self._instance = sample.instance
             self._answered = False
@@ -283,6 +285,7 @@ class _PoolHistory:
             self._failures = _AllocationFailures(sample.log)
         metrics = sample.metrics
         if metrics is not None and sample.metrics_at_seconds is not None:
+            # Samples repeat the latest scrape, which must be counted only once.
             if sample.metrics_at_seconds != self._counters.at_seconds:
                 self._flagged += len(metrics.problems)
                 self._counters.take(
@@ -308,6 +311,7 @@ class _PoolHistory:
         dram = metrics.media.get("dram") if metrics is not None else None
         capacity = used = stored = mean = None
         segments: tuple[SegmentSnapshot, ...] = ()
+        # Without a REST response, this instance's last figures stay. The metrics serve only if there are none yet.
         if state is not None:
             capacity = state.capacity.dram.total_bytes
             used = state.capacity.dram.used_bytes

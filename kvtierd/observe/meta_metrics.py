@@ -130,9 +130,10 @@ def _read_disks(text: str, problems: list[str]) -> SsdSnapshot | None:
     by_rank: dict[str, dict[int, int]] = {name: {} for name in _DISKS}
     for name, labels, value in _samples(only_samples(text, _DISKS), problems):
         rank = labels.get("rank", "")[:9]
+        # Zeros are left out too, so that ``failed`` names only the ranks that have a failed disk.
         if rank.isdecimal() and (count := _valid_count(name, value, problems)):
             by_rank[name][int(rank)] = count
-    capacity, used, failed = by_rank.values()
+    capacity, used, failed = by_rank.values()  # in the order of _DISKS
     return SsdSnapshot(sum(capacity.values()), sum(used.values()), failed) if capacity or failed else None
 
 

@@ -20,7 +20,8 @@ class SsdHistory:
 
     def __init__(self) -> None:
         self._stored_keys: int | None = None
-        self._moves = {"up": 0, "down": 0}  # of the gauge ``stored_keys``
+        # The gauge ``stored_keys`` as two sums that only grow, since ``Counters`` does not count a fall.
+        self._moves = {"up": 0, "down": 0}
         self._counters = Counters()
 
     def apply(
@@ -62,6 +63,7 @@ class SsdHistory:
 def _lost_keys_per_second(change: Change, moves: Change | None) -> float | None:
     """Keys written, less the growth of the pool."""
     allocations = change.rate("allocations")
+    # Unlike "failed_allocations", this includes the puts of keys that exist, which write nothing either.
     failed = change.rate("refused_allocations")
     if moves is None or allocations is None or failed is None:
         return None

@@ -99,7 +99,7 @@ class DemoNode:
         self._ready_seconds = ready_seconds
         self._engine_name = engine_name
         self._orphans = Orphans() if reap else None
-        ports = free_ports(7)
+        ports = free_ports(7)  # the indexes below must agree with those in _settings
         # Short, since a unix socket's path must be; private, since it holds the control socket.
         self.directory = Path(tempfile.mkdtemp(prefix="kvtierd-demo-"))
         self.settings = self.directory / "kvtierd.toml"

@@ -34,7 +34,7 @@ class PortClaims:
     def take(self) -> int:
         """One port. Raises ``KvtierError`` when all are in use or claimed."""
         with self._lock:
-            for _ in range(self._block_count + 1):
+            for _ in range(self._block_count + 1):  # a block is tried in the round after its claim
                 while self._spare:
                     port = self._spare.pop()
                     if _is_unused(port):

@@ -97,7 +97,7 @@ def traffic_between(first: EngineObservation, last: EngineObservation, seconds: 
         return None if value is None else max(0, value - (getattr(first, name) or 0))
 
     buckets = {b: n - (first.ttft_buckets or {}).get(b, 0) for b, n in (last.ttft_buckets or {}).items()}
-    served = max(buckets.values(), default=0)
+    served = max(buckets.values(), default=0)  # buckets are cumulative: the largest counts every request
     queries = [n for tier in ("l1", "l2", "l3") if (n := increase(f"{tier}_query_tokens")) is not None]
     as_rare_as_probes = served <= seconds / PROBE_SECONDS + 1
     as_short_as_probes = max(queries, default=0) <= served * MAX_PROBE_TOKENS
@@ -174,11 +174,13 @@ def judge_traffic(
     )
     if served < limits.min_requests:
         checks = [_unknown(traffic, "too few to compare TTFT and hit rate"), failures]
+        # Further windows cannot make up for too few requests before the change.
         return checks, final or before.served < limits.min_requests
     cache = [
         _check_ttft(p, before, after, limits) for p in ((50, 95) if served >= MIN_P95_REQUESTS else (50,))
     ]
     cache.append(_check_hit_rate(before, after, limits))
+    # Decided before cold caches turn a failure into UNKNOWN below: during the warm-up, it must lead to another window.
     final = final or all(check.result != RolloutResult.FAIL for check in cache)
     if cold := _why_cold(before, windows, limits, blocks_lost=blocks_lost):
         cache = [_unknown(check, cold) if check.result == RolloutResult.FAIL else check for check in cache]

@@ -76,6 +76,7 @@ class RolloutWatch:
             last = self._scrape(plan)
             self._baseline = self._traffic(first, last)
             self._gateway_baseline = gateway_traffic(first.gateway, last.gateway)
+            # Taken again, so that what happened to units during the measurement is not blamed on the change.
             self._before = self._status()
         self._change = self._client.reload(restart_changed=True)
         return self._change
@@ -105,6 +106,7 @@ class RolloutWatch:
         ), checks + traffic
 
     def _wait_ready(self, plan: NodePlan) -> tuple[pb.StatusReply, list[RolloutCheck]]:
+        """Polls until the checks are decided. UNKNOWN means "not yet" here, and becomes FAIL at the timeout."""
         deadline = time.monotonic() + self._limits.timeout_seconds
         workers = set(plan.gateway.workers if plan.gateway else ())
         while True:
@@ -113,7 +115,7 @@ class RolloutWatch:
             engines = workers & {u.id for u in watched_units(self._before, self._change, status)}
             if engines and checks[0].result == RolloutResult.PASS:
                 checks.append(check_routing(engines, status))
-            last = checks[-1]
+            last = checks[-1]  # a check is added only when those before it have passed
             if last.result != RolloutResult.UNKNOWN:
                 return status, checks
             if time.monotonic() >= deadline:
@@ -146,7 +148,7 @@ class RolloutWatch:
             first = last
             last = self._scrape(plan)
             checks = []
-            final = True
+            final = True  # one window is enough for a gateway alone
             if engines:
                 windows.append(
                     sum_traffic([t for u, t in self._traffic(first, last).items() if u in engines])
@@ -157,12 +159,14 @@ class RolloutWatch:
                 why = self._scraper.problems.get(unit, "it has no metrics, or kvtierctl lacks its plugin")
                 checks.append(RolloutCheck("metrics", RolloutResult.UNKNOWN, f"{unit}: {why}"))
             if gateway:
+                # Failures are counted over all windows, as for the engines.
                 after = gateway_traffic(start.gateway, last.gateway)
                 checks.append(check_failures("gateway_failures", self._gateway_baseline, after, limits))
             final = final or verdict_of(checks) == RolloutVerdict.BAD
         return checks
 
     def _watch_window(self, ready: list[pb.Unit]) -> RolloutCheck | None:
+        """Waits for one window. Returns early, with the failed check, if one of these units crashes."""
         deadline = time.monotonic() + self._limits.window_seconds
         while (left_seconds := deadline - time.monotonic()) > 0:
             time.sleep(min(POLL_SECONDS, left_seconds))

@@ -53,6 +53,7 @@ class Position(NamedTuple):
         return dict(zip(_FIELDS, values, strict=True))
 
 
+# In the order in which ``to_json`` and ``from_json`` list the values.
 _FIELDS: Final = ("inode", "offset", "mark_bytes", "mark_crc", "inside")
 
 
@@ -84,6 +85,7 @@ class LogFollower:
         elif not from_start and (opened := self._try_open(path)) is not None:
             opened.offset = os.fstat(opened.descriptor).st_size
             self._open = opened
+            # A line that is half written is skipped like the rest of an overlong one.
             self._skipping_long_line = (
                 opened.offset > 0 and os.pread(opened.descriptor, 1, opened.offset - 1) != b"\n"
             )
@@ -163,7 +165,7 @@ class LogFollower:
     # -- files
 
     def _read_some(self) -> bytes | None:
-        """The next bytes, or ``None`` if there are none."""
+        """The next bytes, or ``None`` if there are none. Empty bytes mean that it moved on to an empty file: read again."""
         opened = self._open
         if opened is None:
             opened = self._open = self._try_open(self._path)

@@ -33,9 +33,11 @@ _EVICTED: Final = re.compile(
     rb"Evicted (\d{1,20}) keys from (\w+)\.(?: Number of keys: (\d{1,20}) => (\d{1,20}))?"
 )
 _TOUCHED: Final = re.compile(rb"Touched threshold evict, total size: (\d{1,20}), evict size: (\d{1,20})")
+# From the level on: " error [MMC file.cpp:1 Alloc] Meta Alloc Fail", or with "[8-8]" before the "[MMC".
 _FAILED_ALLOCATION: Final = re.compile(
     rb" \w+ (?:\[[^\]]*\] ?){1,2}(?:Meta Alloc Fail|Allocation failed for key)"
 )
+# The first pattern that matches decides, so the error codes stand before the general words.
 _KINDS: Final = (
     ("miss", re.compile(rb"-3102\b")),
     ("duplicate", re.compile(rb"-3006\b")),

@@ -49,7 +49,7 @@ class ComparisonResult:
 
     @property
     def last_passes(self) -> list[Path]:
-        """The warm pass of each mode: what is compared."""
+        """What is compared: the warm pass of each mode, or the cold one if the comparison ended there."""
         return [directories[-1] for directories in self.runs.values() if directories]
 
 
@@ -88,13 +88,14 @@ def compare(
     changed = False  # the engine runs, or is about to, with other settings than the operator's
     try:
         for mode in modes:
-            changed = True
+            changed = True  # before the call, which may fail after it has changed the engine
             _set_mode(comparison, client, unit["id"], drop_in_path, mode, written, say)
-            if not mode.args:
+            if not mode.args:  # the operator's own settings, and the only mode that may use the pool
                 changed = False
                 say(f"{mode.label}: emptying the pool")
                 client.purge()
-            if not _measure(comparison, client, mode, outcome, api_key, say):
+            finished = _measure(comparison, client, mode, outcome, api_key, say)
+            if not finished:
                 break
     finally:
         with stop_signals_ignored():

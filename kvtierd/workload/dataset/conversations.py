@@ -21,6 +21,7 @@ _ROLES: Final[dict[str, Role]] = {
     "model": "assistant", "bot": "assistant", "ai": "assistant",
     "system": "system", "developer": "system",
 }  # fmt: skip
+# The fields of question and answer, where one message holds both.
 _PAIRS: Final = (("human", "assistant"), ("user", "assistant"), ("input", "output"))
 
 
@@ -102,6 +103,7 @@ def parse_trace_request(
     """A record as a request of a trace; ``None`` if it is none."""
     ids = () if record.get("hash_ids") is None else _integers(record["hash_ids"])
     tokens = _count(record.get("input_length"))
+    # Missing ids are empty, invalid ones are None. A length of 0 is valid only beside the field hash_ids.
     if ids is None:
         skips.add("hash_ids is not a list of integers", where)
     elif tokens is None or not (tokens or "hash_ids" in record):
@@ -223,6 +225,7 @@ def _output_tokens(record: dict[str, Any], skips: Skips, where: str) -> int | No
 
 
 def _integers(value: Any) -> tuple[int, ...] | None:
+    """A list of integers, also written as ``"7"`` or ``7.0``; ``None`` for anything else."""
     if not isinstance(value, list):
         return None
     if set(map(type, value)) <= {int}:

@@ -34,6 +34,7 @@ FileProgress = Callable[[Path, int], None]
 _SUFFIXES: Final = {"qa": ".jsonl", "multi-turn": ".json", "openai": ".jsonl"}
 _WRITE_BYTES: Final = 256 * 1024
 _TAIL_BYTES: Final = 512
+# The end of a line, such as ` "length": 1234, "language": "en"}`.
 # With no brace up to the last one, this is a member of the outermost object.
 _LAST_LENGTH: Final = re.compile(rb'[, ]"length": ?(\d{1,15})(?:,[^{}]*)?\}\s*')
 _COUNT_TOKENS: Final = "--tokenizer MODEL_DIR counts the tokens instead"
@@ -77,7 +78,10 @@ class ConversionResult:
 
 
 class _Template(NamedTuple):
-    """The text of an output format around its questions; ``#`` stands for the conversation's number."""
+    """The text of an output format around its questions; ``#`` stands for the conversation's number.
+
+    ``#`` is replaced in ``before`` only. ``after`` must not be empty: ``_Output`` tells a whole conversation by it.
+    """
 
     before: bytes
     between_questions: bytes
@@ -109,7 +113,10 @@ _TEMPLATES: Final = {
 
 
 class _Output:
-    """Writes questions, given as JSON strings, in conversations of ``rounds``."""
+    """Writes questions, given as JSON strings, in conversations of ``rounds``.
+
+    ``add`` the questions of the first pass, then call ``finish`` once. The stream must be an empty, readable file.
+    """
 
     def __init__(self, stream: BinaryIO, template: _Template, rounds: int) -> None:
         self._stream = stream
@@ -132,7 +139,7 @@ class _Output:
 
     def finish(self, repeat: int, *, alternate: bool) -> None:
         """Writes the further passes, and cuts off a last conversation that is not complete."""
-        self._flush()
+        self._flush()  # the further passes read their questions back from the file
         order = range(len(self))
         for repetition in range(1, repeat):
             backwards = alternate and repetition % 2 == 1
@@ -210,6 +217,7 @@ def convert(
             if options.count_mode == "valid-only" and len(chosen) >= options.top_n:
                 break
         total = len(chosen) * options.repeat
+        # Inside the block, so that a refusal leaves an existing output as it is.
         _check(options, skips, input_lengths, len(chosen), total // rounds)
         chosen.finish(options.repeat, alternate=options.alternate_order)
     return ConversionResult(
@@ -262,6 +270,7 @@ def _selected(
                     "a request of a trace has no text", where, hint="bench run and size read a trace as it is"
                 )
                 continue
+            # A record's own length is checked before its text is built; a tokenizer's only afterwards.
             length: float | None = None
             if encode is None:
                 length = _own_length(record, options, skips, where)
@@ -284,6 +293,7 @@ def _selected(
 def _fits(
     length: float, options: ConvertOptions, skips: Skips, input_lengths: _LengthRange, where: str
 ) -> bool:
+    """Whether the length is in range. Also records it, and counts a skip if it is not."""
     input_lengths.add(length)
     if options.min_length <= length <= options.max_length:
         return True

@@ -70,7 +70,7 @@ def _wrapped(parser: _Parser, members: dict[str, Any], depth: int) -> Iterator[A
                 if isinstance(value, dict) and (key == "data" or form_of(value)):
                     # One record makes it an array of records, with the elements before and after it.
                     yield from (*members.pop(key), value)
-                    yield from elements
+                    yield from elements  # uses up the loop's own iterator, which ends the loop
                 else:
                     members[key].append(value)
         else:
@@ -126,12 +126,13 @@ class _Parser:
             except (ValueError, RecursionError):
                 raise self.error("it is nested too deeply or a number is too long") from None
             else:
-                if end + 2 < len(self._text) or not self._read_more():  # a number may go on
+                # A number near the end may go on in the next text: "1e+" is read as 1, with two characters left.
+                if end + 2 < len(self._text) or not self._read_more():
                     self._at = end
                     return value
 
     def only_text_follows(self) -> bool:
-        """Whether the rest holds no record, like a shell prompt below the document."""
+        """Whether the rest holds no record, like a shell prompt below the document. Uses up the input."""
         return "{" not in self._text[self._at :] and not any("{" in text for text in self._texts)
 
     def error(self, why: str) -> WorkloadError:
@@ -144,7 +145,10 @@ class _Parser:
         )
 
     def _read_more(self) -> bool:
-        """At least doubles the unparsed text, which keeps repeated attempts at a long value linear."""
+        """At least doubles the unparsed text, which keeps repeated attempts at a long value linear.
+
+        If it returns true, the parsed text was dropped and earlier offsets are void. At the end, nothing changes.
+        """
         parts = [self._text[self._at :]]
         added = 0
         for text in self._texts:

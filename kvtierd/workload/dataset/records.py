@@ -25,6 +25,7 @@ TEXT_ERROR_CODES: Final = {
     "missing-package": "workload.missing-package",
 }
 _HEAD_BYTES: Final = 256 * 1024
+# A line that looks like one whole object: {"question": "..."}
 _OBJECT_LINE: Final = re.compile(r'(?:^|\r)\{ ?".*\}[ \t]*(?:\r|$)', re.MULTILINE)
 
 _Chunk = tuple[int, bytes | TextFileError]
@@ -61,6 +62,7 @@ def read_values(
         start = json_start(head)
         body = head[start:].lstrip()
         header = csv_records.find_header(head[:start] if body.startswith(("{", "[")) else head, columns)
+        # The chunks can be read only once. This generator takes none until a branch below iterates over it.
         lines = _lines(chunks, path.name, skips, max_record_bytes)
         if header is not None:
             rows = _lines(_strict(chunks), path.name, skips, max_record_bytes)
@@ -75,7 +77,7 @@ def read_values(
                 yield _object(value, f"{path.name}[{index}]", skips)
         elif body.startswith("{") or _OBJECT_LINE.search(body):
             yield from _json_lines(lines, path.name, skips, reject)
-        else:
+        else:  # a log whose requests begin after the head, or unknown text, which that reader reports
             yield from vllm_log.read(lines, path.name, skips)
     except TextFileError as error:
         raise WorkloadError(
@@ -117,6 +119,7 @@ def _is_document(body: str) -> bool:
     """Whether the text is JSON that cannot be read as one record a line: an array, a wrapper or indented objects."""
     first, _, rest = body.partition("\n")
     if first.startswith("["):
+        # An array such as [{"a": 1}], but not a log line such as "[INFO] ..." or "[12:00:00] ...".
         return re.match(r'\[\s*(?:[\[\]{"]|null|$)', body) is not None
     if not first.startswith("{"):
         return False
@@ -137,7 +140,7 @@ def _strict(chunks: Iterator[_Chunk]) -> Iterator[tuple[int, bytes]]:
 def _lines(chunks: Iterator[_Chunk], name: str, skips: Skips, max_bytes: int) -> Iterator[tuple[int, bytes]]:
     """Whole lines with their endings. A line that is too long or not UTF-8 is counted and comes without any bytes."""
     pending = bytearray()
-    dropped_number = 0
+    dropped_number = 0  # the line that was dropped last; more of it may come in later chunks
     number = 0
     for first_number, chunk in chunks:
         if isinstance(chunk, TextFileError):
@@ -173,6 +176,7 @@ def _json_lines(
     loads = need("orjson", "read datasets").loads
     for number, line in lines:
         where = f"{name}:{number}"
+        # A line without bytes was dropped by ``_lines``, and counts as an entry. A blank line yields nothing.
         if not line or (reject is not None and reject(line, where)):
             yield where, None
             continue

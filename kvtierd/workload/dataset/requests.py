@@ -24,7 +24,7 @@ from kvtierd.workload.dataset.times import TimeUnit, detect_unit
 
 _PROBED_RECORDS: Final = 200  # tell the block size and the time unit
 _MIN_AGREEMENT: Final = 0.9
-_USUAL_BLOCK_TOKENS: Final = (512, 128, 16, 64, 256, 1024, 32, 2048)
+_USUAL_BLOCK_TOKENS: Final = (512, 128, 16, 64, 256, 1024, 32, 2048)  # the first that fits is taken
 _GENERATED_IDS: Final = -(2**62)  # far from the ids of any trace
 _TRACE_FORMS: Final = ("mooncake", "lengths")
 
@@ -77,6 +77,7 @@ class RequestReader:
             if conversation is None:
                 continue
             count += 1
+            # Once a session is held back, records without one wait too, so that they do not overtake it.
             if form == "aiperf" and (conversation.session or sessions):
                 key = conversation.session or where
                 if earlier := sessions.get(key):
@@ -96,7 +97,7 @@ class RequestReader:
 
     def trace_requests(self, block_tokens: int) -> Iterator[TraceRequest]:
         """The requests, each with its whole prompt. Blocks without an id get one that no other block has."""
-        request = None
+        request = None  # stays None only if no record can be used
         new_ids = itertools.count(_GENERATED_IDS)
         latest: dict[str, TraceRequest] = {}
         for where, record, _ in self._records:
@@ -140,6 +141,7 @@ class RequestReader:
 
 
 def _fits(requests: Sequence[TraceRequest], size: int) -> bool:
+    """Whether nearly all requests have one id for each block, with or without a partial last one. An empty list fits."""
     good = sum(r.input_tokens // size <= len(r.hash_ids) <= -(-r.input_tokens // size) for r in requests)
     return good >= _MIN_AGREEMENT * len(requests)
 

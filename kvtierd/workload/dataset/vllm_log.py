@@ -23,10 +23,13 @@ HOW_TO_LOG: Final = (
 _MAX_PENDING: Final = 64  # prompts that wait for their second line, while other processes write theirs
 _MIN_LOG_LINES: Final = 20  # fewer may be a greeting above a dataset
 _REQUEST: Final = re.compile(r"Received\srequest\s(?P<received>\S+):\s|Request\s(?P<details>\S+)\sdetails:\s")
+# A Python string literal, as in: prompt: 'Hello', params: ...
 _PROMPT: Final = re.compile(r"""\bprompt: ('(?:[^'\\]++|\\.)*+'|"(?:[^"\\]++|\\.)*+")[,.]""")
 _TOKEN_IDS: Final = re.compile(r"prompt[_ ]token[_ ]ids: (\[\d[\d, ]*\])")
 _MAX_TOKENS: Final = re.compile(r"\bmax_tokens=(\d{1,9})")
+# "INFO 07-01 15:19:55", also with colour codes between the level and the date.
 _TIME: Final = re.compile(r"(?:INFO|DEBUG|WARNING)\S* \S*?(\d\d-\d\d \d\d:\d\d:\d\d(?:\.\d+)?)")
+# "max_log_len=100" or "'max_log_len': 100"
 _MAX_LOG_LEN: Final = re.compile(rb"max_log_len(?:=|': )(\d{1,9})")
 
 
@@ -42,10 +45,11 @@ def is_log(head: str) -> bool:
 def read(lines: Iterator[tuple[int, bytes]], name: str, skips: Skips) -> Iterator[tuple[str, dict[str, Any]]]:
     """Each request that was logged with its prompt or token ids, and its location."""
     pending: dict[str, tuple[str, dict[str, Any]]] = {}
-    max_log_len = -1
+    max_log_len = -1  # no limit was logged; no prompt has this length
     first_other_line = ""
     has_requests = False
     for number, raw in lines:
+        # Other lines are not decoded. The test covers both "Request" and "request".
         line = _unwrapped(raw.decode()) if b"equest" in raw else ""
         if (match := _REQUEST.search(line)) is None:
             if limit := _MAX_LOG_LEN.search(raw):
@@ -60,6 +64,7 @@ def read(lines: Iterator[tuple[int, bytes]], name: str, skips: Skips) -> Iterato
         if prompt := fields.get("prompt_token_ids") or fields.get("prompt"):
             if len(prompt) == max_log_len:
                 skips.add("a prompt was shortened in the log", where, hint="run vLLM without --max-log-len")
+            # The oldest leaves first, also to make room for a repeated id, which keeps the order of the log.
             while request_id in pending or len(pending) >= _MAX_PENDING:
                 yield pending.pop(next(iter(pending)))
             pending[request_id] = where, fields

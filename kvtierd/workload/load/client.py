@@ -227,7 +227,10 @@ def as_text(messages: Sequence[Message]) -> str:
 
 
 def _next_dialect(dialect: Dialect, failure: Failure) -> tuple[Dialect, str] | None:
-    """The dialect to try after this failure, and a note for the result."""
+    """The dialect to try after this failure, and a note for the result; ``None`` if none is left.
+
+    Each case must give something up for good: nothing else bounds the loop of ``negotiate``.
+    """
     message = failure.text.lower()
     lacks_route = failure.status in {404, 405, 501} and "model" not in message
     lacks_template = failure.status == 400 and ("chat template" in message or "chat_template" in message)
@@ -293,10 +296,10 @@ class _StreamSink:
         self._answer = answer
         self._parser = EventParser()
         self._status = 0
-        self._refused: bytearray | None = None
+        self._refused: bytearray | None = None  # the body, possibly empty, of a response that is no stream
         self._media_type = ""
-        self._previous = 0.0
-        self.complete = False
+        self._previous = 0.0  # when the last event with text came
+        self.complete = False  # [DONE] has come
 
     def on_head(self, head: Head) -> None:
         self._status = head.status

@@ -200,6 +200,7 @@ class _Connection(asyncio.Protocol):
         try:
             await self._done
         except HttpFaultError as fault:
+            # A retry uses the same sink, so it is safe only while the sink has received nothing.
             if reused and fault.kind in {"connection", "cut"} and not answer.begun:
                 raise _StaleError from None
             raise
@@ -256,7 +257,7 @@ class _ResponseParser:
 
     def __init__(self, sink: Sink) -> None:
         self._sink = sink
-        self.on_body = sink.on_data
+        self.on_body = sink.on_data  # before the parser is made, which looks up its callbacks once
         self._parser = httptools.HttpResponseParser(self)
         self._headers: dict[str, str] = {}
         self._head_bytes = 0
@@ -299,7 +300,7 @@ class _ResponseParser:
         self._sink.on_head(Head(status, self._headers))
 
     def on_message_complete(self) -> None:
-        self._complete = self._in_body
+        self._complete = self._in_body  # the end of a 100 Continue is not the end of the answer
 
 
 def _error_text(error: OSError) -> str:

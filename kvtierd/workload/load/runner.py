@@ -109,6 +109,7 @@ class Run:
         self._not_sent = 0
         self._cut_off = 0
         self._failed_in_a_row = 0
+        # These three are ``time.perf_counter`` values. The ``started`` that the methods pass on is Unix time.
         self._started = 0.0
         self._first_start: float | None = None
         self._last_end = 0.0
@@ -202,6 +203,7 @@ class Run:
         if settings.warm_up:
             await self._warm_up(seed)
         if self._counters is not None:
+            # Read last, so that the requests above do not count in the hit rates.
             self._before = await self._counters.read_settled()
 
     async def _warm_up(self, seed: str) -> None:
@@ -281,7 +283,7 @@ class Run:
                 if wait > 0:
                     await asyncio.sleep(wait)
                 if limit is not None:
-                    await limit.acquire()
+                    await limit.acquire()  # run_session releases it; the wait counts as that session's lag
                 if self._gave_up:
                     break
                 running.create_task(run_session(session, planned))
@@ -415,7 +417,7 @@ class Run:
             "complete": ended == "finished",
             "ended": ended,
             "started_unix_seconds": started,
-            **self._about,
+            **self._about,  # before "notes", which replaces its notes with the complete list
             "server": {"url": self._client.origin.url, **dataclasses.asdict(self._dialect)},
             "settings": dataclasses.asdict(self._settings),
             "sessions": {"planned": self.live.total, "done": self.live.done, "cut_off": self._cut_off},

@@ -41,6 +41,7 @@ class StartFigure:
         self._notes: list[str] = []
         self._conflicts: list[str] = []
         self._conditions = list(dict.fromkeys(line.facts.condition for line in lines if line.facts.condition))
+        # A memory line that also gives its tokens describes a pool. Pools take precedence over plain memory.
         self._memory: dict[LineWriter, list[int]] = {}
         self._pools: dict[LineWriter, list[tuple[int, int]]] = {}  # bytes, tokens
         for line in lines:
@@ -52,7 +53,10 @@ class StartFigure:
                 self._memory.setdefault(line.writer, []).append(size)
 
     def compute(self, given_cards: int | None, given_block_tokens: int | None) -> TokenFigure:
-        """The figure; without bytes if the engine logs no memory."""
+        """The figure; without bytes if the engine logs no memory. Call it once, since the remarks accumulate.
+
+        ``_capacity`` adds to ``_facts`` what ``_add_conditions`` reads, so it has to run first.
+        """
         card_bytes = self._card_bytes()
         capacity = self._capacity(given_block_tokens)
         cards = self._facts.cards
@@ -87,7 +91,7 @@ class StartFigure:
         workers = max(self._facts.cards or 1, sum(line.sizes.kv_tokens is not None for line in self._lines))
         worker_bytes = []
         for writer, sizes in self._memory.items():
-            # Workers without a process name all appear as one writer.
+            # Workers without a process name all appear as one writer, which ``group_starts`` may have named "main".
             is_nameless = writer.name in {"", "main"}
             last = sizes[-workers:] if is_nameless else sizes[-1:]
             worker_bytes += last
@@ -144,6 +148,7 @@ class StartFigure:
                 f"a hybrid model: the log says {tokens:,} tokens, but {by_concurrency:,} by its maximum concurrency, which"
                 " counts"
             )
+            # Only a default: a description of the layers in the log takes precedence.
             self._facts = StartFacts(hybrid="layers of several kinds").updated(self._facts)
             return by_concurrency
         if tokens is None and by_concurrency is None:

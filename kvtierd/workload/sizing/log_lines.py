@@ -74,7 +74,7 @@ def plain_lines(line: str) -> Iterator[str]:
         if part:
             plain = _COLOUR.sub("", part[:MAX_LINE_CHARACTERS])
             if container := _COMPOSE_OR_KUBECTL.match(plain):
-                prefix = container[0]
+                prefix = container[0]  # also for the later parts of this line, which lack it
                 plain = plain[container.end() :]
             yield prefix + _REQUEST.sub("", plain)
 
@@ -94,6 +94,7 @@ def _unwrapped(line: str) -> tuple[str, str]:
         return "", line
     names = ("CONTAINER_NAME", "container_name", "_SYSTEMD_USER_UNIT", "_SYSTEMD_UNIT", "SYSLOG_IDENTIFIER")
     name = next((record[key] for key in names if key in record), None)
+    # The prefix imitates the journal's text form, which ``writer_of`` reads with ``_JOURNAL``.
     return f"{record.get('_HOSTNAME', '')} {name}[{record.get('_PID', 0)}]: " if name else "", message
 
 

@@ -17,6 +17,7 @@ _MAX_CONCURRENT_STARTS: Final = 16
 _SAME_PROCESS: Final = -1
 _RELATED_PROCESS: Final = 0
 RANK: Final = re.compile(r"(?:TP|PP|rank=)\d+")
+# Names that several processes of one start may have. The empty alternative is a process without a name.
 _SHARED_NAME: Final = re.compile(r"|VllmWorkerProcess|RayWorker[A-Za-z]*")
 
 
@@ -49,7 +50,7 @@ class LoggedStart:
         self.with_memory: set[LineWriter] = set()
         self.with_capacity: set[LineWriter] = set()
         self._parents: set[int] = set()
-        self._pid_by_role: dict[tuple[str, str], int | None] = {}
+        self._pid_by_role: dict[tuple[str, str], int | None] = {}  # a role is (replica, name)
         self._begun: set[tuple[str, str]] = set()
         self._replicated = False
 
@@ -168,7 +169,7 @@ def group_starts(lines: Sequence[StartLine]) -> list[LoggedStart]:
             possible = likely
         if possible:
             distances = [s.distance(writer) for s in possible]
-            start = possible[distances.index(min(distances))]
+            start = possible[distances.index(min(distances))]  # the newest start wins a tie
             start.guessed |= len(possible) > 1 and min(distances) > _RELATED_PROCESS
         else:
             start = LoggedStart()
@@ -179,12 +180,16 @@ def group_starts(lines: Sequence[StartLine]) -> list[LoggedStart]:
 
 
 def join_hosts(sources: dict[str, list[LoggedStart]]) -> None:
-    """Moves the workers on an engine's other hosts, which log memory only, to the one source with a capacity."""
+    """Moves the workers on an engine's other hosts, which log memory only, to the one source with a capacity.
+
+    Changes ``sources`` in place. Each needs at least one start, oldest first; only its newest start is looked at.
+    """
     heads = [starts[-1] for starts in sources.values() if starts[-1].with_capacity]
     if len(heads) != 1:
         return
     for source, starts in list(sources.items()):
         names = {writer.name for writer in starts[-1].with_memory}
+        # Computed for each source anew, since it grows with every host that is joined.
         taken = {writer.name for writer in heads[0].with_memory}
         further_ranks = all(RANK.search(name) for name in names) and not names & taken
         # Also a line whose prefix was lost, or was only the unfinished line of another process.

@@ -204,6 +204,7 @@ def _prompts(conversation: Conversation, encode: Encode | None, facts: TraceFact
     chat = facts.form in {"sharegpt", "openai"}
     history = b""
     turns = conversation.turns
+    # A final answer is part of no prompt, so it need not be tokenized.
     for turn in turns if turns[-1].role == "user" else turns[:-1]:
         text = f"{turn.role}\n{turn.text}\n" if chat else turn.text
         if encode is None:  # widens each byte to four
@@ -223,7 +224,7 @@ def _packed(typecode: Literal["I", "Q"], numbers: Iterable[int]) -> bytes:
 
 
 class _Batch:
-    """Collects requests and hashes their blocks, of ``block_bytes`` each, many at a time."""
+    """Collects requests and hashes their blocks, of ``block_bytes`` each, many at a time. End with ``flush``."""
 
     def __init__(self, trace: BlockTrace, facts: TraceFacts, block_bytes: int) -> None:
         import numpy as np  # optional; read_trace has checked that it is installed

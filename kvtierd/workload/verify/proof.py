@@ -118,7 +118,7 @@ class _Verification:
         self.doing = "none"
         self.l1_only = False
         self._l1_is_off = False
-        self._pushed = 0
+        self._pushed = 0  # prompts sent to fill L1; each attempt goes on with new ones
         self._miss_forgotten_at = 0.0
         self._loses_pool = options.restart and subject.holds_pool
 
@@ -137,6 +137,7 @@ class _Verification:
         if self._record_fault(judge_cold(cold)):
             return
         sample = await self._scrape()
+        # The cold request was looked up in L3 but not in L1. A counter that is missing (None) proves nothing.
         self._l1_is_off = bool(sample and sample.l1_query_tokens == 0 and sample.l3_query_tokens)
         if self._l1_is_off:
             await self._prove_l3_alone(cold)
@@ -149,6 +150,7 @@ class _Verification:
             if subject.detached or not shows_l3(warm, sample.l3_query_tokens if sample else None):
                 self._end_without_l3(cold, warm)
                 return
+            # Judged by the first scrape: a later one would count this proof's own requests as use by others.
             await self._check_flush_allowed(first)
         restored = await self._restore(warm.tokens.l1 or 0)
         if restored is None:
@@ -204,7 +206,10 @@ class _Verification:
             )
 
     async def _restore(self, wanted_tokens: int) -> VerifyStep | None:
-        """Flushes L1 and L2 and sends the prompt, with retries because L3 is written asynchronously."""
+        """Flushes L1 and L2 and sends the prompt, with retries because L3 is written asynchronously.
+
+        Returns ``None`` if it failed, and has then recorded the fault.
+        """
         await self._wait_written(wanted_tokens)
         remembered_seconds = 0.0
         for attempt in range(TRIES):
@@ -212,6 +217,7 @@ class _Verification:
                 return None
             restored = await self._step("restored")
             if enough_restored(wanted_tokens, restored):
+                # A retry that had to wait for the engine to forget its miss does not show that L3 was slow.
                 if attempt and remembered_seconds <= 0:
                     self.remarks.append(f"L3 had the prompt at attempt {attempt + 1} of {TRIES} only")
                 break
@@ -289,13 +295,14 @@ class _Verification:
                 return False
             self._say("restarting the engine: that empties L1 and L2")
             await asyncio.to_thread(subject.restart)
-            self._written_before = None
+            self._written_before = None  # the new process counts from zero
             return True
         if self._l1_is_off:
             return True
-        if subject.flush is None and await self._push_out():
-            return True
         if subject.flush is None:
+            pushed_out = await self._push_out()
+            if pushed_out:
+                return True
             self._record_fault(
                 Fault(
                     "no-flush",
@@ -315,7 +322,7 @@ class _Verification:
     async def _push_out(self) -> bool:
         """Fills L1 with other prompts, for an engine without a flush. ``False`` if it has an L2, or L1's size is unknown."""
         sample = await self._scrape()
-        tokens = self.steps[0].tokens.prompt
+        tokens = self.steps[0].tokens.prompt  # of the cold step; the other prompts have as many characters
         if sample is None or not (sample.l1_capacity_tokens and tokens) or sample.l2_capacity_tokens:
             return False
         count = math.ceil(PUSH_OUT_FACTOR * sample.l1_capacity_tokens / tokens)
@@ -356,9 +363,8 @@ class _Verification:
             if written_tokens != last:
                 last = written_tokens
                 changed_at = time.monotonic()
-            if (
-                written_tokens or 0
-            ) >= MIN_RESTORED_SHARE * wanted_tokens and time.monotonic() - changed_at >= STABLE_SECONDS:
+            is_enough = (written_tokens or 0) >= MIN_RESTORED_SHARE * wanted_tokens
+            if is_enough and time.monotonic() - changed_at >= STABLE_SECONDS:
                 return
             await asyncio.sleep(0.25)
 
@@ -466,6 +472,7 @@ class _Verification:
 def prompt_of(seed: int, length: int) -> str:
     """Words at random, so that no other prompt begins like this one; the same seed gives the same prompt."""
     text = resources.files("kvtierd.data").joinpath(TEXT).read_text(encoding="utf-8")
+    # Sorted, because the order of a set differs between processes and the seed has to give the same prompt.
     words = sorted(set(re.findall(r"[a-z]{3,}", text)))
     rng = random.Random(seed)
     drawn = [f"{seed:x}"]

@@ -100,7 +100,7 @@ def enough_restored(wanted: int, restored: VerifyStep) -> bool:
 
 
 def judge_restored(wanted: int, restored: VerifyStep, stored: RestoreContext) -> Fault | None:
-    """After L1 and L2 were emptied the prompt must come from L3, and give the same text."""
+    """After L1 and L2 were emptied the prompt must come from L3. Its text is judged separately."""
     tokens = restored.tokens
     if tokens.l1:
         return Fault(
@@ -188,6 +188,7 @@ def judge_again(again: VerifyStep) -> Fault | None:
 
 
 def _not_restored(tokens: TierTokens, wanted: int, stored: RestoreContext) -> Fault:
+    """The first cause that fits. Certain causes come first, since they also show the symptoms of the later ones."""
     shortfall = f"L3 gave back {tokens.l3 or 0} of {wanted} tokens"
     if stored.has_l3 is False:
         return Fault(
