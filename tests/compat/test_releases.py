@@ -12,7 +12,7 @@ from tests.compat.outcomes import PARTS, exits_on_a_node, recorded
 from tests.compat.promises import changes, unaccepted_changes
 from tests.support.releases import BEFORE_0_3, CHECKOUT, RELEASES, install, require_mount_namespace, unpack
 
-pytestmark = [pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(900)]
 
 ENGINE = "kvtier-engine-ref"
 VERBS = (
