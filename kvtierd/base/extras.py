@@ -42,41 +42,74 @@ def install_hint(*extras: str, plugin: str = "") -> str:
     url = origin.get("url", "")
     parts = urlsplit(url)
     path = Path(unquote(parts.path))
-    extras_suffix = f"[{','.join(extras)}]"
-    subdirectory = f"plugins/kvtierd-{plugin}"
-    # A query may hold a token, and a wheel holds no plugins.
     source_is_gone = not url or (parts.scheme == "file" and not path.exists())
-    if source_is_gone or parts.query or (plugin and path.suffix == ".whl"):
-        requirements = _requirements(extras)
-        if requirements and not plugin:
-            return pip_command(*requirements)
-        command = pip_command(f".{extras_suffix}", *([f"./{subdirectory}"] if plugin else []))
-        return f"in a checkout of kvtierd: {command}"
+    url_may_hold_token = bool(parts.query)
+    source_lacks_plugin = bool(plugin) and path.suffix == ".whl"
+    if source_is_gone or url_may_hold_token or source_lacks_plugin:
+        return _hint_without_source(extras, plugin)
     if "dir_info" in origin:
-        editable = ["--editable"] if origin["dir_info"].get("editable") else []
-        return pip_command(
-            *editable, f"{path}{extras_suffix}", *([str(path / subdirectory)] if plugin else [])
-        )
+        return _directory_hint(path, extras, plugin, editable=bool(origin["dir_info"].get("editable")))
     if vcs := origin.get("vcs_info"):
         url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
-    plugins = [f"kvtierd-{plugin} @ {url}#subdirectory={subdirectory}"] if plugin else []
-    return pip_command(f"kvtierd{extras_suffix} @ {url}", *plugins)
+    return _url_hint(url, extras, plugin)
+
+
+def _hint_without_source(extras: tuple[str, ...], plugin: str) -> str:
+    """For a source that cannot be used again. Libraries come from the index, but a plugin needs a checkout."""
+    requirements = _requirements(extras)
+    if requirements and not plugin:
+        return pip_command(*requirements)
+    arguments = [_with_extras(".", extras)]
+    if plugin:
+        arguments.append(f"./{_plugin_directory(plugin)}")
+    return f"in a checkout of kvtierd: {pip_command(*arguments)}"
+
+
+def _directory_hint(checkout: Path, extras: tuple[str, ...], plugin: str, *, editable: bool) -> str:
+    """For an installation from a local directory."""
+    arguments = ["--editable"] if editable else []
+    arguments.append(_with_extras(str(checkout), extras))
+    if plugin:
+        arguments.append(str(checkout / _plugin_directory(plugin)))
+    return pip_command(*arguments)
+
+
+def _url_hint(url: str, extras: tuple[str, ...], plugin: str) -> str:
+    """For an installation from an archive or a repository."""
+    arguments = [f"{_with_extras('kvtierd', extras)} @ {url}"]
+    if plugin:
+        arguments.append(f"kvtierd-{plugin} @ {url}#subdirectory={_plugin_directory(plugin)}")
+    return pip_command(*arguments)
+
+
+def _with_extras(project: str, extras: tuple[str, ...]) -> str:
+    return f"{project}[{','.join(extras)}]"
+
+
+def _plugin_directory(plugin: str) -> str:
+    return f"plugins/kvtierd-{plugin}"
 
 
 def _package_hint(extras: tuple[str, ...], plugin: str) -> str:
+    """For an installation from a .deb or an .rpm. The file names are those of packaging/build.py."""
     import platform
 
     machine = platform.machine()
-    names = {} if extras == ("gateway",) else {"kvtierd": machine}
+    arch_by_package: dict[str, str] = {}
+    # The gateway has a package of its own. Everything else needs the full kvtierd package.
+    if extras != ("gateway",):
+        arch_by_package["kvtierd"] = machine
     if "gateway" in extras:
-        names["kvtierd-gateway"] = machine
+        arch_by_package["kvtierd-gateway"] = machine
     if plugin:
-        names[f"kvtierd-plugin-{plugin}"] = machine if plugin == "refengine" else "noarch"
+        # The reference engine's package was released with the architecture in its name, and keeps it.
+        arch_by_package[f"kvtierd-plugin-{plugin}"] = machine if plugin == "refengine" else "noarch"
+    packages = arch_by_package.items()
     if Path("/var/lib/dpkg/info/kvtierd.list").exists():
         debian = {"x86_64": "amd64", "aarch64": "arm64", "noarch": "all"}
-        command = ["apt install", *(f"./{name}_*_{debian[arch]}.deb" for name, arch in names.items())]
+        command = ["apt install", *(f"./{name}_*_{debian[arch]}.deb" for name, arch in packages)]
     else:
-        command = ["dnf install", *(f"./{name}-[0-9]*.{arch}.rpm" for name, arch in names.items())]
+        command = ["dnf install", *(f"./{name}-[0-9]*.{arch}.rpm" for name, arch in packages)]
     return f"in the directory of the full packages (dist): {' '.join(command)}"
 
 

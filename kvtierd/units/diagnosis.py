@@ -1,7 +1,8 @@
 """Diagnoses an ended run from its exit status and last output: cause, whether a retry can help, and remedy. Pure.
 
 The cause is a fatal pattern of the driver, else the first error of an announced crash, the newest error or the last line.
-Patterns count in the last ``RECENT_LINES`` only once a unit has served, since its output may then hold clients' text.
+After a failed start, fatal patterns are searched for in the last ``START_LINES``. A unit that has been ready may have
+logged a client's text that looks like one, so only its last ``RECENT_LINES`` are searched.
 """
 
 from __future__ import annotations
@@ -21,6 +22,12 @@ from kvtierd.units.progress import informative_line
 START_LINES: Final = 1000  # searched after a failed start: each worker adds a traceback after the cause
 CRASH_LINES: Final = 100  # searched for an exception when the run had been ready
 RECENT_LINES: Final = 20
+
+_EXIT_USAGE: Final = 2  # argparse
+_EXIT_CANNOT_ENTER_NAMESPACE: Final = 77  # EXIT_CANNOT_ENTER in emulator/launch.py
+_EXIT_CONTAINER_FATAL: Final = 78  # EXIT_FATAL in engines/docker_run.py
+_EXIT_NOT_EXECUTABLE: Final = 126  # a shell
+_EXIT_COMMAND_NOT_FOUND: Final = 127  # a shell
 
 _ERROR: Final = re.compile(r"\w(Error|Exception): |\b(error|fatal): |\[Errno \d+\]|^kvtierd[- ]\w+: ")
 _COMPLAINT: Final = re.compile(r"\b(error|fatal|failed|cannot|denied|not found|already)\b", re.IGNORECASE)
@@ -64,27 +71,27 @@ def diagnose(
 
     Args:
         during_start: It was never ready, so its output contains no text from clients.
-        crash: The first error of the crash, if the engine has announced one. A signal is then its own: SGLang sends it.
+        crash: The first error of the crash, if the engine has announced one. SGLang kills itself after a crash,
+            so SIGKILL or SIGTERM then does not count as a kill from outside.
     """
-    lines = _prepared(output[-(START_LINES if during_start else CRASH_LINES) :])
-    killed = end.signal in {signal.SIGKILL, signal.SIGTERM} and not end.requested and not crash
-    serious = list(filter(_is_serious, lines))
-    recent = list(filter(_is_serious, lines[-RECENT_LINES:]))
-    if during_start and crash and any(pattern in crash for pattern in spec.restart.fatal_patterns):
+    fatal_patterns = spec.restart.fatal_patterns
+    if during_start and crash and any(pattern in crash for pattern in fatal_patterns):
         return Diagnosis(crash, fatal=True)
-    searched_lines = serious if during_start and not killed else recent
-    for line in reversed(searched_lines):
-        for pattern in spec.restart.fatal_patterns:
-            if pattern in line:
-                return Diagnosis(_excerpt(line, pattern), fatal=True)
-    if killed:  # killed externally, so the output does not show the cause
+
+    lines = _prepared(output[-(START_LINES if during_start else CRASH_LINES) :])
+    killed_from_outside = end.signal in {signal.SIGKILL, signal.SIGTERM} and not end.requested and not crash
+    start_failed = during_start and not killed_from_outside
+    fatal_line = _newest_fatal(fatal_patterns, lines if start_failed else lines[-RECENT_LINES:])
+    if fatal_line is not None:
+        return Diagnosis(fatal_line, fatal=True)
+    if killed_from_outside:  # the output does not show the cause
         return Diagnosis("", fatal=False)
-    cause = crash or _newest(_ERROR, serious)
+
+    cause = crash or _newest(_ERROR, lines)
     if end.requested:
         return Diagnosis(cause, fatal=False)
-    cause = cause or _newest(_COMPLAINT, recent)
-    if not cause and (last := informative_line(lines[-RECENT_LINES:])):
-        cause = f"last output: {last}"
+    if not cause:
+        cause = _guess_cause(lines[-RECENT_LINES:])
     fatal = end.code in spec.restart.fatal_exit_codes or (during_start and _cannot_launch(spec, end, cause))
     return Diagnosis(cause, fatal)
 
@@ -107,13 +114,13 @@ def _usual_remedy(name: str, reason: str) -> str:
 
 def _cannot_launch(spec: UnitSpec, end: ProcessExit, cause: str) -> bool:
     """Exit statuses that mean the same for every driver: of a shell, argparse, and kvtierd's own launchers."""
-    if end.code == 2:
+    if end.code == _EXIT_USAGE:
         return _BAD_OPTION.search(cause) is not None
-    if end.code == 77:
+    if end.code == _EXIT_CANNOT_ENTER_NAMESPACE:
         return spec.namespace is not None
-    if end.code == 78:
+    if end.code == _EXIT_CONTAINER_FATAL:
         return container_of(spec.argv) is not None
-    return end.code in {126, 127}
+    return end.code in {_EXIT_NOT_EXECUTABLE, _EXIT_COMMAND_NOT_FOUND}
 
 
 def _is_serious(line: str) -> bool:
@@ -126,18 +133,48 @@ def _prepared(output: Sequence[str]) -> list[str]:
     lines = [COLOUR.sub("", line) for line in output]
     for index, line in enumerate(lines):
         if re.search(r"validation errors? for \w+$", line):
-            below = (
-                LOG_PREFIX.sub("", detail).partition(" [type=")[0].strip()
-                for detail in lines[index + 1 : index + 3]
-            )
-            lines[index] = ": ".join(
-                (line, *(detail for detail in below if not detail.startswith("For further")))
-            )
+            lines[index] = _joined_validation_error(line, lines[index + 1 : index + 3])
     return lines
 
 
+def _joined_validation_error(heading: str, lines_below: Sequence[str]) -> str:
+    """Joins an error of pydantic into one line.
+
+    These lines become ``1 validation error for Config: port: Field required``::
+
+        1 validation error for Config
+        port
+          Field required [type=missing, input_value={}, input_type=dict]
+    """
+    parts = [heading]
+    for line in lines_below:
+        detail, _, _ = LOG_PREFIX.sub("", line).partition(" [type=")
+        detail = detail.strip()
+        is_link_to_manual = detail.startswith("For further")
+        if not is_link_to_manual:
+            parts.append(detail)
+    return ": ".join(parts)
+
+
+def _guess_cause(recent_lines: Sequence[str]) -> str:
+    """For output without an error: the newest complaint, or else the last line that says anything."""
+    complaint = _newest(_COMPLAINT, recent_lines)
+    if complaint:
+        return complaint
+    last_line = informative_line(recent_lines)
+    return f"last output: {last_line}" if last_line else ""
+
+
+def _newest_fatal(fatal_patterns: Sequence[str], lines: Sequence[str]) -> str | None:
+    for line in filter(_is_serious, reversed(lines)):
+        for pattern in fatal_patterns:
+            if pattern in line:
+                return _excerpt(line, pattern)
+    return None
+
+
 def _newest(pattern: re.Pattern[str], lines: Sequence[str]) -> str:
-    for line in reversed(lines):
+    for line in filter(_is_serious, reversed(lines)):
         match = pattern.search(line)
         if match and not REFERS_BACK.search(line):
             return _excerpt(line, match[0])

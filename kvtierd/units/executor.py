@@ -66,6 +66,7 @@ class UnitExecutor:
         try:
             match action:
                 case StartProcess():
+                    # Saved before ``_prepare`` replaces ``spec``, so that what is stored is the plan's version.
                     self._set_started_spec(managed, spec)
                     if self._prepare is not None:
                         spec = await self._prepare(spec)
@@ -119,6 +120,7 @@ class UnitExecutor:
             and can_restart_in_place(managed.run_spec, spec)
         ):
             managed.sampled = False
+            # The request is taken here. ``_restart_in_place`` puts it back if the process does not answer.
             managed.restart_requested = None
             managed.action = spawn(
                 f"restart {spec.id}", self._restart_in_place(managed, spec, process, reason)
@@ -137,9 +139,10 @@ class UnitExecutor:
             managed.log_state_change(degraded)
             managed.status = degraded
         else:
+            # No await from here to the end: the status and ``in_place_restarts`` must change together.
             if not replaced:
                 managed.restart_requested = reason
-                managed.in_place_declined = True
+                managed.in_place_declined = True  # until ``execute`` starts a new process
                 return
             self._set_started_spec(managed, spec)
             managed.set_process(process)

@@ -50,11 +50,12 @@ async def restart_in_place(spec: UnitSpec, pid: int) -> bool:
 
 
 def _connect(pid: int) -> socket.socket:
-    """Any user can make a socket with such a name, so the kernel is asked who listens."""
+    """Any user can make a socket with such a name, so the kernel is asked who listens. The caller closes the socket."""
     names = re.findall(rb" @(kvtierd-restart-%d(?:-\w+)?)\n" % pid, Path("/proc/net/unix").read_bytes())
     for name in dict.fromkeys(names):
         peer = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
-        if peer.connect_ex(b"\0" + name) == 0:
+        connect_errno = peer.connect_ex(b"\0" + name)
+        if connect_errno == 0:
             listener, _, _ = struct.unpack("3I", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
             if listener == pid:
                 return peer

@@ -64,6 +64,7 @@ class Prober:
         if not self._has_checks(managed.spec_to_probe()):
             managed.set_probe(OK)
         elif managed.probing is None and self._clock() >= managed.next_probe_at:
+            # ``Managed`` clears ``probing`` once the task is done. Until then no other probe starts.
             managed.probing = spawn(f"probe {managed.spec.id}", self._probe(managed, process))
 
     def next_due(self, managed: Managed) -> float | None:
@@ -105,6 +106,8 @@ class Prober:
                 result = await _run_check(check, spec, process, readiness.timeout_seconds)
         if managed.probed_instance != process.instance or not managed.running:  # it has ended meanwhile
             return
+        # No await below, or the result could be stored for a later run than the one just checked.
+        # ``changed`` compares with the previous result, so it comes before ``set_probe``.
         changed = managed.probe is None or managed.probe.ok != result.ok
         starting = managed.status.state in {UnitState.PLANNED, UnitState.STARTING}
         managed.set_probe(result)

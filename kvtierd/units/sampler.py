@@ -55,7 +55,8 @@ class Sampler:
     async def sample(self, managed: Managed) -> None:
         unit_id = managed.spec.id
         try:
-            process = await self.with_container(managed, await self._backend.find(unit_id))
+            process = await self._backend.find(unit_id)
+            process = await self.with_container(managed, process)
             await self._read_lines(managed, process)
             if process is None or not process.running:
                 managed.port_conflict = await self._held_port(managed)
@@ -66,6 +67,7 @@ class Sampler:
             _log.exception("sampling a unit failed", unit=unit_id)
             self._problems.report(unit_id, "backend", f"{type(error).__name__}: {error}")
             return
+        # Stored after the last await, so that this sample shows no exit before its output has been read.
         managed.set_process(process)
         managed.sampled = True
         self._problems.report(unit_id, "backend", None)
@@ -124,7 +126,8 @@ class Sampler:
             await managed.progress.sample(process, self._clock())
 
     async def refresh_lines_of(self, managed: Managed) -> None:
-        managed.lines_at = asked_at = self._clock()
+        asked_at = self._clock()
+        managed.lines_at = asked_at
         lines = await _redacted(managed, await self._backend.tail(managed.spec.id, LINES_SHOWN))
         # A sample may have stored newer lines during the wait above. These must not replace them.
         if managed.lines_at == asked_at:

@@ -74,6 +74,8 @@ class ShimBackend:
         self._log_max_bytes = log_max_bytes
         self._log_keep = log_keep
         self._python = python
+        # A unit enters and leaves these two together, with no await in between: ``find`` trusts ``_live``,
+        # and only the unit's follower keeps that up to date.
         self._live: dict[str, Record] = {}  # the last status of units whose shim we follow
         self._followers: dict[str, asyncio.Task[None]] = {}
         self._locks: dict[str, asyncio.Lock] = {}
@@ -194,6 +196,7 @@ class ShimBackend:
         while directory.exists():
             lock = shim_record.try_lock(str(directory))
             if lock >= 0:
+                # No await while the lock is held: a cancellation would skip the close.
                 for entry in directory.iterdir():
                     entry.unlink()
                 directory.rmdir()
@@ -238,7 +241,7 @@ class ShimBackend:
         watch = FileWatch(self._log_path(unit_id))
 
         def read() -> builtins.list[bytes]:
-            watch.arm()
+            watch.arm()  # first, so that a write just after the read still ends the wait below
             return follower.read()
 
         try:
@@ -384,6 +387,7 @@ class ShimBackend:
             while shim is not None and time.monotonic() < deadline:
                 await asyncio.sleep(0.01)
                 shim = procfs.find_process(record["shim_pid"], record["shim_start_ticks"])
+            # Without the cached status, ``find`` notices the dead shim and starts the replacement.
             self._stop_following(unit_id)
             await self.find(unit_id)
 
@@ -401,6 +405,7 @@ class ShimBackend:
         if status["exit"] is None:
             self._stop_following(unit_id)
             self._live[unit_id] = status
+            # From here on the follower owns the connection and closes it.
             follower = self._keep_following(unit_id, reader, writer)
             self._followers[unit_id] = spawn(f"follow {unit_id}", follower)
         else:

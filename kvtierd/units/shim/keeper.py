@@ -91,8 +91,8 @@ class Keeper:
         self.main_exit: dict[str, Any] | None = None
         self.adopted_processes: dict[int, procfs.Stat] = {}  # as last seen; they are not our children
         self.stuck: list[str] = []
-        self.note_leftovers = False
-        self.got_sigterm = False
+        self.note_leftovers = False  # set by ``advance``; ``kill_all`` writes the note once and clears it
+        self.got_sigterm = False  # set by the signal handler; ``advance`` acts on it and clears it
         self.next_scan_at = 0.0
         self.guard_file: str = record.get("guard_file", "")
         # A guard that finds no file ends the unit: it was started with one.
@@ -151,7 +151,12 @@ class Keeper:
             self.begin_stop(self.record["stop_signal"], self.record["stop_timeout_seconds"])
         if self.guard_file and self.phase in {_Phase.RUNNING, _Phase.STOPPING}:
             self.enforce_lease(now)
-        all_gone = self.reap_children() if self.is_parent else not self.poll_adopted_unit(now)
+        # Both calls may set ``main_exit``, so they come before the checks of it.
+        if self.is_parent:
+            all_gone = self.reap_children()
+        else:
+            any_alive = self.poll_adopted_unit(now)
+            all_gone = not any_alive
         if self.main_exit is not None and all_gone:
             self.phase = _Phase.ENDED
             return
@@ -270,7 +275,10 @@ class Keeper:
     def signal_main(self, signum: int) -> None:
         """Signals the main process, and wakes it in case it is stopped: a stopped process would not see the signal."""
         stat = procfs.find_process(self.record["pid"], self.record["start_ticks"])
-        if stat is not None and procfs.send_signal(stat, signum) and signum != signal.SIGSTOP:
+        if stat is None:
+            return
+        delivered = procfs.send_signal(stat, signum)
+        if delivered and signum != signal.SIGSTOP:
             procfs.send_signal(stat, signal.SIGCONT)
 
     def begin_stop(self, signum: int, timeout_seconds: float) -> None:
@@ -300,7 +308,8 @@ class Keeper:
                 return
             if not data:
                 return
-            if self.log.write(data):
+            saw_watched_text = self.log.write(data)
+            if saw_watched_text:
                 self.record["seen"] = sorted({*self.record.get("seen", ()), *self.log.seen})
                 self.save_record()
                 self.notify_followers()
@@ -324,11 +333,15 @@ class Keeper:
         self.log.finish()
         self.record["exit"] = self.main_exit
         self.record["last_lines"] = self.log.recent_lines(40)
-        while not self.save_record() and os.stat(".").st_nlink > 0:  # noqa: PTH116 - 0: somebody removed the directory
+        while True:
+            saved = self.save_record()
+            if saved or os.stat(".").st_nlink == 0:  # noqa: PTH116 - 0: somebody removed the directory
+                break
             # The end must not be lost. Until it is written the socket goes on answering.
             for key, _ in self.selector.select(RECORD_RETRY_SECONDS):
                 key.data()
             self.notify_followers()
+        # After the record, which the next holder reads, and before the answers: a client may start the unit at once.
         os.close(self.lock_fd)
         self.notify_followers()
         for client in list(self.clients.values()):
@@ -453,7 +466,9 @@ class Keeper:
             self.drop(client)
 
     def drop(self, client: Client) -> None:
-        if self.clients.pop(client.link.fileno(), None) is not None:
+        """Undoes ``accept``. A second call does nothing, since a closed socket's number is -1."""
+        registered = self.clients.pop(client.link.fileno(), None)
+        if registered is not None:
             self.selector.unregister(client.link)
             client.link.close()
 

@@ -21,6 +21,20 @@ class _Opened(NamedTuple):
     size_bytes: int  # when it was opened
 
 
+@contextlib.contextmanager
+def _log_files(path: Path) -> Iterator[list[_Opened]]:
+    """The log's open files, newest first. Those still in the list are closed when the block ends.
+
+    A caller that wants to keep a file pops it from the list, and must then close it itself.
+    """
+    files = list(_open_newest_first(path))
+    try:
+        yield files
+    finally:
+        for opened in files:
+            opened.file.close()
+
+
 def _open_newest_first(path: Path) -> Iterator[_Opened]:
     """Opens the current file, then the rotated ones. A rotation in between shows no file twice."""
     index = 0
@@ -29,7 +43,8 @@ def _open_newest_first(path: Path) -> Iterator[_Opened]:
         try:
             file = (path if index == 0 else path.with_name(f"{path.name}.{index}")).open("rb")
         except FileNotFoundError:
-            if index:
+            # The current file is missing in the middle of a rotation, while the rotated ones are there.
+            if index > 0:
                 return
         else:
             status = os.fstat(file.fileno())
@@ -47,11 +62,14 @@ def _tail(files: list[_Opened], count: int, since: tuple[int, int] | None) -> by
     data = b""
     for file, inode, size_bytes in files:
         run_began_here = inode == run_inode
-        lowest = run_offset if run_began_here else 0
-        start = max(lowest, size_bytes - (TAIL_BYTES - len(data)))
+        wanted_start = run_offset if run_began_here else 0
+        budget_bytes = TAIL_BYTES - len(data)
+        start = max(wanted_start, size_bytes - budget_bytes)
         file.seek(start)
         data = file.read(max(0, size_bytes - start)) + data
-        if run_began_here or start > lowest or data.count(b"\n") > count:
+        budget_is_spent = start > wanted_start
+        has_enough_lines = data.count(b"\n") > count  # one more, since the first line may be cut
+        if run_began_here or budget_is_spent or has_enough_lines:
             break
     return data
 
@@ -71,15 +89,14 @@ def last_lines(path: Path, count: int, since: tuple[int, int] | None = None) -> 
         count: How many lines; an unfinished last one counts.
         since: Inode and offset where the run began; lines before it are left out. ``None``: all that is kept.
     """
-    with contextlib.ExitStack() as stack:
-        files = list(_open_newest_first(path))
-        for opened in files:
-            stack.callback(opened.file.close)
+    with _log_files(path) as files:
         return _last(_tail(files, count, since), count)
 
 
 class OutputFollower:
     """Follows one log through rotations; a file that does not exist yet is waited for.
+
+    It keeps one file open, so its creator must call ``close``.
 
     Args:
         path: The current log file.
@@ -96,18 +113,15 @@ class OutputFollower:
         self._file: BinaryIO | None = None
         self._unfinished = b""
         self._first: list[bytes] = []
-        files = list(_open_newest_first(path))
-        try:
+        with _log_files(path) as files:
             data = _tail(files, lines, since)
             if data and not data.endswith(b"\n"):
                 data, _, self._unfinished = data.rpartition(b"\n")
             self._first = _last(data, lines)
-        finally:
-            for opened in files[1:]:
-                opened.file.close()
-        if files:
-            self._file = files[0].file
-            self._file.seek(files[0].size_bytes)
+            if files:
+                newest = files.pop(0)
+                self._file = newest.file
+                self._file.seek(newest.size_bytes)
 
     def read(self) -> list[bytes]:
         """New complete lines without their ends, at most about 1 MiB of them; empty when there is nothing new."""
@@ -137,10 +151,10 @@ class OutputFollower:
 
     def _read_some(self) -> bytes:
         if self._file is None:  # there was no file at all, so all that there is now is new
-            files = list(_open_newest_first(self._path))
-            for opened in files[:-1]:
-                opened.file.close()
-            self._file = files[-1].file if files else None
+            with _log_files(self._path) as files:
+                if files:
+                    oldest = files.pop()
+                    self._file = oldest.file
         if self._file is None:
             return b""
         data = self._file.read(FOLLOW_BYTES)
@@ -160,15 +174,16 @@ class OutputFollower:
 
     def _step_to_next(self, inode: int) -> bytes:
         """Goes on with the next newer file, or with the oldest if rotations have removed this one."""
-        files = list(_open_newest_first(self._path))
-        inodes = [opened.inode for opened in files]
-        position = inodes.index(inode) if inode in inodes else len(files)
-        chosen = max(0, position - 1)
-        for index, opened in enumerate(files):
-            if index != chosen:
-                opened.file.close()
-        if not files:
-            return b""
+        with _log_files(self._path) as files:
+            if not files:
+                return b""
+            inodes = [opened.inode for opened in files]
+            if inode not in inodes:
+                successor = files.pop()  # the oldest
+            elif inode == inodes[0]:
+                successor = files.pop(0)  # none is newer, so this one is read again
+            else:
+                successor = files.pop(inodes.index(inode) - 1)
         self.close()
-        self._file = files[chosen].file
+        self._file = successor.file
         return self._file.read(FOLLOW_BYTES)

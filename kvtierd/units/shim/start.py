@@ -64,6 +64,7 @@ def main() -> None:
     """Entry point of the short-lived process."""
     request = json.loads(sys.stdin.buffer.read())
     try:
+        # The shim inherits the lock and holds it until ``Keeper.finish``.
         lock = lock_unit(request)
         answer = run_detached(request, lock)
     except StartRefused as refused:
@@ -119,7 +120,7 @@ def run_detached(request: dict[str, Any], lock: int) -> Answer:
     read_end, write_end = os.pipe()
     child = os.fork()
     if child:
-        os.close(write_end)
+        os.close(write_end)  # or the read below would never see the end of the pipe
         os.waitpid(child, 0)
         with os.fdopen(read_end, "rb") as pipe:
             text = pipe.read()  # ends when the shim has answered or died
@@ -129,7 +130,8 @@ def run_detached(request: dict[str, Any], lock: int) -> Answer:
         return answer
     try:
         os.setsid()
-        if os.fork() == 0:
+        grandchild = os.fork()
+        if grandchild == 0:
             os.close(read_end)
             become_shim(request, lock, write_end)
     except BaseException:  # noqa: BLE001 - os._exit would end the process without a word
@@ -151,11 +153,16 @@ def shim_died(directory: str) -> StartRefused:
 def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
     """Sets up the detached process, responds, and executes the keeper."""
     os.umask(0o077)
-    os.chdir(request["directory"])  # keeps the socket's address short
+    os.chdir(
+        request["directory"]
+    )  # the files below have relative names, which keeps the socket's address short
     use_own_streams()
     reset_signals_and_limits()
-    if not request["adopt"] and not become_subreaper():
-        request["note"] = "; ".join(filter(None, (request["note"], NO_SUBREAPER)))
+    if not request["adopt"]:
+        # Before the unit starts, so that even its first orphan becomes a child of this process.
+        is_subreaper = become_subreaper()
+        if not is_subreaper:
+            request["note"] = "; ".join(filter(None, (request["note"], NO_SUBREAPER)))
     try:
         listener = listen()
         fifo = open_fifo(keep_existing=request["adopt"])

@@ -100,6 +100,7 @@ class SystemdBackend:
                 manager_variables=await self._watch.manager_variables(),
             )
             job = await self._start_job(spec.id, service, marker, properties)
+            # After ``_start_job``, which may still record the exit of the previous run.
             self._records.remove(spec.id)
             try:
                 result = await self._watch.wait_job(spec.id, job)
@@ -141,6 +142,7 @@ class SystemdBackend:
             raise UnitError(f"there is no unit {unit_id}", code="unit.unknown")
         if not process.running:
             return process
+        # Before the signal: whoever sees the exit first must find that it was requested.
         self._records.write_request(unit_id, process.instance)
         for number in (signum, signals.SIGCONT):
             await self._watch.signal(unit_id, "main", number)
@@ -165,7 +167,7 @@ class SystemdBackend:
 
     async def find(self, unit_id: str) -> UnitProcess | None:
         """The unit's current or last run. Asks systemd only when a signal said that something is new."""
-        service_name(unit_id)
+        service_name(unit_id)  # raises for an invalid id
         last_seen = self._watch.last_seen(unit_id)
         if last_seen is not None and self._watch.is_fresh(unit_id):
             marker = marker_of(last_seen, self._owner)
@@ -175,6 +177,7 @@ class SystemdBackend:
             if not last_seen:  # not loaded
                 return self._records.ended(unit_id)
         async with self._lock(unit_id):
+            # Taken first, since ``read`` replaces it, and systemd tells nothing about a unit that it has unloaded.
             before = self._watch.last_seen(unit_id) or {}
             properties = await self._watch.read(unit_id)
             is_ours = marker_of(properties, self._owner) is not None
@@ -182,7 +185,8 @@ class SystemdBackend:
                 return await self._resolve_run(unit_id, properties, before)
             # Another daemon may start the unit while this one waits for the lock, so it is read again.
             async with self._records.exclusive(unit_id, LOCK_LIMIT_SECONDS):
-                return await self._resolve_run(unit_id, await self._watch.read(unit_id), before)
+                properties = await self._watch.read(unit_id)
+                return await self._resolve_run(unit_id, properties, before)
 
     async def list(self) -> list[UnitProcess]:
         """All units of this daemon that are loaded in systemd or have a recorded exit."""
@@ -340,6 +344,7 @@ class SystemdBackend:
             if our_marker is None and is_loaded(current):
                 raise foreign(service, current)
             if our_marker is not None:
+                # Record the previous run's exit first: unloading makes systemd forget it.
                 await self._resolve_run(unit_id, current)
                 await self._watch.unload(unit_id)
             try:
@@ -375,6 +380,7 @@ class SystemdBackend:
 
     @contextlib.asynccontextmanager
     async def _exclusive(self, unit_id: str) -> AsyncIterator[None]:
+        # ``find`` takes the two locks in the same order, so it must not be called inside this block.
         async with self._lock(unit_id), self._records.exclusive(unit_id, LOCK_LIMIT_SECONDS):
             yield
 

@@ -144,6 +144,7 @@ class SystemdBus:
 
     async def close(self) -> None:
         self._closed = True
+        # End the task before dropping the connection, or it would connect again.
         if self._keeping is not None:
             self._keeping.cancel()
             await asyncio.gather(self._keeping, return_exceptions=True)
@@ -158,6 +159,7 @@ class SystemdBus:
         if self._closed:
             raise _no_bus("the backend is closed")
         async with self._connecting:
+            # Another caller may have connected while this one waited for the lock.
             if self._bus is not None and self._bus.connected:
                 return self._bus
             if self._keeping is None:
@@ -189,6 +191,7 @@ class SystemdBus:
             if bus is not None:
                 bus.disconnect()
             raise _no_bus(self._why) from error
+        # Set last: ``_connect`` hands it out without the lock, so the subscriptions must be in place.
         self._bus = bus
 
     async def _subscribe(self, bus: MessageBus) -> None:
@@ -233,7 +236,7 @@ class SystemdBus:
         bus = self._bus
         self._bus = None
         self._owner = ""
-        self._watched.clear()
+        self._watched.clear()  # match rules end with their connection
         if bus is not None:
             bus.disconnect()
 

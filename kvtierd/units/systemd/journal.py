@@ -209,6 +209,7 @@ async def follow(matches: Sequence[str], lines: int) -> AsyncIterator[str]:
     Raises:
         UnitError: ``unit.journal`` when journalctl ends.
     """
+    # Taken before the read, so that lines written during it are not missed.
     since = f"--since=@{time.time() - OVERLAP_SECONDS:.0f}"
     before = await read([f"--lines={max(1, lines)}", *matches])
     for entry in before[-lines:] if lines > 0 else ():
@@ -273,8 +274,9 @@ class _Lines:
 
     def __init__(self) -> None:
         self.entries: deque[JournalEntry] = deque()
-        self.chars = 0
-        self.complete = self.cut = False
+        self.chars = 0  # the length of all texts in ``entries``; change the two together
+        self.complete = False
+        self.cut = False
 
     def add(self, entry: JournalEntry) -> None:
         """Adds a line unless it is known already."""
@@ -283,7 +285,8 @@ class _Lines:
         self.entries.append(entry)
         self.chars += len(entry.text)
         while len(self.entries) > KEPT_LINES or (self.chars > KEPT_CHARS and len(self.entries) > 1):
-            self.chars -= len(self.entries.popleft().text)
+            oldest = self.entries.popleft()
+            self.chars -= len(oldest.text)
             self.cut = True
 
     def put_before(self, older: Sequence[JournalEntry]) -> None:
@@ -315,6 +318,7 @@ class LastLines:
             return []
         if self._following is None:
             self._following = spawn("journal of all units", self._follow())
+        # Registered before the read: ``_follow`` keeps the lines that arrive meanwhile only for known runs.
         run = self._run(instance)
         if not run.complete:
             run.put_before(await last_lines(instance, KEPT_LINES))
@@ -357,6 +361,7 @@ class LastLines:
                                 self._runs[entry.instance].add(entry)
                 except UnitError as error:
                     _log.warning("the journal cannot be followed", why=error.message)
+            # Lines are missed until journalctl runs again, so the next ``tail`` must read the journal.
             for run in self._runs.values():
                 run.complete = False
             await asyncio.sleep(backoff)

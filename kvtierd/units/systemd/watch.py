@@ -78,6 +78,7 @@ class ServiceWatch:
         """
         path = object_path(service_name(unit_id))
         self._units_of_paths[path] = unit_id
+        # Subscribe before reading, so that no change falls between the two.
         await self.bus.watch(path)
         # Before the calls, not after: a signal that arrives during them must leave the unit stale.
         self._stale.discard(unit_id)
@@ -149,10 +150,12 @@ class ServiceWatch:
         """Waits for the job's result (``done``, ``failed`` ...); empty if its signal was missed."""
         deadline = time.monotonic() + START_LIMIT_SECONDS
         while True:
+            # Cleared before the check, so that a result that arrives after it ends the wait.
             self._signalled.clear()
             if job in self._job_results:
                 return self._job_results.pop(job)
-            if not await self.wait_signal(POLL_SECONDS) or not job:
+            signalled = await self.wait_signal(POLL_SECONDS)
+            if not signalled or not job:
                 properties = await self.read(unit_id)
                 pending = _has_job(properties) or properties.get("ActiveState") == "activating"
                 if not pending:
