@@ -167,7 +167,8 @@ class Membership:
         names = list(self.network.links)
         if now < self._next_heartbeat_seconds:
             return False
-        if not self._heartbeats.start(self.network.send_heartbeats, names):
+        started = self._heartbeats.start(self.network.send_heartbeats, names)
+        if not started:
             return False
         self._next_heartbeat_seconds = now + HEARTBEAT_SECONDS + HEARTBEAT_PER_PEER_SECONDS * len(names)
         return True

@@ -96,6 +96,7 @@ class AdmissionControl:
     async def admit(self, connection: ClientConnection) -> None:
         """Admits and connects a client. Raises ``NotAdmitted``; the caller then closes the connection."""
         client = await self._identify(connection)
+        # No await between these two lines: ``EndpointService.gone`` takes the count back if ``client`` is set.
         connection.client = client
         client.links += 1
         client.disconnected_at = None
@@ -149,6 +150,7 @@ class AdmissionControl:
             if target_generation != self._state.target_generation or not self._open_for(client):
                 server.abort()  # the master changed or admission closed meanwhile
                 continue
+            # No await from the check above to ``start_link``: a change of master skips connections in admission.
             if not handshake_reply.startswith(framing.HANDSHAKE_ACCEPTED):
                 connection.transport.write(handshake_reply)
                 server.abort()
@@ -300,6 +302,7 @@ class AdmissionControl:
             self._watcher.request_check()
             await asyncio.sleep(RETRY_SECONDS)
             return None
+        # These checks hold only until the next await. A caller that awaits must repeat those of target and admission.
         return server, answer
 
     def _record_generation(self, client: ClientProcess, port: Port, answer: HopReply | None) -> None:
@@ -309,7 +312,8 @@ class AdmissionControl:
 
     async def _refused_there(self, client: ClientProcess, answer: HopReply) -> None:
         if answer.verdict == HopVerdict.LATE_RETURN:
-            if self._state.fence(client):
+            newly_fenced = self._state.fence(client)
+            if newly_fenced:
                 _log.warning(
                     "client %s provides memory and lost its connection while other ranks kept theirs: it cannot rejoin, "
                     "so it is fenced until it is restarted",

@@ -128,13 +128,15 @@ class Commands:
                 hint="give the command to the master's endpoint, which cuts the links of all nodes together",
                 code="endpoint.not-master",
             )
-        return {"cut": self._service.cut()}
+        link_count = self._service.cut()
+        return {"cut": link_count}
 
     async def _drop_peer(self, arguments: dict[str, Any]) -> dict[str, Any]:
         name = arguments.get("name")
         if not isinstance(name, str):
             raise EndpointError(f"name: expected a peer's name, got {name!r}", code="endpoint.request")
-        return {"dropped": self._service.peer_listener.drop(only=name)}
+        link_count = self._service.peer_listener.drop(only=name)
+        return {"dropped": link_count}
 
     async def _reload(self, arguments: dict[str, Any]) -> dict[str, Any]:
         return {"peers": await self._service.reload()}
@@ -193,10 +195,12 @@ class Commands:
         service = self._service
         state = self._service.state
         started = time.monotonic()
+        # No await since the check above, or two quiesces could both pass it.
         self._quiescing = True
         try:
             before = state.mode, state.backend.connection_generation
             await service.drain(timeout_seconds * DRAIN_SHARE)
+            # No await until ``mode_changed``: the drain no longer counts, so another task could let new loads begin.
             drained = time.monotonic()
             if (state.mode, state.backend.connection_generation) == before:  # no link broke meanwhile
                 state.quiesce(drained)

@@ -127,7 +127,8 @@ class Dialer:
                     asyncio.get_running_loop().call_later(IDLE_SECONDS, self._close_if_idle, hop_client)
 
     def _close_if_idle(self, hop_client: _HopClient) -> None:
-        if self._idle.pop(hop_client, None) is not None:
+        if hop_client in self._idle:
+            del self._idle[hop_client]
             hop_client.transport.abort()
 
     def _take_idle(self, peer: Peer) -> _HopClient | None:
@@ -186,6 +187,7 @@ class Dialer:
         handed_over = False
         try:
             answer = await self._ask(peer, hop_client, hello)
+            # No await from this check to ``set_protocol``: the new protocol would not hear of a loss in between.
             if hop_client.lost:
                 raise self._failed(peer, "closed behind its answer")
             protocol = opener()

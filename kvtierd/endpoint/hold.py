@@ -62,6 +62,7 @@ class CallHold:
         if self._state.link_mode is not Mode.SERVE or plain:
             raise _not_held("the endpoint does not serve, or relays a client without parsing")
         started = time.monotonic()
+        # The hold outlasts this call, even if it fails. It lasts until ``end``, or until it expires.
         self._state.held_until = started + seconds
         self._service.mode_changed()
         try:

@@ -102,6 +102,8 @@ class PeerListener:
         self._refusals = HopRefusals()
         self._listen_error = "" if config.peer_listen is None else "not tried yet"
         self._numbers = itertools.count()
+        # ``_arrived`` enters a connection here, in ``_unknown`` and in its relay's two sets. ``_forget`` removes it
+        # from all of them. ``_drop`` only asks the relay to close it; the relay's report leads to ``_forget``.
         self._arrivals: dict[int, _Arrival] = {}
         self._unknown: dict[int, str] = {}  # the hosts of those that are not admitted yet
         self._background = Background()
@@ -231,6 +233,7 @@ class PeerListener:
 
     def _process_ended(self, process: RelayProcess) -> None:
         arrivals = [self._arrivals[number] for number in process.connections]
+        # All links are cut first: closing the duplicates below shows the MetaService that these have ended.
         if process.failure and any(arrival.row is not None for arrival in arrivals):
             self._links_lost()
         for arrival in arrivals:
@@ -362,6 +365,8 @@ class PeerListener:
             if self._check_admission(hello) != route:  # anything may have changed meanwhile
                 raise _refusal(HopVerdict.NOT_MASTER)
             undo.pop_all()
+        # No await from the check above to the end: ``drop`` skips a connection without a row, so it would outlive a
+        # cut or a change of master. ``_forget`` takes back the count in ``row.links``.
         del self._unknown[arrival.number]
         row = arrival.row = self._rows[hello.node]
         row.links += 1
@@ -394,7 +399,8 @@ class PeerListener:
         sender = peer or host
         if peer in self._rows:
             self._rows[peer].refused[reason] += 1
-        if self._refusals.count(reason, sender, time.monotonic()):
+        should_log = self._refusals.count(reason, sender, time.monotonic())
+        if should_log:
             _log.warning("refused a link from %s: %s (said once an hour)", sender, reason)
 
     # -- ConnectionEvents of the config-store links ----------------------------------------------

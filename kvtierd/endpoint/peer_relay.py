@@ -165,6 +165,8 @@ class PeerRelay:
         self._certificates = certificates
         self._send = send
         self._mode = Mode.SERVE
+        # ``_connections`` has every connection, ``_links`` those that are admitted and still open. A connection is
+        # reported closed when its opening task and its link have both ended, by ``_opening_ended`` or ``gone``.
         self._connections: dict[int, _PeerConnection] = {}
         self._links: dict[ClientConnection, _PeerConnection] = {}
         self._ended_requests = 0
@@ -278,6 +280,7 @@ class PeerRelay:
         inbound = InboundMeta(self) if hello.port is Port.META else InboundStore(self)
         server = ServerConnection(inbound)
         await asyncio.get_running_loop().connect_accepted_socket(lambda: server, connection.sockets.pop())
+        # No await from this check to ``set_protocol``: a loss in between would not reach ``gone``.
         if pending.lost or server.transport.is_closing():
             server.abort()
             raise LinkRefusal("hung-up")
@@ -313,6 +316,7 @@ class PeerRelay:
             if not handshake_reply.startswith(framing.HANDSHAKE_ACCEPTED):
                 connection.transport.write(handshake_reply)
                 raise LinkRefusal("meta-refused")
+            # No await between these two lines: a new mode reaches only links that have started.
             link = Link(client, self._mode, now(), self._link_times)
             connection.start_link(link, server, handshake_reply)
         except BaseException as error:
@@ -331,7 +335,8 @@ class PeerRelay:
             self._closed(connection)
 
     def _closed(self, connection: _PeerConnection) -> None:
-        if self._connections.pop(connection.number, None) is not None:
+        if connection.number in self._connections:
+            del self._connections[connection.number]
             counters = connection.counters
             self._ended_requests += counters.requests
             self._send(["closed", connection.number, counters.bytes_from_client, counters.bytes_to_client])

@@ -64,6 +64,7 @@ class RelayProcess(RelayHandle):
         super().__init__(self._channel.send)
         self._on_message = on_message
         self._on_end = on_end
+        # One future for each requested report, oldest first. ``_receive`` resolves one, ``kill`` all.
         self._waiting: collections.deque[asyncio.Future[None]] = collections.deque()
         self.report = RelayReport(Mode.RECOVER, 0, {}, ActivitySummary())
         self.ended = False
@@ -126,6 +127,8 @@ class RelayPool:
         self._on_end = on_end
         self._mode = Mode.SERVE
         self._supervisors: list[asyncio.Task[None]] = []
+        # The supervisors that ``started`` waits for. One enters when it is created or its process fails, and leaves
+        # when its start is over or it backs off. Notify ``_changed`` after each removal.
         self._starting: set[asyncio.Task[None] | None] = set()
         self._changed = Signal()
         self.local = PeerRelay(self._times, certificates, on_message)
@@ -214,6 +217,7 @@ class RelayPool:
             process.send(["configure", self._times, self._tls])
             await process.sync(START_DEADLINE_SECONDS)
             if not process.ended:
+                # No await between these two lines: ``set_mode`` reaches only the listed processes.
                 process.send(["mode", self._mode])
                 self.processes.append(process)
             self._starting.discard(task)

@@ -106,6 +106,7 @@ class EndpointService:
         self, listeners: tuple[socket.socket, socket.socket], control: CommandServer | None = None
     ) -> None:
         """Restores the state and opens the control socket and both ports (meta, config store)."""
+        # The state comes first: commands and clients are served as soon as their sockets open below.
         self._saver.restore()
         self.state.clients.forget_ended(is_alive)
         self._numbers.open(self.state.clients)
@@ -276,6 +277,7 @@ class EndpointService:
             connection.detach_client(planned=self.state.link_mode in (Mode.HOLD, Mode.QUIESCE))
         client = connection.client
         if client is not None:
+            # ``AdmissionControl.admit`` counted the link when it set ``connection.client``.
             client.links -= 1
             if client.links <= 0:
                 client.disconnected_at = time.monotonic()
@@ -354,7 +356,8 @@ class EndpointService:
             connection.cut()
         self.state.set_connection_generation(secrets.randbits(63) | 1)  # never 0, which means none
         self._wake_ticker.set()
-        return len(connected) + self.peer_listener.drop()
+        peer_link_count = self.peer_listener.drop()
+        return len(connected) + peer_link_count
 
     def _relay_failed(self) -> None:
         """Some links broke, so all must: as after a restart of the endpoint, survivors reconnect first."""
@@ -378,8 +381,10 @@ class EndpointService:
                 return  # unchanged: no health check is needed
             if epochs != self.state.epochs:
                 await self._saver.save_epochs(epochs, target)
+            # No await from here on: no task may find the new target while links to the old one still relay.
             before = self.state.target
-            if self.state.set_target(target, epochs):
+            links_invalid = self.state.set_target(target, epochs)
+            if links_invalid:
                 self._leave_master()
             if self.state.target != before:
                 self._watcher.target_changed()
@@ -467,7 +472,8 @@ class EndpointService:
             if link.tick_in_seconds(now) < math.inf or not connection.reading:
                 connection.tick(now)
                 pause = min(pause, link.tick_in_seconds(now))
-        if self.state.expire(now):
+        expired = self.state.expire(now)
+        if expired:
             self.mode_changed()
             self.peer_listener.scale()
         return max(pause, MIN_TICK_SECONDS)

@@ -104,6 +104,7 @@ class BackendWatcher:
         ):
             await asyncio.sleep(HOLD_DELAY_SECONDS)
         while True:
+            # Cleared before the check, so that a request that comes during it causes another.
             self._check_requested.clear()
             started = time.monotonic()
             try:
@@ -139,6 +140,7 @@ class BackendWatcher:
 
     def _found(self, answer: HopReply | None, process: Identity | None) -> None:
         deaths = self._state.backend.deaths
+        # Without a hop, this endpoint draws both numbers. ``| 1`` avoids 0, which means none.
         instance_id = answer.instance_id if answer is not None else secrets.randbits(63) | 1
         connection_generation = (
             answer.connection_generation if answer is not None else secrets.randbits(63) | 1

@@ -39,6 +39,7 @@ class Following:
         """Runs until cancelled; calls ``changed`` when ``view`` or ``problem`` changes."""
         loaded = False
         while True:
+            # Cleared before the work, so that a view that comes during it causes another round.
             self._wake.clear()
             before = self.view, self.problem
             try:

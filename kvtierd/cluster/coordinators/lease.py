@@ -119,9 +119,12 @@ class LeaseCoordinator:
         self._why_ineligible = "a witness only votes" if witness else ""
         self._elector: Elector | None = None
         self._problem = "this voter has not started yet"
+        # After a failure, ``_begin`` proves that the disk is writable before it creates an elector.
         self._failed = False
         self._ticked = False
         self._extension_due = False
+        # ``_term`` is the lease that ``leadership`` reports; it outlasts a discarded elector. ``_held`` only carries
+        # a lease to the next elector: ``_drop`` sets it, and ``_begin`` uses it up.
         self._term: _Term | None = None
         self._why_lost = ""
         self._inbox: asyncio.Queue[_Envelope | _Resign] = asyncio.Queue(MAX_INBOX)
@@ -402,6 +405,7 @@ class LeaseCoordinator:
 
     def _drop(self, why: str) -> None:
         self._elector = None
+        # Without an elector ``_post`` refuses, so nobody is left waiting once the inbox is emptied.
         while not self._inbox.empty():
             item = self._inbox.get_nowait()
             _settle(item.done if isinstance(item, _Resign) else item.answers, _no_vote(why))
@@ -442,7 +446,8 @@ class LeaseCoordinator:
         current = network.leader_cache.newest
         if current is not None and network.leader_cache.mine:
             view = dataclasses.replace(current, epoch=term.epoch)
-        if not network.leader_cache.publish(view):
+        published = network.leader_cache.publish(view)
+        if not published:
             _log.error("a later epoch than this node's own is known", known=current, own=view)
         self._heartbeats.start("announcing the new master", network.send_heartbeats(self._config.others))
 

@@ -59,6 +59,8 @@ class StaticCoordinator:
         self._now = now
         self._eligible = True
         self._why_ineligible = ""
+        # ``_record`` names the master; with ``_unsaved`` it is not on disk yet. A record that names this node does
+        # not make it the master: only ``_serving`` does.
         self._record: MasterRecord | None = None
         self._unsaved = False
         self._serving = False
@@ -109,6 +111,7 @@ class StaticCoordinator:
         try:
             await self._load()
             while True:
+                # Cleared before the work, so that a change during it causes another round.
                 self._wake.clear()
                 await self._reconcile()
                 self._notify()
@@ -151,6 +154,7 @@ class StaticCoordinator:
                     code="cluster.no-such-node",
                 )
             epoch = await self._ask_to_take_over(to, record.epoch)
+            # Before ``_note``, which would otherwise report this node as the master of the new epoch.
             self._serving = False
             self._network.leader_cache.withdraw()
             self._network.leader_cache.seed(epoch, to, f"{self._node} handed over to it")
@@ -244,6 +248,7 @@ class StaticCoordinator:
             ):
                 if self._serving:
                     _log.warning("replaced as the master", by=view.master, epoch=view.epoch, why=view.why)
+                # Before ``_note``, which would otherwise report this node as the master of the new epoch.
                 self._serving = False
                 await self._note(MasterRecord(view.epoch, view.master, self._named))
             if self._record.master == self._node and not self._serving and self._eligible:

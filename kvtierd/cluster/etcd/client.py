@@ -158,6 +158,7 @@ class EtcdClient:
             raise EtcdError(f"etcd {endpoint}: {_describe_error(endpoint, error)}") from None
 
     async def close(self) -> None:
+        # Forgotten before the await, so that a request that comes meanwhile opens a new channel.
         channel = self._channel
         self._channel = None
         if channel is not None:

@@ -103,6 +103,8 @@ class EtcdCoordinator:
         self._fence = fence
         self._on_leadership = on_leadership
         self._leadership = LeadershipState(NodeRole.UNKNOWN, highest_epoch, why="etcd has not answered yet")
+        # The term held now; ``_lose`` moves it to ``_former``. ``_expire`` does that without the lock, so a term can
+        # end during any await. Check it again before publishing it.
         self._term: Term | None = None
         self._eligible = True
         self._why_ineligible = ""
@@ -281,6 +283,7 @@ class EtcdCoordinator:
         self._expire()
         if self._term is not term:  # run out meanwhile; what came in does not revive it
             return True
+        # No await between the check above and publishing, or a lost term could be published as held.
         term.until_seconds = max(term.until_seconds, proof.until_seconds)
         self._publish_term(term)
         try:

@@ -26,6 +26,7 @@ class Handshakes:
         self._begun = begun
         self._refusals = refusals
         self._callers: dict[str, None] = {}
+        # Running totals: callers, handshakes begun by the previous check, and failures accounted for.
         self._arrived = 0
         self._before = 0
         self._noted = 0

@@ -59,6 +59,7 @@ class LeaderCache:
         self._peers = peers
         self._refusals = refusals
         self._now = now
+        # This node has published the entry and not withdrawn it. ``mine`` also requires that its lease lasts.
         self._mine = False
         self._confirmed_seconds = now()
         self._highest_of: dict[str, int] = {}

@@ -259,6 +259,7 @@ class PeerLink:
 
     async def close(self) -> None:
         """Disconnects; the next call connects again (with new certificates, if they have been renewed)."""
+        # Forgotten before the await, so that a call that comes meanwhile does not use the closing channel.
         channel = self._channel
         self._channel = None
         self._methods = None

@@ -135,6 +135,7 @@ class PeerNetwork:
         self._may_be_master.update(peer.name for peer in settings.nodes)
         self.heartbeat.round_seconds = round_seconds(len(settings.peers))
         self.stream.wake()
+        # The only await comes last, so that no task sees settings and links that disagree.
         await close_all(earlier)
 
     def link(self, name: str) -> PeerLink:

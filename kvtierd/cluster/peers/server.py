@@ -297,6 +297,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
             older.set()
         try:
             while not over.is_set():
+                # Read before the write, so that ``changed`` returns at once for a view that comes during it.
                 entry = self._leader_cache.entry
                 try:
                     async with asyncio.timeout(SLOW_SECONDS):
@@ -338,7 +339,9 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
                 context, peer, "cluster-differs", f"this node belongs to cluster {self._cluster}"
             )
         now = self._now()
-        if not self._buckets.setdefault(peer, _TokenBucket(now)).take(now):
+        bucket = self._buckets.setdefault(peer, _TokenBucket(now))
+        within_rate = bucket.take(now)
+        if not within_rate:
             await self._refuse(
                 context, peer, "too-many-calls", "too many calls", grpc.StatusCode.RESOURCE_EXHAUSTED
             )

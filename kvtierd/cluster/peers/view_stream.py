@@ -57,6 +57,7 @@ class ViewStream:
         self._now = now
         self._silence_seconds = silence_seconds
         self._failures: dict[str, int] = {}
+        # A peer in ``_failed_seconds`` is always in ``_retry_seconds`` too. Removing it here ends its back-off.
         self._failed_seconds: dict[str, float] = {}
         self._retry_seconds: dict[str, float] = {}
         self._last_master = ""
@@ -155,6 +156,7 @@ class ViewStream:
             self._failed(target)
         finally:
             self.source = ""
+            # The read must end first: a generator cannot be closed while it runs.
             reading.cancel()
             await asyncio.gather(reading, return_exceptions=True)
             await stream.aclose()

@@ -80,6 +80,7 @@ class ClientConnection(Receiver):
         self.client: ClientProcess | None = None
         self.early = bytearray()
         self.early_arrived = asyncio.Event()
+        # ``ended``: the client sends no more. ``gone``: the connection is closed, which implies ``ended``.
         self.ended = False
         self.gone = False
         self.write_paused = False
