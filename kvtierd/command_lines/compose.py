@@ -13,6 +13,7 @@ from kvtierd.command_lines.script import Command, Script
 from kvtierd.command_lines.words import NOT_SET, Unknown
 
 MAX_NODES: Final = 100_000  # an alias can make a small file huge
+# Keys of a service, and their options of docker run. Those in _SAME keep their name, with dashes.
 _OPTIONS: Final = {
     "container_name": "name",
     "volumes": "volume",
@@ -44,6 +45,7 @@ _SAME: Final = frozenset(
     }
     | {"hostname", "group_add", "dns", "init", "tty"}
 )
+# $$, $NAME or ${NAME:-default}. The groups are the bare name, the braced name, the modifier and the default.
 _VARIABLE: Final = re.compile(r"\$(?:\$|([A-Za-z_]\w*)|\{(\w+)(?:(:?[-?+])([^{}]*))?\})")
 
 
@@ -56,6 +58,7 @@ def read_compose(text: str, variables: Mapping[str, str] = {}) -> Script:
     """One command for each service. ``variables`` are those of the ``.env`` file. Raises ``ValueError``."""
     reader = _Reader(variables)
     try:
+        # Markdown fences become empty lines, so that line numbers stay right.
         root = yaml.compose(re.sub(r"(?m)^```\w*\s*?$", "", text), yaml.SafeLoader)
         services = _entries(root).get("services")
         return Script([reader.service(node) for node in _entries(services).values()], reader.assumed)
@@ -74,6 +77,7 @@ def _entries(node: Any) -> dict[str, Any]:
     for key, value in node.value:
         if key.value == "<<":
             for other in value.value if isinstance(value, yaml.SequenceNode) else [value]:
+                # As YAML defines it, an earlier merged mapping wins over a later one, and own keys over both.
                 merged = _entries(other) | merged
     return merged | {str(key.value): value for key, value in node.value if key.value != "<<"}
 
@@ -100,6 +104,7 @@ class _Reader:
         line = node.start_mark.line + 1
         entrypoint = self._words(entries.get("entrypoint"))
         command = self._words(entries.get("command"))
+        # --entrypoint takes only the program; its arguments go after the image, before the command.
         words += [f"--entrypoint={program}" for program in entrypoint[:1]]
         image = (
             self._value(entries["image"])
@@ -151,6 +156,7 @@ class _Reader:
             return [self._value(item) for item in node.value]
         if node.tag.endswith(":null"):
             return None
+        # The words module reserves these characters for its marks.
         text = re.sub(r"[\0-\4]", "", node.value)
         return _VARIABLE.sub(lambda reference: self._variable(reference, node.start_mark.line + 1), text)
 

@@ -13,6 +13,7 @@ SHM: Final = "/dev/shm"  # noqa: S108 - a mount point
 
 _PROGRAMS: Final = frozenset({"docker", "podman", "nerdctl", "isula", "kvtierd.engines.docker_run"})
 _ALIASES: Final = {"v": "volume", "e": "env", "p": "publish", "net": "network", "w": "workdir", "u": "user"}
+# Options that take no value, such as -itd and --rm. One that is missing here swallows the word after it.
 _SWITCH: Final = re.compile(
     r"-[ditPq]+(=\w+)?|--(detach|disable-content-trust|env-host|init|interactive|no-healthcheck|no-hosts"
     r"|oom-kill-disable|privileged|publish-all|quiet|read-only|replace|rmi?|sig-proxy|tty|use-api-socket)"
@@ -68,6 +69,7 @@ class DockerLine:
         """The size of /dev/shm; ``None`` if the host determines it. Raises ``ValueError`` for an invalid size."""
         if self.value("ipc") == "host" or self.binds(SHM):
             return None
+        # Rewrites --tmpfs /dev/shm:size=8g in the form of --mount: target=/dev/shm,size=8g.
         mounts = [f"target={tmpfs.replace(':', ',', 1)}" for tmpfs in self.values("tmpfs")]
         for mount in map(_fields, (*mounts, *self.values("mount"))):
             if _target(mount).rstrip("/") == SHM:
@@ -78,6 +80,7 @@ class DockerLine:
         """The host's port for a port of the container; ``None`` if no single fixed one is published."""
         if self.network == "host":
             return port
+        # 9000:8000 or 127.0.0.1:9000:8000/tcp, where 9000 is the host's port.
         matches = (re.fullmatch(rf"(?:.*:)?(\d{{1,5}}):{port}(?:/tcp)?", p) for p in self.values("publish"))
         return next((int(match[1]) for match in matches if match), None)
 
@@ -88,6 +91,7 @@ def read_docker_line(argv: Sequence[str], verbs: Collection[str] = ("run", "crea
     for at, word in enumerate(argv):
         if in_docker and word in verbs:
             return _parse(argv[at + 1 :])
+        # The "run" of "docker compose run" or "docker exec NAME run" is not docker's own verb.
         in_docker = word.rpartition("/")[2] in _PROGRAMS or (in_docker and word not in {"exec", "compose"})
     return None
 
@@ -99,6 +103,7 @@ def _parse(argv: Sequence[str]) -> DockerLine:
         if _SWITCH.fullmatch(word):
             options.append((word.lstrip("-"), "true"))
         elif match := re.fullmatch(r"(?:--([^=]+)|-[ditPq]*(\w))(.*)", word, flags=re.DOTALL):
+            # The value is attached (--name=x, -p80:80) or is the next word (--name x, -itv /a:/b).
             name = match[1] or match[2]
             value = match[3].removeprefix("=") if match[3] else next(words, "")
             options.append((_ALIASES.get(name, name), value))

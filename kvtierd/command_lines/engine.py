@@ -213,6 +213,7 @@ def _canonical(written: str, kind: str) -> str:
     name, dot, rest = written.partition(".")
     name = name.replace("_", "-").lower()
     if kind == "sglang":
+        # SGLang also takes the short names with two dashes, as in --tp 8.
         name = _SGLANG_NAMES.get(name, _SHORT.get(name, name))
     return name + dot + rest
 

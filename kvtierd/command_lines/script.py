@@ -21,10 +21,15 @@ MAX_DEPTH: Final = 20
 _BLANK: Final = re.compile(
     r"(?:[ \t]|\\\n)+|#[^\n]*|(?<![^\n])```\w*(?=\n|$)"
 )  # also comments, Markdown fences
+# What ends a command. Longer forms come first; "()" follows a function's name, and "&>" is a redirection.
 _SEPARATOR: Final = re.compile(r";;|&&|\|\||\|&?|&(?!>)|[;\n]|\(\s*\)|[()]")
+# <<EOF, <<-'EOF'
 _HERE_DOCUMENT: Final = re.compile(r"<<(?!<)-?[ \t]*['\"\\]?(\w+)['\"]?")
+# The operator without its target: the "2>&" of 2>&1, the ">> " of >> log.
 _REDIRECTION: Final = re.compile(r"(?:\d*(?:>>|<<<|[<>][&|]?)|&>>?)[ \t]*(?:\\\n[ \t]*)?")
+# <model path>
 _PLACEHOLDER: Final = re.compile(r"<[\w ./-]+>")
+# NAME=, NAME+=, and NAME=( for an array.
 _ASSIGNMENT: Final = re.compile(r"([A-Za-z_]\w*)(\+?)=(\(?)")
 _ARRAY_END: Final = re.compile(r"\)")
 _LINE_END: Final = re.compile(r"\n")
@@ -190,6 +195,8 @@ class _Reader:
             if not words and not assigned:
                 line = source.line
             may_assign = not words or words[0] in _DECLARES
+            # A take() that matches consumes the text. A placeholder and a here-document begin like a redirection, so
+            # they are tried before it.
             if placeholder := source.take(_PLACEHOLDER):
                 words.append(Unknown(source.line, placeholder[0], "is a placeholder").mark())
             elif here_document := source.take(_HERE_DOCUMENT):
@@ -213,6 +220,7 @@ class _Reader:
             self._commands_read += 1
             if self._commands_read > MAX_COMMANDS:
                 raise ValueError(f"it runs more than {MAX_COMMANDS:,} commands")
+            # Applied first: the record has the variables and the directory that the command leaves behind.
             self._apply(line, words, assigned)
             self._record(line, words, assigned)
         for end in here_document_ends:
@@ -357,6 +365,7 @@ class _Reader:
             if key.isdigit() or key == "@":
                 caller_parameters[key] = self._variables.pop(key)
         parameters = {str(number): value for number, value in enumerate(arguments, 1)}
+        # Set even without arguments: WordReader tells by this key that it is inside a function call.
         parameters["@"] = BREAK.join(QUOTED + argument for argument in arguments)
         self._variables.update(parameters)
 

@@ -160,6 +160,7 @@ class _Collector:
         except (CannotTellError, OSError, ValueError, sqlite3.Error) as error:
             self.parts.append(Part(name, 0, readable(self._redact(str(error) or type(error).__name__))))
             return
+        # Redacted before it becomes text. The name's suffix decides the format; any other part must be a string.
         content = self._redact(content)
         if name.endswith(".jsonl"):
             content = "".join(json.dumps(line) + "\n" for line in content)
@@ -194,6 +195,7 @@ class _Collector:
         return await asyncio.to_thread(_versions)
 
     async def _doctor(self) -> list[dict[str, Any]]:
+        # The checks end before the part's own deadline, or one slow check would cost the results of all.
         results = await examine(self._context, self._checks, all_seconds=PART_SECONDS - 1)
         return [result.as_dict() for result in results]
 
@@ -325,6 +327,7 @@ def _files(directory: Path, depth: int, skip: str = "") -> Iterator[Path]:
 
 def _age(path: Path) -> float:
     try:
+        # Only a sort key: the newest file comes first, and one that cannot be examined last.
         return -path.stat().st_mtime
     except OSError:
         return 0.0
@@ -342,6 +345,7 @@ def _known_secrets(context: CheckContext) -> set[str]:
     # Not read_secret: an operator's key is masked whatever its mode and characters.
     for name in filter(None, key_files):
         lines = (context.view.text(name) or "").splitlines()
+        # The last word of each line, except the -----BEGIN and -----END lines of a PEM file.
         secret_values |= {
             word for line in lines if not line.startswith("-----") for word in line.split()[-1:]
         }

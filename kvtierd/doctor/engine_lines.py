@@ -51,6 +51,7 @@ async def planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:
 
 async def _engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
     candidates = [read_line(context.engine_argv, "the command line", "given")]
+    # "engine NAME" is not only for messages: _settings_of finds the engine's settings by it.
     candidates += [
         read_line(unit.argv, f"engine {unit.name}", "plan", unit.env)
         for unit in await planned_engines(context)

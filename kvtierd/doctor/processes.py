@@ -25,9 +25,11 @@ WORKER: Final = re.compile(
     r"VLLM::?(EngineCore|Worker)|EngineCore(_DP\d+)?\b|VLLM_?Worker|VllmWorker|Worker(Proc)?(_[A-Z]+\d+)+|"
     r"sglang::(scheduler|detokenizer|data_parallel)"
 )
+# "/opt/bin/vllm serve", "python -m vllm.entrypoints.openai.api_server", "python -m sglang.launch_server"
 SERVER: Final = re.compile(
     r"\bvllm(\s|\S*/vllm\s)+serve\b|/vllm\s+serve\b|vllm\.entrypoints|sglang\.launch_server|sglang\s+serve\b"
 )
+# In /proc/PID/cgroup: "0::/system.slice/docker-ID.scope", "/kubepods/burstable/POD/ID"
 CONTAINER_ID: Final = re.compile(
     r"(?:docker|containerd|crio|libpod|kubepods)\S*?([0-9a-f]{12,64})", flags=re.IGNORECASE
 )
@@ -169,6 +171,7 @@ def _read(view: HostView, pid: int) -> Process | None:
         ppid = stat.ppid
         name = stat.comm
     process = Process(pid, ppid, name, argv, _environment(view, pid) if argv else None)
+    # Only engines are looked up: any other process has "" as its container, even if it is in one.
     if process.is_worker or process.is_server:
         return dataclasses.replace(process, container=container_id(view, pid))
     return process

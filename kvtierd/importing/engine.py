@@ -168,6 +168,7 @@ def _model(engine: FoundEngine, model: str) -> str:
 
 def _devices(engine: FoundEngine, workers: int | None) -> list[int]:
     """The host's numbers of the dies that the engine uses: the first that it sees, one for each worker."""
+    # None means that no container limits the dies.
     dies = container_dies(engine.container, dict(engine.env)) if engine.container else None
     visible = engine.env.get(VISIBLE_DEVICES, "")
     if not visible:
@@ -179,6 +180,7 @@ def _devices(engine: FoundEngine, workers: int | None) -> list[int]:
     if not re.fullmatch(r" *[0-9]{1,2}( *, *[0-9]{1,2})*,? *", visible):
         raise ValueError(f"{VISIBLE_DEVICES} is {visible!r}, not a list of numbers")
     numbers = [int(number) for number in re.findall(r"[0-9]+", visible)]
+    # A container numbers its dies from 0. Numbers that are too large for that are taken as the host's own.
     if dies is not None and max(numbers) < len(dies):
         numbers = [dies[number] for number in numbers]
     elif dies is not None and not set(numbers) <= set(dies):

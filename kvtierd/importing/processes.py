@@ -45,6 +45,7 @@ def running_engines(
     Raises:
         KvtierError: ``import.unknown``: an engine's environment or container cannot be read.
     """
+    # Wrappers, whose command line contains the engine's although they are not the engine.
     programs = re.compile(
         r"(ba|da|z)?sh|docker.*|podman|conmon|sudo|nohup|timeout|tini|dumb-init|catatonit|su|runuser"
     )
@@ -104,6 +105,7 @@ def _inspect(name: str, who: str) -> tuple[str, dict[str, Any], dict[str, str]]:
         try:
             client = docker_client(program)
             inspected = client.inspect("container", name)
+            # The last item is the environment that the image itself sets.
             return program, inspected, client.image(inspected["Image"])[1]
         except HostError as error:
             errors.append(error.message)

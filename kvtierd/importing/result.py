@@ -66,6 +66,7 @@ def import_engines(
         engines.append(
             engine_table(found_engine, plugins.bounded, [e.table["name"] for e in engines], secret_directory)
         )
+    # The engines' tables are shared, not copied: _keep_own_variables changes them in place before the plan is made.
     tables = {
         "node": dict(node),
         "pool": {},
@@ -73,6 +74,7 @@ def import_engines(
         "engine": [e.table for e in engines],
     }
     remarks: list[str] = []
+    # The pool's size may depend on the inventory, so 0 stands in for it here.
     host = take_inventory(_settings(tables | {"pool": {"dram": 0}}, engines))
     _add_pool(tables, engines, conf_values(meta_conf), host, remarks)
     # The old engines hold their ports, cards and hugepages until they are stopped.
@@ -124,6 +126,7 @@ def _add_pool(
     remarks: list[str],
 ) -> None:
     confs = [(_local_conf(engine), len(engine.table["devices"])) for engine in engines]
+    # There is one pool: the first engine with a configuration gives its settings, and all add to its size.
     local = next((conf for conf, _ in confs if conf), {})
     pool, meta_table = old_pool(local, meta, sum(rank_bytes(conf) * ranks for conf, ranks in confs), remarks)
     if "dram" not in pool:
@@ -143,6 +146,7 @@ def _add_pool(
 def _local_conf(engine: EngineTable) -> dict[str, str]:
     """The keys of mmc-local.conf that the engine has run with."""
     path = engine.found.env.get(LOCAL_CONF) if engine.imported.uses_pool else None
+    # "" if the engine names no file; None if it names one that cannot be read.
     text = read_engine_file(engine.found, engine.table.get("mounts", ()), path) if path else ""
     if text is None:
         engine.remarks.append(f"{path} cannot be read here, so the pool's settings in it are not taken over")

@@ -21,6 +21,7 @@ from kvtierd.plan.environment import is_search_path
 MAX_NESTING: Final = 4
 _ONLY_MENTIONS: Final = frozenset({"echo", "printf", "pkill", "pgrep", "grep", "kill", "logger", ":"})
 _ELSEWHERE: Final = frozenset({"ssh", "eval", "tmux", "screen", "su", "srun", "kubectl", "xargs"})
+# What guides leave to be filled in: xx.xx.xx.1, xxxx, /path/to/model, <node ip>.
 _PLACEHOLDER: Final = re.compile(r"\bx{1,3}\.x{1,3}\.|^x{3,}\d*$|/path/to/|<[\w -]+>$", re.IGNORECASE)
 _VARIABLE: Final = re.compile(r"([A-Za-z_]\w*)=(.*)", re.DOTALL)
 # What a search path may refer to: kvtierd expands these at the engine's start.
@@ -34,6 +35,7 @@ def engines_in_files(files: Sequence[Path], starts_engine: StartsEngine) -> list
         KvtierError: ``import.unknown``, ``import.no-engine``, or a file cannot be read.
     """
     search = _Search(starts_engine)
+    # The order counts: a "docker exec" finds only containers whose "docker run" has been read before.
     for file in files:
         search.read_file(file)
     engines = search.engines
@@ -69,6 +71,7 @@ class _Search:
         self._starts_engine = starts_engine
         self._file = Path()
         self._text = ""
+        # Where engines start under a condition. That is a fault only if there is more than one engine in all.
         self._conditional: list[str] = []
 
     def read_file(self, file: Path) -> None:
@@ -94,6 +97,7 @@ class _Search:
 
     def check(self, where: str, words: Iterable[str], env: Mapping[str, str]) -> None:
         """Notes what is not known in these words and variables."""
+        # `where` is FILE:LINE; each unknown part brings its own line.
         file = where.rpartition(":")[0]
         nameless_words = [("", word) for word in words]
         for name, word in (*nameless_words, *env.items()):
@@ -140,6 +144,7 @@ class _Search:
                 if entry.partition("=")[0] not in env
             ]
             argv = (*container.values("entrypoint")[-1:], *container.command)
+            # Assumed defaults still matter in the container; files that the host's shell has sourced do not.
             remarks = tuple(remark for remark in candidate.remarks if NOT_SET in remark)
             return FoundEngine(
                 candidate.where, argv, env, container, container.value("workdir"), remarks=remarks
@@ -158,6 +163,7 @@ class _Search:
             self.faults.append(
                 f"{candidate.where}: how the container {as_written(entered.image)} was made is not in the files"
             )
+        # The container is unknown. Without its words, _take cannot mistake the command for an engine on the host.
         return dataclasses.replace(candidate, argv=())
 
     def _with_env_files(self, container: DockerLine, where: str) -> DockerLine:
@@ -168,6 +174,7 @@ class _Search:
             options += [
                 ("env", f"{key}={value}") for key, value in _variables((text or "").splitlines()).items()
             ]
+        # The files' variables come first, so that an explicit --env wins, as in docker.
         return dataclasses.replace(container, options=(*options, *container.options))
 
     def _take(self, candidate: FoundEngine, command: Command, depth: int) -> None:
@@ -175,6 +182,7 @@ class _Search:
         words = candidate.argv
         engines_before = len(self.engines)
         may_be_engine = any(posixpath.basename(word) in {"vllm", "python", "python3"} for word in words[:2])
+        # _starts_engine looks past what stands in front of an engine, so wrappers are handled before it decides.
         if (at := shell_script(words)) is not None:
             self._read(read_script(words[at], command.line, candidate.env).commands, candidate, depth + 1)
         elif words and words[0] in _ELSEWHERE and self._starts_engine(tuple(" ".join(words).split())):
@@ -182,6 +190,7 @@ class _Search:
                 f"{candidate.where}: the engine is started through {words[0]}, which is not read"
             )
         elif self._starts_engine(tuple(PASTE_MARK.sub(" ", " ".join(words)).split())):
+            # Skips a prefix such as "$ sudo -E env A=1", whose variables belong to the engine.
             program_index = next(
                 at
                 for at, word in enumerate(words)

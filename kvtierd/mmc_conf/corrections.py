@@ -23,12 +23,16 @@ Check = Callable[[bytes], tuple[ConfProblem, ...]]
 MAX_CORRECTED_BYTES = 64 * 1024
 _TYPO_SIMILARITY = 0.93  # about one letter; ssd.size must not become hbm.size
 _BOOLEANS = {"yes": "true", "on": "true", "1": "true", "no": "false", "off": "false", "0": "false"}
+# Key and value of "key = value", "export key=value", "key: value" or "key value", also with full-width signs.
 _ENTRY = re.compile(r"\s*(?:export\s+)?([^\s=:\uff1d\uff1a]+)\s*[=:\uff1d\uff1a]*(.*)")
 _STRING = r'"(?:[^"\\\n]|\\.)*"'
+# A key or value in any quotes ('a':), a JSON string, a comment, a Python constant, or a character outside ASCII.
+# Strings are matched whole, so that the // of "tcp://host" is not taken for a comment.
 _JSON_TOKEN = re.compile(
     rf"[{QUOTES}](?P<text>[^{QUOTES}\\\n]*)[{QUOTES}](?=\s*[:,}}#/\uff1a\uff0c\uff5d])|(?P<string>{_STRING})"
     r"|(?P<comment>(?://|#).*|/\*.*?\*/|```.*)|True|False|None|[^\x00-\x7f]"
 )
+# "world_size": 16 gives the name, the colon with its blanks, and the value.
 _JSON_PAIR = re.compile(rf'"([^"\\\n]*)"([ \t]*:[ \t]*)({_STRING}|[\w.+-]+)')
 
 
@@ -50,7 +54,9 @@ def correct_json(
     if not old or not _errors(problems):
         return problems
     text = _JSON_TOKEN.sub(_json_token, "\n".join(old))
+    # Drops a comma before }. Strings are matched only to leave their content alone.
     text = re.sub(rf"({_STRING})|,(?=\s*\}})", lambda match: match[1] or "", text)
+    # Checked again, because keys and values are judged only once the syntax is right.
     wrong = {p.key for p in check(_encode(text)) if p.severity == "error"}
 
     def pair(match: re.Match[str]) -> str:
@@ -84,6 +90,7 @@ def _encode(text: str) -> bytes:
 
 
 def _errors(problems: tuple[ConfProblem, ...]) -> set[tuple[int | None, str]]:
+    # A byte order mark is reported for line 1, but rewriting that line does not remove it.
     return {(p.line, p.code) for p in problems if p.severity == "error" and p.code != "bom"}
 
 
@@ -100,6 +107,7 @@ def _attach(
     def remaining() -> set[tuple[int | None, str]]:
         return _errors(check(_encode("\n".join(changes.get(n, line) for n, line in enumerate(old, 1)))))
 
+    # Dropping one change can make another fail, so this repeats; remaining() sees the current `changes`.
     while changes:
         failed = {line for line, _ in remaining()} & changes.keys()
         if not failed:

@@ -103,6 +103,7 @@ def _whole_file_problem(data: bytes) -> ConfProblem | None:
             "a configuration has a few hundred bytes: is this the right file?",
         )
     sample = data[:4096]
+    # Without a byte order mark, UTF-16 and UTF-32 show by their NUL bytes: a third or more of the sample.
     if data.startswith(_WIDE_BOMS) or (len(sample) >= 4 and sample.count(0) * 3 >= len(sample)):
         return ConfProblem(
             1,
@@ -223,6 +224,7 @@ def _no_equals(number: int, text: str) -> ConfProblem:
             "warning",
         )
     lookalike_note = " (only a full-width one, U+FF1D)" if "\uff1d" in text else ""
+    # A line with a private key is a secret and is not quoted.
     shown = "the line" if "private_key" in text else repr(printable(text))
     return ConfProblem(
         number,

@@ -17,6 +17,7 @@ from kvtierd.mmc_conf.sizes import MAX_SIZE_BYTES, parse_mmc_size
 from kvtierd.mmc_conf.urls import MmcUrl, UrlError, parse_url
 from kvtierd.mmc_conf.versions import MmcVersion
 
+# "5 # note", "5 ;note" and "5#note" have a comment. Texts and paths need more evidence: "/a#b" and "a ;b" have none.
 _INLINE_COMMENT = re.compile(r"\s(#|//|;)|#")
 _INLINE_IN_TEXT = re.compile(r"\s(#|//|;)(\s|$)|\s[#\uff03]")
 _INT = re.compile(r"[+-]?\d{1,40}", re.ASCII)
@@ -53,6 +54,7 @@ def without_comment(spec: KeySpec, value: str) -> str:
 
 def url_schemes(spec: KeySpec, kind: FileKind, version: MmcVersion) -> tuple[str, ...]:
     """The schemes that an address key takes; "" is the bare ``host:port``."""
+    # The first scheme is the one that hints and corrected lines propose.
     if spec.type is ValueType.METRICS_URL:
         return ("",) if version <= BARE_METRICS_VERSION else ("http", "https")
     if kind == "local" and spec.name == "ock.mmc.meta_service_url" and version >= MmcVersion(1, 3, 0):
@@ -106,6 +108,7 @@ class _ValueCheck:
         if not self.value:
             self._check_empty()
             return
+        # Each of these reports what it finds, and returns True if the value is not to be checked further.
         if self._inline_comment() or self._quoted() or self._odd_character():
             return
         if self.spec.max_bytes is not None and len(self.value.encode()) > self.spec.max_bytes:
@@ -243,6 +246,7 @@ class _ValueCheck:
         try:
             url = read_url(self.spec, self.value, self.kind, self.version)
         except UrlError as error:
+            # If _bare_metrics_url returns True, it has reported a warning in place of this error.
             if error.code == "url-scheme" and self._bare_metrics_url():
                 return
             # The HTTP service ignores what follows the port; the client library refuses it in the other addresses.

@@ -118,6 +118,7 @@ class EngineCore:
         self._changed = threading.Condition()
         self._waiting: deque[_Sequence] = deque()
         self._loading: list[_Sequence] = []
+        # Ended loads, with their number of blocks. Each sequence is also in _loading until _take_loaded moves it.
         self._loaded: deque[tuple[_Sequence, int]] = deque()
         self._running: deque[_Sequence] = deque()
         self._stepping: _Sequence | None = None  # in no queue meanwhile
@@ -219,6 +220,7 @@ class EngineCore:
             self._running.clear()
             self._loading.clear()
         for unfinished in rest:
+            # The blocks are not released, because the tier may still be loading into them.
             self._finish(unfinished, FinishReason.ABORT, keep_blocks=True)
 
     def _drop_cancelled(self) -> None:
@@ -352,6 +354,7 @@ class EngineCore:
         slots = [sequence.slots[i] for i in indexes]
         if not slots:
             return
+        # The save has its own references, since the request may end first. submit_save can release them at once.
         self.pool.retain(slots)
         self._tier.submit_save(
             SaveJob(

@@ -382,6 +382,7 @@ class L3Tier:
             lane = self._take_lane()
             for position, index in enumerate(missing):
                 seal(self._lane_memory[lane, position], self._identity, job.hashes[index], job.blocks[index])
+            # The lane has its copies now. L1's blocks are released before the put, which may hang.
             for index in indexes:
                 unreleased.discard(index)
                 job.release(index)
@@ -417,6 +418,7 @@ class L3Tier:
         try:
             return self._guard.call(what, function, on_late=lambda: self._free_lanes.put(lane))
         except TierUnavailableError as error:
+            # After a timeout the call still uses the lane; on_late frees it when the call returns.
             if error.reason != CallFailure.TIMEOUT:
                 self._free_lanes.put(lane)
             raise

@@ -72,6 +72,7 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     if backend and not line.uses_memcache:
         storage = {}
         remarks.append(f"its L3 is {backend}; it gets MemCache instead")
+    # The pool's keys are moved out of `storage`; what remains goes back into the engine's args below.
     memcache = {name: str(storage.pop(key)) for key, name in _POOL_KEYS.items() if key in storage}
     checked = read_options(args, ready_deadline_seconds=1, drain_seconds=1)
     workers = max(1, ranks_of(checked) // checked.number("nnodes"))
@@ -83,6 +84,7 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     if size_gb and role != "decode":
         settings["l2"] = f"{int(size_gb) * workers}GB"
         args.pop("hicache-ratio", None)  # SGLang ignores it beside a size
+    # Writes out SGLang's default; kvtierd would otherwise give it one rank for each device.
     if not checked.sets_ranks():
         args["tp-size"] = 1
     if "disable-radix-cache" in args and role != "decode":
@@ -94,6 +96,7 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     secrets = {}
     for name in _SECRETS:
         if args.pop(name, None) is not None:
+            # The pop has taken the secret off the command line. `given` has its text as it was written.
             secrets[name] = "".join(given[name])
     if secrets:
         if "config" in args:

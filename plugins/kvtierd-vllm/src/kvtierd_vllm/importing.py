@@ -88,6 +88,7 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
             raise ValueError(f"move the secret {next(iter(secrets))} into {args['config']}")
         args["config"] = f"{command.secret_stem}.yaml"
         files[args["config"]] = json.dumps({name: _config_value(words) for name, words in secrets.items()})
+    # This also adds options to `args`.
     remarks += _keep_placement(args)
     if role != "both":
         settings["role"] = role
@@ -150,6 +151,7 @@ def _transfer_options(outer: Any, connectors: Any, stores: Any) -> tuple[str, di
             table["kv_connector_extra_config"] = extra
         if role == "both" or other["kv_connector"] != DEFAULT_CONNECTOR:
             table["kv_connector"] = other["kv_connector"]
+    # The outermost connector comes last, so that its fields win.
     for connector in (*others, outer):
         table |= {k: connector[k] for k in (*DIRECT_FIELDS, "kv_load_failure_policy") if k in connector}
     table = {key: value for key, value in table.items() if value is not None}

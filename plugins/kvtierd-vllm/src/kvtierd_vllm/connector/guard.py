@@ -116,6 +116,7 @@ class TierGuard:
         pending = self.start(what, function, limit_seconds=limit_seconds, on_late=on_late)
         pending.finished.wait(max(0.0, pending.deadline - self._clock()))
         result = self.poll(pending)
+        # poll() uses None for "still running", so a guarded function must not return None.
         if result is None:
             raise TierUnavailableError(f"{what} gave nothing")
         return result
@@ -223,4 +224,5 @@ class TierGuard:
         except TierUnavailableError:
             return False
         pending.finished.wait(self.limit_seconds)
+        # _abandon also counts a hung probe as late. `error` is final only once _abandon has returned False.
         return not self._abandon(pending) and pending.error is None

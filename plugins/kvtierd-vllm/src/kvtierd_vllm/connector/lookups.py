@@ -89,4 +89,5 @@ class Lookups:
         if failed:
             self._guard.trip(f"exist answered {failed[0]}")
             return []
+        # all_rank_keys puts the keys of one block's ranks next to each other.
         return [all(codes[i : i + self._ranks]) for i in range(0, len(codes), self._ranks)]

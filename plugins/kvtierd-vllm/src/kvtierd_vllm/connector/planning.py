@@ -63,6 +63,8 @@ class _RequestState:
 class Planner:
     """Follows all requests from the first look-up to their end."""
 
+    # For one request the order is track, keys_to_look_up, hit_blocks, allocated, step (which hands out the load),
+    # loaded, further steps, finished. hit_blocks also records where the load of `allocated` begins.
     def __init__(self, key: Callable[[bytes], str], block_tokens: int, *, loads: bool, saves: bool) -> None:
         self._key = key
         self._block_tokens = block_tokens

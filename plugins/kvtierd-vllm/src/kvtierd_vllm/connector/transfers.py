@@ -238,6 +238,7 @@ class Transfers:
                 what, function, limit_seconds=limit_seconds, on_late=lambda: lanes.release(lane)
             )
         except TierUnavailableError as error:
+            # A late call still uses the lane; on_late releases it when the call returns.
             if not error.late:
                 lanes.release(lane)
             raise
