@@ -62,6 +62,7 @@ def split_options(words: Sequence[str], profile: EngineProfile) -> Options:
         if name in options.values:
             options.repeated.append(name)
         values = [] if value is None else [value]
+        # The same list, not a copy: the words that follow are appended to it above.
         options.values[name] = values
         if value is not None:
             values_left = 0
@@ -87,6 +88,7 @@ def _long_name(written: str, options_by_name: dict[str, EngineOption]) -> tuple[
 
 
 def _count(option: EngineOption | None, many: int) -> int:
+    # The most values that an option takes: `many` for a list or an unknown option, 0 for a switch, else 1.
     if option is None or option.count not in {"", "?"}:
         return many
     return int(bool(option.accepts or option.count))

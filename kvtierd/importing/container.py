@@ -66,12 +66,14 @@ def container_dies(line: DockerLine, env: dict[str, str]) -> list[int] | None:
 def published(line: DockerLine, port: int) -> tuple[str, int] | None:
     """The host's address and port for a port of a container that has a network of its own."""
     for value in line.values("publish") if line.network != "host" else ():
+        # 9000:8000, 127.0.0.1:9000:8000/tcp or [::1]:9000:8000
         if match := re.fullmatch(rf"(?:\[?(.*?)\]?:)?(\d{{1,5}}):{port}(?:/tcp)?", value):
             return match[1] or "0.0.0.0", int(match[2])
     return None
 
 
 def _expanded(ranges: str) -> str:
+    # "0-2,5" becomes "0,1,2,5".
     return re.sub(
         r"(\d{1,2})-(\d{1,2})", lambda m: ",".join(map(str, range(int(m[1]), int(m[2]) + 1))), ranges
     )
@@ -83,6 +85,7 @@ def _die(device: str) -> int | None:
 
 
 def _add_mount(name: str, value: str, lists: dict[str, list[str]]) -> None:
+    # A volume is SOURCE:TARGET:MODE; missing parts become "".
     source, target, mode = mount_fields(value) if name == "mount" else (*value.split(":"), "", "")[:3]
     if source.startswith("."):
         raise ValueError(

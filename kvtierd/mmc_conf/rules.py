@@ -169,6 +169,7 @@ def _check_required(view: ConfView) -> None:
 def _check_thresholds(view: ConfView) -> None:
     high = view.number(HIGH)
     low = view.number(LOW)
+    # A value out of range has been reported already.
     if high is None or low is None or low < high or not (1 <= high <= 99 and 1 <= low <= 98):
         return
     default = next((name for name in (HIGH, LOW) if name not in view.entries), None)
@@ -256,6 +257,7 @@ def _check_tls(view: ConfView) -> None:
 
 def _check_https(view: ConfView) -> None:
     url = view.url(METRICS_URL)
+    # text() is None for a release without this key, to which the rule does not apply.
     if url is not None and url.scheme == "https" and view.text(METRICS_TLS) and not view.flag(METRICS_TLS):
         view.report(
             METRICS_URL,

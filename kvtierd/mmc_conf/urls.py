@@ -16,7 +16,9 @@ MIN_PORT = 1025
 MAX_PORT = 65535
 
 
+# node-1.example.com: no label begins or ends with a hyphen.
 _HOST_NAME = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9-]{1,63}(?<!-))*\.?", re.ASCII)
+# [::1]:5000 or host:5000. The host is matched loosely, so that _check_host can say what is wrong with it.
 _ADDRESS = re.compile(r"(?:\[(?P<v6>[0-9A-Fa-f:.%\w]+)\]|(?P<host>[^:/\[\]\s]*)):(?P<port>\d+)", re.ASCII)
 
 

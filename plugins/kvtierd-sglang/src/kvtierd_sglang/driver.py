@@ -106,6 +106,7 @@ class SglangDriver:
         options = self._options(context)
         remarks = Remarks(notes=[*options.notes], refusals=[*options.refusals])
         tiers = self._tiers(context, options, remarks)
+        # The methods below return arguments, and also add to `files`, `ports` and `remarks` in place.
         files: list[FileSpec] = []
         ports: dict[str, int] = {}
         ranks_here = self._ranks_here(context, options, remarks)
@@ -289,6 +290,7 @@ class SglangDriver:
         if context.role == "prefill":
             given = "disaggregation-bootstrap-port" in options.flags
             port = options.number("disaggregation-bootstrap-port", default=_BOOTSTRAP_PORT + context.index)
+            # launch() reads this entry back as the bootstrap port.
             ports[_BOOTSTRAP_PURPOSE] = port
             if not given:
                 argv += ["--disaggregation-bootstrap-port", str(port)]

@@ -103,9 +103,11 @@ class Options:
         flags = dict(self.flags)
         notes = list[Note]()
         for name in (_DP_ATTENTION, *_SAME_MEANING):
+            # has() is None if the profile cannot tell; only a switch that is known to be gone is translated.
             if not isinstance(flags.get(name), bool) or profile.has(name) is not False:
                 continue
             instead: dict[str, Any] = {}
+            # The old switch is removed whether it is on or off; only one that is on gets a replacement.
             if flags.pop(name):
                 instead = dict.fromkeys(_SAME_MEANING.get(name, ()), True)
                 if name == _DP_ATTENTION and self.number("attn-dp-size") == 1:
@@ -183,6 +185,7 @@ class _Reader:
                 )
 
     def _is_managed(self, name: str) -> bool:
+        # Whenever this method returns True, it has also recorded the refusal.
         full = _managed_flag(name)
         if full is None and _abbreviates(name, EXTRA_CONFIG):
             self.refuse("engine.arg-ours", f"args: {name} is short for {EXTRA_CONFIG}", "write it in full")

@@ -107,6 +107,7 @@ class VllmAscendDriver(VllmServer):
         uses_pool = wants_l3(args_by_name, remarks, has_pool=bool(context.local_conf_path))
         transfer = ascend_transfer(context, form, options, remarks, with_pool=uses_pool)
         placement = place(context, args_by_name, remarks)
+        # Differs from uses_pool only for a decode engine whose NPU driver is too old to open the pool.
         uses_pool_itself = uses_pool and pool_in_decode(context, form)
         workers = _check_devices(context, placement, remarks)
         if uses_pool_itself:

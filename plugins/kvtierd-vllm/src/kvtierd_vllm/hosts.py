@@ -72,6 +72,7 @@ def place(context: EngineContext, args_by_name: Mapping[str, Any], remarks: Rema
     otherwise each node runs one of its own.
     """
     workers = count_workers(args_by_name, remarks)
+    # A fresh Remarks() discards refusals, so that what count_workers has refused is not reported twice.
     size = count_of(args_by_name, "data-parallel-size", Remarks())
     local = local_ranks(args_by_name, size, Remarks())
     if count_of(args_by_name, "nnodes", Remarks()) > 1:
@@ -180,6 +181,7 @@ def _by_nodes(
 
 def _headless(args_by_name: Mapping[str, Any], *, follows: bool, only_workers: bool = False) -> list[str]:
     derived = only_workers or (follows and not _has_own_server(args_by_name))
+    # The operator's own headless, true or false, wins over the derived value.
     return ["--headless"] if args_by_name.get("headless", derived) is True else []
 
 

@@ -62,6 +62,7 @@ def with_safe_loads(
     # Options that this driver does not know may need synchronous loads.
     if can_recompute and options.load_async is None and not (options.use_layerwise or options.model_extra):
         options = options.model_copy(update={"load_async": True})
+    # This must follow the update above, because _repeats_correctly reads load_async.
     recomputes = can_recompute and _repeats_correctly(context, args_by_name, options)
     return options.model_copy(
         update={"kv_load_failure_policy": wanted or ("recompute" if recomputes else "fail")}

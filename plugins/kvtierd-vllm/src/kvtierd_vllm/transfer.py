@@ -108,6 +108,7 @@ class TransferOptions(BaseModel):
 
     def for_the_store(self) -> dict[str, Any]:
         """The options of AscendStoreConnector among these."""
+        # Every field that is not excluded here goes to the store, a newly added one too.
         others = {"kv_load_failure_policy", "hybrid", "kv_connector", "kv_connector_extra_config", "kv_port"}
         return self.model_dump(exclude_none=True, exclude={*others, *SIDES, *DIRECT_FIELDS})
 
@@ -149,6 +150,7 @@ def _for_the_store(
             continue
         value = store_options.pop(old)
         if context.role == "decode":
+            # If the operator has written both names, the new one wins.
             store_options.setdefault(new, value)
         remarks.note(
             "engine.option-renamed",
@@ -209,6 +211,7 @@ def ascend_transfer(
         kv_connector="MultiConnector",
         kv_role=role,
         kv_load_failure_policy=policy,
+        # without_store relies on this order.
         kv_connector_extra_config={"connectors": [direct.fields(), store.fields()]},
         **options.model_dump(include={"engine_id"}, exclude_none=True),
     )

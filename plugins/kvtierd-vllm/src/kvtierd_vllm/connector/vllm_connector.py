@@ -116,6 +116,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         worker = role == KVConnectorRole.WORKER
         self._tier = _Tier("worker" if worker else "scheduler", self._options, lookups_only=not worker)
         self._transfers: Transfers | None = None
+        # A worker has no keys, planner or lookups. It joins the pool in register_kv_caches, once its lanes exist.
         if worker:
             self._rank = int(parallel.rank) % self._ranks
             return
@@ -255,6 +256,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
 
 def _scheduled(output: Any) -> Iterator[ScheduledRequest]:
     """The requests of one step, in vLLM's form."""
+    # vLLM lists block ids by KV cache group. [0] is the only group: _refuse_what_cannot_work allows no more.
     tokens = output.num_scheduled_tokens
     for new in output.scheduled_new_reqs:
         yield ScheduledRequest(
