@@ -13,7 +13,13 @@ from kvtierd.plan.device_files import driver_number
 from kvtierd.plan.inventory import Npu, NpuOwner
 
 _FIRST_PRIVILEGED_NAMESPACE = 128
+# One entry of /proc/uda/namespace_node. The groups are its number, its pid, the rest of that line (which has "(#)"
+# for the reader's own namespace), and the rows of logical and physical ids:
+#   ns_id 0 identify 0 root_tgid 4242 dev_num 1 namespace 00000000a1b2c3d4, udev list:
+#   logic_devid udevid
+#          0        2
 _NAMESPACE = re.compile(r"^ns_id (\d+) .*?root_tgid (\d+) (.*)\n.*\n((?: *\d+ +\d+$\n?)*)", re.MULTILINE)
+# One entry of /proc/uda/udevice: the number in "udevid 2 ...", and the indented lines below it.
 _DIE = re.compile(r"^udevid (\d+) .*\n?((?: .*\n?)*)", re.MULTILINE)
 
 
@@ -39,10 +45,12 @@ def _owners(view: HostView) -> dict[int, NpuOwner]:
         is_caller = "(#)" in rest
         if int(number) >= _FIRST_PRIVILEGED_NAMESPACE or (name is None and not is_caller):
             continue
+        # The cgroup's path has the container's id of 64 digits; docker ps shows the first 12.
         container = re.search(r"\b([0-9a-f]{12})[0-9a-f]{52}\b", view.text(f"/proc/{pid}/cgroup") or "")
         owner = NpuOwner(
             pid=int(pid), name=name or "", container=container[1] if container else None, is_caller=is_caller
         )
+        # The second column has the physical ids.
         owners |= dict.fromkeys(map(int, rows.split()[1::2]), owner)
     return owners
 

@@ -82,6 +82,7 @@ def _first_process_with_home(name: str) -> int:
     home = f"{homes_directory('')}/{name}"
     for pid in filter(str.isdigit, view.names("/proc")):
         status = view.text(f"/proc/{pid}/status") or ""
+        # "NSpid: 4242 1": it has several pids, and the one in the innermost namespace is 1.
         is_first_in_container = re.search(r"^NSpid:\s+\d+\s.*\b1$", status, re.MULTILINE)
         runs_as_root = "\nUid:\t0\t" in status
         if is_first_in_container and runs_as_root:

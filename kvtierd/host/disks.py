@@ -177,6 +177,7 @@ def _identity(view: HostView, sysfs: str) -> str | None:
 
 
 def _is_part_of(device: str, path: str) -> bool:
+    # A partition of /dev/nvme0n1 is /dev/nvme0n1p2, and one of /dev/sda is /dev/sda2.
     suffix = r"(p\d+)?" if path[-1].isdecimal() else r"\d*"
     return re.fullmatch(re.escape(path) + suffix, device) is not None
 

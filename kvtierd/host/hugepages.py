@@ -192,6 +192,7 @@ class Hugepages:
             others_pages=others,
             total_pages=after.total,
             raised_pages=entry.raised_pages,
+            # Time can run out on the very step that reaches the target, so the count decides.
             reason=reason if after.total < others + pages else "",
         )
 
@@ -204,9 +205,10 @@ class Hugepages:
         )
 
     def _grow_by_steps(self, size: int, node: int | None, target: int, deadline: float) -> str:
+        """Returns why it gave up, or "" once it finds the pool at ``target``. Run it within ``_with_intent``."""
         step = max(1, STEP_BYTES // size)
         stalled_rounds = 0
-        missed = ""
+        compaction_problem = ""
         while True:
             before = self._read(size, node)
             if before.total >= target:
@@ -229,13 +231,13 @@ class Hugepages:
                 step = max(1, step // 8)
             if self._clock() >= deadline:
                 why = "free memory is too fragmented, or there is too little of it"
-                return f"time was up; {why}" + (f" ({missed})" if missed else "")
+                return f"time was up; {why}" + (f" ({compaction_problem})" if compaction_problem else "")
             if after.total >= goal:
                 continue
             if stalled_rounds > _MAX_STALLED_ROUNDS:
                 why = "the kernel finds no more free memory in one piece, also after compacting"
-                return why + (f" ({missed})" if missed else "")
-            missed = self._files.compact_memory(max(0.0, min(5.0, deadline - self._clock())))
+                return why + (f" ({compaction_problem})" if compaction_problem else "")
+            compaction_problem = self._files.compact_memory(max(0.0, min(5.0, deadline - self._clock())))
             self._sleep(max(0.0, min(_PAUSE_SECONDS, deadline - self._clock())))
 
     def _release_pool(self, entry: LedgerEntry) -> tuple[int, int]:
@@ -291,6 +293,7 @@ class Hugepages:
     def _available_pages(self, size: int) -> int:
         available = self._files.available_bytes()
         if available is None:
+            # The available memory is unknown: allow a whole step.
             return STEP_BYTES // size + 1
         return (available - self._keep_available_bytes) // size
 

@@ -74,6 +74,7 @@ def read_memory(view: HostView) -> MemoryFindings:
 def parse_meminfo(text: str) -> dict[str, int]:
     """``/proc/meminfo`` or a node's ``meminfo``: sizes in bytes, counts (``HugePages_Total``) as they are."""
     values: dict[str, int] = {}
+    # "MemTotal:  1024 kB", or in the file of a NUMA node "Node 0 HugePages_Free:  8".
     for match in re.finditer(r"^(?:Node +\d+ +)?([\w()]+): +(\d{1,18})( kB)?\s*$", text, flags=re.MULTILINE):
         values[match[1]] = int(match[2]) * (KIB if match[3] else 1)
     return values
@@ -111,6 +112,7 @@ def _hugetlb_limits(view: HostView, size_bytes: int) -> list[tuple[int, str]]:
         size_name = f"{size_bytes // MIB}MB"
     else:
         size_name = f"{size_bytes // KIB}KB"
+    # "0::/path" with cgroup v2, and "5:hugetlb:/path" with v1.
     process_cgroups = re.findall(r"(?m)^\d+:(?:hugetlb)?:(/.*)$", view.text("/proc/self/cgroup") or "")
     groups = {
         group

@@ -65,6 +65,7 @@ def parse_info(text: str) -> NpuReport:
         problems.append(f"npu-smi printed {len(lines)} lines; only the first {MAX_LINES} were read")
         lines = lines[:MAX_LINES]
     version = None
+    # The names by header row and cell. A die has as many rows as the header, which ends at a line of "+===".
     headers: list[list[list[str]]] = []
     table: _Table | None = None  # until the first known header
     in_header = False
@@ -212,6 +213,7 @@ def _row_values(headers: list[list[str]], cells: list[str]) -> dict[str, str]:
         usages = [word for word in words if "/" in word]
         usage_names = [name for name in names if name.endswith("usage")]
         if usages:
+            # With fewer usages than names, it is the first ones that count as missing.
             values.update(zip(usage_names[-len(usages) :], usages, strict=False))
         plain_names = [name for name in names if not name.endswith("usage")]
         values.update(zip(plain_names, (word for word in words if "/" not in word), strict=False))

@@ -23,6 +23,7 @@ MAX_HEADER_BYTES = 100_000_000  # the limit of the safetensors format
 LARGE_BYTES = 64 * 1024**2  # such a file may hold weights, whatever its name
 SETTLED_SECONDS = 2.0  # a younger file can change again without getting another ctime
 # Tokenizers, chat templates and sampling defaults change which tokens there are, not the KV of given tokens.
+# So config.json and adapter_config.json match, and tokenizer_config.json and generation_config.json do not.
 _MODEL_FILE = re.compile(
     r".*\.(safetensors|bin|pth?|gguf|py|index\.json)|(?!generation|tokenizer).*config\.json|(quant|params).*\.json"
 )

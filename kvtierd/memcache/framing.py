@@ -149,6 +149,8 @@ class FrameDecoder:
 
     def __init__(self) -> None:
         self._buffer = bytearray()
+        # The size of the buffered frame, or HEADER_BYTES while its header is incomplete or refused. It means nothing
+        # while the buffer is empty.
         self._needed_bytes = HEADER_BYTES
 
     @property
@@ -197,7 +199,7 @@ class FrameDecoder:
     def feed_single(self, data: bytes) -> bytes | None:
         """A cheaper ``feed`` for the usual reads: MemCache sends a header, then its body.
 
-        Returns the frame if ``data`` completes exactly one, and no bytes if it begins one with a whole header. For
+        Returns the frame if ``data`` completes exactly one, and ``b""`` if it begins one with a whole header. For
         anything else it returns ``None`` and leaves ``data`` to ``feed``.
         """
         buffer = self._buffer
@@ -296,6 +298,7 @@ def finished_keys(opcode: int, raw: bytes) -> int:
     """For how many keys a request ends a copy: BATCH_UPDATE does, and so does giving leases back."""
     if opcode == _BATCH_UPDATE:
         return key_count(opcode, raw)
+    # key_count is 0 for leases that are given back, so their number is read from the frame below.
     if opcode != _LEASE or key_count(opcode, raw):
         return 0
     return int.from_bytes(raw[_FIELDS_AT:_ITEMS_AT], "little")

@@ -44,6 +44,7 @@ class TextModel:
         recorded = _classes().get(self.name, {})
         self._defaults = recorded.get("defaults", {})
         self._aliases = {**recorded.get("aliases", {}), **self.kind.aliases}
+        # The innermost level that has a value wins.
         inherited = {key: level[key] for level in levels for key in _INHERITED if level.get(key)}
         self._fields = {**levels[-1], **inherited}
         # transformers assigns an alias last, so it wins over the field that it stands for
@@ -64,7 +65,8 @@ class TextModel:
                 return value
         for key in keys:
             if key in self._defaults and key not in self._fields:
-                return self.defaults_used.setdefault(key, self._defaults[key])
+                self.defaults_used[key] = self._defaults[key]
+                return self._defaults[key]
         return None
 
     def optional(self, *names: str, minimum: int = 1) -> int | None:
@@ -103,6 +105,7 @@ def _nested_config(config: Mapping[str, Any]) -> Mapping[str, Any] | None:
 
 def _family(levels: list[Mapping[str, Any]]) -> str:
     """The key of ``KINDS`` for a model whose nested configurations are ``levels``, outermost first."""
+    # Innermost first: names[0] is the type nearest to the text model, and the others are its wrappers.
     model_types = [level.get("model_type") for level in reversed(levels)]
     names = [name for name in model_types if isinstance(name, str) and name]
     if not names and levels[0].get("architectures") == ["LongcatFlashForCausalLM"]:

@@ -22,6 +22,7 @@ _LAYER_TYPES: Final[Mapping[str, Layer]] = {
     **dict.fromkeys(("mlp", "moe"), "none"),
     "hybrid": "both",
 }
+# Fields with an entry for each layer. The first one that a model has wins, also over _ATTENTION_LISTS.
 _PATTERNS: Final[Mapping[str, Mapping[str, Layer]]] = {
     "layer_types": _LAYER_TYPES,
     "hybrid_override_pattern": {"*": "full", "M": "state", "-": "none", "E": "none"},
@@ -61,6 +62,7 @@ def layers_of(model: TextModel) -> list[Layer]:
     layers = _listed_layers(model, count) or _derived_layers(model, count)
     if model.name in GEMMA4:
         layers[-1] = "full"
+    # The last layers may reuse the KV of earlier ones, and then cache nothing.
     unshared_count = count - (model.optional("num_kv_shared_layers", minimum=0) or 0)
     return [layer if index < unshared_count else "none" for index, layer in enumerate(layers)]
 
@@ -124,6 +126,7 @@ def _derived_layers(model: TextModel, count: int) -> list[Layer]:
     interval = interval or _FULL_INTERVALS.get(model.name)
     if interval is None and model.kind.state:
         raise model.error("nothing says which layers have attention: layer_types is missing")
+    # The last layer of each interval has full attention; without an interval all have.
     layers: list[Layer] = [other if (index + 1) % (interval or 1) else "full" for index in range(count)]
     if model.name in MIMO_V2:
         layers[0] = "full"

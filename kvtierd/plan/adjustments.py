@@ -58,7 +58,7 @@ class Adjustments(Record):
     ssd_in_cluster: bool = Field(default=False, exclude_if=lambda value: not value)
 
     def without_ssds(self, reasons: Mapping[str, str]) -> Adjustments:
-        """Turns these disks off."""
+        """Turns these disks off. One that is off already keeps its first reason and is not counted again."""
         counts = {name: self.ssd_failures.get(name, 0) + 1 for name in reasons if name not in self.ssd_off}
         return self.model_copy(
             update={"ssd_off": {**reasons, **self.ssd_off}, "ssd_failures": self.ssd_failures | counts}
@@ -100,6 +100,7 @@ def eviction_thresholds(pool: PoolSettings, ssd: SsdPlan | None, adjusted: Adjus
     """(high, low) in force: the policy's, else the operator's, else the defaults with or without an SSD."""
     has_ssd = adjusted.ssd_in_cluster or (ssd is not None and ssd.active)
     if has_ssd and not pool.model_fields_set & {"evict_high", "evict_low"}:
+        # The pairs are compared whole: the one with the lower high mark wins, and the low mark only breaks a tie.
         return min(adjusted.thresholds or SSD_THRESHOLDS, SSD_THRESHOLDS)
     return adjusted.thresholds or (pool.evict_high, pool.evict_low)
 

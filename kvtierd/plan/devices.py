@@ -78,6 +78,7 @@ def with_card_remarks(
 
 def accept_known_collisions(plan: NodePlan, in_force: NodePlan | None, npus: Sequence[Npu]) -> NodePlan:
     """Only notes a collision that the plan in force has too: a refusal would keep that node from every other change."""
+    # Refusals are compared whole, so those of _collisions must hold nothing that varies between plans, such as a pid.
     old_collisions = [
         refusal
         for refusal in _collisions(in_force.units if in_force else (), npus)
@@ -194,6 +195,7 @@ def _collisions(units: Sequence[UnitSpec], npus: Iterable[Npu]) -> list[Refusal]
         users += [unit.id for unit in units if _claims(unit, npu)]
         if npu.shared:
             continue
+        # The first user counts as the owner: the daemon, if it has the die already. A pair is named with its first die.
         for other in users[1:]:
             pairs.setdefault((users[0], other), npu)
     return [

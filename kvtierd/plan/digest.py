@@ -49,5 +49,6 @@ def _without_hot_keys(text: str, version: str) -> str:
 def _without_master(text: str, direct: DirectPlan | None) -> str:
     """A new master is no reason to restart either: the failover redirects or restarts each client itself."""
     for url in master_urls(direct, direct.master) if direct else ():
+        # No digit may follow: a URL with port 5000 must not match one with port 50001.
         text = re.sub(re.escape(url) + r"(?!\d)", "<master>", text)
     return text

@@ -33,6 +33,7 @@ ClientKind = Literal["pool", "full", "any"]
 """``pool``: a pool holder; ``full``: an engine all of whose clients have memory access and read mmc-local.conf; ``any``: one
 that has others, or does not say."""
 
+# One label of a host name, such as "pool-1". It neither begins nor ends with a hyphen.
 _LABEL = re.compile(r"(?!-)[a-z0-9-]{1,63}(?<!-)")
 
 

@@ -39,6 +39,7 @@ _VISIBLE_DEVICES: Final = "ASCEND_RT_VISIBLE_DEVICES"
 _WRAPPER: Final = "kvtierd.engines.docker_run"
 # These would change how the wrapper or docker's client works on the host, so their values are passed in argv.
 _CONTAINER_ONLY: Final = re.compile(r"PATH|HOME|TMPDIR|PYTHONPATH|PYTHONHOME|LD_\w+|XDG_\w+")
+# Those of the operator's docker_args that query_argv passes on.
 _QUERY_OPTIONS: Final = frozenset(
     {"--entrypoint", "--user", "-u", "--security-opt", "--workdir", "-w", "--env", "-e", "--env-file"}
 )
@@ -100,6 +101,7 @@ def docker_argv(
     if workdir:
         optional.append(f"{workdir}.memfabric:{MEMFABRIC_LOGS}")
     set_by_operator = {option for option, _ in _by_option(operator_options(settings))}
+    # Each option of the wrapper must have exactly one value: wrapper_options reads them back in pairs.
     wrapper_args = ["--name", name, "--stop-seconds", f"{stop_seconds:g}"]
     if cards and isinstance(settings, EngineSettings) and "LD_PRELOAD" not in env:
         wrapper_args += ["--preload-of", "bash"]

@@ -19,6 +19,7 @@ MAX_HASH_SEED = 2**32 - 1
 CANN_VARIABLE = "ASCEND_OPP_PATH"  # the toolkit's script sets it, and torch_npu does not load without it
 SEARCH_PATHS = frozenset({"LD_LIBRARY_PATH", "PATH", "PYTHONPATH"})
 # $NAME, ${NAME} or ${NAME:-}, but for the three names that the dynamic linker replaces itself.
+# The name is in group 1 without braces, and in group 2 with them.
 _REFERENCE = re.compile(r"\$(?!\{?(?:ORIGIN|LIB|PLATFORM)\b)(?:([A-Za-z_]\w*)|\{([^}]*?)(?::?-)?\})")
 
 
@@ -165,6 +166,7 @@ def expand_references(
     for name, text in referring.items():
         values = merge_env(start.env, result)
         entries = []
+        # Splits at the colons outside ${...}: "/opt/bin:${PATH:-}" has two entries.
         for entry in re.findall(r"(?:\$\{[^}]*\}|[^:])+", text):
             if all(values.get(reference[1] or reference[2]) for reference in _REFERENCE.finditer(entry)):
                 entries += _expanded(entry, values).split(":")

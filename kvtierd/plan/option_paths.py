@@ -7,24 +7,28 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-# Options that name a place to write to, or the path of a URL.
-_NOT_READ: Final = re.compile(
+# Options and JSON keys whose value is a place to write to (download-dir), the path of a URL (root-path) or a name
+# (served-model-name). Only whole words count: log_dir matches, and logits-processors does not.
+_NON_INPUT_OPTION: Final = re.compile(
     r"(^|[-_.])(download|logs?|cache|output|save|dump|record|trace|profiler|storage|root|prefix(es)?|endpoints?|name)"
     r"($|[-_.])"
 )
-# These are the image's own, whatever the host has there.
-_OF_THE_IMAGE: Final = re.compile(r"/(usr|lib|lib64|bin|sbin|proc|sys|dev|vllm-workspace|sgl-workspace)(/|$)")
+# These are the image's own, whatever the host has there: /usr/share/x matches, and /library does not.
+_IMAGE_PATH: Final = re.compile(r"/(usr|lib|lib64|bin|sbin|proc|sys|dev|vllm-workspace|sgl-workspace)(/|$)")
+# /models/draft, sql=/adapters/sql, or @/etc/l3.yaml, with which SGLang reads an option's value from a file.
+_PATH_VALUE: Final = re.compile(r"(?:[^=/]+=|@)?(?P<path>/[^\x00-\x1f]+)")
 
 
 def option_paths(args: Mapping[str, Any]) -> tuple[str, ...]:
-    """The absolute paths that the engine reads: whole values, those within JSON, and ``NAME=PATH``."""
-    return tuple(dict.fromkeys(path for path in _paths(args) if not _OF_THE_IMAGE.match(path)))
+    """The absolute paths that the engine reads: whole values, those within JSON, ``NAME=PATH`` and ``@PATH``."""
+    return tuple(dict.fromkeys(path for path in _paths(args) if not _IMAGE_PATH.match(path)))
 
 
 def _paths(value: Any) -> Iterator[str]:
     if isinstance(value, Mapping):
         for key, item in value.items():
-            yield from () if _NOT_READ.search(str(key)) else _paths(item)
+            if not _NON_INPUT_OPTION.search(str(key)):
+                yield from _paths(item)
     elif isinstance(value, list | tuple):
         for item in value:
             yield from _paths(item)
@@ -33,5 +37,5 @@ def _paths(value: Any) -> Iterator[str]:
             yield from _paths(json.loads(value))
         except (ValueError, RecursionError):
             return
-    elif isinstance(value, str) and (match := re.fullmatch(r"(?:[^=/]+=|@)?(/[^\x00-\x1f]+)", value)):
-        yield match[1]
+    elif isinstance(value, str) and (match := _PATH_VALUE.fullmatch(value)):
+        yield match["path"]

@@ -93,6 +93,7 @@ def make_plan(
         resize: give that pool the configured size, as far as its ceilings allow.
         gateways: gateway drivers by name.
     """
+    # A context collects the remarks and ports of one pass, so every pass needs a new one.
     context = functools.partial(
         NodeContext,
         settings,
@@ -155,6 +156,7 @@ def _plan(
         files = []
         units = []
         node.remarks.note("pool.none", "the settings have no [pool]: the engines run without MemCache")
+    # MemCache has claimed its ports by now. Its defaults avoided the engines' HTTP ports, but not their extra_ports.
     engines, left_out = _engines(node, memcache, skipped_engines)
     files += [file for engine in engines for file in engine.launch.files]
     units += [_engine_unit(node, engine, pool) for engine in engines]
@@ -170,6 +172,7 @@ def _plan(
         node.remarks.note(
             "emulated", "EMULATED: the Ascend driver is a stand-in; for development and tests only"
         )
+    # This copies the remarks and ports: whatever adds to them must come above.
     plan = NodePlan(
         node=node.name,
         master=node.master,

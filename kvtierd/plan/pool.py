@@ -68,6 +68,7 @@ def plan_pool(
             "nobody would hold the pool: there is no engine rank on this node",
             'add an [[engine]] with devices, or write [pool] placement = "standalone"',
         )
+        # The plan is refused, but planning goes on to find the other faults, and it divides by this number.
         providers = 1
     rank_bytes = align_down(pool.dram // providers, step_bytes)
     if rank_bytes == 0:
@@ -104,6 +105,7 @@ def plan_pool(
     world_size = _world_size(pool, providers + clients, spare_ranks, future_holders, nodes, remarks)
     if not tight and not pool.world_size:
         world_size = max(WORLD_SIZE, world_size)
+    # With 0 the ceiling is the size of one provider (see PoolPlan.ceilings).
     default_max_rank_bytes = 0 if tight else MAX_SIZE_BYTES
     max_rank_bytes = align_down(pool.max_rank_dram or default_max_rank_bytes, step_bytes)
     if pool.max_rank_dram and not rank_bytes <= max_rank_bytes <= MAX_SIZE_BYTES:

@@ -26,16 +26,17 @@ def fit_to_running(
     """
     if ceilings is None:
         return wanted
-    rank_bytes = ceilings.rank_bytes or wanted.dram_bytes_per_provider
+    ceiling_bytes = ceilings.rank_bytes or wanted.dram_bytes_per_provider
     # On a single node a tight ceiling follows the size, for which all members restart together.
+    # "Tight" means that max_rank_bytes is 0: the ceiling is then the size of one provider.
     ceiling_follows_size = alone and not wanted.max_rank_bytes
     if ceiling_follows_size and (running is None or (resize and _differ_in_size(running, wanted))):
-        rank_bytes = wanted.dram_bytes_per_provider
-    fits = wanted.dram_bytes_per_provider <= rank_bytes
-    pool = _sized(wanted, running, rank_bytes, resize=resize)
-    is_tight = rank_bytes == pool.dram_bytes_per_provider and not wanted.max_rank_bytes
+        ceiling_bytes = wanted.dram_bytes_per_provider
+    fits = wanted.dram_bytes_per_provider <= ceiling_bytes
+    pool = _sized(wanted, running, ceiling_bytes, resize=resize)
+    is_tight = ceiling_bytes == pool.dram_bytes_per_provider and not wanted.max_rank_bytes
     pool = pool.model_copy(
-        update={"world_size": ceilings.world_size, "max_rank_bytes": 0 if is_tight else rank_bytes}
+        update={"world_size": ceilings.world_size, "max_rank_bytes": 0 if is_tight else ceiling_bytes}
     )
     ceilings_outdated = pool.world_size != wanted.world_size or (
         not ceiling_follows_size and pool.ceilings != wanted.ceilings
@@ -54,9 +55,9 @@ def _differ_in_size(pool: PoolPlan, other: PoolPlan) -> bool:
     return (pool.capacity_bytes, pool.providers) != (other.capacity_bytes, other.providers)
 
 
-def _sized(wanted: PoolPlan, running: PoolPlan | None, rank_bytes: int, *, resize: bool) -> PoolPlan:
+def _sized(wanted: PoolPlan, running: PoolPlan | None, ceiling_bytes: int, *, resize: bool) -> PoolPlan:
     """``wanted`` with the sizes that its providers can have now."""
-    fits = wanted.dram_bytes_per_provider <= rank_bytes
+    fits = wanted.dram_bytes_per_provider <= ceiling_bytes
     if running is not None and _has_same_providers(running, wanted):
         with_running_sizes = running.model_copy(
             update={"budget_bytes": wanted.budget_bytes, "clients": wanted.clients}
@@ -68,7 +69,7 @@ def _sized(wanted: PoolPlan, running: PoolPlan | None, rank_bytes: int, *, resiz
             return _with_extra_holders_that_fit(with_running_sizes, wanted.capacity_bytes)
     if fits:
         return wanted
-    size_bytes = align_down(rank_bytes, wanted.alignment_bytes or 1)
+    size_bytes = align_down(ceiling_bytes, wanted.alignment_bytes or 1)
     return wanted.model_copy(
         update={"dram_bytes_per_provider": size_bytes, "capacity_bytes": size_bytes * wanted.providers}
     )

@@ -47,12 +47,14 @@ class Draft:
         """Corrects line after line. Returns their faults, up to the first that cannot be corrected."""
         faults: list[SyntaxFault] = []
         while isinstance(fault := self.parse(), SyntaxFault):
-            if headers := self.correct_headers():  # a second [engine] is a syntax error, the first is not
+            headers = self.correct_headers()  # a second [engine] is a syntax error, the first is not
+            if headers:
                 faults += [SyntaxFault(line, "wrong brackets") for line in headers]
                 continue
             faults.append(fault)
             if not self.correct(fault.line):
                 break
+        # A line that failed more than once is reported with its last fault.
         return sorted({fault.line: fault for fault in faults}.values(), key=lambda fault: fault.line)
 
     def correct_headers(self) -> dict[int, str]:
@@ -62,6 +64,7 @@ class Draft:
             header = re.fullmatch(r"\s*(\[\[?)\s*([\w.]+)\s*\]+\s*(?:#.*)?", line)
             if header and number not in self.rewrites:
                 path = tuple(header[2].split("."))
+                # [engine] is wrong because its items are tables, and [[pool]] because it is a table itself.
                 wrong = type_at((*path, 0) if header[1] == "[" else path) is dict
                 if wrong and self._replace(number):
                     corrected[number] = header[2]
@@ -78,11 +81,13 @@ class Draft:
         after = self.parse()
         if isinstance(after, SyntaxFault) and (was_valid or after.line <= number):
             self._lines[number - 1] = before
+            # The entry withdraws the suggestion, and keeps the line from being tried again.
             self.rewrites[number] = Rewrite(None, "")
             return False
         return True
 
     def _replace(self, number: int) -> bool:
+        """Uses up one attempt, and records and applies the suggestion unchecked. Returns whether it replaced the line."""
         self._attempts_left -= 1
         context = context_after(self._lines[: number - 1]) if self._attempts_left >= 0 else None
         if context is None:

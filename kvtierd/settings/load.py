@@ -37,6 +37,7 @@ from kvtierd.settings.sources import (
 
 _SECTIONS = frozenset(Settings.model_fields)
 _FILE_CODES = {"missing": "missing-file", "too-large": "too-large", "encoding": "not-utf8"}
+# The first key that occurs in the parser's message wins. "" occurs in all of them, so it must stay last.
 _SYNTAX_HINTS = {
     "overwrite": "this key is set above as well: keep one of the two",
     "twice": "this table begins above as well: move its keys there",
@@ -130,10 +131,14 @@ def _check(
     # A line that is still wrong after its correction gets the advice for its value instead.
     wrong_lines = {(p.file, p.line) for p in invalid if _is_about_its_line(p)}
     problems = [p for p in problems if (p.file, p.line) not in wrong_lines]
-    corrected = {
-        (name, line) for name, line in wrong_lines if name in drafts and line and drafts[name].correct(line)
-    }
+    corrected: set[tuple[str, int | None]] = set()
+    for name, line in wrong_lines:
+        if name in drafts and line:
+            was_rewritten = drafts[name].correct(line)
+            if was_rewritten:
+                corrected.add((name, line))
     if corrected:
+        # The drafts have changed. A correction is suggested only if its line now passes.
         corrected -= {(p.file, p.line) for p in _check_values(drafts, environment, partial=partial)[1]}
     for problem in invalid:
         if problem.line and (problem.file, problem.line) in corrected:
@@ -159,6 +164,7 @@ def _check_values(
     for name, draft in drafts.items():
         merged.add_file(name, draft.text)
     settings = None
+    # These come first because _deduplicate keeps only the first error of a key.
     details = list(_paste_marks(merged.values, ()))
     try:
         settings = _validate(merged.values, environment)
@@ -247,6 +253,7 @@ class _Merged:
         lines: dict[KeyPath, int],
         file_path: KeyPath,
     ) -> None:
+        """Changes ``into`` in place. ``into_path`` counts engines over all files, and ``file_path`` within this one."""
         for key, value in new.items():
             target = (*into_path, key)
             source = (*file_path, key)

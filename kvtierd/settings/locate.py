@@ -9,7 +9,9 @@ import re
 
 Path = tuple[str | int, ...]
 
+# "[pool]" or "[[engine]]  # comment". The groups are the opening brackets and the name.
 _HEADER = re.compile(r"\s*(\[\[?)\s*([^\]]+?)\s*\]\]?\s*(?:#.*)?")
+# A key up to its equals sign: dram =, pool.dram = or env."A.B" =. _PART is one of the parts between its dots.
 _KEY = re.compile(
     r"""\s*((?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')(?:\s*\.\s*(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*'))*)\s*="""
 )
@@ -30,12 +32,15 @@ def context_after(text_lines: list[str]) -> tuple[Path, bool] | None:
     lines, table, scan = _scan(text_lines)
     if scan.in_string:
         return None
+    # The keys are in the order of the file, so the last one is the key whose value is still open.
     return (next(reversed(lines)), True) if scan.open else (table, False)
 
 
 def _scan(text_lines: list[str]) -> tuple[dict[Path, int], Path, _ValueScan]:
+    """Returns the first line of each path, and the table and the state of the value at the end of the text."""
     lines: dict[Path, int] = {}
-    counts: dict[Path, int] = {}
+    # For each list of tables, the index of its latest table.
+    latest_indexes: dict[Path, int] = {}
     table: Path = ()
     scan = _ValueScan()
     for number, line in enumerate(text_lines, 1):
@@ -45,10 +50,10 @@ def _scan(text_lines: list[str]) -> tuple[dict[Path, int], Path, _ValueScan]:
         header = _HEADER.fullmatch(line)
         if header:
             parts = _split(header[2])
-            table = _resolve(parts, counts)
+            table = _resolve(parts, latest_indexes)
             if header[1] == "[[":
-                index = counts.get(table, -1) + 1
-                counts[table] = index
+                index = latest_indexes.get(table, -1) + 1
+                latest_indexes[table] = index
                 lines.setdefault(table, number)
                 table = (*table, index)
             lines.setdefault(table, number)
@@ -73,13 +78,13 @@ def _split(dotted: str) -> Path:
     return tuple(part.strip("\"'") for part in _PART.findall(dotted))
 
 
-def _resolve(parts: Path, counts: dict[Path, int]) -> Path:
+def _resolve(parts: Path, latest_indexes: dict[Path, int]) -> Path:
     """``[engine.args]`` belongs to the latest ``[[engine]]``."""
     path: Path = ()
     for position, part in enumerate(parts):
         path = (*path, part)
-        if path in counts and position < len(parts) - 1:
-            path = (*path, counts[path])
+        if path in latest_indexes and position < len(parts) - 1:
+            path = (*path, latest_indexes[path])
     return path
 
 

@@ -29,6 +29,7 @@ _LOOK_ALIKES: Final = {
     ",": "\u3001",
     ".": "\u3002",
 }
+# Each character must map to exactly one: _Parser uses the same positions in the line and in its translation.
 _TO_ASCII: Final = {
     **{code: chr(code - 0xFEE0) for code in range(0xFF01, 0xFF5F)},  # full-width forms
     **{ord(other): sign for sign, others in _LOOK_ALIKES.items() for other in others},
@@ -44,7 +45,9 @@ _BOOLEANS: Final = {
 # What may follow a value: stray separators, then the end of the line or a comment with #, // or ;.
 _END: Final = r"[\s,;\\]*(?:$|#|(?<=\s)//|(?<=\s;))"
 _KEY_PART: Final = r"""[A-Za-z0-9_-]+|"[^"]*"|'[^']*'"""
+# A key with or without dots: dram, pool.dram or env."A.B".
 _KEY: Final = rf"(?:{_KEY_PART})(?:\s*\.\s*(?:{_KEY_PART}))*"
+# A whole TOML string on one line: "a\"b" with escapes, or 'a\b' without.
 _STRING: Final = re.compile(r""""(?:[^"\\]|\\.)*"|'[^']*'""")
 
 
@@ -182,6 +185,7 @@ class _Parser:
         return name, (*table, *parts)
 
     def _pair(self, table: KeyPath, *, nested: bool) -> str:
+        # Skips the dashes of a pasted option (--max-model-len 8192), or the "export" of a pasted variable.
         is_option = table[-1:] == ("args",) and self._take(r"-+(?=\w)")
         if is_option or self._take(r"export\s+(?=\w)"):
             self.reasons.append("settings have the form key = value")
@@ -205,6 +209,7 @@ class _Parser:
             return "[" + self._items(path)
         if kind is list:
             self.reasons.append("a list has square brackets")
+            # Numbers without brackets: 0,1 or 0 1 or "0,1".
             if numbers := self._take(r"""["']?\d+(?:[\s,]+\d+)*["']?(?=\s*(?:$|#))"""):
                 return "[" + ", ".join(re.findall(r"\d+", numbers[1])) + "]"
             if self._sees(_END):
@@ -213,6 +218,7 @@ class _Parser:
             return f"[{items}]"
         if kind is not str and self._take(r"\{"):
             return self._inline_table(path)
+        # What must follow the value. It is a lookahead, so that the caller still finds its comma, bracket or comment.
         end = rf"(?=\s*[,\]}})]|{_END})" if nested else f"(?={_END})"
         return self._string(path, end) if self._sees("[\"']") else self._word(path, end)
 
@@ -256,6 +262,7 @@ class _Parser:
     def _mistyped_string(self, quote: str, end: str) -> str:
         self.reasons.append("text needs a pair of straight quotes")
         start = self._at
+        # JSON whose own quotes are not escaped: "{"a": 1}".
         if document := self._take(rf"(\{{.*\}}|\[.*\]){quote}{end}"):
             return self._json(*document.span(2))
         up_to_same_quote = rf"(?:[^{quote}\\]|\\.)*{quote}{end}"
@@ -291,6 +298,7 @@ class _Parser:
         if kind is str and word.startswith("{"):
             return _quoted(self._json(*match.span(1)))
         word = word.rstrip("\"'")
+        # A quote, a bracket at the start, or a second setting as in "a --b" and "a b=1".
         has_syntax_inside = re.search(r"""["']|^[\[(<]|\s(?:=|--|\S+=)""", word)
         touches_comment = self._ascii.startswith("#", self._at)  # the # may belong to the text
         if has_syntax_inside or touches_comment:

@@ -16,7 +16,10 @@ from kvtierd.errors import StateError
 from kvtierd.settings.sources import DEFAULT_RUNTIME_DIRECTORY, MAX_FILE_BYTES, drop_ins, has_overrides
 
 VALIDATED_FILE = "settings.validated"
+# The name in "[paths]", "[[paths" (both group 1) or "paths]" (group 2).
 _HEADER = re.compile(r"""\s*(?:\[+\s*["']?([\w.-]+)|(\w+)\])""")
+# runtime = "/run/a", paths.runtime: /run/a or { runtime = '/run/a' }. The groups are the key, then the value in
+# double, single or no quotes.
 _PAIR = re.compile(r"""(?:^|[.{,])\s*["']?(\w+)["']?[\s=:]+(?:"([^"]*)|'([^']*)|([^\s#,{}]*))""")
 
 
@@ -26,6 +29,8 @@ def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
     Reads line by line and accepts misspelled names. Falling back to the default because of a typo in this very key,
     or for a file that holds no settings at all, could send ``stop`` to another daemon.
     """
+    # "" means that nothing was found yet, and the default may replace it. "." means that the key is there but its value
+    # cannot be read, and the default must not replace it. Neither is absolute, so both end as None.
     directory = ""
     for path in (file, *drop_ins(file)):
         try:
