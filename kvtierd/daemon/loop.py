@@ -218,6 +218,7 @@ class NodeDaemon:
         try:
             await self._start(server, service)
             await self._loop(service)
+            # Before the shutdown, which closes the coordinator and the network that this needs.
             await self._mastership.extend_lease()
         finally:
             service.stopping()
@@ -226,6 +227,8 @@ class NodeDaemon:
     async def _start(self, server: ControlServer, service: ServiceManager) -> None:
         """Adopts running units under the saved plan, opens the control socket and begins planning."""
         node = self.node
+        # Each step needs earlier ones: the pool link is built from the plan, and joining the cluster reads
+        # the plan and whether a MetaService was adopted. Readiness is reported once socket and signals work.
         adopted = await node.supervisor.adopt()
         node.put_plan(last_plan(node.settings, node.events.damaged))
         await self._pool.follow_plan()
@@ -294,7 +297,8 @@ class NodeDaemon:
         self._replanner.stop_waiting()
         if self.node.planned:
             self._join_cluster()  # the first plan may have failed, or been standalone
-        if changed := await self.node.membership.follow_peers():
+        changed = await self.node.membership.follow_peers()
+        if changed:
             self.node.events.add("info", "cluster.peers-changed", changed)
             reply.notes.append(changed)
         if note := self.node.membership.outdated:
@@ -311,11 +315,13 @@ class NodeDaemon:
 
     async def _shut_down(self, server: ControlServer) -> None:
         node = self.node
+        # Units stop first: that takes rounds, and a round uses the components that are closed below.
         if node.settings.daemon.stop_units_on_exit and node.planned:
             looping = self._tasks.start("supervise while stopping", self._loop_while_stopping())
             with suppressed("stop all units", KvtierError):
                 await self._operations.stop_all(STOP_ALL_SECONDS, persist=False)
             looping.cancel()
+        # Background work is cancelled before the components that it calls are closed.
         self._restarter.cancel()
         self._whole.cancel()
         self._ssd.job.cancel()
@@ -327,6 +333,7 @@ class NodeDaemon:
             await self._controller.close()
         await self._observer.close()
         await self._curve.job.close()
+        # Before the membership: the last report to the gateways travels over the cluster's links.
         await self._gateway.close()
         await node.membership.close()
         await self._gates.close()
@@ -334,6 +341,7 @@ class NodeDaemon:
         await self._engines.close()
         await self._pool.close()
         await server.close()
+        # Last, since the components above use the supervisor, and the supervisor uses the backend.
         await node.supervisor.close()
         await node.backend.close()
         node.events.add("info", "daemon.stopped", "kvtierd stopped; units that run go on")
@@ -347,7 +355,8 @@ class NodeDaemon:
 
     async def _loop(self, service: ServiceManager) -> None:
         while not self._stopping.is_set():
-            if await self._try_round():
+            succeeded = await self._try_round()
+            if succeeded:
                 service.alive()  # so if every round fails, the watchdog restarts the daemon
             else:
                 await asyncio.sleep(BUSY_ROUND_SECONDS)
@@ -369,6 +378,8 @@ class NodeDaemon:
             self._restarter.round(None)
             return
         await self._switchover.delay_round()
+        # Mastership suspends or resumes the MetaService, and the supervisor's step acts on that. The
+        # components after the step see the units as it has left them.
         await self._mastership.round()
         await self.node.supervisor.step_if_needed(self._gates.pool_wait.units(plan))
         self._fit.round()
@@ -383,6 +394,7 @@ class NodeDaemon:
         self._gates.pool_memory.round(plan)
         self._run_policy()
         self._restart_record.round(plan)
+        # After the components that queue restarts, so that these can begin in the same round.
         self._restarter.round(self._controller)
         self._gateway.round()  # a restart may have asked for its turn
 

@@ -75,7 +75,10 @@ class Restarter:
         ``controller`` holds the budgets, and is ``None`` before the first plan.
         """
         node = self._node
+        # Taken before the step, so that only the requests that fail in it get an event below.
         pending = [r for r in node.restarts.requests if r.pending]
+        # ``step`` is a generator, and must not be made a list: ``restart_began`` has to charge each restart
+        # to the budget before the queue decides on the next.
         for restart in node.restarts.step(time.monotonic()):
             self._queue_log.update(node.restarts.requests)  # its turn is logged before its beginning
             if controller is not None:
@@ -105,7 +108,9 @@ class Restarter:
                 outcome = await self._operations.drain(unit, DRAIN_SECONDS)
                 node.events.add("info", "engine.drained", f"rolling restart: {outcome.describe()}", unit=unit)
                 # The drain takes time, in which another engine of its group can fail.
-                if not node.restarts.may_stop(restart):
+                # ``may_stop`` then also puts the request back to waiting.
+                may_stop = node.restarts.may_stop(restart)
+                if not may_stop:
                     log.debug("restart.held-back", unit=unit, why=restart.detail)
                     return
             self._warn_if_last(unit)
@@ -113,6 +118,7 @@ class Restarter:
                 log.debug("restart.quiescing", unit=unit)
                 await self._pool.quiesce(unit)
                 # A stop during these waits drops the restart, which must not start the unit again.
+                # So no await may come between this check and ``request_restart``.
                 if restart.state == "running":
                     reason = STOP_REASONS.get(restart.requester, restart.reason)
                     log.debug("restart.stopping", unit=unit, reason=reason)

@@ -128,6 +128,7 @@ class PoolWait:
         return wanted if any(spec.awaits_pool for spec in wanted) else plan.units
 
     def _use(self, spec: UnitSpec) -> PoolUse:
+        # Before any return: it also starts or resets ``unjoined_since``.
         unjoined = self._is_unjoined(spec)
         if spec.uses_pool and self._node.supervisor.running_spec(spec).awaits_pool:
             return PoolUse.L3_OFF
@@ -138,6 +139,7 @@ class PoolWait:
     def _engine(self, spec: UnitSpec, plan: NodePlan) -> UnitSpec:
         """The specification with which the engine should run now."""
         node = self._node
+        # Before ``since`` is reset below, which this reads.
         use = self._use(spec)
         others = self._others(spec)
         runs_with_l3_off = use is PoolUse.L3_OFF
@@ -170,7 +172,10 @@ class PoolWait:
         return without_pool(spec, self._driver(spec), plan.files) if wants_l3_off else spec
 
     def _gives_up(self, spec: UnitSpec, view: UnitView, plan: NodePlan) -> bool:
-        """Whether the engine, or another part of it, has waited long enough to start with L3 off."""
+        """Whether the engine, or another part of it, has waited long enough to start with L3 off.
+
+        It also begins the wait here if another part is waiting.
+        """
         if any(part and part.state == PartState.WAITING for part in self._others(spec).values()):
             self._waits[spec.id].begin(self._now())
         elif view.pid is not None:

@@ -70,10 +70,11 @@ class GatewayMembership:
         self._entries: dict[str, EngineEntry] = {}
         self._changed_seconds: dict[str, float] = {}  # by unit: when it last went in or out
         self._claim: RestartClaim = ""
-        self._claimed_seconds = 0.0
+        self._claimed_seconds = 0.0  # while there is a claim: the time of the round that made it
+        # ``round`` adds each recipient with its task, and only that task removes it.
         self._recipients: dict[str, _Recipient] = {}
         self._withdrawn: list[tuple[str, str]] = []  # instances, once for each step that holds them out
-        self._drained: set[tuple[str, str]] = set()  # of those
+        self._drained: set[tuple[str, str]] = set()  # those of ``_withdrawn`` whose drain has ended
         self._stops: dict[tuple[str, str], asyncio.Task[None]] = {}  # by instance
         self._closed = False
 
@@ -149,6 +150,8 @@ class GatewayMembership:
     async def _keep_reporting(self, name: str) -> None:
         recipient = self._recipients[name]
         while name in self._recipient_names():
+            # Both before the report is built: a change during the call must cause another report, and the
+            # answer to this one must not count as confirming it.
             recipient.wake.clear()
             asked_seconds = time.monotonic()
             answer = await self._send(name, WorkerReport(tuple(self._entries.values()), self._claim))
@@ -202,6 +205,7 @@ class GatewayMembership:
         self._withdrawn = []
         self.local.placeholders.close()
         self.round()
+        # Only after that round, which builds the last report and does nothing once this is set.
         self._closed = True
         tasks = [*self._stops.values(), *(r.task for r in self._recipients.values() if r.task is not None)]
         for task in tasks:
@@ -274,6 +278,7 @@ class GatewayMembership:
             yield
             return
         key = self._entries[unit].key
+        # ``close`` replaces the list, so the key is removed from the one to which it was added.
         withdrawn = self._withdrawn
         withdrawn.append(key)
         try:

@@ -114,6 +114,7 @@ class Launcher:
                     with contextlib.suppress(OSError, ValueError), self._control.accept()[0] as peer:
                         self._answer(peer)
         finally:
+            # Asked first, since the steps below end a healthy child too.
             crashed = self._child.poll() is not None
             for sock in (*self._listeners, self._control, self._channel):
                 sock.close()
@@ -137,6 +138,7 @@ class Launcher:
         except StartError as error:
             peer.send(str(error).encode())
             return
+        # This makes the old child drain, so it comes only after the new one accepts connections.
         self._channel.close()
         self._draining.append(self._child)
         if len(self._draining) > MAX_OLD_SERVERS:
@@ -253,7 +255,7 @@ def _is_on_port(fd: int, port: int, *, listening: bool) -> bool:
             listens = bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
             return listens == listening and sock.getsockname()[1:2] == (port,)
         finally:
-            sock.detach()
+            sock.detach()  # the descriptor is only borrowed and must stay open
     return False
 
 
@@ -276,6 +278,7 @@ def _swap(listener: tuple[int, int, bytes], new_fd: int) -> None:
     """Moves a listening socket to the descriptor and the epoll registration of one of SMG's."""
     fd, epoll_fd, event = listener
     epoll_ctl = ctypes.CDLL(None, use_errno=True).epoll_ctl  # select.epoll cannot set an event's data
+    # epoll registers the socket behind a descriptor, so the old one is removed before ``dup2`` replaces it.
     epoll_ctl(epoll_fd, _EPOLL_CTL_DEL, fd, None)
     os.dup2(new_fd, fd)
     os.close(new_fd)
@@ -298,8 +301,9 @@ def _share_ports(
             listeners.append(listener)
         for index, listener in enumerate(listeners):
             _swap(listener, fds[index])
+        # Only after the swap: on this answer the main process lets the old child drain.
         channel.send(OK.encode())
-        channel.recv(1)
+        channel.recv(1)  # blocks until the main process closes the channel
         for listener in listeners:
             _swap(listener, _listen(LOOPBACK, 0).detach())
         _wait_for_clients(config_path, client_port, options["api_key"])

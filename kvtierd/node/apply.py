@@ -90,6 +90,7 @@ class SettingsApplier:
         self.node = node
         self._on_plan = on_plan
         self._workers_in = workers_in
+        # Held from planning to the end of applying, so that no other change is applied in between.
         self._reload_lock = asyncio.Lock()
         self._adjustments = adjustments_file(
             node.state, lambda text: node.events.add("error", "policy.adjustments", text)
@@ -120,14 +121,14 @@ class SettingsApplier:
         """
         async with self._reload_lock:
             node = self.node
-            dies = self.seen_dies or 0
+            dies_before = self.seen_dies or 0  # read first: ``_accept`` overwrites it
             settings = node.settings if self.accepted else self._requested
             with contextlib.nullcontext() if self.accepted else self._shown_in_status():
                 new = await self._new_plan(settings, node.plugins, None, restart_changed=restart_changed)
                 if self.accepted and not self._is_better(new):
                     return False
                 await self._accept(new, restart_changed=restart_changed)
-            if new.plan.dies > dies:
+            if new.plan.dies > dies_before:
                 for view in node.supervisor.views():
                     if view.state is UnitState.FAILED and new.plan.unit(view.id) is not None:
                         node.supervisor.request_start(view.id)
@@ -468,6 +469,7 @@ class SettingsApplier:
         plan = new.plan
         if plan.emulated:
             await asyncio.to_thread(prepare_emulation, settings)
+        # Reserving sets ``node.hugepages``, which the refusal reads. Both come before the files are replaced.
         await self._reserve(settings, plan)
         await self._refuse_growth_without_pages(plan)
         await asyncio.to_thread(make_directories, settings, plan)
@@ -479,13 +481,15 @@ class SettingsApplier:
         written = await asyncio.to_thread(sync_files, plan.files)
         await write_in_thread(save_plan, settings, plan)
         reply = self._describe(settings, plan, written)  # before the loop acts on the new plan
+        # No await from here to ``_on_plan``: other tasks must see settings, plan and adjustments change
+        # together. The first two steps read the old plan, so they come before the assignments.
         node.joined = node.pool_members()
         self._handle_ssd_changes(new)
         node.settings = settings
         node.plan = plan
         node.adjusted = new.adjusted
         self._gaps = new.gaps
-        if self.accepted:
+        if self.accepted:  # for the first plan, ``_accept`` sets the state after this method has succeeded
             node.plan_state = PlanState.INCOMPLETE if new.gaps else PlanState.COMPLETE
         await self._on_plan()
         node.supervisor.wake()

@@ -186,7 +186,7 @@ class RestartQueue:
             stopping = unit.state is UnitState.STOPPING and restart.requester != "operator"
             under_way = any(r.state == "running" and _same_instance(r, unit) for r in self.requests)
             shares_a_stop = not restart.force and (stopping or under_way)
-            restart.detail = "" if shares_a_stop else self.why_wait(restart)
+            restart.detail = "" if shares_a_stop else (self.why_wait(restart) or "")
             is_decided = shares_a_stop or restart.force or bool(restart.detail)
             restart.needs_turn = not is_decided and self._is_listed(unit.id)
             if restart.needs_turn and self._routing is not None:
@@ -201,20 +201,22 @@ class RestartQueue:
             if not shares_a_stop:
                 yield restart
 
-    def why_wait(self, restart: Restart) -> str:
-        """Returns why the restart may not begin now, or "" if it may."""
+    def why_wait(self, restart: Restart) -> str | None:
+        """Returns why the restart may not begin now, or ``None`` if it may."""
         units = self._units()
         constraints = self._constraints()
         unit = units.get(restart.unit)
         if unit is None or restart.force:
-            return ""
+            return None
         if constraints.paused and restart.requester in AUTOMATIC:
             return "the node is paused; kvtierctl resume"
         if why := self._other_parts(restart):
             return why
         if why := self._why_unit_is_needed(restart, units):
             return why
-        return constraints.over_budget(restart.unit) if restart.budgeted else ""
+        if not restart.budgeted:
+            return None
+        return constraints.over_budget(restart.unit) or None
 
     def _why_unit_is_needed(self, restart: Restart, units: Units) -> str:
         """Returns why the unit must go on serving for now, or ""."""

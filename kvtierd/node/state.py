@@ -54,6 +54,7 @@ class Node:
         plan_problem: Why the last attempt to plan failed, or "".
         adjusted: The policy's adjustments to the settings, as in the plan in force.
         joined: By unit and instance id, the pool of the earlier plan under which each member has joined.
+            ``SettingsApplier`` fills it from ``pool_members`` just before it replaces the plan.
         membership: Its place in its cluster, which may be a cluster of one.
         detached: The engines whose L3 an operator or the policy has detached.
         paused: The operator's reason for pausing the node; ``None`` when it is not paused.
@@ -92,7 +93,10 @@ class Node:
 
     @property
     def planned(self) -> bool:
-        """Whether the first attempt to plan is over. No unit starts before that."""
+        """Whether the first attempt to plan is over, even if the plan was refused. No unit starts before that.
+
+        It is always true for a witness. ``plan_state.accepted`` says whether an attempt has succeeded.
+        """
         return self.witness or self.plan_state is not PlanState.NOT_TRIED
 
     def put_plan(self, plan: NodePlan | None) -> None:
@@ -120,7 +124,11 @@ class Node:
         return {view.id: view for view in self.supervisor.views()}
 
     def pool_members(self) -> dict[tuple[str, str | None], PoolPlan]:
-        """The running members of the pool, as ``joined`` has them."""
+        """By unit and instance id, the pool plan under which each running member has joined.
+
+        ``SettingsApplier`` stores the result in ``joined`` just before it replaces the plan. A member that is not
+        in ``joined`` counts as having joined under the plan in force.
+        """
         if self.plan is None:
             return {}
         units = [u for u in self.plan.units if not self.supervisor.running_spec(u).awaits_pool]
@@ -149,12 +157,17 @@ class Node:
             if spec is None or not plan.pool.is_provider(spec):
                 continue
             has_more = pool.rank_bytes(unit) > plan.pool.rank_bytes(unit)
-            if has_more and not spec.accepts(self.supervisor.running_digests().get(unit, "")):
+            if not has_more:
+                continue
+            running_digest = self.supervisor.running_digests().get(unit, "")
+            needs_restart = not spec.accepts(running_digest)
+            if needs_restart:
                 oversized.append(unit)
         return oversized
 
     def queue_restart(self, restart: Restart) -> Restart:
         """Queues a restart request and wakes the loop."""
+        # Waking first is safe: it only sets an event, and the loop cannot run before the caller next awaits.
         self.supervisor.wake()
         return self.restarts.ask(restart)
 

@@ -94,6 +94,7 @@ class Executor:
 
     async def carry_out(self, proposal: Proposal) -> ActionOutcome:
         """Executes, verifies and journals one proposal."""
+        # The journal entry begins before the action, and every outcome below must end it exactly once.
         precondition = _precondition(self._actions.snapshot(), self._actions.adjustments())
         # In a thread: a disk that hangs must not hang the daemon's loop.
         entry = await asyncio.to_thread(self._record.begin, proposal, precondition=precondition)
@@ -115,6 +116,7 @@ class Executor:
         except (KvtierError, OSError) as error:
             outcome = ActionOutcome(ActionState.FAILED, describe_error(error))
         except asyncio.CancelledError:
+            # Not in a thread: a second cancellation could interrupt that await.
             self._record.end(entry, ActionState.HALF_DONE, "kvtierd was stopped meanwhile")
             raise
         except Exception as error:  # a bug: the action's progress is unknown
@@ -155,6 +157,7 @@ class Executor:
         low = wanted.low_percent
         if not 0 < low < high < 100:
             raise ActionError(f"{high}/{low} are not valid thresholds", code="act.thresholds")
+        # Taken before the change: only what the MetaService logs after this snapshot counts as its answer.
         pool_before = self._pool()
         await self._actions.adjust(lambda a: a.model_copy(update={"evict_high": high, "evict_low": low}))
         # An earlier log line may come from a previous instance and proves nothing.
@@ -233,6 +236,7 @@ class Executor:
         return f"{unit} on {action.node} is gone; the pool has {_size(smaller)}"
 
     async def _rebalance(self, action: Rebalance, proposal: Proposal) -> str:
+        # Adding first keeps the pool from shrinking in between, and a failure of it removes no old holder.
         added = await self._add(action.add, proposal)
         try:
             removed = await self._remove(action.remove, proposal)

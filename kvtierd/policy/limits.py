@@ -39,14 +39,14 @@ class DecisionContext:
         no_master: The cluster has no master, even if the snapshot still names one.
         busy_groups: Groups in which another node does something disruptive.
         under_way: Ids of proposals known to be executing; they do not time out.
-        restart_waits: Why the queue of restarts would not begin this one now; "" when it would.
+        restart_waits: Why the queue of restarts would not begin this one now; ``None`` when it would.
     """
 
     paused: bool = False
     no_master: bool = False
     busy_groups: Set[str] = frozenset()
     under_way: Set[int] = frozenset()
-    restart_waits: Callable[[Proposal], str] = lambda _: ""
+    restart_waits: Callable[[Proposal], str | None] = lambda _: None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -108,9 +108,10 @@ class TierKeeper:
         self._purge_ended = purge_ended
         self._purge_task: asyncio.Task[None] | None = None
         self._saved: dict[str, object] | None = None
-        self._view = machine.view
-        self._steady_seconds = 0.0
-        self._quiesces = 0
+        # What events have reported; it lags behind ``view`` for up to JOIN_SECONDS while clients join.
+        self._reported_view = machine.view
+        self._steady_seconds = 0.0  # the time of the last step outside such a join
+        self._quiesces_begun = 0  # only grows; it tells ``purge`` whether another caller has quiesced too
         self.purged_seconds = 0.0  # monotonic time of the last purge
         self._one_purge = asyncio.Lock()
 
@@ -171,7 +172,7 @@ class TierKeeper:
         """
         if self._endpoint is None:
             return False
-        self._quiesces += 1
+        self._quiesces_begun += 1
         try:
             if removals is not None:
                 await self._endpoint.quiesce(QUIESCE_SECONDS, settled_seconds=LAST_WRITES_SECONDS)
@@ -192,11 +193,13 @@ class TierKeeper:
             if self._endpoint is None or self.view.phase != "serving":
                 return await self._remove_all()
             was_serving = await _mode_of(self._endpoint) == "serve"
-            our_quiesce_number = self._quiesces + 1
+            # ``quiesce`` takes this number before its first await, so no await may come before the call.
+            our_quiesce_number = self._quiesces_begun + 1
             try:
                 quiet = await self.quiesce()
                 # A block on its way to an SSD outlives the purge, and is read in place of its key's next value.
-                if await self._flushed() and not (quiet and await self._wait_for_flushes()):
+                has_written_to_ssds = bool(await self._flushed())
+                if has_written_to_ssds and not (quiet and await self._wait_for_flushes()):
                     raise MemcacheError(
                         "the pool was not purged: writes to its SSDs did not end",
                         hint="try again, or restart the pool holders, which empties their disks",
@@ -206,8 +209,9 @@ class TierKeeper:
             finally:
                 # A stop of the MetaService may have quiesced the endpoint too, before or during the purge, or a
                 # recovery may have begun. Either needs the endpoint closed, so only our own quiesce is ended.
+                # The mode is asked first, since the count and the phase can change during that await.
                 is_quiesced = await _mode_of(self._endpoint) == "quiesce"
-                only_by_us = was_serving and self._quiesces == our_quiesce_number
+                only_by_us = was_serving and self._quiesces_begun == our_quiesce_number
                 if is_quiesced and only_by_us and self.view.phase == "serving":
                     await self._endpoint.serve()
 
@@ -293,7 +297,7 @@ class TierKeeper:
         self._purge_ended()
 
     def _report_change(self, now_seconds: float) -> None:
-        before = self._view
+        before = self._reported_view
         now = self._machine.view
         joining = (before.state, now.state, now.phase) == ("joinable", "pool_ready", "serving")
         if not joining:
@@ -303,7 +307,7 @@ class TierKeeper:
         if (before.state, before.purge_due) != (now.state, now.purge_due):
             severity: Severity = "info" if now.state == "joinable" else "warning"
             self._events.add(severity, f"tier.{now.state}", now.describe())
-        self._view = now
+        self._reported_view = now
 
     def _save(self) -> None:
         state = self._machine.save()

@@ -37,8 +37,8 @@ class PoolLink:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._keeper_config: object = None
-        self._endpoint_peers: tuple[PeerSettings, ...] = ()
+        self._keeper_config: object = None  # what ``keeper`` and ``endpoint`` were built from
+        self._endpoint_peers: tuple[PeerSettings, ...] = ()  # at the last reload that needs no retry
         self.keeper: TierKeeper | None = None
         self.endpoint: EndpointControl | None = None
         self.status: EndpointStatus | None = None
@@ -63,6 +63,7 @@ class PoolLink:
             self.keeper.expect(expected)
             return
         await self.close()
+        # No await from here on: other tasks must not see the keeper missing, or not yet restored.
         self.keeper = self.endpoint = self.status = None
         self._keeper_config = config
         if plan.meta is None or meta is None:
@@ -120,8 +121,10 @@ class PoolLink:
         view = self._node.view(unit_id)
         if view is None or not view.pid:
             return
-        if view.kind == "meta" and self.keeper is not None and await self.keeper.quiesce():
-            self.clean_stop_instance = view.instance
+        if view.kind == "meta" and self.keeper is not None:
+            is_quiet = await self.keeper.quiesce()
+            if is_quiet:
+                self.clean_stop_instance = view.instance
         elif view.kind == "pool" and self.endpoint is not None:
             endpoint = EndpointControl(self.endpoint.path)  # the shared connection must stay free
             with suppressed(f"drain {unit_id}", KvtierError):  # it is down, or of an earlier release

@@ -72,6 +72,8 @@ class Mastership:
         self.handover = Handover()
         self.remote_clients = RemoteClients(node, pool, self.clients, self.handover)
         self._lease_file = str(node.runtime / LEASE_FILE)
+        # The deadline of the last ``ArmGuard``; 0 after a kill or the loss of mastership. ``take_over``
+        # writes the lease file without setting it.
         self._armed_until_seconds = 0.0
         self._epoch_written = 0
         self._reported: LeadershipState | None = None
@@ -87,7 +89,7 @@ class Mastership:
         """Executes the reconcile actions that are due. A failure becomes an event and is retried in the next round."""
         if not self._membership.clustered:
             return  # no lease to enforce, and the plan gives the endpoint its target
-        self._report_changes()
+        self._follow_leadership()
         self.update_fitness()
         for action in reconcile(self._reconcile_input()):
             try:
@@ -100,7 +102,7 @@ class Mastership:
     async def take_over(self) -> None:
         """Does the new master's urgent part of a switchover; the next round does the rest. Raises ``KvtierError``."""
         leadership = self._membership.leadership
-        self._report_changes()
+        self._follow_leadership()
         try:
             self._write_deadline(leadership.until_seconds)  # the permit would outlast the lease
         except OSError as error:
@@ -147,6 +149,8 @@ class Mastership:
                 f"{self._membership.name} cannot be the master: {unfit}", code="cluster.not-fit"
             )
         until = boottime_seconds() + seconds
+        # After a success the permit outlives this call: ``_follow_leadership`` ends it when this node becomes
+        # the master, or it expires.
         self.handover.permit(until)
         self._node.events.add("info", "cluster.prepares", f"{sender} will hand over to this node")
         try:
@@ -327,7 +331,11 @@ class Mastership:
             permit_until_seconds=self.handover.permit_until_seconds,
         )
 
-    def _report_changes(self) -> None:
+    def _follow_leadership(self) -> None:
+        """Follows a change of leadership and adds its event.
+
+        It ends a new master's permit and resets a former master's deadline, so it comes before ``reconcile``.
+        """
         leadership = self._membership.leadership
         view = self._membership.view
         if view is not None and view.master != self._membership.name:
@@ -369,7 +377,8 @@ class Mastership:
         node = self._node
         match action:
             case ArmGuard(until_seconds):
-                if self._write_deadline(until_seconds) and self._membership.is_master:
+                has_guard = self._write_deadline(until_seconds)
+                if has_guard and self._membership.is_master:
                     self._save_epoch()
                 self._armed_until_seconds = until_seconds
             case KillMeta(why):
@@ -411,6 +420,7 @@ class Mastership:
     async def kill_meta(self, why: str) -> None:
         """Suspends the MetaService and kills it with SIGKILL. Raises ``UnitError``."""
         self._disarm()
+        # Suspended before the kill, or the supervisor could start it again.
         self._node.supervisor.set_suspended(META_ID, why)
         await self._node.supervisor.kill_now(META_ID)
 
