@@ -112,6 +112,7 @@ class Decider:
                 explanation = self._evaluate(rule, finding, snapshot, context)
                 explanations.append(explanation)
                 if explanation.fires and explanation.proposal is not None:
+                    # At once, so that the limits count this action when they judge the less urgent findings.
                     fired.append(self._fire(finding, explanation.proposal, now))
         self._since = {name: at for name, at in self._since.items() if name in finding_names}
         self._explained = tuple(explanations)
@@ -170,6 +171,7 @@ class Decider:
             if since is not None:
                 verdict += f"; its hold time keeps running ({format_duration(now - since)})"
             return self._explanation(finding, verdict)
+        # The hold time starts at the first snapshot in which the condition holds, even if nothing can be done yet.
         since = self._since.setdefault(name, now)
         if finding.proposal is None:
             return self._explanation(finding, finding.waiting or "nothing can be done", finding.until_seconds)

@@ -203,6 +203,7 @@ class TierMachine:
 
     def _new_instance(self, sample: TierInputs) -> None:
         first = self._instance is None and self._phase == "fresh"
+        # Only now: ``first`` depends on the previous instance.
         self._instance = sample.instance
         if first and sample.endpoint_mode != "recover" and not (sample.inherited or sample.handed_over):
             return
@@ -235,6 +236,7 @@ class TierMachine:
         ranks_missing = bool(self._members) and not members_are_back
         if (ranks_missing or survivors_missing) and waited_seconds < sample.survivors_seconds:
             return tuple(actions)
+        # The wait is over. The purge must stay below it, since it would miss what a survivor replays later.
         if not members_are_back:
             self._given_up = tuple(sorted(set(self._members) - {r.rank for r in pool.cluster.ranks}))
             self._members = {r: role for r, role in self._members.items() if r not in self._given_up}

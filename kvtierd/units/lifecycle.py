@@ -293,6 +293,7 @@ class _Pass:
         if self.status.state is UnitState.STARTING:  # the start is over and has left no process
             failure = self.sample.failure or ActionFailure("the start left no process")
             self.fail(failure.message, fatal=failure.fatal, hint=failure.hint)
+        # After the failures above, so that a request also clears a backoff that began in this pass.
         self.consider_requests()
         return self.maybe_start()
 
@@ -414,6 +415,7 @@ class _Pass:
     # --- helpers ---
 
     def update(self, **changes: object) -> None:
+        """Replaces ``self.status``: a local ``status`` that was taken earlier keeps the old values."""
         self.status = replace(self.status, **changes)  # type: ignore[arg-type]
 
     def enter(self, state: UnitState, reason: str, *, again: bool = False) -> None:

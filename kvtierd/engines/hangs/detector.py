@@ -138,6 +138,7 @@ class HangDetector:
         recent = [sample for _, sample in self._activity]
         what = "requests wait" if has_requests else "a request for one token waits"
         short_stall_text = f"{what} and nothing has moved for over {format_duration(limits.short_seconds)}"
+        # An absent pool does not excuse a stopped process. This verdict is not kept: it ends when the process resumes.
         if now_seconds - self._stalled_since >= limits.short_seconds and all(a.stopped for a in recent):
             return f"{activity.stopped} is stopped by a signal; {short_stall_text}"
         if self._verdict:

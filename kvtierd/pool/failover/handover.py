@@ -16,9 +16,18 @@ class Phase(enum.Enum):
 class Handover:
     """Others read its attributes; only its methods change them.
 
+    The successor calls ``permit``, then ``prepared`` if its MetaService comes up, then ``end_permit``. A permit that
+    merely runs out leaves the phase as it is, so compare ``permit_until_seconds`` with the clock.
+
+    The old master calls ``begin``, then ``meta_ended`` if it learns of the end early, ``failed`` on any error (even
+    before ``begin``), and always ``end``. Without ``end`` its MetaService stays stopped, also after ``failed``.
+
+    Nothing here checks the order or keeps two switchovers apart: ``permit`` and ``begin`` overwrite the phase.
+
     Attributes:
         permit_until_seconds: When the successor's permit ends; 0 without one.
-        prepared_instance: The MetaService that this node started under a permit.
+        prepared_instance: The MetaService that this node started under a permit. It outlives the permit: as the
+            master, the node counts the switchover as clean only while this same instance runs.
         clean_epoch: The last epoch that this node ended as the master with nothing in flight.
         ended_instance: A MetaService that is known to have ended, though the supervisor may not have seen that yet.
         previous_epoch: The last epoch of another master; 0 if none was heard of.

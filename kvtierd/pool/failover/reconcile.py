@@ -89,6 +89,11 @@ class ReconcileInput:
     handing_over: bool = False
     permit_until_seconds: float = 0.0
 
+    @property
+    def clients_connect_directly(self) -> bool:
+        """Whether no endpoint is planned here. ``endpoint`` is also ``None`` while one does not answer."""
+        return self.clients is not None
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ArmGuard:
@@ -176,6 +181,7 @@ def _master_actions(inputs: ReconcileInput) -> list[ReconcileAction]:
         actions.append(WantMeta())
     elif wait_seconds > 0:
         actions.append(SuspendMeta(f"waiting for the previous master to stop: {wait_seconds:.1f}s more"))
+    # Otherwise the lease is too near its end for a start: the unit is left as it is for this round.
     if endpoint is not None and wait_seconds <= 0 and not inputs.handing_over:
         # Wait until the previous MetaService has stopped, or it would report the moved ranks as lost to those that
         # remain. An equal epoch means that the endpoint has restarted.
@@ -201,25 +207,23 @@ def _tier_state(inputs: ReconcileInput) -> str:
     endpoint = inputs.endpoint
     if inputs.now_seconds < inputs.leadership.serve_after_seconds and not inputs.meta.running:
         return "down"  # the tier state may be left from an earlier term of this node
-    if inputs.clients is not None:
-        up = inputs.meta.ready and inputs.tier_state == "down" and not inputs.handing_over
-        return "meta_up" if up else inputs.tier_state
-    pointed = endpoint is not None and (endpoint.epoch, endpoint.target) == (
-        inputs.leadership.epoch,
-        inputs.node,
-    )
-    answers = pointed and endpoint is not None and (endpoint.instance_id or inputs.meta.ready)
-    return (
-        "meta_up"
-        if answers and inputs.tier_state == "down" and not inputs.handing_over
-        else inputs.tier_state
-    )
+    if inputs.clients_connect_directly:
+        meta_answers = inputs.meta.ready
+    elif endpoint is None:
+        meta_answers = False
+    else:
+        points_here = endpoint.epoch == inputs.leadership.epoch and endpoint.target == inputs.node
+        meta_answers = points_here and (bool(endpoint.instance_id) or inputs.meta.ready)
+    if meta_answers and inputs.tier_state == "down" and not inputs.handing_over:
+        return "meta_up"
+    return inputs.tier_state
 
 
 def _served_instance_id(inputs: ReconcileInput) -> str:
     """The instance id of the MetaService that is open to all clients, or ""."""
     endpoint = inputs.endpoint
-    if inputs.clients is not None:
+    if inputs.clients_connect_directly:
+        # No endpoint reports an instance id, so the epoch stands in: any text tells the peers that the tier is open.
         return f"epoch {inputs.leadership.epoch}" if inputs.tier_serving and inputs.meta.running else ""
     opened = (
         inputs.tier_serving
