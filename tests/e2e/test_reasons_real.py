@@ -11,6 +11,7 @@ import time
 
 import pytest
 
+from kvtierd.emulator.launch import META_LOCK_NAME
 from kvtierd.plan.units import FATAL_EXITS
 from kvtierd.workload.demo import DemoNode, free_ports
 from tests.support.real_tier import SCRIPTS
@@ -95,19 +96,15 @@ def test_a_program_that_is_gone_is_tried_once_and_the_advice_works(node):
     assert kvtierctl(node, *failed.reason.rpartition("kvtierctl ")[2].split())[0] == 0
 
 
-@pytest.mark.root
 def test_a_lock_that_is_a_directory_is_named_and_fatal(real_tier):
     lock = "/tmp/mmc_meta_service.lock"
-    spoil = (
-        "cd /tmp && mount -t tmpfs none /tmp && for kept in */; do "  # the checkout may be there
-        'mkdir "/tmp/$kept" && mount --no-canonicalize --rbind "./$kept" "/tmp/$kept"; done; '
-        f'mkdir {lock} && printf %s "$CONF" >/tmp/conf && exec "$@"'
-    )
+    # The launcher makes the emulation's lock a file, so it is replaced after the launch.
+    spoil = ["sh", "-c", 'rm "$0" && mkdir "$0" && exec "$@"', str(real_tier.root / META_LOCK_NAME)]
     unit = real_tier.spawn(
         "meta",
-        ["unshare", "--mount", "sh", "-c", spoil, "sh", sys.executable, str(SCRIPTS / "run_meta.py")],
-        {"CONF": real_tier.write_meta_conf({}).read_text(), "MMC_META_CONFIG_PATH": "/tmp/conf"},
+        [*spoil, sys.executable, str(SCRIPTS / "run_meta.py")],
+        {"MMC_META_CONFIG_PATH": str(real_tier.write_meta_conf({}))},
     )
     assert unit.wait(60) in FATAL_EXITS, unit.output()
     assert "already running" in unit.output()
-    assert f"{lock} (owner: uid 0): Is a directory" in unit.output()
+    assert f"{lock} (owner: uid {os.geteuid()}): Is a directory" in unit.output()
