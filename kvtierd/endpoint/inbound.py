@@ -8,6 +8,9 @@ Links to the config store must break all together or not at all (see ``peers.hop
 do. So those links, which carry little, come back from a relay process through the endpoint. The endpoint also keeps
 a duplicate of each backend socket that it hands over: the MetaService does not notice the death of a relay process
 before the endpoint has cut all links.
+
+``state.target`` is where the daemon has pointed this endpoint; a ``Target`` means that it is the master's.
+``state.route`` is the same while links may go there, and ``None`` otherwise.
 """
 
 from __future__ import annotations
@@ -168,7 +171,7 @@ class PeerListener:
         elif successor or isinstance(self._state.target, Target):
             others = sum(peer.name != self.config.node for peer in self.config.peers)
             self.relays.grow(automatic_processes(others, len(os.sched_getaffinity(0))))
-        elif self._state.held_until is None:
+        elif self._state.held_until is None:  # in a switchover, this node may be about to need them
             self.relays.stop_processes()
 
     def close(self) -> None:
@@ -205,6 +208,8 @@ class PeerListener:
     # -- what relays report ----------------------------------------------------------------------
 
     def _receive(self, message: Message) -> None:
+        # Each number is still known: "closed" is a relay's last word on a connection, and the channel of a process
+        # is closed before ``_process_ended`` forgets its connections. That is why ``_drop`` forgets nothing itself.
         match message:
             case ["hello", number, hello, dns_names]:
                 arrival = self._arrivals[number]
@@ -240,8 +245,12 @@ class PeerListener:
             if arrival.duplicate is not None and arrival.store is None:
                 self._background.start("retiring a link of a failed relay", take_over(arrival.duplicate))
                 arrival.duplicate = None
-            counted = () if arrival.row is None else process.report.peer_bytes.pop(arrival.peer, ())
-            self._forget(arrival, *counted)
+            if arrival.row is None:
+                self._forget(arrival)
+                continue
+            # The last report has one sum for all links of a peer, so it is added once, with the first of them.
+            bytes_from, bytes_to = process.report.peer_bytes.pop(arrival.peer, (0, 0))
+            self._forget(arrival, bytes_from, bytes_to)
 
     # -- admission -------------------------------------------------------------------------------
 
@@ -274,11 +283,17 @@ class PeerListener:
             hello = _decode(data)
             arrival.peer = self._identify(hello, dns_names)
             if hello.port is not Port.META or hello.health_check:
+                # Only the meta links of clients count when the least loaded relay is chosen.
                 arrival.relay.load.discard(arrival.number)
             await self._catch_up_with(hello)
-            if hello.epoch > state.epochs.assigned and hello.epoch >= state.epochs.seen:
-                was_master = isinstance(state.target, Target)
+            peer_knows_newer_epoch = hello.epoch > state.epochs.assigned and hello.epoch >= state.epochs.seen
+            if peer_knows_newer_epoch:
+                was_master = isinstance(
+                    state.target, Target
+                )  # before the awaits, in which the target may change
+                # This task is cancelled if the peer hangs up, but the epoch must be recorded all the same.
                 await asyncio.shield(self._saw_epoch(hello.epoch))
+                # The peer hears of it only when no relay process serves the old epoch any more.
                 await self.relays.sync()
                 raise _refusal(HopVerdict.DEPOSED if was_master else HopVerdict.NOT_MASTER)
             if self._returns_late(hello):
@@ -337,7 +352,10 @@ class PeerListener:
         return state.route
 
     def _returns_late(self, hello: Hello) -> bool:
-        """Whether a provider lost its link while the others kept theirs. Other clients send generation 0."""
+        """Whether a provider lost its link while the others kept theirs. Other clients send generation 0.
+
+        The generation changes when all links break together. So a provider that brings the present one broke alone.
+        """
         generation = hello.connection_generation
         return generation != 0 and generation == self._state.backend.connection_generation
 
@@ -346,21 +364,26 @@ class PeerListener:
         return self._rows[hello.node].links >= limit
 
     async def _connect(self, arrival: _Arrival, hello: Hello) -> None:
-        """Connects to the MetaService and admits the link."""
+        """Connects to the MetaService and admits the link.
+
+        Until the second check has passed, ``undo`` closes all sockets on a refusal, an error or a cancellation. Then
+        the relay owns ``relay_socket``, and ``_forget`` closes ``arrival.duplicate``.
+        """
         state = self._state
         route = self._check_admission(hello)
         address = route.meta if hello.port is Port.META else route.config_store
         with contextlib.ExitStack() as undo:
             try:
-                backend = await _dial(address, undo)
+                relay_socket = await _dial(address, undo)
                 if isinstance(arrival.relay, RelayProcess):
                     if hello.port is Port.CONFIG_STORE:
-                        arrival.store, backend = await self._through_endpoint(backend, undo)
-                    arrival.duplicate = undo.enter_context(backend.dup())
+                        arrival.store, relay_socket = await self._through_endpoint(relay_socket, undo)
+                    arrival.duplicate = undo.enter_context(relay_socket.dup())
             except OSError as error:
                 self._watcher.request_check()
                 gone = isinstance(error, ConnectionRefusedError)
                 raise _refusal(HopVerdict.META_GONE if gone else HopVerdict.META_SILENT) from None
+            # ``_process_ended`` must not take over a duplicate that a refusal has closed.
             undo.callback(setattr, arrival, "duplicate", None)
             if self._check_admission(hello) != route:  # anything may have changed meanwhile
                 raise _refusal(HopVerdict.NOT_MASTER)
@@ -377,12 +400,16 @@ class PeerListener:
             state.backend.instance_id,
             state.backend.connection_generation,
         )
-        arrival.relay.send(["admit", arrival.number, reply.encode().hex(), backend])
+        arrival.relay.send(["admit", arrival.number, reply.encode().hex(), relay_socket])
 
     async def _through_endpoint(
         self, backend: socket.socket, undo: contextlib.ExitStack
     ) -> tuple[InboundStore, socket.socket]:
-        """Relays between the config store and a new socket, which is for a relay process."""
+        """Relays between the config store and a new socket, which is for a relay process.
+
+        ``detach`` hands a descriptor to a transport, so that ``undo`` does not close it a second time. From then
+        on, ``store.cut`` ends it.
+        """
         loop = asyncio.get_running_loop()
         store = InboundStore(self)
         server = ServerConnection(store)

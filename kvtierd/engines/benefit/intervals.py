@@ -10,12 +10,16 @@ from typing import Final, NamedTuple
 
 from kvtierd.engines.benefit.matching import MIN_HARMLESS_PAIRS, Saving
 
+# The tracker ends an interval only when it has this much, and keeps it only with a TTFT. The means below divide by them.
 MIN_SECONDS: Final = 10.0
 MIN_REQUESTS: Final = 8
 MIN_INDEPENDENT_VARIANCE: Final = 0.15
 """The share of the loaded tokens' variance that length and request rate must leave unexplained."""
 MAX_DISPERSION_RATIO: Final = 2.0
+MAX_STEP_MEDIANS: Final = 4
+"""A larger step is a change of the traffic rather than chance. Four medians are about 2.7 standard deviations."""
 TRIAL_BATCHES: Final = 10
+TRIAL_STANDARD_ERRORS: Final = 3.5
 MIN_TRIAL_SECONDS: Final = 600.0
 """A shorter period may see just one phase of the traffic."""
 
@@ -46,6 +50,7 @@ class Interval(NamedTuple):
 
 
 def total(intervals: Sequence[Interval]) -> Interval:
+    """Joins one or more intervals. It relies on ``at_seconds`` being the first field, and all others being sums."""
     at_seconds, *amounts = zip(*intervals, strict=True)
     return Interval(at_seconds[-1], *map(sum, amounts))
 
@@ -73,19 +78,26 @@ def _means(interval: Interval, *, saturated: bool) -> _Means:
 
 
 def regression_saving(intervals: Sequence[Interval], *, saturated: bool) -> Saving | None:
-    """The saving of the mean request; ``None`` if hits do not fall by chance.
+    """The saving of the mean request.
 
     Regresses the mean time on the loaded tokens, with length and request rate held equal. It uses differences between
     neighbouring intervals, so that slow changes of traffic and host cancel out.
+
+    Returns ``None`` if there are too few intervals, if the hits hardly vary apart from length and rate, or if bursts
+    could explain the result.
     """
     if len(intervals) < 2 * MIN_HARMLESS_PAIRS:
         return None
     means = [_means(interval, saturated=saturated) for interval in intervals]
     steps = [_Means(*map(operator.sub, earlier, later)) for earlier, later in itertools.pairwise(means)]
-    # A step of more than about 2.7 standard deviations is a change of the traffic rather than chance.
     median_step = sorted(abs(step.loaded_tokens) for step in steps)[len(steps) // 2]
-    chance_steps = [step for step in steps if abs(step.loaded_tokens) <= 4 * median_step]
-    loaded, seconds, length, rate, loading, computing = zip(*chance_steps, strict=True)
+    chance_steps = [step for step in steps if abs(step.loaded_tokens) <= MAX_STEP_MEDIANS * median_step]
+    loaded = [step.loaded_tokens for step in chance_steps]
+    seconds = [step.seconds for step in chance_steps]
+    length = [step.tokens for step in chance_steps]
+    rate = [step.requests_per_second for step in chance_steps]
+    loading = [step.loaded_per_second for step in chance_steps]
+    computing = [step.computed_per_second for step in chance_steps]
     other_rate = _residual(rate, length)
     # What length and rate explain is taken out of both sides before the slope is fitted.
     loaded_residuals = _residual(_residual(loaded, length), other_rate)
@@ -94,6 +106,7 @@ def regression_saving(intervals: Sequence[Interval], *, saturated: bool) -> Savi
     if variance <= MIN_INDEPENDENT_VARIANCE * _dot(loaded, loaded):
         return None
     whole = total(intervals)
+    # The slope is the covariance over the variance, in seconds a token. The mean request loads this many tokens.
     scale = whole.loaded_tokens / whole.requests / variance
     saved = -scale * _dot(loaded_residuals, time_residuals)
     # Requests that come in bursts wait for each other: the kind that looks slower must not be the burstier one.
@@ -103,21 +116,20 @@ def regression_saving(intervals: Sequence[Interval], *, saturated: bool) -> Savi
     if slower > MAX_DISPERSION_RATIO * faster:
         return None
     # Three robust standard errors. Each interval is in two steps, which adds half to the variance.
-    error = (
-        3
-        * scale
-        * math.sqrt(1.5)
-        * math.hypot(*map(operator.mul, loaded_residuals, _residual(time_residuals, loaded_residuals)))
-    )
+    unexplained = _residual(time_residuals, loaded_residuals)
+    spread = math.hypot(*map(operator.mul, loaded_residuals, unexplained))
     return Saving(
-        saved, error, whole.mean_seconds(saturated=saturated) + max(0.0, saved), len(loaded_residuals)
+        seconds=saved,
+        error_seconds=3 * scale * math.sqrt(1.5) * spread,
+        baseline_seconds=whole.mean_seconds(saturated=saturated) + max(0.0, saved),
+        pairs=len(loaded_residuals),
     )
 
 
 def trial_saving(with_l3: Sequence[Interval], without_l3: Sequence[Interval]) -> Saving | None:
     """The saving of the mean request against L3 off, by the method of batch means."""
     count = min(len(with_l3), len(without_l3))
-    if count < MIN_HARMLESS_PAIRS:
+    if count < max(MIN_HARMLESS_PAIRS, TRIAL_BATCHES):  # no batch may be empty
         return None
     on = total(with_l3)
     off = total(without_l3)
@@ -132,19 +144,34 @@ def trial_saving(with_l3: Sequence[Interval], without_l3: Sequence[Interval]) ->
         for start, end in itertools.pairwise(edges):
             variance += (total(intervals[start:end]).mean_seconds(saturated=saturated) / mean - 1) ** 2
     # As a factor, since waiting times are skewed.
-    uncertainty = math.exp(3.5 * math.sqrt(variance / TRIAL_BATCHES / (TRIAL_BATCHES - 1)))
+    uncertainty = math.exp(TRIAL_STANDARD_ERRORS * math.sqrt(variance / TRIAL_BATCHES / (TRIAL_BATCHES - 1)))
     # The slower period may just have had longer prompts or more of them. Allow for that as in an M/M/1 queue.
     slower, faster = (off, on) if mean_off > mean_on else (on, off)
     uncertainty *= max(1.0, slower.tokens / slower.requests / (faster.tokens / faster.requests))
     if not saturated:
-        extra_load = max(0.0, slower.tokens / slower.seconds / (faster.tokens / faster.seconds) - 1)
         fixed_seconds = min(interval.mean_seconds() for interval in (*with_l3, *without_l3))
-        queue_length = (faster.ttft_seconds - faster.requests * fixed_seconds) / faster.seconds
-        headroom = 1 - extra_load * min(1 + queue_length, faster.ttft_seconds / faster.seconds)
+        headroom = _queue_headroom(slower, faster, fixed_seconds)
         if headroom <= 0:
             return None
         uncertainty /= headroom
-    return Saving(mean_off - mean_on, max(mean_on, mean_off) * (1 - 1 / uncertainty), mean_off, count)
+    return Saving(
+        seconds=mean_off - mean_on,
+        error_seconds=max(mean_on, mean_off) * (1 - 1 / uncertainty),
+        baseline_seconds=mean_off,
+        pairs=count,
+    )
+
+
+def _queue_headroom(slower: Interval, faster: Interval, fixed_seconds: float) -> float:
+    """The share of the faster period's idle time that would be left under the slower period's load.
+
+    In an M/M/1 queue that holds N requests on average, a load that is higher by the share x divides the time of a
+    request by 1 - x * N. ``fixed_seconds`` is the time of a request that does not wait.
+    """
+    extra_load = max(0.0, slower.tokens / slower.seconds / (faster.tokens / faster.seconds) - 1)
+    queue_length = (faster.ttft_seconds - faster.requests * fixed_seconds) / faster.seconds
+    requests_in_system = min(1 + queue_length, faster.ttft_seconds / faster.seconds)
+    return 1 - extra_load * requests_in_system
 
 
 def _dot(left: Sequence[float], right: Sequence[float]) -> float:
