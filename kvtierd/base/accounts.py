@@ -14,6 +14,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
+# The gid of "nogroup" or "nobody".
 NO_GROUP = 65534
 
 
@@ -84,6 +85,7 @@ def who_can_change(program: str) -> str:
     for component in stat_components(program):
         if component.st_uid:
             return f"user {component.st_uid}"
+        # 0o002: others may write; 0o020: the group may. In a sticky directory, users replace only their own entries.
         if component.st_mode & 0o002 and not component.st_mode & stat.S_ISVTX:
             return "everybody"
         if component.st_mode & 0o020 and component.st_gid:

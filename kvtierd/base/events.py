@@ -81,6 +81,7 @@ class EventLog:
     async def follow(self, count: int) -> AsyncIterator[Event]:
         """The last ``count`` events, then new ones as they come."""
         queue: asyncio.Queue[Event] = asyncio.Queue(QUEUE_LIMIT)
+        # No await between this and ``last``, so that no event is missed or delivered twice.
         self._followers.add(queue)
         try:
             for event in self.last(count):
@@ -94,6 +95,7 @@ class EventLog:
         """Appends the events that are not in the file yet, all or none of them; never raises."""
         if not self.unwritten:
             return
+        # The unwritten events are the newest. ``add`` caps their count at the number that ``_events`` keeps.
         waiting = (self._events[-back] for back in range(self.unwritten, 0, -1))
         data = "".join(f"{json.dumps(dataclasses.asdict(event))}\n" for event in waiting).encode()
         with contextlib.suppress(OSError):

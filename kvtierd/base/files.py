@@ -69,6 +69,7 @@ def replacing(
                     stream.flush()
                     if owner is not None:
                         os.fchown(stream.fileno(), *owner)
+                    # After the chown, which clears the set-user-ID and set-group-ID bits.
                     os.fchmod(stream.fileno(), mode)
                     os.fsync(stream.fileno())
                 os.replace(temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
@@ -148,7 +149,7 @@ def try_lock(path: Path | str) -> int:
     """Takes the lock of this file (flock) without waiting: a descriptor, or -1 when somebody else holds it.
 
     The file can be removed together with its directory while we wait for it; a lock on a file that is no longer there would
-    protect nothing, hence the comparison. Raises ``OSError``.
+    protect nothing, hence the comparison. The caller releases the lock by closing the descriptor. Raises ``OSError``.
     """
     while True:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)

@@ -50,7 +50,11 @@ class _Worker(threading.Thread):
 
 
 class DeadlineCalls:
-    """Runs calls with a deadline and tracks the hung ones by key."""
+    """Runs calls with a deadline and tracks the hung ones by key.
+
+    A call owns the worker that ``_start`` gives it, and returns it to ``_idle`` once it has the result. After a timeout
+    or a cancellation the worker may still be busy, so it is sent ``None`` and ends when its job does.
+    """
 
     def __init__(self) -> None:
         self._hung: dict[str, threading.Thread] = {}  # timed-out calls that are still running
@@ -120,6 +124,7 @@ class DeadlineCalls:
             deliver(outcome)
 
         try:
+            # No lock is needed: this ``pop`` and an expiring worker's ``remove`` are atomic, so only one gets it.
             thread = self._idle.pop()
         except IndexError:
             thread = _Worker(self._idle)
@@ -149,5 +154,6 @@ def _unwrap(outcome: _CallResult[T]) -> T:
 
 
 def _resolve(future: asyncio.Future[_CallResult[T]], outcome: _CallResult[T]) -> None:
+    # A timeout or a cancellation of ``ask`` has cancelled the future if the result comes late.
     if not future.done():
         future.set_result(outcome)

@@ -167,6 +167,7 @@ def _current_context(url: str, tls: TlsFiles) -> ssl.SSLContext:
         stats = [Path(path).stat() for path in (tls.ca, tls.cert, tls.key) if path]
     except OSError:
         return tls_context(url, tls)  # it says what is wrong
+    # "https://HOST:PORT" without the path, so that all requests to a server share a context.
     origin = "/".join(url.split("/")[:3])
     return _cached_context(
         origin,
@@ -192,6 +193,7 @@ def _session_for_request(
 def _new_session() -> aiohttp.ClientSession:
     return aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=IDLE_SECONDS, use_dns_cache=False),
+        # Turns aiohttp's own time limits off; ``http_request`` or its caller has the deadline.
         timeout=aiohttp.ClientTimeout(),
         cookie_jar=aiohttp.DummyCookieJar(),
         auto_decompress=False,

@@ -123,10 +123,12 @@ def _walk(path: str, visited: list[os.stat_result], *, follow: bool = True, make
             try:
                 entry, entry_status = enter(part, _PATH, here)
             except FileNotFoundError:
+                # Nothing is created behind a user's link: who owns its target is checked only at the end.
                 if not make or link_owners:
                     raise
                 os.mkdir(part, 0o755, dir_fd=here)
                 entry, entry_status = enter(part, _PATH, here)
+            # ``follow`` applies to the last component only. A link before it is always resolved.
             if stat.S_ISLNK(entry_status.st_mode) and (follow or any(pending)):
                 if status.st_dev == procfs_device:  # magic links cannot be resolved by their text
                     here, status = enter(part, _PATH & ~os.O_NOFOLLOW, here)
@@ -148,4 +150,5 @@ def _walk(path: str, visited: list[os.stat_result], *, follow: bool = True, make
         if other_owners := link_owners - {status.st_uid}:
             why = f"a link of user {min(other_owners)} leads to what is somebody else's"
             raise OSError(errno.ELOOP, why, path)
+        # A copy, since the block closes every descriptor that it has opened. The caller closes the copy.
         return os.dup(here)

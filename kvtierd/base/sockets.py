@@ -19,6 +19,7 @@ ALL_PORTS = range(65536)
 TIMEOUT_SECONDS = 2.0
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
+# The flags NLM_F_REQUEST and NLM_F_DUMP.
 _DUMP_REQUEST = 0x301
 _NLMSG_ERROR = 2
 _NLMSG_DONE = 3
@@ -75,6 +76,7 @@ def parse_listeners(text: str) -> list[tuple[str, int]]:
     addresses = []
     for line in text.splitlines()[1:]:
         fields = line.split()
+        # The columns begin with the slot, the local address, the remote address and the state.
         if len(fields) < 4 or fields[3] != f"{_TCP_LISTEN:02X}":
             continue
         match = re.fullmatch(r"([0-9A-F]{8}|[0-9A-F]{32}):([0-9A-F]{4})", fields[1])
@@ -107,6 +109,7 @@ def _dump(request: bytes) -> Iterator[bytes]:
             message = data[_HEADER.size : length]
             data = data[(length + 3) & ~3 :]  # messages are aligned to four bytes
             if kind in {_NLMSG_ERROR, _NLMSG_DONE}:
+                # Both messages begin with a negated errno, which is 0 on success.
                 if code := -struct.unpack_from("=i", message)[0]:
                     raise OSError(code, os.strerror(code))
                 return

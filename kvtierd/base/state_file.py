@@ -215,4 +215,5 @@ def _first_line(error: Exception) -> str:
     if isinstance(error, KeyError):
         return f"it has no {error}"
     lines = str(error).splitlines() or [type(error).__name__]
+    # An error of pydantic has a heading, then the first field and its message in the next two lines.
     return " ".join(line.strip() for line in lines[1:3]) or lines[0]

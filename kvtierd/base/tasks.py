@@ -155,6 +155,7 @@ async def sleep_to_tick(period_seconds: float) -> None:
     if (loop, at_seconds) not in _sleepers:
         _sleepers[loop, at_seconds] = []
         loop.call_at(at_seconds, _wake, loop, at_seconds)
+    # Each sleeper has a future of its own, so that cancelling one does not cancel the others.
     woken = loop.create_future()
     _sleepers[loop, at_seconds].append(woken)
     await woken

@@ -191,6 +191,7 @@ def read_chunks(
 def _count_lines(chunk: bytes) -> int:
     """``find`` is several times as fast as ``count`` on long lines, as datasets have them."""
     at = 0
+    # If lines are left after one search for each 4 KiB, they are short, and ``count`` does the rest.
     tries = len(chunk) // 4096
     for line_count in range(tries):
         line_end = chunk.find(b"\n", at)
@@ -304,6 +305,7 @@ def _whole_lines_bytes(block: bytes) -> int:
 
 def _whole_characters(data: bytearray) -> bytes:
     """The data without a last character that is cut off."""
+    # A character has at most four bytes, so a cut one has at most three. The decoder leaves those unconsumed.
     tail = bytes(data[-3:])
     _, consumed_bytes = codecs.utf_8_decode(tail, "ignore", False)
     incomplete = len(tail) - consumed_bytes

@@ -19,6 +19,8 @@ from kvtierd.errors import KvtierError
 HEAD_BYTES: Final = 4096
 _GZIP_WINDOW_BITS: Final = 16 + zlib.MAX_WBITS  # 16 makes zlib expect a gzip header
 _LFS: Final = b"version https://git-lfs.github.com/spec/"
+# Byte order marks, then the zero bytes around ASCII text. The first match counts, and UTF-32 must come first: its
+# little-endian mark begins with that of UTF-16.
 _WIDE_ENCODINGS: Final = (
     (rb"\xff\xfe\0\0|\0\0\xfe\xff", "UTF-32"),
     (rb"\xff\xfe|\xfe\xff", "UTF-16"),
@@ -213,6 +215,7 @@ class TextSource:
 
 def is_clearly_utf8(valid: bytes) -> bool:
     """Whether valid UTF-8 has characters that GBK or Latin-1 text is unlikely to form by chance."""
+    # Two three-byte characters in a row, as in Chinese, or an accented Latin letter inside a word.
     pattern = rb"(?:[\xe2-\xef][\x80-\xbf]{2}){2}|[a-z]\xc3[\x80-\xbf][a-z]"
     return not valid.isascii() and re.search(pattern, valid) is not None
 
@@ -220,6 +223,7 @@ def is_clearly_utf8(valid: bytes) -> bool:
 def _likely_encoding(sample: bytes) -> str:
     """The encoding to suggest. Chinese has pairs of high bytes; Western text has single ones among ASCII."""
     runs = re.findall(rb"[\x80-\xff]+", sample)
+    # Two accented letters inside a Western word are not counted as a Chinese pair.
     in_words = len(re.findall(rb"[A-Za-z][\xdf-\xff]{2}[a-z]", sample))
     pairs = sum(len(run) > 1 for run in runs) - in_words
     mostly_pairs = pairs * 2 > len(runs)

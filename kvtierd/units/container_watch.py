@@ -44,6 +44,7 @@ class ContainerWatch:
         self._spec = spec
         self._on_change = on_change
         self._options = wrapper_options(spec.argv)
+        # The container's name and the docker program. ``Sampler`` creates a watch only for a unit that has them.
         self._name, self._docker = container_of(spec.argv) or ("", "")
         self._note = ""
         self._ended = False
@@ -52,17 +53,19 @@ class ContainerWatch:
         containers.remember_pid(self._name, self._docker, pid)
 
     async def corrected(self, process: UnitProcess) -> UnitProcess:
-        """The run as it is with its container."""
+        """The backend's run, but without its exit for as long as the container may still run."""
         if process.exit is None:
             if self.task is None:
                 self._begin(self._await_container())
             return dataclasses.replace(process, note=process.note or self._note)
         if not self._ended:
             self._ended = True
+            # The timeout does not cancel the removal. ``_remove`` keeps ``problem`` set until it is done.
             await asyncio.wait([self._begin(self._remove(process.exit))], timeout=QUICK_REMOVAL_SECONDS)
         return process if self.problem is None else dataclasses.replace(process, exit=None, note="")
 
     def _begin(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        """Replaces the task in progress. ``Supervisor.close`` cancels the last one, through ``Managed.tasks``."""
         if self.task is not None:
             self.task.cancel()
         self.task = spawn(f"container of {self._spec.id}", work)
@@ -111,6 +114,7 @@ class ContainerWatch:
             return
         docker = containers.docker_client(self._docker, self._spec.user)
         if drain and state.pid:
+            # ``kvtierd.plan.docker`` gives every wrapper this option.
             seconds = int(float(self._options["--stop-seconds"]))
             docker.call("stop", "-t", str(seconds), state.id, seconds=seconds + CHANGE_SECONDS)
         docker.remove(state.id)

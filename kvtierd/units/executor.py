@@ -33,7 +33,12 @@ _log = structlog.get_logger(__name__)
 
 
 class UnitExecutor:
-    """Carries out what the supervisor has decided, stores the outcome in ``Managed`` and sets ``wake``."""
+    """Carries out what the supervisor has decided, stores the outcome in ``Managed`` and sets ``wake``.
+
+    A unit has one action at a time, the task in ``Managed.action``. The supervisor drops it once it is done, and
+    cancels it on ``close``. ``Managed.spec`` is what the plan wants now, and may be replaced during any await here.
+    ``started_spec`` is what the last process was started with; ``run_spec`` is that, or ``spec`` if it is not known.
+    """
 
     def __init__(
         self,
@@ -62,6 +67,7 @@ class UnitExecutor:
         self._start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
 
     async def execute(self, managed: Managed, action: Action) -> None:
+        """Carries out one action. An error goes to ``managed.failure``, which the next decision reads."""
         spec = managed.spec
         try:
             match action:
@@ -98,11 +104,18 @@ class UnitExecutor:
         """Applies changes that need no restart, such as timeouts, to a running unit."""
         spec = managed.spec
         process = managed.process
+        # During an action ``process`` may still be the previous run, while ``started_spec`` is the next one's.
         changed = spec is not managed.started_spec and managed.action is None
         if changed and process is not None and process.spec_digest == spec.digest:
             self._set_started_spec(managed, spec)
 
     def begin_restart_in_place(self, managed: Managed) -> None:
+        """Starts a task that serves a requested restart in place, if the unit works and supports that.
+
+        In place means that the main process stays and replaces its server, with the ports open. The supervisor calls
+        this in every pass, just before the state machine, which turns a request that is left here into a stop and a
+        start. It also clears the error of an earlier attempt once the process has ended or the plan has changed.
+        """
         spec = managed.spec
         process = managed.process
         reason = managed.restart_requested
@@ -119,6 +132,8 @@ class UnitExecutor:
             and self._wanted(managed)
             and can_restart_in_place(managed.run_spec, spec)
         ):
+            # This keeps the unit ``busy`` until it is sampled again after the action, so that nothing is decided from
+            # what was read before it.
             managed.sampled = False
             # The request is taken here. ``_restart_in_place`` puts it back if the process does not answer.
             managed.restart_requested = None
@@ -129,7 +144,11 @@ class UnitExecutor:
     async def _restart_in_place(
         self, managed: Managed, spec: UnitSpec, process: UnitProcess, reason: str
     ) -> None:
-        """Updates the status together with the instance, since callers take a new instance for the outcome."""
+        """Asks the process to replace its server. It succeeds, fails while the old server goes on, or does not answer.
+
+        ``in_place_restarts`` is part of ``Managed.instance``. Whoever waits for a restart waits for that id to change,
+        and then reads the status to learn how it went. So the status is set here, and not in the next pass.
+        """
         try:
             replaced = await restart_in_place(spec, process.pid)
         except UnitError as error:
@@ -145,6 +164,7 @@ class UnitExecutor:
                 managed.in_place_declined = True  # until ``execute`` starts a new process
                 return
             self._set_started_spec(managed, spec)
+            # After ``_set_started_spec``: this gives the same process the digest of the new ``started_spec``.
             managed.set_process(process)
             self._set_restart_error(managed, spec, None)
             self._emit(spec.id, LifecycleEvent("ready", f"restarted in place: {reason}", "info"))
@@ -159,6 +179,7 @@ class UnitExecutor:
             managed.set_status(status, self._wall_clock())
         finally:
             self._wake.set()
+        # A failed attempt counts too, or the instance would stay the same and the wait for it would go on.
         managed.in_place_restarts += 1
 
     def _set_restart_error(self, managed: Managed, spec: UnitSpec, error: str | None) -> None:

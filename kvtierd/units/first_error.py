@@ -48,6 +48,7 @@ class FirstError:
     def __init__(self) -> None:
         self._errors: dict[str, str] = {}  # by process, oldest first
         self._chained: set[str] = set()  # processes whose next exception replaces their last one
+        # The first match of each pattern, by its index in ``_CANN``. They are shown in that order.
         self._cann: dict[int, str] = {}
         self._sign = ""  # the driver's text for the line that announced the end
         self._ordinary_lines = 0
@@ -62,6 +63,7 @@ class FirstError:
             return
         if self._sign and self._errors:
             self._lines_after_error += 1
+        # SGLang's routine lines have no level: "Prefill batch", "Decode batch".
         ordinary = fatal is None and ("INFO" in line or " batch" in line)
         has_errors = bool(self._errors or self._cann)
         can_forget_errors = has_errors and not self._sign
@@ -126,6 +128,7 @@ class FirstError:
 def shortened(text: str) -> str:
     """The text, readable on a terminal. A long one is cut after a whole word."""
     if len(text) > MAX_CAUSE_CHARS:
+        # Four characters are left for " ...".
         beginning = text[: MAX_CAUSE_CHARS - 4]
         text = f"{beginning.rpartition(' ')[0] or beginning} ..."
     return readable(text)

@@ -51,6 +51,7 @@ def main() -> NoReturn:
     notify = os.environ.get("NOTIFY_SOCKET", "")
     environment = {name: value for name, value in os.environ.items() if name not in GUARD_VARIABLES}
     unit_pid = os.getpid()
+    # Blocked before the fork, so that there is no moment in which SIGTERM could end the guard.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # stays blocked in the guard
     if os.fork() == 0:
         try:
@@ -70,6 +71,7 @@ def watch(path: str, unit_pid: int, until: float, notify: str) -> None:
     with contextlib.suppress(OSError), open("/proc/self/comm", "w", encoding="ascii") as file:  # noqa: PTH123
         file.write("kvtierd-guard")
     feed(notify, until)
+    # This also covers a unit that ended before the ``prctl`` above.
     while os.getppid() == unit_pid:
         left_seconds = until - boottime_seconds()
         if left_seconds <= 0:
@@ -88,6 +90,7 @@ def feed(notify: str, until: float) -> None:
     if not notify:
         return
     microseconds = max(1, int((until - boottime_seconds() + WATCHDOG_SLACK_SECONDS) * 1_000_000))
+    # systemd writes the leading zero byte of an abstract socket's name as "@".
     address = "\0" + notify[1:] if notify.startswith("@") else notify
     # Not fatal: systemd then keeps the previous timeout, which is shorter.
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:

@@ -53,6 +53,7 @@ def restart_delay(policy: RestartPolicy, failures: int, random: float) -> float:
         base = min(policy.first_seconds * policy.factor ** (failures - 1), policy.longest_seconds)
     except OverflowError:
         base = policy.longest_seconds
+    # ``random`` is in [0, 1), so the delay varies by the fraction ``jitter`` in both directions.
     return base * (1.0 + policy.jitter * (2.0 * random - 1.0))
 
 
@@ -64,7 +65,10 @@ def start_ends_at(readiness: Readiness, run_since: float, progress_at: float) ->
 
 
 class _Pass:
-    """The working state of one ``advance`` call. Mutates only itself."""
+    """The working state of one ``advance`` call. Mutates only itself.
+
+    ``spec`` is what the plan wants now. ``run_spec`` is what the process was started with, which may be older.
+    """
 
     def __init__(self, spec: UnitSpec, status: UnitStatus, sample: UnitSample) -> None:
         self.spec = spec
@@ -203,6 +207,7 @@ class _Pass:
         elif not failing and self.status.failing_since is not None:
             self.update(failing_since=None)
         problems = self.current_problems()
+        # ``failing_since`` is set only while the probe fails, so ``problems[0]`` exists and is the probe's reason.
         if self.status.failing_since is not None and readiness.liveness_seconds is not None:
             failing_seconds = now - self.status.failing_since
             if failing_seconds >= readiness.liveness_seconds:
@@ -342,6 +347,7 @@ class _Pass:
         elif crash and self.status.in_start:
             reason = NEVER_READY
         # What a process writes when it is stopped at a deadline is not why it was late.
+        # An empty cause is in every reason, so nothing is added for it.
         if cause not in reason and (fatal or output_shows_cause):
             reason = f"{reason.rstrip('.')}: {cause}"
         self.fail(reason, fatal=fatal)

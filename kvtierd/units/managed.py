@@ -82,7 +82,7 @@ class Managed:
 
     @property
     def instance(self) -> str | None:
-        """Changes with every restart, also one in place."""
+        """Changes with every restart, also a failed one in place. ``process.instance`` changes only with the process."""
         if self.process is None:
             return None
         return self.process.instance + (f"+{self.in_place_restarts}" if self.in_place_restarts else "")
@@ -94,6 +94,7 @@ class Managed:
         process = self.process
         if started is None or started is self.spec or process is None:
             return self.spec
+        # ``started_spec`` is stored before a start, so it describes ``process`` only if their digests agree.
         return started if started.digest == process.spec_digest != self.spec.digest else self.spec
 
     def spec_to_probe(self) -> UnitSpec:

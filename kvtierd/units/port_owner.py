@@ -72,6 +72,10 @@ def _overlaps(listener: Listener, spec: UnitSpec) -> bool:
 def _find_conflict(
     spec: UnitSpec, pid: int | None, listeners: list[Listener], running: RunningUnits
 ) -> str | None:
+    """Describes the first listener that is not the unit's own.
+
+    ``pid`` is the unit's main process. ``root`` is the first process of its container, or ``pid`` without a container.
+    """
     main_sockets = socket_inodes(pid) if pid is not None else None
     if main_sockets and all(listener.inode in main_sockets for listener in listeners):
         return None
@@ -83,6 +87,7 @@ def _find_conflict(
         )
     table = procfs.process_table()
     members = unit_processes(spec.id, pid, table) | unit_processes(spec.id, root, table)
+    # An entry is ``None`` for a process whose descriptors may not be read.
     own_sockets = [socket_inodes(member) for member in members]
     own_inodes = {inode for sockets in own_sockets if sockets for inode in sockets}
     outside = [listener for listener in listeners if listener.inode not in own_inodes]

@@ -64,6 +64,7 @@ def parse_stat(text: bytes) -> Stat:
     """Reads the content of ``/proc/PID/stat``. The command may itself hold spaces and parentheses."""
     opening = text.index(b"(")
     closing = text.rindex(b")")
+    # ``fields[n]`` is field n + 3 of proc(5). The four CPU times are utime, stime, cutime and cstime.
     fields = text[closing + 2 :].split()
     return Stat(
         pid=int(text[:opening]),
@@ -159,6 +160,7 @@ def queued_seconds(pid: int) -> float:
     """How long a process's first thread has waited for a processor; zero if the kernel does not tell."""
     try:
         with open(f"/proc/{pid}/schedstat", "rb", buffering=0) as file:  # noqa: PTH123
+            # The second field is the time spent on a run queue, in nanoseconds.
             return int(file.read().split()[1]) / 1e9
     except (OSError, ValueError, IndexError):
         return 0.0
@@ -203,6 +205,7 @@ def send_signal(target: Stat, signum: int) -> bool:
     except (AttributeError, OSError):
         fd = -1
     try:
+        # Checked after the pidfd was opened, which proves that the descriptor refers to this process.
         if find_process(target.pid, target.start_ticks) is None:
             return False
         if fd >= 0:

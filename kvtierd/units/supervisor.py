@@ -152,6 +152,7 @@ class Supervisor:
         for managed in list(self._units.values()):
             self._executor.follow_plan(managed)
             self._prober.start_if_due(managed)
+            # Before ``_decide``, which would serve a restart request by a stop and a start.
             self._executor.begin_restart_in_place(managed)
             self._decide(managed)
         for managed in [unit for unit in self._units.values() if not unit.planned]:
@@ -240,6 +241,7 @@ class Supervisor:
         if managed is None or not managed.running:
             return planned
         spec = managed.run_spec
+        # An empty ``argv`` marks the ``placeholder_spec`` of an adopted unit whose command is not known.
         return spec if spec.argv else planned
 
     def request_restart(self, unit_id: str, reason: str, *, automatic: bool = False) -> None:
@@ -342,10 +344,12 @@ class Supervisor:
     async def _sample_all(self) -> None:
         for managed in self._units.values():
             managed.collect()
+            # Not during an action: both store ``process``, and the sample's could be the older one.
             if managed.action is None and managed.sampling is None:
                 managed.sampling = spawn(f"sampling {managed.spec.id}", self._sampler.sample(managed))
         samplings = {managed.sampling for managed in self._units.values() if managed.sampling is not None}
         if samplings:
+            # The timeout cancels nothing. A slow sample goes on, and its unit stays ``busy`` until a later pass.
             await asyncio.wait(samplings, timeout=SAMPLE_LIMIT_SECONDS)
         for managed in self._units.values():
             managed.collect()
@@ -416,6 +420,8 @@ class Supervisor:
             if not self._problems.has_own_event(spec.id, event.message):
                 self._emit(spec.id, event)
         if step.action is not None:
+            # ``advance`` gives no action for a busy unit, so no running task is replaced. Resetting ``sampled`` keeps
+            # the unit busy until a sample shows what the action has done.
             name = f"{type(step.action).__name__} {spec.id}"
             managed.sampled = False
             managed.action = spawn(name, self._executor.execute(managed, step.action))
@@ -459,6 +465,7 @@ class Supervisor:
             managed.since_unix_seconds = 0.0
             self._wake.set()
 
+        # This takes two passes: ``forget`` clears ``process``, and a later pass removes the unit.
         if managed.process is None:
             del self._units[managed.spec.id]
             self._started.remove(managed.spec.id)

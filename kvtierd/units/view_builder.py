@@ -27,6 +27,7 @@ class ViewBuilder:
         """Reuses the view of a ready unit without problems while all that it is built from stays the same."""
         if managed.status.state is not UnitState.READY or self._problems.of(managed.spec.id):
             return self._build_view(managed)
+        # Whatever ``_build_view`` shows of a ready unit must be listed here, or its changes would not be seen.
         inputs = (
             managed.spec,
             managed.status,

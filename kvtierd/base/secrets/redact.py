@@ -30,6 +30,7 @@ class Redactor:
     """
 
     def __init__(self, known: Iterable[str] = ()) -> None:
+        # The longest first, or a secret that begins with another one would be masked only in part.
         words = sorted({word for word in known if len(word) >= MIN_KNOWN_CHARS}, key=len, reverse=True)
         self._known = re.compile("|".join(map(re.escape, words))) if words else None
 
@@ -103,5 +104,6 @@ def _if_secret(name: str) -> str:
 
 
 def _mask_group(match: re.Match[str]) -> str:
+    # Every pattern in ``SECRET_FORMS`` must have this group.
     start, end = match.span("secret")
     return match.string[match.start() : start] + MASK + match.string[end : match.end()]

@@ -94,6 +94,7 @@ _WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+")
 
 def means_secret(name: str) -> bool:
     """Whether the value of this key, variable, option or header is a secret."""
+    # Only the end of a name counts. Cutting it bounds the matching time and the size of the cache.
     return _means_secret(name[-100:])
 
 

@@ -36,6 +36,7 @@ LEFTOVER_GRACE_SECONDS = 0.3  # processes that end together with the main proces
 MAX_STOP_SECONDS = 24 * 3600.0
 KILL_AGAIN_SECONDS = 0.05
 KILL_AGAIN_SLOW_SECONDS = 1.0
+# Less than the shim backend's ``KILL_LIMIT_SECONDS``, so that the answer "stuck" comes while the daemon still waits.
 KILL_LIMIT_SECONDS = 10.0  # then a process in uninterruptible sleep is named in the status
 POLL_SECONDS = 0.2  # a process that is not our child has to be polled
 SCAN_SECONDS = 5.0  # and the processes below it have to be searched for
@@ -117,6 +118,7 @@ class Keeper:
         os.set_blocking(wake_read, False)
         os.set_blocking(wake_write, False)
         signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
+        # An empty handler makes SIGCHLD wake the loop through the pipe, and keeps the others from ending the shim.
         for signum in (signal.SIGCHLD, signal.SIGHUP, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2):
             signal.signal(signum, lambda *_: None)
         signal.signal(signal.SIGTERM, self.on_own_sigterm)
@@ -350,6 +352,8 @@ class Keeper:
 
     def read_rest(self) -> None:
         """Drains the remaining output after all writers have ended."""
+        # The keeper itself has the pipe open for writing, so no end of file comes. These turns read far more than the
+        # pipe holds (``start.PIPE_BYTES``).
         for _ in range(64):
             self.read_output()
 
@@ -489,7 +493,7 @@ def main() -> NoReturn:
         os.set_inheritable(options[name], False)
     try:
         with open("/proc/self/comm", "w", encoding="ascii") as file:  # noqa: PTH123
-            file.write("kvtierd-shim")
+            file.write("kvtierd-shim")  # ``processes.unit_processes`` recognises a shim by this name
     except OSError:
         pass
     record = shim_record.read_record(".")

@@ -16,6 +16,7 @@ from kvtierd.units.shim import record as shim_record
 START_LIMIT_SECONDS = 20.0
 ANSWER_LIMIT_SECONDS = 3.0
 _MAX_ANSWER_BYTES = 1 << 20
+# The launcher runs without site-packages (``-I -S``), so its first argument says where kvtierd is.
 _BOOT_LAUNCHER = "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.shim.start import main; main()"
 _IMPORT_ROOT = str(Path(kvtierd.__file__).parent.parent)
 
@@ -27,7 +28,7 @@ class NoAnswerError(Exception):
 
 
 async def connect(directory: Path) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Connects to the shim of the unit with this directory.
+    """Connects to the shim of the unit with this directory. The caller closes the writer.
 
     By way of the directory's descriptor, since a socket address holds only 107 bytes.
     """

@@ -74,6 +74,7 @@ class OutputLog:
     def write(self, data: bytes) -> bool:
         """Writes output of any length. Returns True if a watched text appeared for the first time."""
         text_appeared = False
+        # Masked first, so that neither the file nor the lines in memory ever hold a secret.
         if self._hide:
             data = self._without_secrets(data)
         for start in range(0, len(data), MAX_LINE_BYTES):
@@ -108,6 +109,7 @@ class OutputLog:
             self._rotate()
             self._append(data)
         else:
+            # The open line is finished in the old file. 0 means that it does not end in this data.
             end_of_line = data.find(b"\n") + 1
             self._append(data[: end_of_line or len(data)])
             if end_of_line:
@@ -131,6 +133,7 @@ class OutputLog:
         hits = [needle for needle in self._watch if needle in window]
         for needle in hits:
             self.seen.add(self._watch.pop(needle))
+        # A text can span two writes, so one byte less than the longest text is kept for the next search.
         overlap = max(map(len, self._watch), default=1) - 1
         self._overlap = window[-overlap:] if overlap else b""
         return bool(hits)

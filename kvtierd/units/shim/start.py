@@ -138,6 +138,7 @@ def run_detached(request: dict[str, Any], lock: int) -> Answer:
         sys.excepthook(*sys.exc_info())
         sys.stderr.flush()
     finally:
+        # A forked process must never return into ``main``, which would answer a second time.
         os._exit(1)
 
 
@@ -179,11 +180,13 @@ def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
     os.close(answer_fd)
     if not answer["ok"]:
         os._exit(0)
+    # The three descriptors pass through the exec to the keeper, which owns them from then on.
     options = {"lock": lock, "listener": listener, "fifo": fifo, "parent": not request["adopt"]}
     options |= {name: request[name] for name in ("log", "log_max_bytes", "log_keep")}
     for fd in (lock, listener, fifo):
         os.set_inheritable(fd, True)
     argv = [sys.executable, "-I", "-S", "-c", BOOT_KEEPER]
+    # ``BOOT_KEEPER`` and ``keeper.main`` read these by position.
     argv += [request["root"], record["unit_id"], json.dumps(options)]
     os.execv(sys.executable, argv)  # noqa: S606
 
@@ -316,6 +319,7 @@ def read_secrets(paths: list[str]) -> None:
 
 def start_main(request: dict[str, Any], fifo: int) -> subprocess.Popen[bytes]:
     """The unit's main process: leader of its own session, with exactly the given environment."""
+    # ``ShimBackend.start`` has refused an empty command.
     argv = request["argv"]
     cwd = request["cwd"]
     user = request["user"]

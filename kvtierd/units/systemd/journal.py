@@ -185,6 +185,7 @@ async def final_lines(process: UnitProcess, service: str, count: int) -> list[st
         return []
     run = of_run(process.instance)
     main = [f"_PID={process.pid}", f"SYSLOG_IDENTIFIER={process.unit_id}", "_TRANSPORT=stdout"]
+    # For journalctl, "+" between two groups of matches means "or".
     newest = await read(["--lines=1", *run, "+", *main, "+", *of_service(service)])
     if newest and newest[0].stream and _written_since(newest[0], process):
         run += ["+", f"_STREAM_ID={newest[0].stream}"]

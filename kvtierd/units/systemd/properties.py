@@ -39,6 +39,7 @@ _OPTIONAL = frozenset({
 })  # fmt: skip
 _UNKNOWN = re.compile(r"Cannot set property (\w+), or unknown property")
 _UNIT_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
+# Must match ``Marker.text``, also that of earlier releases, whose units keep running after an upgrade.
 _MARKER = re.compile(r"kvtierd unit of (?P<owner>.+) \(spec (?P<digest>\S*), start (?P<token>[0-9a-f]+)\)")
 # What systemd adds to the environment of a service by itself, up to version 257.
 _ADDED_VARIABLES = frozenset({
@@ -151,6 +152,7 @@ def transient_properties(
         ("KillSignal", Variant("i", stop_signal)),
         ("SendSIGKILL", Variant("b", True)),
         ("TimeoutStopUSec", Variant("t", int(spec.stop.timeout_seconds * 1_000_000))),
+        # Less than ``watch.START_LIMIT_SECONDS``, so that systemd gives up before the daemon does.
         ("TimeoutStartUSec", Variant("t", 20_000_000)),
         ("StandardInput", Variant("s", "null")),
         ("StandardOutput", Variant("s", "journal")),
@@ -237,6 +239,7 @@ def _kept_for_the_guard(spec: UnitSpec) -> frozenset[str]:
 def cpu_mask(cpus: str) -> bytes:
     """systemd's form of a CPU list: bit n of byte n // 8 is CPU n."""
     numbers = parse_cpu_list(cpus)
+    # ``parse_cpu_list`` returns sorted numbers, and at least one.
     mask = bytearray(numbers[-1] // 8 + 1)
     for number in numbers:
         mask[number // 8] |= 1 << number % 8

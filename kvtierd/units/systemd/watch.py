@@ -18,6 +18,7 @@ from kvtierd.units.systemd.errors import stuck
 from kvtierd.units.systemd.files import TRANSIENT
 from kvtierd.units.systemd.properties import SUFFIX, has_ended, marker_of, object_path, service_name
 
+# More than the ``TimeoutStartUSec`` that ``properties.py`` sets, so that systemd gives up first.
 START_LIMIT_SECONDS = 25.0
 UNLOAD_LIMIT_SECONDS = 5.0
 PINNED_SECONDS = 0.25  # an inactive unit that nothing refers to is dropped at once
@@ -46,7 +47,9 @@ class ServiceWatch:
         self._seen: dict[str, Properties] = {}  # as last read, updated by signals
         self._stale: set[str] = set()
         self._units_of_paths: dict[str, str] = {}
+        # By job path, oldest first. Kept because a result can arrive before ``wait_job`` is called.
         self._job_results: dict[str, str] = {}
+        # Set together with ``changed``. Starts and stops clear this one, so they hide no change from the supervisor.
         self._signalled = asyncio.Event()
 
     # --- reading ---
