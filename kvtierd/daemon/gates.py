@@ -56,6 +56,7 @@ class Gates:
         self.pool_memory = PoolMemory(node, pool.recovery)
         self.pool_wait = PoolWait(node, pool, self._why_no_pool)
         self._rank_release = RankRelease(node, pool, mastership)
+        # The instance of the MetaService that last passed ``check_meta``.
         self._meta_verified: str | None = None
 
     def problems(self) -> list[str]:
@@ -73,6 +74,7 @@ class Gates:
         if why is None:
             why = self.start_checks.why_not(spec.kind, spec.id)
         if self._node.planned:
+            # The cards' reason takes precedence. ``due`` tells them that nothing above holds the unit back.
             why = self.cards.why_wait(spec, views.get(spec.id), due=why is None) or why
         return why or self.pool_memory.why_wait(spec, views) or self._rank_release.why_wait(spec, views)
 
@@ -89,6 +91,7 @@ class Gates:
             if why:
                 return why
         if spec.kind == "engine":
+            # ``PoolWait`` asks ``_why_no_pool`` itself, and limits how long an engine waits for it.
             return self.pool_wait.why_not_start(spec, views)
         return self._why_no_pool(spec, views)
 

@@ -24,6 +24,8 @@ _RECORD_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "a
 def configure_logging(level: str, form: LogFormat) -> None:
     """One line an event on stderr: JSON, or for people on a terminal. Journald adds its own time stamps."""
     console = form == "console" or (form == "auto" and sys.stderr.isatty())
+    # They run in this order: ``_mask_traceback`` needs the text that ``format_exc_info`` makes, and the
+    # renderer must be last.
     processors: list[structlog.typing.Processor] = [
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
@@ -90,6 +92,7 @@ class ServiceManager:
         self._now = now
         self._pinged_at = -math.inf
         self._status = ""
+        # It reads NOTIFY_SOCKET here, so it must be made before that variable is removed below.
         self._notifier = sdnotify.SystemdNotifier()
         usec = os.environ.get("WATCHDOG_USEC", "")
         for_us = os.environ.get("WATCHDOG_PID", "") in {"", str(os.getpid())}

@@ -77,6 +77,7 @@ class UnitOperations:
 
         With ``persist``, the next daemon leaves it stopped, and its parts on other nodes stop too.
         """
+        # Before the wait, so that a queued or running restart does not start the unit again.
         self._node.restarts.drop(unit_id, "it was stopped")
         await self._pool.quiesce(unit_id)
         self._node.supervisor.request_stop(unit_id, persist=persist)

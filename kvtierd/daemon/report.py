@@ -133,6 +133,7 @@ def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: flo
             age_seconds=age,
         )
     if pool is not None:
+        # ``present_tiers`` always has L3. Its figures come from the engines and the pool, so the older sample counts.
         tiers["L3"].age_seconds = max(age or 0.0, now - pool.at_seconds)
         if not pool.hung_seconds:
             tiers["L3"].MergeFrom(pb.Tier(capacity_bytes=pool.capacity_bytes, used_bytes=pool.used_bytes))
@@ -208,6 +209,7 @@ def _benefits(snapshot: Snapshot) -> list[pb.PoolBenefit]:
 def _curve(curve: PoolCurve | None) -> pb.HitRateCurve | None:
     if curve is None:
         return None
+    # ``hit_rates[index]`` is for a pool of ``index / POINTS_PER_POOL`` times the current size.
     points = [
         pb.HitRateCurve.Point(
             factor=index / POINTS_PER_POOL,
@@ -239,6 +241,7 @@ def status_message(state: NodeState) -> pb.StatusReply:
     """The whole status. Those who show it add nothing to it."""
     plan = state.plan
     expects_units = bool(plan.units) if plan else not state.planned
+    # 9 is above every value of ``_KIND_ORDER``, so an unknown kind comes last.
     views = sorted(state.views, key=lambda v: (_KIND_ORDER.get(v.kind, 9), v.name))
     return pb.StatusReply(
         node=plan.node if plan else "",

@@ -94,6 +94,7 @@ class Restarter:
                 node.events.add("warning", "engine.restart-failed", restart.detail, unit=restart.unit)
 
     async def _restart(self, restart: Restart) -> None:
+        # However the block ends, an instance that still serves goes back into the gateways' lists.
         with self._gateway.withdrawn(restart.unit):
             await self._drain_and_restart(restart)
 

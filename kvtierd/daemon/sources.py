@@ -80,6 +80,7 @@ class NodeSources:
         if host is not None and host.available_bytes is not None:
             memory = HostMemory(
                 host.available_bytes,
+                # 0 stands for unknown; ``_peers`` turns it back into ``None``.
                 host.total_bytes or 0,
                 host.headroom_bytes,
                 host.room_bytes,
@@ -172,6 +173,7 @@ class NodeSources:
         local = self._local_gateway
         healthy = scraped.healthy_workers
         if healthy is not None:
+            # The gateway counts kvtierd's placeholders as healthy workers, but they are not engines.
             healthy = max(0, healthy - local.placeholders.routed)
         return dataclasses.replace(scraped, healthy_workers=healthy, models=local.by_model())
 
@@ -192,12 +194,14 @@ class NodeSources:
         }
 
     def _owners(self) -> Mapping[int, tuple[str, str]]:
+        """The node and unit behind each rank of the pool. For a rank that a peer claims too, this node's unit wins."""
         owners: dict[int, tuple[str, str]] = {}
         for peer, facts in self._fresh_facts():
             owners |= {r.rank: (peer, r.unit) for r in facts.ranks}
         return owners | self._own_ranks()
 
     def _holders(self) -> tuple[str, ...]:
+        """The pool holders that the policy has added, without those from the settings."""
         plan = self._node.plan
         prefix = pool_id(ADDED_HOLDER_PREFIX)
         return tuple(u.id for u in plan.units if u.id.startswith(prefix)) if plan is not None else ()
@@ -234,16 +238,19 @@ class NodeSources:
         return str(directory) if directory.is_dir() else SHM  # stop --all removes it
 
     def _room_bytes(self, host: HostSnapshot) -> int | None:
+        """How much the policy may add to the pool on this host, by the tightest limit; ``None`` if unknown."""
         plan = self._node.plan
         pool = self._node.settings.pool
         if plan is None or host.available_bytes is None:
             return None
+        # The factor must stay above ``SHORT_CLEAR`` in policy/rules/pool.py, whose ``_no_room_advice`` repeats it.
         limits = [host.available_bytes - 2 * pool.host_free]  # or the rule host-short would take it back
         if plan.pool.protocol == SHARED_MEMORY_PROTOCOL and not plan.hugepages.pages:
             if host.shm_free_bytes is None:
                 return None
             limits.append(host.shm_free_bytes)
         if host.total_bytes:
+            # The pool lies in the hugepages where there are any, so the two sizes are not added.
             bound_bytes = max(total_bytes(plan.pool), plan.hugepages.pages * plan.hugepages.page_size_bytes)
             limits.append(host.total_bytes - host_reserve_bytes(pool, host.total_bytes) - bound_bytes)
         if pool.dram_max is not None and plan.pool.placement == "standalone":

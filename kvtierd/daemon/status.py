@@ -63,6 +63,7 @@ class StatusCollector:
         tier = self.pool.tier
         views = node.supervisor.views()
         observed = self.observer.current()
+        # An engine's metrics count as fresh for three scrape intervals and a margin of 2 s.
         tiers = tier_messages(observed, tier, fresh_seconds=3 * node.settings.observe.interval + 2)
         if not node.settings.has_pool:  # an engine may still have an L3 of its own
             tiers = [message for message in tiers if message.name != "L3" or message.query_tokens]
@@ -114,6 +115,7 @@ class StatusCollector:
         problems += node.membership.problems()
         problems += self.gateway.problems()
         problems.append(self.exporter_problem())
+        # ``paused`` is the operator's reason, and "" is a pause without one.
         if node.paused is not None:
             problems.append(
                 f"paused by an operator{': ' if node.paused else ''}{node.paused}; kvtierctl resume"

@@ -112,6 +112,7 @@ class Observer:
         host_seconds: float = HOST_SECONDS,
     ) -> None:
         self.snapshot: Snapshot | None = None
+        # By the name of a source or a poll. The two must not share a name, or one would clear the other's problem.
         self.problems: dict[str, str] = {}
         self._sources = sources
         self._view = view if view is not None else HostView()
@@ -123,6 +124,7 @@ class Observer:
         self._host: HostSnapshot | None = None
         self._pool_state: PoolState | None = None
         self._pool_state_at_seconds: float | None = None
+        # The names in ``sources.polls`` must differ from these three. An interval of 0 means every step.
         self._polls = {
             "meta": _Poller("meta", meta_seconds),
             "log": _Poller("log", 0.0),
@@ -148,6 +150,7 @@ class Observer:
             if self._read_source(f"{name} wanted", poll.wanted, False):
                 started += self._polls[name].start_if_due(now, poll.run)
         self.npus.step(now)
+        # A timeout ends only the wait. The poll goes on for a later snapshot, until ``close`` cancels it.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_SECONDS):
                 for job in started:
@@ -214,6 +217,7 @@ class Observer:
             self._pool_state = None
             self._pool_state_at_seconds = None
             return None
+        # The state is dated when its object is first seen. Identity counts, since a new answer can equal the last.
         if pool.state is not self._pool_state:
             self._pool_state = pool.state
             self._pool_state_at_seconds = now if pool.state is not None else None
@@ -313,6 +317,7 @@ class _MetaScraper:
                 self._parsed_text = text
         except KvtierError as error:
             if instance == self._instance:
+                # The check above keeps a failure of the previous instance from being blamed on a new one.
                 self.problem = ": ".join(filter(None, (error.message, error.why)))
             return
         if instance == self._instance:  # it may have restarted during the scrape
@@ -329,9 +334,11 @@ class _MetaLogReader:
         self.problem = ""
         self._store = PositionStore(positions_file) if positions_file is not None else None
         self._path: Path | None = None
+        # It keeps the log open. ``close`` closes it when the path changes and when the observer closes.
         self._follower: LogFollower | None = None
 
     async def poll(self, path: Path | None, now_seconds: float) -> None:
+        # ``_Poller`` runs one poll at a time, so two reads never overlap. Cancelling a poll does not stop its thread.
         await asyncio.to_thread(self._read, path, now_seconds)
 
     def close(self) -> None:

@@ -24,12 +24,14 @@ from kvtierd.units.unit_state import UnitState
 
 STOP_SECONDS = 60.0
 L3_WAIT_SECONDS = 120.0  # for a moment without requests
+# Must exceed ``holders.JOIN_SECONDS``, for which the other node waits before it reports a failure.
 REMOTE_SECONDS = 420.0  # a holder of hundreds of GiB has to be registered there
 POLL_SECONDS = 0.1
 
 
 def restart_of(proposal: Proposal) -> Restart:
     """The request for a rule's restart; its cause is the rule."""
+    # ``Limits.why_not``, the executor and ``PoolSizer`` pass on only proposals of this kind.
     assert isinstance(proposal.action, RestartUnit)
     return Restart(proposal.action.unit, "policy", proposal.reason, proposal.rule, proposal.action.drained)
 
@@ -110,9 +112,11 @@ class NodeActions:
         """Queues the restart that a rule proposes, waits until the unit serves again, and describes the result."""
         restart = self._node.queue_restart(restart_of(proposal))
         try:
+            # The callers set the deadline: ``Executor.carry_out`` and ``PoolSizer._restart_engine``.
             while restart.pending:  # noqa: ASYNC110 - the queue is pure and has no event
                 await asyncio.sleep(POLL_SECONDS)
         finally:
+            # After a cancellation, this drops a request that still waits. One that has begun or ended is not affected.
             self._node.restarts.withdraw(restart.unit, "policy", "its turn did not come in time")
         if restart.state == "failed":
             raise PartiallyAppliedError(f"{restart.unit} does not come back: {restart.detail}")

@@ -74,6 +74,7 @@ class PolicyController:
         self._boot = boot_id()
         self._loop = asyncio.get_running_loop()
         self.decider = Decider(node.settings.policy)
+        # The executor only writes to it; ``close`` below closes it.
         self.journal = ActionJournal(node.state, actions.node, told=self._journal_problem)
         self._holders = PoolSizer(actions)
         self._requests = HolderRequests(self._holders)
@@ -83,6 +84,7 @@ class PolicyController:
         self._acting: dict[int, asyncio.Task[None]] = {}  # by the proposal's number
         self.counts: collections.Counter[tuple[str, str]] = collections.Counter()
         self._save_lock = asyncio.Lock()
+        # The encoded state that was last written, so that an unchanged one is not written again.
         self._written = b""
         self._fault = ""
         self._stepping = Job("policy")
@@ -214,6 +216,7 @@ class PolicyController:
         if proposal.disruptive:
             self._node.membership.send_heartbeats()  # announces the busy group
         task = spawn(f"the policy's action on {proposal.target}", self._act(proposal, unit))
+        # The task outlives this step. It stays here until it ends, so that ``close`` can cancel and await it.
         self._acting[proposal.id] = task
         task.add_done_callback(lambda _: self._acting.pop(proposal.id, None))
 
@@ -231,6 +234,7 @@ class PolicyController:
             unit=unit,
         )
         now = boottime_seconds()
+        # ``_apply_policy`` may have replaced the decider during the action. The new one has the same pending ids.
         self.decider.outcome(proposal.id, ok=outcome.ok, text=outcome.text, now_seconds=now)
         await self._save()
         self._node.supervisor.wake()
@@ -311,6 +315,7 @@ class PolicyController:
                 raise ValueError(problem)
             return True
 
+        # A missing file gives ``True``, a damaged one ``False``. The empty state below is unreadable on purpose.
         if not self._file.load(restore, True, if_damaged=False):
             self.decider.restore({}, self._boot, now)  # nothing is done for one cool-down
         for number in list(self.decider.limits.pending):
@@ -336,12 +341,14 @@ class PolicyController:
 
     async def close(self) -> None:
         """Cancels the actions in progress, which the journal records, and saves the decider's state."""
+        # Before the cancellations, which would otherwise roll back a holder that is being added.
         self._holders.closing = True
         tasks = list(self._acting.values())
         self._stepping.cancel()
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, self._stepping.close(), return_exceptions=True)
+        # Only after the tasks have ended: they save the state too, and a cancelled action still writes to the journal.
         self._write(self._state_to_save())
         self.journal.close()
 

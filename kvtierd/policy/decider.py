@@ -94,6 +94,7 @@ class Decider:
             waited = format_duration(self.policy.deadline)
             self.outcome(late.id, ok=False, text=f"no result within {waited}", now_seconds=now)
         pool = pool_of(snapshot, self.policy)
+        # A string is the reason why the pool is not known.
         rate = None if isinstance(pool, str) else hit_rate(pool.windows.get(self.policy.window_seconds))
         self._history.evaluate_trial(rate, self.policy, now)
         self._history.prune(self.policy, now)
@@ -182,6 +183,7 @@ class Decider:
             blocked = self.limits.why_not(finding.proposal, rule, now, context, snapshot.master)
         due = since + hold
         if now < due:
+            # ``simulate.replay`` groups verdicts by their text before ":" or " for ", so changing figures go after these.
             verdict = f"holds for {format_duration(now - since)} of {format_duration(hold)}"
             later = due if blocked is None else _later(due, blocked.until_seconds)
             return self._explanation(finding, verdict, later)
@@ -231,6 +233,7 @@ class Decider:
 
         Returns "" or why the state is unreadable; actions are then suspended for one cool-down.
         """
+        # Loaded into new objects, so that an error halfway leaves the current ones as they are.
         limits = Limits(self.policy)
         last = None
         try:
@@ -252,4 +255,5 @@ class Decider:
 
 
 def _later(due: float, until: float | None) -> float | None:
+    """The later of the two times; ``None`` if the end of the block, ``until``, is unknown."""
     return None if until is None else max(due, until)

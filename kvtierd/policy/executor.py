@@ -43,6 +43,7 @@ LIVE_SECONDS = 20.0  # MemCache reads its thresholds every 5 s, and a sample is 
 CAPACITY_SECONDS = 60.0  # until the MetaService reports that a segment was added or removed
 POLL_SECONDS = 0.25
 MIN_CAPACITY_SHARE = 0.9  # of a holder's memory, by which the capacity must have changed
+# After these errors, the other node may or may not have carried out the request.
 ANSWER_LOST = frozenset({"cluster.unreachable", "cluster.malformed"})
 MAX_KEYS_SHARE = 0.1  # of the keys before, which may be there again after a purge
 
@@ -104,9 +105,11 @@ class Executor:
         elif isinstance(proposal.action, ResizeEngine):
             seconds += RESIZE_SECONDS
         try:
+            # The deadline cancels the action, which skips the rollbacks in this class. So it counts as half done.
             async with asyncio.timeout(seconds):
                 text = await self._execute(proposal)
             outcome = ActionOutcome(ActionState.DONE, text)
+        # This error and the next are kinds of ``KvtierError``, and must be caught before it.
         except UndoneError as error:
             outcome = ActionOutcome(ActionState.UNDONE, describe_error(error))
         except PartiallyAppliedError as error:
@@ -177,6 +180,8 @@ class Executor:
         if answer is not None:
             await self._roll_back(old_thresholds, f"the MetaService refused the thresholds {high}/{low}")
             raise UndoneError(f"the MetaService refused the thresholds {high}/{low}")
+        # The log showed neither acceptance nor refusal, so the pool's use is the only evidence. It may exceed
+        # ``high`` by one percentage point.
         percent_before = _use_percent(pool_before)
         percent_now = _use_percent(self._pool())
         if percent_now is None or percent_before is None:
@@ -247,12 +252,14 @@ class Executor:
         return f"{added}; {removed}"
 
     async def _add_on(self, action: AddHolder, proposal: Proposal) -> tuple[str, int]:
+        """Adds the holder here or on another node. Returns its unit id and the bytes that the plan gave it."""
         if action.node == self._actions.node:
             try:
                 return await self._holders.add(action.bytes)
             except PartiallyAppliedError:
                 raise
             except KvtierError as error:
+                # ``PoolSizer.add`` has rolled back already.
                 raise UndoneError(describe_error(error)) from error
         with _remote_errors(action.node):
             return await self._actions.change_remote_holder(
@@ -272,6 +279,7 @@ class Executor:
     async def _resize(self, action: ResizeEngine, proposal: Proposal) -> str:
         memory_bytes = await self._resize_on(action, action.bytes, proposal)
         done = f"{action.unit} on {action.node} holds {format_size(memory_bytes)}"
+        # Taken after the restart, so that only later snapshots count as evidence of the new size.
         if (before := self._pool()) is None:
             return f"{done}; the pool's capacity cannot be seen from here"
 
@@ -286,6 +294,7 @@ class Executor:
         problem = (
             f"the memory of {action.unit} was not in the pool {CAPACITY_SECONDS:.0f} s after its restart"
         )
+        # A shrink is not rolled back: it was made because the host is short of memory.
         if action.bytes < action.before_bytes:
             raise PartiallyAppliedError(problem)
         try:
@@ -303,6 +312,7 @@ class Executor:
         with _remote_errors(action.node):
             _, memory_bytes = await self._actions.change_remote_holder(
                 action.node,
+                # A repeated token only gets the first answer again. The size gives the rollback a token of its own.
                 f"resize-{proposal.id}-{dram_bytes}",
                 proposal.reason,
                 add_bytes=dram_bytes,

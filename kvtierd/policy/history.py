@@ -23,6 +23,7 @@ from kvtierd.settings.policy import PolicySettings
 
 MAX_FUTILE_IN_A_ROW = 2
 RETENTION_SECONDS = 86400.0
+# A trial waits this multiple of the estimated time to fill the new memory.
 FILL_MARGIN = 1.25
 TRIAL_TIMEOUT_FACTOR = 4  # of its wait: a trial that still has no hit rate by then is dropped
 
@@ -41,6 +42,7 @@ class GrowthTrial:
     """A growth of the pool whose effect on the hit rate is measured after ``wait_seconds``."""
 
     at_seconds: float
+    # The fields are saved by position, so their order is part of the stored format.
     hit_rate_before: float
     wait_seconds: float
 
@@ -76,6 +78,7 @@ class ActionHistory:
         elif isinstance(action, AttachL3) and action.engine in self.detached:
             self.detached[action.engine] = Detached(now, self.detached[action.engine].times, attached=True)
         elif isinstance(action, SetThresholds) and proposal.direction == Direction.LOWER:
+            # ``rules.thresholds._lower`` always gives this number: the threshold before it was lowered.
             self.refused_high_percent = int(proposal.numbers["high_percent"])
             self.refused_at_seconds = now
         elif isinstance(action, AddHolder | ResizeEngine) and hit_rate is not None:
@@ -160,5 +163,7 @@ def _trial_seconds(proposal: Proposal, action: AddHolder | ResizeEngine, policy:
     """New memory helps only once it is filled; the pool's turnover rate gives the time for that."""
     turnovers = float(proposal.numbers.get("turnovers_per_hour", 0.0))
     capacity = float(proposal.numbers.get("capacity_bytes", 0))
+    # The pool takes in ``capacity * turnovers`` bytes an hour.
     fill = action.bytes / capacity / turnovers * HOUR_SECONDS if capacity and turnovers else 0.0
+    # One more window passes, so that the hit rate is measured entirely after the wait.
     return max(policy.settle, min(FILL_MARGIN * fill, HOUR_SECONDS)) + policy.window_seconds

@@ -44,6 +44,8 @@ class PoolSizer:
             KvtierError: it failed and was rolled back.
         """
         async with self._lock:
+            # ``adjust`` calls ``with_holder``, which leaves the new holder here. So ``added[0]`` exists once
+            # ``adjust`` has succeeded; after a failure the list may be empty.
             added: list[AddedHolder] = []
 
             def with_holder(before: Adjustments) -> Adjustments:
@@ -129,10 +131,14 @@ class PoolSizer:
         """
         async with self._lock:
             actions = self._actions
+            # The adjustment is what a rollback restores, and ``None`` if the settings alone decide the size.
+            # ``before_bytes`` is the size in the plan.
             adjustment_before = actions.adjustments().engine_bytes.get(unit)
             before_bytes = actions.planned_bytes(unit)
             condition = actions.unit(unit)
             instance_before = condition.instance if condition else None
+            # Outside the ``try``, since a failed ``adjust`` rolls itself back. Unlike in ``add``, a
+            # cancellation is not rolled back: the new size stays in the plan.
             await actions.adjust(lambda a: a.with_engine_bytes(unit, dram_bytes))
             try:
                 memory_bytes = actions.planned_bytes(unit)
@@ -207,6 +213,7 @@ class HolderRequests:
 
     async def take(self, change: HolderChange, say: Callable[[str], None]) -> tuple[str, int]:
         """Starts the request, or joins the one with the same token. Raises ``KvtierError``."""
+        # No await may come between this lookup and storing the task, or a repeated request could run twice.
         task = self._answers.get(change.token)
         if task is None:
             while len(self._answers) >= self.MAX_KEPT:
@@ -216,6 +223,7 @@ class HolderRequests:
                 del self._answers[done]
             task = asyncio.ensure_future(self._execute(change, say))
             self._answers[change.token] = task
+        # ``_answers`` owns the task. If the master's call is cancelled, the change goes on and its result is kept.
         return await run_shielded("changing pool holders for the master", task)
 
     async def _execute(self, change: HolderChange, say: Callable[[str], None]) -> tuple[str, int]:

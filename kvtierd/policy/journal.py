@@ -37,6 +37,7 @@ _MAX_TEXT = 4000  # characters of a text; a longer one is cut
 _REOPEN_SECONDS = 30.0
 
 
+# The states that the SQL in this file names are values of ``ActionState``.
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS actions (
     id INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -96,6 +97,7 @@ class JournaledAction:
     undo: str
 
 
+# Each field must be a column of ``_SCHEMA``. An existing file that lacks one is set aside, not migrated.
 _COLUMNS = ", ".join(field.name for field in dataclasses.fields(JournaledAction))
 
 
@@ -132,6 +134,9 @@ class ActionJournal:
         self._kept_rows = kept_rows
         self._now = now
         self._report = told or (lambda text: log.error(text, kind="act.journal"))
+        # Several threads share the connection. ``__init__``, ``close``, ``_write`` and ``_read`` take this
+        # lock, and the other methods that use ``_db`` expect it held. ``told`` runs under it, so it must not
+        # call the journal.
         self._lock = threading.Lock()
         self._db: sqlite3.Connection | None = None
         self._since_prune = 0
@@ -203,6 +208,7 @@ class ActionJournal:
         return 0 if cursor is None or cursor.lastrowid is None else cursor.lastrowid
 
     def _update(self, entry_id: int, **values: Any) -> None:
+        # 0 means that ``begin`` could not write the entry.
         if entry_id:
             assignments = ", ".join(f"{name} = ?" for name in values)
             self._write(
@@ -253,6 +259,7 @@ class ActionJournal:
             self.path.parent.mkdir(parents=True, exist_ok=True)
             self._db = self._connect()
         except sqlite3.DatabaseError as error:
+            # A lock, a full disk or missing rights are no fault of the file, so it stays in place.
             if isinstance(error, sqlite3.OperationalError) and not _damaged(error):
                 self._failed(error)
                 return
@@ -283,6 +290,7 @@ class ActionJournal:
                 # A later version only adds columns that have defaults: it is written to as it is.
                 db.execute(f"PRAGMA user_version = {max(version, VERSION)}")
         except BaseException:
+            # On success the connection becomes ``_db``, which ``_disconnect`` closes.
             db.close()
             raise
         return db
@@ -292,6 +300,7 @@ class ActionJournal:
         try:
             db.execute(f"SELECT {_COLUMNS} FROM actions LIMIT 1")  # noqa: S608 - our own column names
         except sqlite3.OperationalError as error:
+            # Not an ``OperationalError``, so that ``_open`` sets the file aside.
             raise sqlite3.DatabaseError(f"it is not a journal of actions: {error}") from error
 
     def _set_aside(self, error: Exception) -> None:
@@ -368,10 +377,12 @@ class ActionJournal:
 def _damaged(error: Exception) -> bool:
     """Whether the file itself is at fault, and not the disk, a lock or our rights."""
     code = getattr(error, "sqlite_errorcode", None)
+    # The low byte of an extended result code is SQLite's primary code.
     return code is not None and (code & 0xFF) in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}
 
 
 def _truncated(name: str, value: Any) -> Any:
+    # The proposal is JSON, which a cut would make unreadable.
     long = isinstance(value, str) and name != "proposal" and len(value) > _MAX_TEXT
     return f"{value[:_MAX_TEXT]}..." if long else value
 

@@ -27,6 +27,7 @@ from kvtierd.policy.proposals import (
 from kvtierd.quantities import HOUR_SECONDS, format_duration
 from kvtierd.settings.policy import PolicySettings
 
+# Each failure in a row doubles a rule's cool-down for that target, at most this many times.
 MAX_DOUBLINGS = 3
 
 
@@ -89,6 +90,7 @@ class Limits:
 
     def __init__(self, policy: PolicySettings) -> None:
         self._policy = policy
+        # ``done`` has every action from its start, also failed ones and dry runs; ``pending`` only those not yet ended.
         self.done: list[ChargedAction] = []
         self.pending: dict[int, PendingAction] = {}
         self.failures: dict[tuple[str, str], int] = {}  # (rule, target) -> failed in a row
@@ -134,6 +136,7 @@ class Limits:
             HOUR_SECONDS,
             policy.reversal,
             policy.settle,
+            # Covers the longest cool-down of ``_too_soon``, as long as no rule's ``cooldown_factor`` exceeds 2.
             policy.cooldown * 2 ** (MAX_DOUBLINGS + 1),
         )
         self.done = [d for d in self.done if now - d.at_seconds < longest]
@@ -181,6 +184,7 @@ class Limits:
         )
 
     def _conflict(self, proposal: Proposal, rule: Rule, context: DecisionContext) -> Blocked | None:
+        # A target is the one thing that an action changes; a group is the engines that take each other's load.
         disturbs = proposal.disruptive and not rule.target_is_down
         for pending in self.pending.values():
             other = pending.proposal
@@ -248,6 +252,8 @@ class Limits:
     def save(self) -> dict[str, Any]:
         return {
             "done": [dataclasses.asdict(d) for d in self.done],
+            # "flights" is the stored name of ``pending``. The keys, and the order within each entry, are the
+            # stored format.
             "flights": [[f.at_seconds, proposal_to_json(f.proposal)] for f in self.pending.values()],
             "failures": [[*name, n] for name, n in self.failures.items()],
             "advice": [[*name, a.at_seconds, a.over] for name, a in self.advice.items()],

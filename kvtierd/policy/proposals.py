@@ -249,6 +249,8 @@ def opposite_of(direction: str) -> Direction:
 
 # -- as JSON, for the journal and for the decider's saved state
 
+# The names of these classes and of their fields are stored, so renaming one makes saved state unreadable. A
+# new action must be listed here. ``Rebalance`` is handled apart, because it contains two actions.
 _BY_NAME: dict[str, type[Any]] = {
     c.__name__: c
     for c in (

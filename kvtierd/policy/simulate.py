@@ -79,6 +79,8 @@ def replay(
             decider.outcome(proposal.id, ok=True, text="taken to succeed", now_seconds=snapshot.now_seconds)
         for explanation in decider.explain():
             if explanation.state == FindingState.HOLDS and not explanation.fires:
+                # Cuts off the changing figures, as in "budget: ..." and "holds for ...", so that like
+                # verdicts count together. The wording comes from ``Decider`` and ``Limits``.
                 why = explanation.verdict.partition(":")[0].partition(" for ")[0]
                 counts = kept_back.setdefault(explanation.rule, {})
                 counts[why] = counts.get(why, 0) + 1

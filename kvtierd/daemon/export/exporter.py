@@ -98,6 +98,7 @@ class Exporter:
         self._clock = clock
         self._document = load_page()
         self._cache: dict[str, tuple[float, bytes]] = {}
+        # It has no socket until ``start`` succeeds. From then on, the caller of ``start`` must call ``close``.
         self._server = HttpServer(
             {"/": self._page, "/metrics": self._metrics, "/status.json": self._status}, local_only=tls is None
         )

@@ -51,6 +51,7 @@ class HttpServer(web.Server):
             ssl_handshake_timeout=HANDSHAKE_SECONDS if context else None,
             backlog=64,
         )
+        # The exporter passes one IP address, not a name, so there is exactly one socket.
         return cast("int", self._listener.sockets[0].getsockname()[1])
 
     async def close(self) -> None:
@@ -59,6 +60,7 @@ class HttpServer(web.Server):
             self._listener.close()
         for client in list(self._clients):
             self._forget(client).abort()
+        # ``abort`` only schedules the closing of a socket; this lets the event loop carry it out.
         await asyncio.sleep(0)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
@@ -69,6 +71,7 @@ class HttpServer(web.Server):
 
     def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
         super().connection_lost(handler, exc)
+        # A client that was aborted to make room, or by ``close``, has been forgotten already.
         if handler in self._clients:
             self._forget(handler)
 
@@ -84,6 +87,8 @@ class HttpServer(web.Server):
         return transport
 
     async def _answer(self, request: web.BaseRequest) -> web.Response:
+        # ``request.protocol`` is the handler that ``connection_made`` got. Adding it again restarts its idle
+        # timer and moves it to the end of ``_clients``.
         if request.protocol in self._clients:
             self._watch(request.protocol, self._forget(request.protocol))
         response = self._respond(request)

@@ -54,7 +54,9 @@ class MetricsServer:
         self._snapshot = snapshot
         self._actions = actions
         self.problem = ""
+        # Set only while it listens. ``_rebind`` closes the one that it replaces, and ``close`` the last one.
         self._exporter: Exporter | None = None
+        # The address and TLS settings of the last attempt to listen, whether or not it succeeded.
         self._wanted: Any = None
         self._changing = Job("metrics server")
         self._next_try_seconds = 0.0
@@ -70,6 +72,7 @@ class MetricsServer:
         wanted = (observe.exporter, observe.tls)
         retry_due = self._exporter is None and time.monotonic() >= self._next_try_seconds
         if (wanted != self._wanted or retry_due) and not self._changing.busy:
+            # A retry with the same settings adds no second event if it fails.
             again = wanted == self._wanted
             self._wanted = wanted
             self._next_try_seconds = time.monotonic() + RETRY_SECONDS
@@ -88,6 +91,7 @@ class MetricsServer:
             address = ListenAddress.parse(observe.exporter, tls=tls is not None)
             if address is None:
                 self.problem = ""
+                # The exporter is off, so only changed settings lead to another attempt.
                 self._next_try_seconds = float("inf")
                 return
             exporter = Exporter(self.collect, surroundings=self._surroundings, tls=files)
@@ -127,6 +131,7 @@ class MetricsServer:
         )
 
     async def close(self) -> None:
+        # First, or a rebind in progress could open a listener that nobody closes.
         await self._changing.close()
         if self._exporter is not None:
             await self._exporter.close()

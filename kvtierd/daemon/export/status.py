@@ -51,6 +51,7 @@ class History:
                 return
             if since < 0:
                 self._points.clear()
+        # Windows are looked up by their length in seconds, which must be in ``observe.snapshot.WINDOWS_SECONDS``.
         figures: dict[str, float | None] = {tier: snapshot.hit_rate(tier, 60) for tier in TIERS}
         window = snapshot.pool.windows.get(60) if snapshot.pool is not None else None
         figures["evicted"] = window.evicted_keys_per_second if window is not None else None
@@ -228,4 +229,5 @@ def _texts(texts: Sequence[str]) -> list[str]:
 
 
 def _text(text: str) -> str:
+    # The first cut bounds the work. The second is needed because escaping can lengthen the text.
     return with_unit_names(readable(text[:MAX_TEXT_CHARS]))[:MAX_TEXT_CHARS]

@@ -19,6 +19,7 @@ from kvtierd.pool.failover.switchover import Switchover, SwitchoverSteps
 from kvtierd.pool.link import PoolLink
 
 POLL_SECONDS = 0.01
+# At most ``cluster.peers.wire.MAX_PERMIT_SECONDS``, or the target refuses the request.
 PERMIT_SECONDS = 40.0  # how long the target of a switchover may run its MetaService before it is the master
 
 
@@ -44,6 +45,7 @@ class ClusterVerbs:
                 reply.problems.append("this node does not take part in its cluster yet")
             return reply
         network = self._node.membership.network
+        # ``leadership`` is this node's own role and lease; ``view`` is the newest record of who the master is.
         leadership = self._node.membership.leadership
         leader_cache = network.leader_cache
         view = network.leader_cache.newest
@@ -74,6 +76,7 @@ class ClusterVerbs:
                 shown.epoch = reply.epoch
             elif shown.role == "master":
                 shown.role = "unknown"
+            # The network has a link for every peer of its settings except this node.
             link = network.links[peer.name]
             if link.facts is not None:
                 shown.differences.extend(differences(local_facts, link.facts))
@@ -121,6 +124,7 @@ class ClusterVerbs:
     @verb("Switchover")
     @shielded
     async def switchover(self, node: str, wait_seconds: float) -> pb.SwitchoverReply:
+        # Shielded, so that an operator who disconnects does not leave the handover half done.
         return await self._hand_over(node, wait_seconds)
 
     async def _hand_over(self, to: str, wait_seconds: float) -> pb.SwitchoverReply:

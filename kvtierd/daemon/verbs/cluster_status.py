@@ -32,6 +32,7 @@ class ClusterStatusVerbs:
         self._status = status
         self._node = status.node
         self._peers = peers
+        # A caller that is cancelled leaves it running for the others. The daemon cancels it at shutdown.
         self.job = Job("cluster status")
         self._reply = pb.ClusterStatusReply()
         self._answered_seconds = float("-inf")
@@ -49,6 +50,8 @@ class ClusterStatusVerbs:
         due_seconds = self._node.membership.network.heartbeat.round_seconds / 2
         if age_seconds >= due_seconds:
             self.job.start(self._ask)
+        # The old answers remain valid while they are renewed, which takes up to ``ASK_SECONDS``; twice that
+        # leaves a margin.
         return self._reply if age_seconds < due_seconds + 2 * ASK_SECONDS else None
 
     async def _ask(self) -> None:
@@ -56,6 +59,7 @@ class ClusterStatusVerbs:
         summaries = await membership.network.heartbeat.ask_summaries(ASK_SECONDS)
         peers = self._peers()
         local_summary = self.summary()
+        # Outside a cluster no node is listed, so this one is added, without a role.
         if not peers.peers:
             peers.peers.add(name=membership.name, this_node=True, voter=True, version=__version__)
             local_summary.problems.extend(peers.problems)
@@ -126,6 +130,7 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | Non
             node.planned_pool_bytes = summary.planned_pool_bytes
             node.state = "problems" if summary.problems else "ok"
             node.problems.extend(summary.problems)
+            # The pool's size comes from the master, or from a node outside a cluster, which has no role.
             if peer.name == peers.master or not peer.role:
                 _add_pool(reply, summary)
         elif peer.name in summaries:

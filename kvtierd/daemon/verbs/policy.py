@@ -74,6 +74,7 @@ class PolicyVerbs:
                 raise UnitError(f"{unit_id} is gone", code="unit.unknown")
             reply.state = view.state
             reply.reason = view.reason or ""
+            # ``last(0)`` returns all events that are kept.
             events = [e for e in node.events.last(0) if e.unit == unit_id][-MAX_EVENTS:]
             reply.events.extend(map(event_message, events))
         reply.restarts.extend(r.describe() for r in node.restarts.requests if reply.unit in {"", r.unit})
@@ -85,6 +86,7 @@ class PolicyVerbs:
         reply.rules.extend(_explanation(e, now) for e in explained)
         count = min(last or 10, MAX_ENTRIES)
         entries: list[JournaledAction] = []
+        # The target "" selects the whole journal. It is read in a thread, because it waits for a lock and the disk.
         for target in about or ("",):
             entries += await asyncio.to_thread(controller.journal.last, count, target=target)
         entries.sort(key=lambda entry: entry.id)
@@ -95,6 +97,7 @@ class PolicyVerbs:
     async def show(self) -> pb.PolicyReply:
         """The policy in force and what it has changed."""
         file = adjustments_file(self._node.state)
+        # Read only to set ``file.problem``. The reply shows the adjustments in force.
         read_adjustments(file)
         return pb.PolicyReply(
             policy_json=json.dumps(self._node.settings.policy.model_dump(mode="json")),
@@ -125,6 +128,7 @@ class PolicyVerbs:
     @verb("Pictures")
     async def snapshots(self) -> AsyncIterator[pb.Picture]:
         """Returns the recorded snapshots as lines of JSON, oldest first. Raises ``ActionError``."""
+        # A copy, because the controller appends to the deque while this stream waits for its client.
         for snapshot in list(self._attached().snapshots):
             yield pb.Picture(line=zlib.decompress(snapshot).decode())
 
@@ -177,6 +181,7 @@ def _targets(unit: str) -> tuple[str, ...]:
     """The action targets of a unit: itself, plus the pool for the MetaService and pool holders; () for all."""
     if not unit:
         return ()
+    # ``pool_id("")`` is the prefix of every pool holder's id.
     return (unit, POOL) if unit == META_ID or unit.startswith(pool_id("")) else (unit,)
 
 

@@ -128,6 +128,7 @@ class NodeVerbs:
         """
         node = self._node
         unit_id = node.resolve(unit)
+        # Taken before the request, so that ``_is_outcome`` can tell its result from the earlier state.
         before = node.view(unit_id)
         restart = None
         if action == _Action.START:
@@ -145,6 +146,7 @@ class NodeVerbs:
                 raise UnitError(f"{unit_id} is gone", code="unit.unknown")
             settled = self._has_settled(action, before, view)
             is_queued = restart is not None and restart.state == "waiting"
+            # Waiting does not help a unit whose port is taken or that only the master runs, so both end the wait.
             held = view.port_held and action != _Action.STOP and not is_queued
             standby = (
                 action == _Action.START and view.state is UnitState.STOPPED and self._is_standby(unit_id)
@@ -174,6 +176,7 @@ class NodeVerbs:
         restarts_in_place = action == _Action.RESTART and view.kind == "gateway"
         if restarts_in_place and view.state is UnitState.DEGRADED:
             return True  # that is how such a restart fails
+        # An engine that serves without its pool has started too, although it does not count as ready.
         return view.serving and self._node.supervisor.has_problem(view.id, WITHOUT_POOL)
 
     def _is_standby(self, unit_id: str) -> bool:
@@ -185,6 +188,7 @@ class NodeVerbs:
         """Waits until an engine has no requests, up to the deadline, then stops it; says what was cut off."""
         node = self._node
         unit_id = node.resolve(unit)
+        # The stop is inside the block, or the drained engine would get new requests before it stops.
         with self._gateway.withdrawn(unit_id):
             outcome = await self._operations.drain(unit_id, deadline_seconds)
             node.events.add(
@@ -196,6 +200,7 @@ class NodeVerbs:
     @verb("StopAll")
     async def stop_all(self, wait_seconds: float) -> pb.StopAllReply:
         await self._operations.stop_all(wait_seconds)
+        # ``STOP_ORDER`` lists every ``UnitKind``.
         views = sorted(self._node.supervisor.views(), key=lambda view: STOP_ORDER.index(view.kind))
         return pb.StopAllReply(units=[unit_message(view, self._node.remark(view)) for view in views])
 

@@ -28,6 +28,7 @@ from kvtierd.quantities import format_duration
 from kvtierd.settings.policy import PolicySettings
 
 MAX_WAIT_SECONDS = 86400.0
+# Must be one of ``observe.snapshot.WINDOWS_SECONDS``: it is used as the key of a window.
 RECENT_SECONDS = 60
 
 
@@ -89,6 +90,7 @@ def _pool_problem(snapshot: Snapshot) -> str:
 
 
 def _remedy(engine: EngineSnapshot, how: str, advice: str) -> Action:
+    """The action for the setting ``how``. With "detach", an engine that cannot switch its L3 is restarted."""
     if how == "advise":
         return Advise(f"{engine.unit}: {advice}")
     if how == "detach" and engine.can_switch_l3:
@@ -128,6 +130,7 @@ def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
     failing, engine_count = _failing(snapshot, policy)
     purge_instead = policy.failed_loads_everywhere == "purge" and len(failing) == engine_count > 1
     for engine in snapshot.engines:
+        # Each engine has two findings: advice at its first failure, under this key, and the remedy for repeated ones.
         first_failure_key = f"{engine.unit} first"
         why = engine_problem(engine, snapshot, policy)
         failed = known(engine.failed_loads_windows.get(policy.window_seconds))
@@ -159,6 +162,7 @@ def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
                 f" {policy.failed_loads}"
             )
             yield _finding(rule, engine, advice, text, numbers, key=first_failure_key)
+        # The finding clears only at a quarter of the level at which it fires, so that it does not flap.
         if failed <= policy.failed_loads_most / 4:
             yield Finding(rule, engine.unit, FindingState.CLEAR, text)
         elif failed < policy.failed_loads_most or _spares_restart(engine, policy, failed):
@@ -196,6 +200,7 @@ def failed_loads_everywhere(
         yield Finding(rule, POOL, FindingState.UNKNOWN, "no engine that uses L3 can be seen")
         return
     text = f"{len(failing)} of {engine_count} engines have {policy.failed_loads_most} failed KV loads or more in the window"
+    # With one engine, a fault of the pool cannot be told from a fault of that engine.
     if engine_count < 2 or not failing:
         yield Finding(rule, POOL, FindingState.CLEAR, text)
     elif len(failing) < engine_count:
@@ -253,6 +258,7 @@ def l3_attach(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory
                 why or _pool_problem(snapshot) or "its L3 cannot be switched while it runs",
             )
             continue
+        # ``times`` starts at 1, and each further detachment doubles the wait. The 20 only bounds the power.
         wait = min(policy.attach_after * 2 ** min(detached.times - 1, 20), MAX_WAIT_SECONDS)
         elapsed = snapshot.now_seconds - detached.at_seconds
         text = f"{engine.unit} has been without L3 for {format_duration(max(elapsed, 0.0))} of {format_duration(wait)}"

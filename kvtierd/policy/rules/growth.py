@@ -49,6 +49,8 @@ def _current_rate(curve: PoolCurve) -> float | None:
 
 def _forecast(curve: PoolCurve, size_bytes: float, steps: int = 0) -> GrowthForecast:
     current_rate = _current_rate(curve) or 0.0
+    # ``curve_of`` passes no curve of capacity 0. The curve ends at ``FACTORS[-1]`` times the pool's size, and
+    # counts as flat beyond.
     size_factor = min(size_bytes / curve.capacity_bytes, FACTORS[-1])
     new_rate = max(current_rate, known(curve.at(size_factor)) or 0.0)
     added = format_size(int(size_bytes - curve.capacity_bytes))
@@ -70,13 +72,16 @@ def forecast_growth(
         return None
     current_rate = _current_rate(curve) or 0.0
     sizes = list(_reachable_sizes(snapshot, policy, history, capacity_bytes))
+    # If no host has room, one step is judged anyway. So ``sizes`` is never empty.
     sizes = sizes or [capacity_bytes + step_bytes(capacity_bytes, policy)]
     for steps, size_bytes in enumerate(sizes, 1):  # a cliff may lie several steps away
         forecast = _forecast(curve, size_bytes, steps)
         if forecast.gain >= steps * policy.grow_gain:
             return forecast
+    # Beyond ``settled_factor`` the curve gives only lower bounds, so a small gain proves nothing yet.
     if sizes[0] > curve.settled_factor * capacity_bytes:
         return GrowthForecast(0, 0.0, "a larger pool would not have gained enough so far", settled=False)
+    # No reachable size pays. The text also names one of the two largest factors, if that would gain clearly more.
     first = _forecast(curve, sizes[0])
     for factor in FACTORS[-2:]:
         larger = _forecast(curve, factor * capacity_bytes)
@@ -109,6 +114,7 @@ def _reachable_sizes(
 def _with_holder(host: HostSnapshot, place: AddHolder) -> HostSnapshot:
     if host.node != place.node:
         return host
+    # ``place_for_holder`` only counts the holders, so this one needs no name.
     return dataclasses.replace(
         host, holders=(*host.holders, ""), room_bytes=(host.room_bytes or 0) - place.bytes
     )

@@ -46,6 +46,7 @@ def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
             )
             continue
         text = f"L3 was asked for {queried:.0f} tokens within an hour and had {hit:.0f} of them"
+        # The finding clears at half the lookups at which it fires, so that it does not flap.
         if hit > 0 or queried < policy.zero_hits_tokens / 2:
             yield Finding(rule, engine.unit, FindingState.CLEAR, text)
             continue
@@ -74,6 +75,7 @@ def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
 
 
 def _repeats(engine: EngineSnapshot) -> float | None:
+    """How much prefixes repeat, judged by the better of the L1 and L2 hit rates in the last hour."""
     rates = []
     for tier in ("L1", "L2"):
         queried_tokens, hit = tokens(tier_of(engine, HOUR_SECONDS, tier))
@@ -85,6 +87,7 @@ def _repeats(engine: EngineSnapshot) -> float | None:
 def zero_hits_cause(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySettings) -> str:
     """The most certain of the detectable causes, as text."""
     others = list(_others(engine, snapshot))
+    # A seed or block size of ``None`` and an empty model name are unknown, and never count as a cause.
     if engine.hash_seed in {"", "random"}:
         return (
             "PYTHONHASHSEED is not set to a number in its process, so each process makes other keys; set the same number"
@@ -173,6 +176,7 @@ def l2_costs(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
             f"L2 of {engine.unit} ({format_size(engine.l2_capacity_bytes)}) hits {rate:.1%}: {l2_per_gib:.0f}"
             f" tokens per GiB and hour, the pool {pool_per_gib:.0f}"
         )
+        # The finding fires below ``l2_hit_rate`` and clears at twice that, so that it does not flap.
         if rate >= 2 * policy.l2_hit_rate or pool_per_gib < l2_per_gib:
             yield Finding(rule, engine.unit, FindingState.CLEAR, text)
         elif rate >= policy.l2_hit_rate or pool_per_gib < policy.l2_ratio * l2_per_gib or pool_per_gib == 0:

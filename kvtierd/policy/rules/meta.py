@@ -78,6 +78,7 @@ def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: ActionHi
     failing = share(failed, allocations) or 0.0
     text = f"{failing:.0%} of {allocations:.0f} allocations failed"
     numbers: dict[str, float | int | str] = {"failed_share": failing, "capacity_bytes": int(capacity)}
+    # The finding clears at half the level at which it fires, so that it does not flap.
     if failing < policy.alloc_failing / 2:
         yield Finding(rule, POOL, FindingState.CLEAR, text)
         return
@@ -107,6 +108,7 @@ def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: ActionHi
         yield Finding(rule, POOL, FindingState.UNKNOWN, f"{text}; how full the pool is is not known")
         return
     text = f"{text} at {use:.0%} use"
+    # ``use`` is a fraction and ``low`` a percentage.
     if 100 * use >= low * ROOM_SHARE:
         yield Finding(
             rule,

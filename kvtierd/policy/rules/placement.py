@@ -92,9 +92,11 @@ def place_for_holder(
             reasons.append(f"{host.node} was short of memory not long ago")
         elif len(host.holders) >= policy.grow_holders:
             reasons.append(f"{host.node} has {len(host.holders)} added holders already")
+        # 2 MiB is the smallest size that ``aligned`` does not round to 0.
         elif min(aligned(int(room)), size_bytes) < max(min_bytes, 2 * MIB):
             reasons.append(f"{host.node} has no room for another holder")
         elif room > best_room:
+            # ``hosts_of`` yields this host first, so the strict comparison lets it win a tie.
             best = host.node
             best_room = int(room)
     if not best:

@@ -72,8 +72,11 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
     else:
         text += f" at a hit rate of {rate:.0%} of the lookups"
         text += f" ({before:.0%} over the last hour)" if before is not None else ""
+    # ``poor`` fires and ``fine`` clears. In the gap between them a hold time that has begun keeps running.
+    # The other rules here scale or shift their settings to get such a gap too.
     poor = rate < policy.grow_hit_rate or drop >= policy.grow_hit_rate_drop
     fine = rate >= policy.grow_hit_rate + CLEAR_HIT_RATE and drop < policy.grow_hit_rate_drop / 2
+    # A share is pool memory that an engine holds. Such a pool grows by restarting engines, not by adding holders.
     by_engines = any(host.shares for host in hosts)
     if curve and by_engines and isinstance(grow_engines(hosts, curve, policy, history).action, ResizeEngine):
         # dram_max asks for any gain that is worth a restart.
@@ -96,6 +99,8 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
         )
     else:
         numbers: Numbers = {
+            # ``ActionHistory`` reads the first three by name. Without "hit_rate" it starts no trial, which is
+            # the later check of whether the growth helped.
             "turnovers_per_hour": turnovers,
             "hit_rate": rate,
             "capacity_bytes": int(capacity),
@@ -123,6 +128,7 @@ def _grow_engines(
     curve = curve_of(snapshot, int(numbers["capacity_bytes"]))
     if curve is None:
         reason = snapshot.curve.reason if snapshot.curve is not None else ""
+        # In these two cases a prediction comes with time. ``observe.curve.REASONS`` lists the others.
         if reason in {"", "little-traffic"} and snapshot.curve is not None:
             return Finding(
                 "pool-small",
@@ -189,6 +195,7 @@ def _add_holder(
 
 def _no_room_advice(hosts: Iterable[HostSnapshot], step_bytes: int, obstacle: str) -> str:
     """Tells a lack of memory from a pool that cannot take another holder."""
+    # Growth leaves a host twice its reserve; this must match ``NodeSources._room_bytes``.
     spare_bytes = max(((host.available_bytes or 0) - 2 * host.headroom_bytes for host in hosts), default=0)
     if spare_bytes < step_bytes:
         return f"the pool is too small and no host has room for more: {obstacle}"
@@ -219,6 +226,7 @@ def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
         yield Finding(rule, POOL, FindingState.BETWEEN, text)
         return
     victims = (holder for host in hosts_of(snapshot, policy) for holder in holders_of(host, pool))
+    # A size of 0 is unknown, and the use after that holder's removal could not be checked.
     victim = min((v for v in victims if v.bytes), key=lambda v: (v.used_bytes, v.unit), default=None)
     numbers: Numbers = {"use": use, "turnovers_per_hour": turnovers}
     if victim is None:
@@ -246,6 +254,7 @@ def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
 
 def host_short(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
     """Takes added memory back from a host whose available memory is below its reserve."""
+    # ``ActionHistory.record_success`` knows this name, and keeps growth away from such a host for a while.
     rule = "host-short"
     pool = pool_of(snapshot, policy)
     if isinstance(pool, str):
@@ -293,6 +302,7 @@ def _relieve(
         )
     window = pool.windows.get(policy.window_seconds)
     turnovers = known(window.turnovers_per_hour) if window else None
+    # A pool that evicts this much still needs the memory, so the holder moves to another host if one has room.
     if victim.bytes and turnovers is not None and turnovers >= policy.grow_turnovers / 2:
         place = place_for_holder(
             snapshot, policy, history, victim.bytes, min_bytes=int(victim.bytes * MIN_STEP), exclude=host.node

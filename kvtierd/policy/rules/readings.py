@@ -59,6 +59,7 @@ def pool_of(snapshot: Snapshot, policy: PolicySettings) -> PoolSnapshot | str:
         return "the master decides about the pool"
     if pool is None:
         return "the MetaService has not answered yet"
+    # An unknown value counts as hung too.
     if known(pool.hung_seconds) != 0:
         return "the MetaService does not answer"
     return age_problem("the pool", pool.at_seconds, snapshot, policy) or pool

@@ -141,6 +141,7 @@ def _next_restart(
         series_bytes = min(wanted_bytes, series_bytes + candidate.room_bytes)
         series_pays = _gain(curve, series_bytes) >= restarts * policy.grow_gain
         if series_pays:
+            # Only the first restart is proposed; the rule judges the rest again on later snapshots.
             action = _resize(candidates[0], wanted_bytes)
             text = _prediction(curve, series_bytes)
             if restarts > 1:
@@ -162,6 +163,7 @@ def _resize(candidate: _Candidate, added_bytes: int) -> ResizeEngine:
 
 def _hit_rate(curve: PoolCurve, added_bytes: int) -> float:
     """The predicted hit rate with this much more memory. Beyond its last point, the curve counts as flat."""
+    # Every curve in this module comes from ``growth.curve_of``, which passes none of capacity 0.
     size_factor = 1 + added_bytes / curve.capacity_bytes
     return curve.at(min(size_factor, FACTORS[-1])) or 0.0
 
@@ -175,6 +177,7 @@ def _worthwhile_bytes(curve: PoolCurve, most_bytes: int, policy: PolicySettings)
     best_gain = _gain(curve, most_bytes)
     if best_gain <= 0 or best_gain < policy.grow_gain:
         return 0
+    # Up to half of ``grow_gain`` is given up to save memory. The search goes from one point of the curve to the next.
     sufficient_gain = max(policy.grow_gain, best_gain - policy.grow_gain / 2)
     step_bytes = max(1, curve.capacity_bytes // POINTS_PER_POOL)
     for added_bytes in range(step_bytes, most_bytes, step_bytes):
@@ -214,6 +217,7 @@ def _explain_no_growth(
     if wanted_bytes:
         advice = f"the pool is too small, and the hosts have only {format_size(_spare_bytes(hosts))} to spare"
         return EngineGrowth(Advise(advice), _prediction(curve, wanted_bytes))
+    # More memory is called useless only once the traffic would have filled ``FACTORS[-2]`` times the pool.
     too_early_to_tell = curve.settled_factor < FACTORS[-2]
     if too_early_to_tell:
         return EngineGrowth(None, "a larger pool would not have gained enough so far")
@@ -237,6 +241,7 @@ def _host_sizes(hosts: Sequence[HostSnapshot], growth_fraction: float) -> list[_
         if not host.shares:
             continue
         held_bytes = _held_bytes(host)
+        # The host's size moves by one step of each of its engines.
         step_bytes = sum(share.step_bytes for share in host.shares)
         wanted_bytes = align_up(int(held_bytes * (1 + growth_fraction)), step_bytes)
         largest_bytes = align_down(held_bytes + (host.room_bytes or 0), step_bytes)

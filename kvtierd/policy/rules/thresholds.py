@@ -46,6 +46,7 @@ def thresholds(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
             key="lower",
         )
         return
+    # ``high``, ``low`` and ``need`` are percentages in both functions; ``use`` and ``failing`` are fractions.
     yield _lower(pool, window, policy, high, low, need)
     yield _raise(pool, window, policy, history, high, low, need)
 
@@ -76,6 +77,7 @@ def _lower(
         f"{failing:.1%} of {allocations:.0f} allocations failed at {use:.0%} use; eviction begins at {high} %, values of"
         f" {format_size(int(pool.mean_value_bytes or 0))} need {need:.1f} % above it"
     )
+    # Failures in a pool this empty are not caused by the thresholds.
     if failing == 0 or 100 * use < low - need:
         return Finding(RULE, POOL, FindingState.CLEAR, text, key="lower")
     if failing < policy.failed_allocations:
@@ -90,12 +92,14 @@ def _lower(
             " (fewer holders of more memory), or smaller blocks"
         )
     else:
+        # Here and in ``_raise``, the low threshold keeps its distance from the high one, but is at least 1.
         action = SetThresholds(wanted, max(1, wanted - (high - low)))
     return _finding(
         action,
         "lower",
         text,
         high,
+        # ``ActionHistory.record_success`` needs "high_percent", to remember where allocations failed.
         {"failed_share": failing, "use": use, "need_percent": need, "high_percent": high},
         expected="allocations fail no more; some percent of the pool stay free for it",
     )
@@ -125,6 +129,7 @@ def _raise(
             "a whole hour of evictions and failures is not known yet",
             key="raise",
         )
+    # It stays one point below the threshold at which allocations failed lately, or else below 100.
     wanted = min(policy.evict_high_most, high + STEP_PERCENT, (history.refused_high_percent or 100) - 1)
     text = (
         f"no allocation failed for an hour at {turnovers:.2f} turnovers; {100 - high} % are kept free and values need"
