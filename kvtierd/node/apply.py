@@ -52,6 +52,7 @@ from kvtierd.quantities import format_size
 from kvtierd.settings import Settings, load_settings
 from kvtierd.units.unit_state import UnitState
 
+# Must list every ``UnitKind`` of ``plan.model``: ``restart_changed`` looks each unit's kind up here.
 STOP_ORDER = ("engine", "gateway", "pool", "meta", "endpoint")
 
 
@@ -254,6 +255,8 @@ class SettingsApplier:
         if node.plan is None or running is None or plan.pool.capacity_bytes <= running.capacity_bytes:
             return
         if shortage := node.hugepages.problem:
+            # Goes back to the pages of the plan in force. That replaces ``node.hugepages``, so the shortage is read
+            # first.
             await self._reserve(node.settings, node.plan)
             raise PlanError(
                 f"the pool cannot grow to {format_size(plan.pool.capacity_bytes)}: {shortage.splitlines()[0]}",
@@ -363,6 +366,7 @@ class SettingsApplier:
         disks = plan.ssd.disks if plan.ssd else ()
         disks_in_use = set(node.settings.pool.ssd) - adjusted.ssd_off.keys()
         if off := {d.name: d.off for d in disks if d.off and d.name in disks_in_use}:
+            # The recursion ends: each call adds disks to ``ssd_off``, which takes them out of ``disks_in_use``.
             return await self._new_plan(
                 settings, plugins, adjusted.without_ssds(off), restart_changed=restart_changed
             )
@@ -377,6 +381,7 @@ class SettingsApplier:
             return plan
         planned = self._running_digests(before)
         actual = node.supervisor.running_digests()
+        # ``planned`` is ``actual`` with harmless differences from the old plan removed.
         up_to_date = {u.id: actual[u.id] for u in before.units if planned.get(u.id) == u.digest}
         # An earlier daemon did not store its settings, so only the files' times tell whether they are the same.
         same = settings == node.settings and (
@@ -526,6 +531,8 @@ class SettingsApplier:
     def restart_changed(self, plan: NodePlan) -> None:
         """Queues a restart of each unit that runs with other settings than those of the plan."""
         running = self._running_digests(plan)
+        # One cause for the whole plan: the queue then spares the other units of a kind if the first does not serve
+        # again.
         cause = " ".join(u.digest for u in plan.units)
         together = self.node.incompatible_members(plan)  # one at a time, the first could not join again
         oversized = self.node.oversized_members(plan)
@@ -543,6 +550,7 @@ class SettingsApplier:
 
     def _group_waits_for(self, unit_id: str, plan: NodePlan) -> bool:
         """Whether the rest of the engine's group is new, and cannot start before the engine has given memory back."""
+        # ``restart_changed`` passes only units of this plan.
         group = next(unit.group for unit in plan.units if unit.id == unit_id)
         others = [self.node.view(u.id) for u in plan.units if group and u.group == group and u.id != unit_id]
         return bool(others) and all(view is None or view.instance is None for view in others)

@@ -105,6 +105,7 @@ def default_gateway_user(settings: Settings) -> str | None:
     except HostError:
         return None
     with contextlib.suppress(OSError):
+        # The owner of the admin key tells as whom the gateway has run. Without that file, the checks below decide.
         return GATEWAY_USER if Path(admin_key_file(settings)).stat().st_uid == uid else None
     if gateway.python or os.geteuid() != 0:
         return None
@@ -168,6 +169,7 @@ async def inventory_of_this_host(
     # A container's interpreter is not on this host.
     preferred = settings.meta.python if settings.meta.runner == "host" else None
     engine_pythons = [e.python for e in settings.engine if e.python and e.runner == "host"]
+    # The order matters: the first is also the interpreter of the engines that name none.
     pythons = list(dict.fromkeys([preferred or sys.executable, *engine_pythons]))
     packages = sorted({d.package for d in plugins.drivers.values() if d.package})
     homes = (

@@ -100,6 +100,7 @@ class Cards:
         freeing = self._has_served.get(spec.id, "") == view.instance and now - ended_at < FREEING_SECONDS
         faults = self._faults(spec, reading, freeing=freeing or not read_since_exit) if reading else []
         if not fresh and (due or faults or not read_since_exit):
+            # Does nothing while a reading runs. If that one began too early, a later call starts another.
             self._job.start(self._read, plan.units)
         if due and not fresh and not faults:
             return _READING if self._is_patient(view, now) else None
@@ -149,6 +150,7 @@ class Cards:
         npus = reading.npus
         unit_pids = reading.unit_pids.get(spec.id, frozenset())
         ours = reading.owned_pids | unit_pids
+        # The HBM in use may still be that of the unit's last run, so neither it nor ended processes count as faults.
         if freeing:
             npus = tuple(npu.model_copy(update={"hbm_used_bytes": None}) for npu in npus)
             ours |= reading.gone_pids

@@ -43,6 +43,7 @@ def agreed_ceilings(local: LocalPool, peers: Mapping[str, NodeFacts], expected: 
     with_members = [facts for facts in planned if facts.members_run]
     of_older_releases = list(filter(_is_older, planned))
     with_meta = [] if local.meta_runs else [facts for facts in planned if facts.meta_runs]
+    # The order is the precedence. Within each list the master comes first, then the nodes by name.
     if binding := [*with_members, *of_older_releases, *with_meta]:
         return Ceilings(world_size=binding[0].world_size, rank_bytes=binding[0].max_rank_bytes)
     # A MetaService keeps the world size of its first rank.
@@ -73,6 +74,7 @@ def has_older_peers(node: Node) -> bool:
 
 
 def _is_older(facts: NodeFacts) -> bool:
+    # A node before 0.3 sends no ``max_rank_bytes``; one without a part in the pool has no ``world_size``.
     return bool(facts.world_size) and not facts.max_rank_bytes
 
 

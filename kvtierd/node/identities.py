@@ -63,6 +63,7 @@ class Identities:
         try:
             async with asyncio.timeout(READ_SECONDS):
                 await self._sample(files, user)
+        # The timeout is caught here too: ``TimeoutError`` is an ``OSError``, with an empty text.
         except (HostError, OSError) as error:
             why = str(error)[:200] or f"that took more than {READ_SECONDS:g} s"
             return WeightsIdentity(problem=f"shares no blocks until a restart can read its weights: {why!a}")
@@ -94,6 +95,7 @@ class Identities:
         child = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=pipe)
         assert child.stdin and child.stdout and child.stderr  # noqa: PT018 - they are pipes
         try:
+            # ``host.weight_samples`` unpacks this list, and writes the lines read below, by position.
             child.stdin.write(json.dumps([list(files), cache, ids]).encode())
             child.stdin.close()
             # Each fingerprint is cached as it comes, so that a try after a timeout goes on where this one ends.

@@ -34,6 +34,7 @@ class PoolFit:
         self._node = node
         self._applier = applier
         self.job = Job("fit the plan to the pool")
+        # Whether members run and whether the MetaService runs, as last told to the peers.
         self._announced = (False, False)
         self._pages_to_release = False
         self._retry_at = 0.0
@@ -95,6 +96,7 @@ class PoolFit:
     async def _plan_again(self, before: Ceilings) -> None:
         node = self._node
         try:
+            # An empty adjustment plans again with the present ceilings, without reading the settings file.
             plan = await self._applier.adjust(lambda unchanged: unchanged)
         except KvtierError as error:
             if not self._error:
@@ -117,5 +119,6 @@ def _has_ceilings(pool: PoolPlan, ceilings: Ceilings | None) -> bool:
     """Whether the pool is planned with these ceilings; for ``None``, with those of its settings."""
     if ceilings is None:
         return pool.next_ceilings is None
+    # It is 0 for a node before 0.3, whose limit is the size of one provider.
     rank_bytes = ceilings.rank_bytes or pool.dram_bytes_per_provider
     return pool.ceilings == Ceilings(world_size=ceilings.world_size, rank_bytes=rank_bytes)

@@ -180,6 +180,7 @@ class RestartQueue:
         for restart in self.requests:
             if restart.pending:
                 self._finish_if_over(restart, units.get(restart.unit), now_seconds)
+        # ``_finish_if_over`` has just dropped the requests whose unit is gone, so each of these is in ``units``.
         for restart in [r for r in self.requests if r.state == "waiting"]:
             unit = units[restart.unit]
             # A unit that is stopping needs no further stop, and one that an operator stops must not be started by this.
@@ -251,6 +252,7 @@ class RestartQueue:
             if why and other.unit == restart.unit and other.state == "running":
                 other.state = "waiting"
                 other.detail = why
+                # It has begun once already, and must not be charged when it begins again.
                 other.budgeted = False
         self._unproven = [r for r in self._unproven if r.state != "waiting"]
         return not why

@@ -51,6 +51,7 @@ class RestartRecord:
         record = _Record(self.automatic_restarts(), _digests(plan) if applying else self._interrupted)
         if record != self._saved:
             with suppressed("save the record of restarts", StateError):  # the status reports a full directory
+                # The names of ``_Record``'s fields are the file's keys, which ``_parse`` reads in the next daemon.
                 self._file.write(record._asdict())
                 self._saved = record
 

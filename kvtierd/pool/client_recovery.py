@@ -143,6 +143,7 @@ class ClientRecovery:
             why = why_disconnected(client, None if ranks_unknown else meta.ranks)
             if not expected or (meta.up and not why):
                 continue
+            # The deadline begins anew while the MetaService is down, and whenever it is replaced.
             missing[run] = now_seconds if changed else self._missing_since.get(run, now_seconds)
             deadline_seconds = holder_seconds if client.holder else DEADLINE_SECONDS
             late = not client.follows or now_seconds - missing[run] >= deadline_seconds

@@ -262,6 +262,8 @@ class TierKeeper:
     async def _execute(self, action: Action) -> None:
         try:
             if action == Action.PURGE:
+                # This replaces no running task: the machine asks for no other purge until ``purge_ended``. ``close``
+                # cancels the task.
                 self._purge_task = spawn("purge the pool", self._purge_and_report())
             elif self._endpoint is not None:
                 await self._command_endpoint(self._endpoint, action)

@@ -68,6 +68,7 @@ class PoolLink:
         self._keeper_config = config
         if plan.meta is None or meta is None:
             return
+        # ``plan.memcache_files`` chooses this name and that of the admin file below; they must match.
         socket = node.runtime / "endpoint.sock"
         # Two connections, since commands of one wait for each other and a quiesce takes seconds.
         self.endpoint = EndpointControl(socket) if relay else None

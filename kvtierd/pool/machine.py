@@ -124,8 +124,10 @@ class TierMachine:
         self.view = TierView()
         self._purge_on_unclean = purge_on_unclean
         self._instance: str | None = None
+        # Role by rank, as last seen with all roles known: the ranks that a recovery waits for.
         self._members: dict[int, str] = {}
         self._phase: Phase = "fresh"
+        # When the wait for survivors began. It is not saved, so a new daemon waits the full time again.
         self._since_seconds: float | None = None
         self._purge_due = False
         self._purging: str | None = None  # the instance that is being purged
@@ -133,6 +135,7 @@ class TierMachine:
         self._unknown_since_seconds: float | None = None
         self._next_cut_seconds = 0.0
         self._cuts = 0
+        # The ranks that had not come back when that wait ended.
         self._given_up: tuple[int, ...] = ()
 
     # -- saved state

@@ -35,6 +35,7 @@ class PoolMemory:
         self._compacted_for: set[tuple[str, str | None]] = set()
         self._wait_until = 0.0
         self._others_bytes: int | None = None  # the least use of hugepages that was seen
+        # The providers' instances at the last comparison; ``note`` holds until one of them changes.
         self._checked: list[str | None] = []
 
     def why_wait(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
@@ -48,6 +49,7 @@ class PoolMemory:
         if plan.series == "emulated":  # its fabric memory is ordinary pages
             return None
         if not self._compaction.busy:
+            # The instance is that of the unit's last run, so after its next run it needs a new compaction.
             run = spec.id, views[spec.id].instance
             if run in self._compacted_for:
                 return None

@@ -65,6 +65,7 @@ class TierMonitor:
             return  # only the master manages the tier
         meta = node.view(META_ID)
         instance = meta.instance if meta is not None and meta.pid is not None else None
+        # Without a MetaService, ``sleep(0)`` stands in for the query and makes ``pool`` None.
         pool, _ = await asyncio.gather(
             keeper.fetch_pool() if instance is not None else asyncio.sleep(0), link.refresh()
         )
@@ -106,5 +107,6 @@ class TierMonitor:
                 await link.refresh()
                 if self.endpoint_is_open:
                     node.supervisor.wake()
+        # Set last, and kept while no MetaService runs: ``clean`` and ``recovering`` above need the previous instance.
         if instance is not None:
             self._meta_instance = instance

@@ -22,6 +22,7 @@ from kvtierd.pool.link import PoolLink
 from kvtierd.units.views import UnitView
 
 RETRY_SECONDS = 1.0
+# Must be at least ``STEADY_SECONDS`` of ``pool.monitor``.
 VACANT_SECONDS = 2.0  # between two samples of the master
 STALE = (
     "the client with rank {} was cut off while a process that brings memory joined the pool, and may read and write wrong"
@@ -123,6 +124,7 @@ class RankWatch:
         if recovering:
             self._released_for = None
         elif vacant and present != self._released_for:
+            # Does nothing while a release runs; a later sample then asks again.
             self._job.start(self._release, plan, vacant, present)
 
     async def _release(self, plan: NodePlan, vacant: set[int], present: set[int]) -> None:
@@ -159,6 +161,7 @@ def _is_direct(pool: PoolLink, plan: NodePlan) -> bool:
 
 async def _try_release(plan: NodePlan, only: Collection[int] = ()) -> str:
     """Has the pool's clients unmap all unused ranks. Returns why that failed, or an empty string."""
+    # Every path to this function has passed ``_is_direct``, which checks it.
     assert plan.meta is not None
     url = plan.meta.client_config_store_url
     address = urllib.parse.urlsplit(url)

@@ -19,9 +19,11 @@ from kvtierd.pool.curve.model import HALF_LIFE_SECONDS, LATE_SECONDS, CurveModel
 from kvtierd.pool.curve.sample import MAX_LEVEL, AccessKind, KeyAccess, sample_requests, thin_out
 from kvtierd.pool.link import PoolLink
 
+# Sampling starts when either amount of traffic is reached, or when a peer sends a sample.
 START_BYTES = 32 * 1024  # in the endpoint's access log
 START_LOOKUPS = 500  # at the MetaService
 FOLLOWER_SECONDS = 5.0  # between a follower's samples; the master takes one in every step
+# Keep this far below ``access_log.MAX_UNREAD_BYTES``: a reader that lags by more loses all that is unread.
 BUSY_BYTES = RING_BYTES // 32  # so much is sampled at once
 BUSY_SECONDS = 0.2  # and again after this time
 LOCAL_DELAY_SECONDS = 1.0  # by then the endpoint has logged a request
@@ -41,6 +43,7 @@ class CurveFeed:
     """
 
     def __init__(self, node: Node, link: PoolLink) -> None:
+        # The daemon's loop closes this job when it stops.
         self.job = Job("hit-rate curve")
         self._node = node
         self._link = link
@@ -51,6 +54,7 @@ class CurveFeed:
         self._reader: AccessLogReader | None = None
         self._endpoint_start: object = None
         self._pool: PoolSnapshot | None = None
+        # One key in ``2 ** level`` is sampled. A follower takes the level from the master's answers.
         self._level = 0
         self._received: list[KeyAccess] = []
         self._taken_seconds = self._predicted_seconds = float("-inf")
@@ -96,11 +100,13 @@ class CurveFeed:
         lookups = pool.totals.get("looked_up_keys", 0) if pool is not None else 0
         self._started |= status.access_log_bytes >= START_BYTES or lookups >= START_LOOKUPS
         self._pool = pool
+        # The job uses the reader and the model in threads, so they are replaced below only while it is idle.
         if not self._started or self.job.busy:
             return
         if self._model is not None and not self._node.membership.is_master:
             self._drop_model()
             self._received = []
+        # A restarted endpoint has a new log. A dropped reader closes its descriptor when it is garbage collected.
         if status.started_unix_seconds != self._endpoint_start:
             self._reader = None
             self._endpoint_start = status.started_unix_seconds
@@ -138,6 +144,7 @@ class CurveFeed:
                 self._reader = opened
             unread_bytes = self._reader.unread_bytes
             oldest = max(self._since_seconds, self._taken_seconds - HALF_LIFE_SECONDS)
+            # ``entry[0]`` is the request's monotonic time. The generator is lazy, so the log is read in the thread.
             recent = (entry for entry in self._reader.read() if oldest <= entry[0] <= time.monotonic())
             accesses, level = await asyncio.to_thread(sample_requests, recent, self._level)
             if node.membership.is_master:
@@ -157,6 +164,7 @@ class CurveFeed:
 
     async def _report(self, accesses: list[KeyAccess], level: int) -> None:
         membership = self._node.membership
+        # ``asked_level`` is the level that the master last asked for; ``level`` is higher if the sample was thinned.
         asked_level = self._level
         if (link := membership.network.links.get(membership.master)) is None:
             return
@@ -184,6 +192,7 @@ class CurveFeed:
         if (keeper := self._link.keeper) is not None and keeper.purged_seconds > self._purged_seconds:
             self._purged_seconds = keeper.purged_seconds  # kvtierd's own purges bypass the endpoint
             self._received.append(KeyAccess(keeper.purged_seconds, AccessKind.PURGE))
+        # No await between these two lines: ``accept`` could add accesses, which would be lost.
         model.add(self._received, self._level)
         self._received = []
         level = self._level

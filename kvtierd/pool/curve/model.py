@@ -21,6 +21,8 @@ from kvtierd.observe.snapshot import PoolSnapshot
 from kvtierd.pool.curve.sample import MAX_LEVEL, AccessKind, KeyAccess, key_limit, thin_out
 from kvtierd.pool.curve.stack import LruStack
 
+# A key's depth is the bytes from the top of the LRU stack down to it: the smallest pool that would still hold it. One
+# key in ``2 ** level`` is sampled, so ``<< level`` scales a depth or a count up to the whole traffic.
 MAX_KEYS: Final = 16_384
 HALF_LIFE_SECONDS: Final = 900.0
 MIN_REFERENCES: Final = 500  # sampled ones, after ageing
@@ -28,6 +30,7 @@ MAX_ERROR: Final = 0.05
 MAX_UNSURE: Final = 0.02  # share of the references whose depth is not known
 MIN_COVERAGE: Final = 0.9  # of the lookups that the MetaService counts
 COVERAGE_SECONDS: Final = 300.0
+# Keep this above ``FOLLOWER_SECONDS`` plus ``REPORT_SECONDS`` of ``feed``.
 LATE_SECONDS: Final = 10.0  # by then every node has delivered an access
 RESAMPLE_SECONDS: Final = 3600.0
 _BUCKETS_PER_OCTAVE: Final = 32
@@ -58,6 +61,7 @@ class _Tally:
         self.counts: dict[str, float] = collections.defaultdict(float)
 
     def add(self, other: _Tally, weight: float = 1.0) -> _Tally:
+        # This takes every attribute, so each must be a defaultdict of counts.
         for name, mine in vars(self).items():
             for key, count in getattr(other, name).items():
                 mine[key] += weight * count
@@ -79,6 +83,8 @@ class CurveModel:
         self._lookups = 0
         self._coverage: collections.deque[_LookupCounts] = collections.deque()
         self._stack = LruStack()
+        # The level at the last compaction. While it differs from ``level``, the stack may hold keys outside the
+        # sample.
         self._stack_level = 0
         self._looked_up: dict[int, int] = {}  # depth in bytes by key, until its load or store
         self._aged_seconds = self._started_seconds = now_seconds
@@ -118,6 +124,7 @@ class CurveModel:
     def _clear_counts(self) -> None:
         self._groups = [_Tally() for _ in range(GROUPS)]
         self._all_loads = 0.0
+        # Loads and stores so far, scaled up and never aged. It begins at 1 because ``_age`` divides by it.
         self._uses = 1
 
     def _age(self, due: Sequence[KeyAccess], now_seconds: float) -> None:
@@ -125,6 +132,7 @@ class CurveModel:
         before = self._uses
         self._uses += sum(access.kind in {AccessKind.LOAD, AccessKind.STORE} for access in due) << self.level
         by_time = 0.5 ** ((now_seconds - self._aged_seconds) / HALF_LIFE_SECONDS)
+        # With the cube, what was counted before the uses doubled keeps at most an eighth of its weight.
         weight = min(by_time, (before / self._uses) ** 3)
         self._aged_seconds = now_seconds
         self._groups = [_Tally().add(group, weight) for group in self._groups]
@@ -132,6 +140,8 @@ class CurveModel:
 
     def _apply(self, accesses: Sequence[KeyAccess], pool: PoolSnapshot) -> None:
         for _, kind, key, amount in accesses:
+            # ``sizes`` grows with every use of a key, whereas ``slots`` has one entry a key. ``FACTORS`` ascends, so
+            # the stack is cut at the largest pool that the curve shows.
             if self._stack_level != self.level or len(self._stack.sizes) > MAX_KEYS * 3 // 2:
                 self._compact(FACTORS[-1] * (pool.capacity_bytes or 0))
             if key >= key_limit(self.level):
@@ -182,6 +192,7 @@ class CurveModel:
         if (counted := pool.totals.get("looked_up_keys")) is None:
             return False
         history.append(_LookupCounts(now_seconds, counted, self._lookups))
+        # The entry just added is never too old, so the history cannot become empty.
         while history[0].at_seconds < now_seconds - COVERAGE_SECONDS:
             history.popleft()
         oldest = history[0]
@@ -215,11 +226,15 @@ class CurveModel:
             hits_per_load = counts["hits"] / counts["loads"] if counts["loads"] else 1.0
             return (self._all_loads * share - tally.counts["loads"]) * hits_per_load if self.level else 0.0
 
+        # Each of ``FACTORS`` must be a multiple of ``1 / POINTS_PER_POOL``, or it is no key of ``sizes``.
         shown = [sizes[factor] for factor in FACTORS]
         error = sampling_error(group.hit_rates(missing(group, 1 / GROUPS), shown) for group in self._groups)
+        # The finite population correction: a sample of all keys has no sampling error.
         error *= math.sqrt(1 - rate)
         if error > MAX_ERROR:
             return None
+        # ``unsure(size)`` counts the first references made before the stack had grown to that size. They count as
+        # misses, though such a pool might have held their keys. ``sizes[f][0]`` below is the lowest fill level.
         unsure = _distribution(whole.first).hits
         adjustment = missing(whole, 1)
         return PoolCurve(
@@ -236,10 +251,12 @@ class CurveModel:
 
 
 def _bucket(depth_bytes: int) -> int:
+    # The scale is logarithmic: bucket b ends at ``2 ** (b / _BUCKETS_PER_OCTAVE)`` bytes.
     return math.ceil(math.log2(depth_bytes or 1) * _BUCKETS_PER_OCTAVE)
 
 
 def _distribution(counts: Mapping[int, float], missing: float = 0.0) -> DepthDistribution:
+    # Each bucket's lower edge is added, so that its count is not spread over the empty buckets below it.
     edges = sorted({*counts, *(bucket - 1 for bucket in counts)})
     return DepthDistribution(
         [0.0, *(2 ** (edge / _BUCKETS_PER_OCTAVE) for edge in edges)],

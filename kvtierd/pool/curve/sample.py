@@ -10,6 +10,7 @@ from zlib import crc32
 
 from kvtierd.memcache import framing
 
+# At most 32, since ``sample_requests`` selects by the upper 32 bits of a hash.
 MAX_LEVEL: Final = 24
 MAX_ACCESSES: Final = 32_000  # of one sample, and of all that wait for the model
 STEP_SECONDS: Final = 0.1  # the ranks of an engine begin a layer-wise load within this time
@@ -76,7 +77,9 @@ def sample_requests(requests: Iterable[tuple[float, int, bytes]], level: int) ->
         limit = key_limit(level) >> 32
         for index, high in enumerate(map(crc32, keys)):
             if high < limit:
+                # The master merges all nodes' samples, so every release must compute the same hash.
                 low = crc32(keys[index][::-1])
+                # ``request_keys`` gives one size for each key of a write, and none for other requests.
                 size_bytes = sizes[index] if sizes else 0
                 accesses.append(KeyAccess(at, kind, high << 32 | low, size_bytes))
         level = thin_out(accesses, level)

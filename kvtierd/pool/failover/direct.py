@@ -96,6 +96,7 @@ class DirectClients:
         node.put_plan(pointed)
         await write_in_thread(save_plan, node.settings, pointed)
         self._file.write({"epoch": epoch, "master": master})
+        # Set only after all writes: ``reconcile`` repeats this call for as long as ``target`` shows the old values.
         self._epoch = epoch
         self._master = master
         by_name = f", {plan.direct.alias} resolves to it" if plan.direct.alias else ""

@@ -52,6 +52,7 @@ PREPARE_POLL_SECONDS = 0.1
 EXTEND_POLL_SECONDS = 0.05
 EXTEND_TIMEOUT_SECONDS = 5.0
 FRESH_VIEW_SECONDS = 10.0  # an older view may not know of ranks that have joined since
+# Keep this well below ``PERMIT_SECONDS`` of ``daemon.verbs.cluster``: the MetaService must start in the difference.
 PERMIT_MARGIN_SECONDS = 10.0  # reserved for the switchover itself, after the MetaService is ready
 
 
@@ -91,6 +92,7 @@ class Mastership:
             return  # no lease to enforce, and the plan gives the endpoint its target
         self._follow_leadership()
         self.update_fitness()
+        # A failure ends the round, since later actions rely on earlier ones: the guard is armed before a start.
         for action in reconcile(self._reconcile_input()):
             try:
                 await self._execute(action)
@@ -433,6 +435,7 @@ class Mastership:
         node = self._node
         if self._pool.endpoint is None or node.plan is None or node.plan.meta is None:
             return
+        # ``target`` is the name of the node whose MetaService the endpoint is to relay to.
         if target == self._membership.name:
             meta = node.plan.meta
             where = {

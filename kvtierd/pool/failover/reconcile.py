@@ -148,6 +148,7 @@ class Publish:
 
     epoch: int
     tier_state: str
+    # The instance id of the MetaService that is open to all clients; "" while none is.
     served_life: str
 
 

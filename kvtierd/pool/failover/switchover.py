@@ -35,6 +35,7 @@ from kvtierd.plan.units import META_ID
 from kvtierd.pool.failover.mastership import Mastership
 from kvtierd.pool.link import PoolLink
 
+# The longest hold of calls. It is also the deadline of each step at a peer, and of the wait for the new master.
 HOLD_SECONDS = 2.0
 MAX_ROUND_DELAY_SECONDS = 0.25
 POLL_SECONDS = 0.001
@@ -112,6 +113,7 @@ class Switchover:
             await self._release()
 
     async def _release(self) -> None:
+        # Without peers no hold was begun. ``_call`` is used because ``_step`` does nothing after a failure.
         if self._peers:
             await self._call(Step.RELEASE, self._everyone)
 

@@ -98,6 +98,8 @@ class SsdMonitor:
 
     def _next_start(self, unit: str) -> object:
         view = self._node.view(unit)
+        # This value is only compared. It changes with the unit's disks and with each run, so a check serves one
+        # start.
         return self._disks(unit), view and (view.instance, view.restarts)
 
     def _count_crash(self, unit: str) -> None:
@@ -107,6 +109,7 @@ class SsdMonitor:
         if view is None or view.state is not UnitState.BACKOFF or self._pool.tier.state == "down":
             return
         crashes = {k: at for k, at in self._crashes.pop(unit, {}).items() if now - at < CRASH_WINDOW_SECONDS}
+        # Every round of a backoff sees the same crash; the key makes it count once.
         crashes.setdefault((view.instance, view.restarts), now)
         if len(crashes) < MAX_CRASHES:
             self._crashes[unit] = crashes
@@ -117,6 +120,7 @@ class SsdMonitor:
 
     async def _check(self) -> None:
         for unit in tuple(self._starting):
+            # Taken before the awaits: if the unit's disks or its run change meanwhile, this check does not count.
             start = self._next_start(unit)
             for disk in self._disks(unit):
                 if why := await self._why_not_overwrite(disk):
@@ -147,6 +151,7 @@ class SsdMonitor:
             self._poll_at = self._now() + RETRY_SECONDS
             return
         self._error = ""
+        # ``round`` may have added disks during the await; those are still to be turned off.
         self._failed = {name: why for name, why in self._failed.items() if name not in failed}
         self._checked.clear()
         self._crashes.clear()

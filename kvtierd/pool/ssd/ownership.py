@@ -25,6 +25,7 @@ async def prepare(
     disk = _with_openers(view, await disks.inspect_disk(view, name, state_dir))
     if refused := prepare_refusal(disk):
         raise refused
+    # ``prepare_refusal`` refuses a disk without an identity or a path; ``_erase`` relies on the path.
     assert disk.identity is not None
     if identity not in {None, disk.identity}:
         raise HostError(
@@ -104,6 +105,7 @@ async def _erase(view: HostView, disk: Disk) -> None:
         if not disks.is_same_disk(view, disk.path, disk.identity):
             raise OSError("another disk has taken its place")
         parts = disks.partitions(view, disk.path)
+        # A partition's identity begins with its disk's and "@", so no partition of another disk is wiped.
         verified_partitions = [
             p for p in parts if (disks.describe(view, p).identity or "").startswith(f"{disk.identity}@")
         ]

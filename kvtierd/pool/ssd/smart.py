@@ -13,6 +13,7 @@ from kvtierd.pool.ssd.health import DiskHealth
 
 SMARTCTL_SECONDS = 10.0
 SMARTCTL_OPTIONS = ("--json", "--info", "--health", "--attributes", "--log=devstat")
+# NVMe counts data in units of 1000 blocks of 512 bytes.
 _NVME_UNIT_BYTES = 512_000
 # The bits of NVMe's critical warning.
 _NVME_TEMPERATURE = 0x02
@@ -88,6 +89,7 @@ def parse_health(report: dict[str, Any]) -> DiskHealth:
 
 def _verdict(report: dict[str, Any]) -> DiskHealth:
     """Tells a failure from a temperature and other warnings; smartctl's ``passed`` is false for any of them."""
+    # The positional argument of each ``DiskHealth`` below is its first field, ``passed``.
     status = report.get("smart_status", {})
     if (passed := status.get("passed")) is None:
         return DiskHealth()

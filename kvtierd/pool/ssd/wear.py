@@ -32,6 +32,7 @@ class _DiskHistory:
     def __init__(self) -> None:
         self.health = DiskHealth()
         self.health_due_seconds = -math.inf
+        # Whether the last reading gave a verdict; ``None`` if none ever has.
         self.smart_up: bool | None = None
         self.written_bytes: int | None = None
         self.bytes_per_day: float | None = None
@@ -65,6 +66,7 @@ class _DiskHistory:
             return
         if not points or now_seconds - points[-1].at_seconds >= SPACING_SECONDS:
             points.append(_WriteCount(now_seconds, written))
+        # The newest point that is at least a day old stays, so the span covers a whole day and ``points[0]`` exists.
         while len(points) > 1 and points[1].at_seconds <= now_seconds - DAY_SECONDS:
             points.popleft()
         self.span_seconds = now_seconds - points[0].at_seconds
@@ -113,4 +115,5 @@ class DiskWatch:
 
 
 def _drive(disk: SsdDisk) -> str:
+    # A partition's identity is its drive's, followed by "@" and a suffix.
     return disk.identity.rsplit("@", 1)[0]
