@@ -48,6 +48,7 @@ class AccessLog:
                 ring.seek(_WRITTEN.size)
                 written_bytes += fitted + ring.write(part[fitted:])
         self.written_bytes = written_bytes
+        # The count is published last, so the reader sees only whole entries.
         ring[: _WRITTEN.size] = _WRITTEN.pack(written_bytes)  # pack_into would zero it first
 
 
@@ -82,12 +83,14 @@ class AccessLogReader:
 
         Those of different clients may be out of order.
         """
+        # The file ends where the ring does: the first read stops there, and the second gets what has wrapped.
         count = self.unread_bytes
         start = self._read_bytes % RING_BYTES
         data = b""
         if 0 < count <= MAX_UNREAD_BYTES:
             data = os.pread(self._descriptor, count, _WRITTEN.size + start)
             data += os.pread(self._descriptor, count - len(data), _WRITTEN.size)
+        # Asked again after the copy, because the writer may have overwritten these bytes meanwhile.
         intact = self.unread_bytes <= MAX_UNREAD_BYTES
         self._read_bytes += count
         end = 0

@@ -6,6 +6,14 @@ fails at once on the meta port (-1) and hangs in retries on the config-store por
 
 A connection to another node's MetaService also passes that node's admission, which may delay a new client or fence
 a memory provider that reconnects alone (see ``peers.hop``).
+
+A *connection* is an accepted socket; a *link* is the state machine that relays one on the meta port.
+``state.target`` is where the daemon has pointed this endpoint. ``state.route`` is the same while links may go
+there, and else ``None``.
+
+``EndpointService`` owns the client's connection and the admission's task, which it cancels when that connection
+closes. A ``server`` from ``_dial`` is the caller's to abort, until ``start_link`` or ``attach`` gives it to the
+connection.
 """
 
 from __future__ import annotations
@@ -54,6 +62,7 @@ class Signal:
     def notify(self) -> None:
         """Wakes everyone who waits now."""
         self._event.set()
+        # Those who wait keep the event that is set. Later ones wait on a new one.
         self._event = asyncio.Event()
 
     async def wait(self, timeout_seconds: float) -> None:
@@ -82,6 +91,7 @@ class AdmissionControl:
         self._watcher = watcher
         self._changed = changed
         # A cut network must not end a registration earlier than the connection.
+        # 10 s is the default of ``LinkTimes.registration_silence``; 5 s is a margin beyond the hop's timeout.
         registration = max(10.0, config.hop_seconds + 5.0) if config.peers else 10.0
         self._times = LinkTimes(
             silence=config.silence_seconds, hold=config.hold_seconds, registration_silence=registration
@@ -192,9 +202,12 @@ class AdmissionControl:
     async def _behind_address(self, connection: StoreConnection, client: ClientProcess) -> ClientProcess:
         """Tells the processes behind one address apart by the rank in their handshake. A new one has none yet."""
         await _await_handshake(connection, self._config.handshake_seconds)
+        # ``early`` now has ``CLIENT_HANDSHAKE_BYTES``, which is also the size of ``HELLO``. They stay there for the
+        # store. The hello that is understood here begins with four zero bytes.
         if any(connection.early[:4]):  # an older MemCache
             return client
         rank = store_messages.HELLO.unpack_from(connection.early)[1]
+        # A random number stands in for the start time, from which ``StoreConnection.attach`` names the process.
         unknown = ClientProcess(dataclasses.replace(client.identity, start_ticks=secrets.randbits(63)))
         process = client.by_rank.get(rank, unknown)
         process.joined = client.joined and rank != store_messages.UNSPECIFIED
@@ -251,6 +264,7 @@ class AdmissionControl:
         state = self._state
         if state.route is None or not state.backend.reachable or not state.admits(client):
             return False
+        # A plain link is not parsed, so its requests could not be held or answered with misses.
         return not plain or state.link_mode not in (Mode.RECOVER, Mode.HOLD)
 
     def _why(self, client: ClientProcess) -> str:
@@ -293,7 +307,9 @@ class AdmissionControl:
             hop = isinstance(self._state.target, PeerTarget) and not isinstance(error, MetaGoneError)
             await asyncio.sleep(HOP_RETRY_SECONDS if hop else RETRY_SECONDS)
             return None
+        # ``Dialer.open`` returns only after it has called ``opener``.
         assert server is not None
+        # The master may have changed, or admission closed, during the dial.
         if target_generation != self._state.target_generation or not self._open_for(client):
             server.abort()
             return None
@@ -308,6 +324,7 @@ class AdmissionControl:
     def _record_generation(self, client: ClientProcess, port: Port, answer: HopReply | None) -> None:
         if answer is not None and client.connection_generations.get(port) != answer.connection_generation:
             client.connection_generations[port] = answer.connection_generation
+            # This has the state file written again.
             self._state.revision += 1
 
     async def _refused_there(self, client: ClientProcess, answer: HopReply) -> None:
@@ -344,6 +361,7 @@ async def _await_handshake(connection: ClientConnection, seconds: float, magic: 
         left = deadline - time.monotonic()
         if connection.ended or left <= 0:
             raise NotAdmitted(f"{len(early)} bytes of a handshake, then nothing")
+        # No await since ``early`` was read, so no arrival is missed. The end of the connection sets the event too.
         connection.early_arrived.clear()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(left):

@@ -18,6 +18,7 @@ MAX_CARRIED_ANSWERS = 1024
 MAX_TABLE_ENTRIES = 256
 MAX_MISSING = 1024
 MAX_JUMP = 4096  # a bigger step in the numbers is not a gap but a new count
+# How many numbers beyond the highest are taken to be lost when no later request shows a gap.
 GUESS_AHEAD = 8
 MAX_RANKS = 1024  # MemCache's limit
 RESUME_AHEAD = 512  # a killed endpoint had not accounted for its last batch of frames
@@ -162,6 +163,8 @@ class ClientProcess:
     left: bool = False
     connected_unix_seconds: float = 0.0
     disconnected_at: float | None = None  # monotonic
+    # Open connections on both ports: ``AdmissionControl.admit`` counts up, ``EndpointService.gone`` down. ``waiting``
+    # counts those of them that wait for admission.
     links: int = 0
     waiting: int = 0
     has_rank: bool | None = None
@@ -170,6 +173,7 @@ class ClientProcess:
     rank_owners: dict[int, str] = dataclasses.field(default_factory=dict)  # see ``relay.rank_reuse``
     joins: int = 0  # how often it has asked for a rank
     ranks_stale: bool = False  # they may be out of date, so its data requests miss
+    # Its newest ``StoreConnection``, which sets and clears this. ``relay.pump`` imports this module, hence ``object``.
     store_connection: object = None
     by_rank: dict[int, ClientProcess] = dataclasses.field(
         default_factory=dict
@@ -209,6 +213,7 @@ class ClientProcess:
         """Accounts for the open batch, if there is one (see ``relay.accounting``)."""
         if self._account_batch is not None:
             account_batch = self._account_batch
+            # Cleared before the call, which reads ``traffic`` and so comes back here.
             self._account_batch = None
             account_batch()
 
@@ -358,6 +363,7 @@ class ClientTable:
             idle = [c for c in self._clients.values() if not c.links and not c.waiting]
             if not idle:
                 return
+            # Those that have joined go last: a forgotten survivor would be admitted only as a newcomer.
             oldest = min(idle, key=lambda c: (c.joined, c.disconnected_at or 0.0))
             self._dropped.add(oldest.counters)
             del self._clients[oldest.identity]

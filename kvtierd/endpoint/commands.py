@@ -29,6 +29,7 @@ class Commands:
         self._service = service
         self._quiescing = False
         self._calls = CallHold(service)
+        # For each command, its method and the names of the arguments that it accepts.
         self._table: dict[str, tuple[_Command, frozenset[str]]] = {
             "status": (self._status, frozenset()),
             "open_access_log": (self._open_access_log, frozenset()),
@@ -72,6 +73,7 @@ class Commands:
         return status(self._service)
 
     async def _open_access_log(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        # ``control._send`` passes the value of this key as a file descriptor. ``AccessLog`` still owns the original.
         return {"descriptor": self._service.access_log.descriptor}
 
     async def _serve(self, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -85,6 +87,7 @@ class Commands:
         return {"mode": self._service.state.mode.value}
 
     async def _set_target(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        # Taken out first: ``_target_of`` may parse all remaining arguments as the target.
         epoch = arguments.pop("epoch", None)
         if epoch is not None and (not isinstance(epoch, int) or not 0 < epoch <= MAX_EPOCH):
             raise EndpointError(f"epoch: expected a number from 1, got {epoch!r}", code="endpoint.request")
@@ -231,6 +234,7 @@ class Commands:
 
     def _end_quiesce(self) -> None:
         state = self._service.state
+        # Only an incomplete quiesce is undone. A mode that was set meanwhile, such as ``recover``, must stay.
         if state.mode is Mode.QUIESCE and not state.quiesced:
             state.serve()
         self._service.mode_changed()

@@ -25,6 +25,7 @@ from kvtierd.endpoint.targets import (
 from kvtierd.errors import EndpointError
 
 _MAX_FILE_BYTES = 1024 * 1024
+# Linux has 108 bytes for the path, with its final zero.
 _MAX_UNIX_PATH_BYTES = 107
 _MAX_PEERS = 1024
 
@@ -81,6 +82,7 @@ class EndpointConfig:
 
     def peer(self, name: str) -> Peer | None:
         """The other node with this name, if it is listed."""
+        # ``peers`` may list this node too.
         return next((peer for peer in self.peers if peer.name == name != self.node), None)
 
     def check_target(self, target: AnyTarget | None) -> None:
@@ -103,6 +105,8 @@ class EndpointConfig:
             raise config_error("target: that is the endpoint itself")
 
 
+# The lowest and highest allowed values. Every field of ``EndpointConfig`` needs an entry in one of these two tables, or
+# a branch of its own in ``_check``.
 _SECONDS = {
     "silence_seconds": (0.05, 60.0),
     "hold_seconds": (0.0, 60.0),
@@ -163,6 +167,7 @@ def _check_cluster(config: EndpointConfig) -> None:
         raise config_error("peers: two have the same name")
     try:
         for name in (config.node, *names):
+            # Called for its check alone, also without TLS: it ensures that the names fit into a hop's hello.
             certificate_names(name, config.cluster)
     except EndpointError as error:
         raise config_error(f"peers: {error.message}", hint=error.hint) from error

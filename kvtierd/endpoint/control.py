@@ -166,6 +166,8 @@ def _send(writer: asyncio.StreamWriter, answer: dict[str, Any]) -> None:
     descriptor = answer.get("result", {}).pop("descriptor", None)
     line = json.dumps(answer, separators=(",", ":")).encode() + b"\n"
     if descriptor is not None and not writer.transport.get_write_buffer_size():
+        # A transport cannot pass descriptors, so this writes past it and would overtake buffered bytes. ``fromfd``
+        # makes a duplicate, and only that is closed here. What was not sent goes through the transport.
         with socket.fromfd(
             writer.get_extra_info("socket").fileno(), socket.AF_UNIX, socket.SOCK_STREAM
         ) as raw:
@@ -268,6 +270,8 @@ class EndpointControl:
             self._disconnect()
 
     async def _call(self, command: str, *, _wait_seconds: float = 0.0, **arguments: Any) -> dict[str, Any]:
+        # One request at a time, so the next line is its answer. ``_wait_seconds`` is not sent: it extends the timeout
+        # by the time that the command itself may take.
         async with self._lock:
             self._last_id += 1
             request = {"id": self._last_id, "command": command, **arguments}
@@ -275,6 +279,7 @@ class EndpointControl:
                 async with asyncio.timeout(self._timeout_seconds + _wait_seconds):
                     answer = await self._exchange(request)
             except BaseException as error:
+                # Also on cancellation, or the next call would read the late answer to this one.
                 self._disconnect()
                 if not isinstance(error, OSError | ValueError):
                     raise
@@ -308,6 +313,7 @@ class EndpointControl:
         if not line:
             raise ConnectionResetError("it closed the connection")
         answer = json.loads(line)
+        # The id is null when the endpoint could not read the request.
         if not isinstance(answer, dict) or answer.get("id") not in (request["id"], None):
             raise ValueError(f"unexpected answer: {line[:200]!r}")
         return answer

@@ -3,6 +3,12 @@
 A hop starts with mutual TLS and a hello (see ``peers.hop``), then relays bytes unchanged. ``TCP_USER_TIMEOUT`` and
 keep-alive close a dead hop after ``hop_seconds``. That timeout is deliberately long, so that a short network outage
 costs cache misses but no connections.
+
+A *hop* is a connection between two endpoints. The *route* is the daemon's target while links may go there: a
+``Target`` is dialled directly, a ``PeerTarget`` through a hop.
+
+A hop from ``_reach`` has one owner at a time. In ``_idle``, ``_close_if_idle`` aborts it. In ``_hop``, any failure
+or cancellation does. Once ``open`` has returned, its caller closes it through the protocol that ``opener`` made.
 """
 
 from __future__ import annotations
@@ -24,9 +30,11 @@ from kvtierd.endpoint.targets import Address, Peer, PeerTarget, Target
 from kvtierd.errors import EndpointError
 
 SHUTDOWN_SECONDS = 1.0
+# The other side's limits are ``inbound.MAX_UNKNOWN`` for handshakes and ``handshake_seconds`` for a hello.
 CLUSTER_HANDSHAKES = 128  # half of what a master takes at once; health checks need the rest
 PRECONNECT_SECONDS = 1.0  # less than the old master waits for a step
 IDLE_SECONDS = 3.0  # less than the other side waits for a hello
+# The number of the socket option that caps the pause between retransmissions; ``_RTO_MAX_MS`` is its value.
 _TCP_RTO_MAX_MS = 44  # Linux 6.15; without it, recovery from an outage can take as long as the outage
 _RTO_MAX_MS = 1000
 _ANY_NAME = "kvtierd"  # asyncio wants one; names are checked here and not by ssl
@@ -59,6 +67,7 @@ def concurrent_handshakes(hosts: int) -> int:
 
 def tune(hop_socket: socket.socket, hop_seconds: float) -> None:
     """Sets the TCP timeouts of a hop, skipping options that the kernel lacks."""
+    # Probes go out once a second, so their count is the timeout in seconds.
     keep_alives = max(1, int(hop_seconds))
     for level, option, value in (
         (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
@@ -118,6 +127,7 @@ class Dialer:
         Until their hello they count as handshakes on the peer, so no more than this host's share are opened. One at
         a time, because calls still pass both endpoints and would wait for a burst of signatures.
         """
+        # ``peers`` is not empty: ``Commands._preconnect`` has found ``peer`` in it.
         share = CLUSTER_HANDSHAKES // len(self.config.peers)  # unlike concurrent_handshakes, it may be 0
         with contextlib.suppress(OSError):  # ``open`` tries again, and reports it
             async with asyncio.timeout(PRECONNECT_SECONDS):
@@ -160,6 +170,7 @@ class Dialer:
                 async with asyncio.timeout(timeout_seconds):
                     await stack.enter_async_context(self._handshakes)
             await stack.enter_async_context(asyncio.timeout(timeout_seconds))
+            # Read again, because it may have changed during the wait for a turn. That wait had its own timeout.
             route = self._state.route
             if route is None:
                 raise NoRoute("no master at present")
@@ -191,6 +202,7 @@ class Dialer:
             if hop_client.lost:
                 raise self._failed(peer, "closed behind its answer")
             protocol = opener()
+            # Before ``set_protocol``, at which uvloop looks for the ``get_buffer`` that this call may add.
             protocol.connection_made(hop_client.transport)
             hop_client.transport.set_protocol(protocol)
             rest = bytes(hop_client.received[ANSWER_BYTES:])

@@ -59,6 +59,7 @@ class Epochs:
             )
         if epoch > self.assigned:
             return dataclasses.replace(self, assigned=epoch, seen=epoch, master=target)
+        # ``assigned`` never exceeds ``seen``, so from here on ``epoch`` equals both.
         if target is not None and self.master is not None and target != self.master:
             raise EndpointError(
                 f"epoch {epoch} has another master: {self.master}",
@@ -74,6 +75,7 @@ class Epochs:
     def to_save(self) -> dict[str, Any]:
         return {
             "cluster": self.cluster,
+            # The state file's released name for ``assigned``.
             "told": self.assigned,
             "seen": self.seen,
             "master": target_dict(self.master),

@@ -49,6 +49,7 @@ class CallHold:
         links = [link for _, link in self._service.links() if link.client.provider]
         for link in links:
             link.delay_replication()
+        # In case ``begin`` never comes. The timer is not cancelled: with no delay in force, it does nothing.
         asyncio.get_running_loop().call_later(MAX_REPLICATION_DELAY_SECONDS, self._resume_replication)
         deadline = time.monotonic() + SETTLED_SECONDS
         while time.monotonic() < deadline:
@@ -81,10 +82,12 @@ class CallHold:
 
     def end(self, *, serve: bool) -> None:
         """Releases the calls: to the new MetaService with ``serve``, else to whatever the mode does with them."""
+        # Once the hold has expired, or while a provider has not registered, the mode stays as it is.
         if serve and self._state.held_until is not None and self._registered():
             self._state.serve()
         self._state.held_until = None
         self._service.mode_changed()
+        # Stops what ``start_relays`` has started, unless this node is the master. ``held_until`` must be clear by now.
         self._service.peer_listener.scale()
 
     def _registered(self) -> bool:
@@ -99,6 +102,7 @@ class CallHold:
             connection.run(link.resume_replication())
 
     async def _until(self, condition: Callable[[], bool]) -> None:
+        # This is the deadline: ``EndpointState.expire`` clears ``held_until`` when its time has come.
         while self._state.held_until is not None:
             if condition():
                 return

@@ -2,7 +2,7 @@
 
 TCP has no SO_PEERCRED. The kernel's sock_diag gives the inode of one socket by its four-tuple (about 20 us);
 the owner is then found under /proc, first among the processes already known, then among all. Everything here
-blocks and is called from one worker thread. Nothing here raises: what cannot be found gives ``None``.
+blocks and the searches run in worker threads. Nothing here raises: what cannot be found gives ``None``.
 """
 
 from __future__ import annotations
@@ -22,9 +22,11 @@ from kvtierd.endpoint.clients import Identity
 _SOCK_DIAG_BY_FAMILY = 20
 _NLM_F_REQUEST = 1
 _NETLINK_SOCK_DIAG = 4
+# ``struct nlmsghdr``: length, type, flags, sequence number, port id.
 _NLMSG_HEADER = struct.Struct("=IHHII")
 _ANY_STATE = 0xFFFF_FFFF
 _NO_COOKIE = b"\xff" * 8
+# Of ``idiag_inode`` in the ``struct inet_diag_msg`` that follows the header.
 _INODE_OFFSET = _NLMSG_HEADER.size + 68
 _MAX_PROCESSES = 100_000
 
@@ -37,6 +39,8 @@ def socket_inode(local: HostPort, remote: HostPort) -> int | None:
     try:
         family = socket.AF_INET6 if ":" in local[0] else socket.AF_INET
         source, destination = (socket.inet_pton(family, end[0]).ljust(16, b"\0") for end in (local, remote))
+        # ``struct inet_diag_req_v2``: family, protocol, extensions, states; then ports (in network order), addresses,
+        # interface (0 is any) and cookie.
         request = struct.pack("=BBBxI", family, socket.IPPROTO_TCP, 0, _ANY_STATE)
         request += (
             struct.pack("!HH", local[1], remote[1]) + source + destination + struct.pack("=I", 0) + _NO_COOKIE
@@ -48,6 +52,7 @@ def socket_inode(local: HostPort, remote: HostPort) -> int | None:
             netlink.settimeout(1.0)
             netlink.send(header + request)
             answer = netlink.recv(4096)
+        # An answer of another type is an error, such as for a socket that does not exist.
         if _NLMSG_HEADER.unpack_from(answer)[1] != _SOCK_DIAG_BY_FAMILY:
             return None
         inode: int = struct.unpack_from("=I", answer, _INODE_OFFSET)[0]
@@ -62,6 +67,8 @@ def identity_of(pid: int) -> Identity | None:
         stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
         if is_zombie(stat):
             return None
+        # The start time is field 22. The name may contain spaces and brackets, so the split begins behind it, at field
+        # 3.
         return Identity(pid, int(stat[stat.rindex(")") + 2 :].split()[19]))
     except (OSError, ValueError, IndexError):
         return None
@@ -99,6 +106,7 @@ def _descriptors(known: list[int]) -> Iterator[tuple[int, int]]:
 
     A client that reconnects usually gets its old descriptor again, and an engine has thousands of others.
     """
+    # A copy, because admission and the watcher search from different threads.
     yield from (entry for entry in list(_found) if entry[0] in known)
     for pid in known:
         yield from ((pid, number) for number in _numbers_in(f"/proc/{pid}/fd"))
@@ -119,6 +127,7 @@ def find_client(remote: HostPort, local: HostPort, known: Iterable[int] = ()) ->
     Falls back to the host address, without a port: a client in another namespace keeps its identity when it
     connects again, at the price that all clients behind one address count as one.
     """
+    # The ends are swapped on purpose: the socket that is sought is the client's.
     inode = socket_inode(remote, local)
     pid = owner_of_inode(inode, known) if inode else None
     identity = identity_of(pid) if pid else None

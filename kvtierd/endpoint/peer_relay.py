@@ -2,6 +2,10 @@
 
 It decides nothing. ``inbound`` admits each link and tells it by the messages of ``peers.channel``, whether it runs in
 the endpoint or in a process of its own.
+
+``_PeerConnection.sockets`` holds one socket at most: first the peer's, which ``_secure`` takes, and after "admit"
+the backend's, which ``_start`` takes. ``_opening_ended`` closes one that nobody took. On a refusal, an error or a
+cancellation, ``_open`` closes the peer's transport. Once the link runs, its ``inbound`` protocol closes both sides.
 """
 
 from __future__ import annotations
@@ -35,6 +39,7 @@ _NEVER_SECONDS = 1e9  # the client's own endpoint applies the timeouts
 class RelayTimes(NamedTuple):
     """See ``EndpointConfig``."""
 
+    # Sent to relay processes as a list: a change of fields or their order needs a new ``CHANNEL_VERSION``.
     handshake_seconds: float
     silence_seconds: float
     hold_seconds: float
@@ -43,6 +48,7 @@ class RelayTimes(NamedTuple):
 class RelayReport(NamedTuple):
     """``requests`` counts since the start; ``peer_bytes`` are those from and to each peer on its open links."""
 
+    # Sent as a list too, which ``RelayProcess._receive`` reads in this order.
     mode: Mode
     requests: int
     peer_bytes: dict[str, list[int]]
@@ -83,6 +89,7 @@ class _PendingConnection(Receiver):
     async def hello(self) -> bytes:
         """Waits for it. Raises ``LinkRefusal``."""
         while len(self.received) < HELLO_BYTES and not self.lost:
+            # The magic of a hello (see ``peers.hop``). Other protocols are refused at their first wrong byte.
             if self.received and not self.received.startswith(b"kvth"[: len(self.received)]):
                 raise LinkRefusal("not-hop")
             self.activity.clear()
@@ -177,6 +184,7 @@ class PeerRelay:
             case ["accept", number, accepted]:
                 connection = self._connections[number] = _PeerConnection(number, accepted)
                 connection.task = spawn("opening a link from a peer", self._open(connection))
+                # A callback, because a task that is cancelled before its first step runs no ``finally``.
                 connection.task.add_done_callback(lambda _: self._opening_ended(connection))
             case ["admit" | "refuse", number, reply, *sockets]:
                 self._replied(number, bytes.fromhex(reply), sockets)
@@ -224,6 +232,7 @@ class PeerRelay:
 
     def _replied(self, number: int, reply: bytes, sockets: list[socket.socket]) -> None:
         connection = self._connections.get(number)
+        # The connection was dropped while the endpoint decided. Cancelling its task cancels ``reply`` too.
         if connection is None or connection.reply.done():
             for sock in sockets:
                 sock.close()
@@ -239,6 +248,7 @@ class PeerRelay:
                 hello = await pending.hello()
             self._send(["hello", connection.number, hello.hex(), dns_names])
             reply = await connection.reply
+            # Only "admit" brings a socket, and only for a hello that the endpoint could decode.
             if connection.sockets:
                 await self._start(connection, pending, Hello.decode(hello), reply)
             elif not pending.lost:
@@ -311,6 +321,8 @@ class PeerRelay:
                 connection.start_link(link, server, b"")
                 return
             handshake_reply = await server.handshake(handshake, self._times.silence_seconds)
+            # The peer may have left during the handshake. Its connection does not know ``server`` yet and cannot close
+            # it.
             if connection.gone:
                 raise LinkRefusal("hung-up")
             if not handshake_reply.startswith(framing.HANDSHAKE_ACCEPTED):
@@ -335,6 +347,7 @@ class PeerRelay:
             self._closed(connection)
 
     def _closed(self, connection: _PeerConnection) -> None:
+        # ``gone`` can run between the end of the task and its callback; then both come here. "closed" is sent once.
         if connection.number in self._connections:
             del self._connections[connection.number]
             counters = connection.counters

@@ -47,6 +47,7 @@ class RelayHandle:
 
     def __init__(self, send: Callable[[Message], None]) -> None:
         self.send = send
+        # Both sets hold the numbers of connections. ``inbound.PeerListener`` fills and empties them.
         self.connections: set[int] = set()
         self.load: set[int] = set()
 
@@ -56,6 +57,8 @@ class RelayProcess(RelayHandle):
 
     def __init__(self, on_message: Callable[[Message], None], on_end: Callable[[RelayProcess], None]) -> None:
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        # Both ends are closed if the start fails. Otherwise the child has its copy of ``theirs``, and ``detach`` saves
+        # ``ours`` for the channel, which ``kill`` closes.
         with ours, theirs:
             argv = [sys.executable, "-P", "-m", "kvtierd.endpoint.relay_process", str(CHANNEL_VERSION)]
             self.process = subprocess.Popen(argv, stdin=theirs.fileno())
@@ -86,6 +89,7 @@ class RelayProcess(RelayHandle):
         reported = self.request_report()
         # In steps, so that time in which the endpoint itself was frozen does not count.
         for _ in range(round(deadline_seconds / _DEADLINE_STEP_SECONDS)):
+            # ``wait`` never cancels the future, which must stay pending until ``_receive`` or ``kill`` resolves it.
             await asyncio.wait([reported], timeout=_DEADLINE_STEP_SECONDS)
             if reported.done():
                 return
@@ -97,6 +101,7 @@ class RelayProcess(RelayHandle):
         self.ended = True
         self.failure = failure
         self.process.kill()
+        # Before ``on_end`` forgets the connections, so that no message about them can follow.
         self._channel.close()
         self._on_end(self)
         while self._waiting:
@@ -106,6 +111,7 @@ class RelayProcess(RelayHandle):
         match message:
             case ["report", mode, requests, peer_bytes, activity]:
                 self.report = RelayReport(Mode(mode), requests, peer_bytes, ActivitySummary(*activity))
+                # Never empty here: a process reports only when asked, once for each request and in order.
                 self._waiting.popleft().set_result(None)
             case _:
                 self._on_message(message)
@@ -138,6 +144,7 @@ class RelayPool:
 
     def grow(self, count: int) -> None:
         """Has at least this many relays."""
+        # A single relay is ``local``, and needs no process.
         while count > 1 and len(self._supervisors) < count:
             name = f"supervising relay process {len(self._supervisors) + 1}"
             self._supervisors.append(spawn(name, self._supervise(name)))
@@ -190,6 +197,7 @@ class RelayPool:
                 except OSError as error:
                     self.failures += 1
                     _log.error("cannot start a relay process: %s", error)
+            # A process that ran this long counts as healthy, so the pauses (0, 1, 4, 16 s and so on) begin anew.
             if time.monotonic() - started > MAX_RESTART_DELAY_SECONDS:
                 delay_seconds = 0.0
             if delay_seconds:
@@ -212,6 +220,7 @@ class RelayPool:
                 self._on_end(process)
             self._changed.notify()
 
+        # This task owns the child. Others may kill it, but the ``finally`` below reaps it, also on cancellation.
         process = RelayProcess(self._on_message, ended)
         try:
             process.send(["configure", self._times, self._tls])

@@ -60,6 +60,7 @@ class StateSaver:
                     await write_in_thread(self._save, value)
 
     def save_now(self) -> None:
+        # Without the lock: call this only when ``run`` and every ``save_epochs`` have ended, as at shutdown.
         value = self._take_snapshot()
         if value is not None:
             self._save(value)
@@ -72,6 +73,8 @@ class StateSaver:
         """
         async with self._lock:
             value = self._state.to_save() | {"epochs": epochs.to_save()}
+            # The state does not have the target yet. As in ``EndpointState.set_target``, ``None`` keeps the old one and
+            # suspends it.
             if target is not None:
                 value |= {"target": target_dict(target), "suspended": False}
             elif self._state.target is not None:
@@ -83,6 +86,7 @@ class StateSaver:
         fingerprint = self._fingerprint()
         if fingerprint == self._last_fingerprint:
             return None
+        # Noted before the write, so a write that fails is repeated only after the next change.
         self._last_fingerprint = fingerprint
         return self._state.to_save()
 

@@ -42,6 +42,7 @@ def status(service: EndpointService) -> dict[str, Any]:
     - ``failing_tasks``: [{name, count, error, at_seconds}]: its background work that keeps failing; since 0.4.0.
     """
     state = service.state
+    # This changes the state on purpose: the daemon must not wait for survivors that have ended.
     state.clients.forget_ended(is_alive)
     links = service.links()
     plain = [link for _, link in links if link.state is LinkState.PLAIN]

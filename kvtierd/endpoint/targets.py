@@ -26,6 +26,7 @@ class Address:
             host, colon, port = text.rpartition(":")
             host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
             valid_host = 0 < len(host) < 256
+            # Six digits show that a number is too high, and ``int`` raises for thousands of them.
             valid_port = port.isascii() and port.isdigit() and 0 < int(port[:6]) < 65536
             if colon and valid_host and valid_port:
                 return cls(host, int(port))

@@ -4,6 +4,10 @@ An open port proves nothing: a MetaService whose metrics port is taken opens its
 kernel accepts for a frozen one. So the check is a full handshake, as a client without a rank, along the clients'
 route. Across a hop the master's endpoint reports whether its MetaService is gone; an unreachable endpoint implies
 nothing about it.
+
+*Gone* counts as a death of the MetaService, which closes admission and may lead to a purge. *Silent* means that it
+may be alive, and does neither. ``state.target`` is where the daemon has pointed this endpoint. ``state.route`` is
+the same while links may go there, and else ``None``.
 """
 
 from __future__ import annotations
@@ -90,10 +94,12 @@ class BackendWatcher:
     async def run(self) -> None:
         while True:
             await self._check_requested.wait()
+            # A task of its own, so that ``target_changed`` can cancel the checks without ending this loop.
             async with asyncio.TaskGroup() as tasks:
                 self._checks = tasks.create_task(self._until_answered())
 
     async def _until_answered(self) -> None:
+        # It stays valid across the awaits below, because a change of target cancels this task.
         target = self._state.target
         tries = 0
         silent = False
@@ -110,6 +116,7 @@ class BackendWatcher:
             try:
                 answer, process = await self._ask()
             except NoRoute as error:
+                # Nothing can be checked until ``EndpointService.set_target`` requests it again.
                 if self._state.route is None:
                     if self._state.target is None:
                         self._state.backend_silent(str(error))
@@ -123,6 +130,7 @@ class BackendWatcher:
                 self._lost(str(error), gone=True)
             except HopError as error:
                 self._lost(str(error), gone=False)
+            # This clause must stay last: all of the errors above are kinds of ``OSError``.
             except OSError as error:
                 if tries:  # the first time it may be about to close its port
                     gone = not isinstance(target, PeerTarget)
@@ -176,6 +184,7 @@ class BackendWatcher:
 
         try:
             answer = await self._dialer.open(Port.META, opener, self._timeout_seconds, health_check=True)
+            # ``Dialer.open`` returns only after it has called ``opener``.
             assert probe is not None
             async with asyncio.timeout(self._timeout_seconds):
                 handshake_reply = await probe.answer
@@ -183,6 +192,7 @@ class BackendWatcher:
                 raise ConnectionError(f"handshake refused with {handshake_reply[:2].hex()}")
             if answer is not None:
                 return answer, None
+            # The process is found by its socket, so the probe must still be open.
             return None, await self._process_behind(probe.transport)
         finally:
             if probe is not None and probe.transport is not None:
@@ -200,4 +210,5 @@ class BackendWatcher:
 def _pause(tries: int, *, hop: bool) -> float:
     if not hop:
         return FAST_SECONDS if tries < FAST_TRIES else SLOW_SECONDS
+    # The random factor keeps the nodes from checking the master all at once.
     return (HOP_FAST_SECONDS if tries < HOP_FAST_TRIES else HOP_SLOW_SECONDS) * random.uniform(0.7, 1.3)

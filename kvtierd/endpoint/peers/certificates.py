@@ -98,6 +98,7 @@ class Certificates:
             return
         self._checked_at = now
         try:
+            # Taken before the files are read, so that one that is replaced meanwhile is read again next time.
             signature = [
                 (path, stat.st_mtime_ns, stat.st_size, stat.st_ino)
                 for path in (self._files.ca, self._files.cert, self._files.key)
@@ -114,6 +115,7 @@ class Certificates:
                 _log.warning("TLS between nodes: %s", problem)
             self.problem = problem
             return
+        # Only after both contexts are made: a half-replaced set of files keeps the old ones and is tried again.
         self._signature = signature
         self._server = server
         self._client = client
@@ -124,6 +126,7 @@ class Certificates:
     def _make(self, protocol: int) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
+        # ``Dialer._reach`` and ``PeerListener._identify`` check the name instead.
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(cafile=self._files.ca)

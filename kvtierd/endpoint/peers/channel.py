@@ -30,6 +30,7 @@ from typing import Any
 
 # After an upgrade, an endpoint that still runs starts the new version's relays. Raise this when messages change.
 CHANNEL_VERSION = 1
+# A longer message ends the channel. ``inbound`` splits the numbers of a "drop" to stay below this.
 MAX_MESSAGE_BYTES = 200 * 1024
 Message = list[Any]  # a socket is the last item, and belongs to the receiver
 
@@ -77,6 +78,7 @@ class RelayChannel:
     def _write(self) -> None:
         try:
             while self._queue:
+                # A packet is sent whole or not at all, so it stays in the queue until the call has succeeded.
                 data, sockets = self._queue[0]
                 socket.send_fds(self._socket, [data], [sock.fileno() for sock in sockets])
                 self._dequeue()

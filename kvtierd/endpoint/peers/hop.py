@@ -85,6 +85,7 @@ class Hello:
 
     def encode(self) -> bytes:
         flags = _JOINED * self.joined | _HEALTH_CHECK * self.health_check
+        # ``pack`` would silently cut a name at 64 bytes. ``parse_config`` allows 63 at most.
         names = self.cluster.encode(), self.node.encode()
         return _HELLO.pack(
             _HELLO_MAGIC, VERSION, self.port, flags, self.epoch, self.connection_generation, *names
@@ -131,6 +132,7 @@ class HopReply:
         """Raises ``HopProtocolError``."""
         if len(data) != ANSWER_BYTES or not data.startswith(_ANSWER_MAGIC):
             raise HopProtocolError("not-hop")
+        # The version is ignored, so that an ``OTHER_VERSION`` from another version can be read.
         _, _, verdict, _, epoch, instance_id, connection_generation = _ANSWER.unpack(data)
         return cls(verdict, epoch, instance_id, connection_generation)
 

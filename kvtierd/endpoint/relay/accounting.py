@@ -77,6 +77,7 @@ class FrameAccounting:
         """Adds a whole frame to the batch, and accounts for the batch if it is full or old."""
         batch = self._batch
         if not batch:
+            # Before the append. From here on, ``catch_up`` calls ``_account_batch`` once, which empties the batch.
             self._client.defer(self._account_batch)
             self._due_at = now + MAX_BATCH_SECONDS
         batch.append((event, frame, now))
@@ -155,6 +156,7 @@ class FrameAccounting:
 def _oldest_unanswered(requests: InFlightRequests, traffic: ClientTraffic) -> int:
     """The sequence number from which on requests would be lost if the endpoint were killed now."""
     oldest = traffic.numbers.oldest_unseen
+    # Both collections keep the order of insertion, so the first entry of each is the oldest.
     if requests.held:
         first_held, _, _ = requests.held[0]
         oldest = min(oldest, first_held.sequence)
@@ -184,6 +186,7 @@ def _account_request(
         activity.queried_at = at
         traffic.queries = True
     finished_keys = framing.finished_keys(opcode, frame)
+    # A copy that began on the client's previous link may finish on this one, which has not counted it.
     activity.begun_keys = max(0, activity.begun_keys - finished_keys)
 
 

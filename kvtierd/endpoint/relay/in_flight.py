@@ -30,8 +30,10 @@ class InFlightRequests:
     __slots__ = ("_held_bytes", "abandoned", "held", "in_flight")
 
     def __init__(self) -> None:
+        # ``FrameAccounting`` adds and removes the entries of ``in_flight``. It and ``held`` are kept oldest first.
         self.in_flight: dict[Key, int] = {}
         self.held: list[tuple[Frame, int, float]] = []
+        # Change this set only in place: ``Link`` keeps a reference to it.
         self.abandoned: set[Key] = set()
         self._held_bytes = 0
 
@@ -41,6 +43,7 @@ class InFlightRequests:
     @property
     def over_limit(self) -> bool:
         """Whether the limit on pending requests is exceeded."""
+        # Nothing is refused at these limits; the connection stops reading from the client (``Link.congested``).
         return len(self.in_flight) > MAX_IN_FLIGHT or self._held_bytes > MAX_HELD_BYTES
 
     @property

@@ -1,6 +1,9 @@
 """asyncio protocols that copy bytes between a client and a MetaService or its config store.
 
 Unlike streams, protocols cost no task switch. Back-pressure works in both directions.
+
+Whoever dials a ``ServerConnection`` must close it, until it becomes the ``server`` of its ``ClientConnection``.
+From then on that connection closes it, and is told of its loss by ``server_gone``.
 """
 
 from __future__ import annotations
@@ -16,6 +19,8 @@ from kvtierd.memcache import framing
 
 EARLY_LIMIT_BYTES = 64 * 1024  # what a client may send before it is connected
 WRITE_HIGH_BYTES = 1024 * 1024
+# The store's first frames are kept back this long after its reply to the handshake, and at most for the limit after
+# ``attach``. ``store_handshake`` says why.
 HANDSHAKE_SETTLE_SECONDS = 0.02
 HANDSHAKE_LIMIT_SECONDS = 1.0
 RANK_CHECK_SECONDS = 1.0
@@ -107,6 +112,7 @@ class ClientConnection(Receiver):
         self.early_arrived.set()
         if self.server is not None:
             self.server.finish()
+        # True keeps the transport open for the server's last bytes; ``server_gone`` then closes it.
         return self.server is not None
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -220,6 +226,7 @@ class ServerConnection(Receiver):
     def connection_lost(self, exc: Exception | None) -> None:
         if self._handshake is not None and not self._handshake.done():
             self._handshake.set_exception(exc if isinstance(exc, OSError) else ConnectionResetError("closed"))
+        # The loss of a server that is not attached yet, or was dropped already, is not reported.
         elif self._owner.server is self:
             self._owner.server_gone()
 
@@ -268,6 +275,7 @@ class StoreConnection(ClientConnection):
         self.process: ClientProcess | None = None  # ``client``, or one of the processes behind its address
         self.store_since = 0.0  # since when providers can have reconnected to the store, in Unix seconds
         self._handshake_reply: StoreHandshake | None = StoreHandshake()
+        # A placeholder until ``attach``, before which admission sets ``process`` and ``store_since``.
         self._ranks = RankReuseGuard("", {})
 
     def data_received(self, data: bytes) -> None:
@@ -275,6 +283,7 @@ class StoreConnection(ClientConnection):
             super().data_received(data)
         else:
             self._ranks.from_client(data)
+            # After a reconnect the old connection may still be open. Only the newest one speaks for the process.
             if self.client is not None and self.process is not None and self.process.store_connection is self:
                 self.process.joins = self._ranks.joins
                 self.process.left |= self._ranks.left
@@ -288,10 +297,12 @@ class StoreConnection(ClientConnection):
             name = f"{client.identity.pid}.{client.identity.start_ticks}"
             self._ranks = RankReuseGuard(name, client.rank_owners, client.joins, withheld=client.ranks_stale)
             client.store_connection = self
+        # The early bytes pass the guard too. Its output takes their place, for the base class to send.
         self._ranks.from_client(bytes(self.early))
         self.early = self._ranks.to_server
         self._ranks.to_server = bytearray()
         super().attach(server)
+        # These timers are never cancelled, so each callback must be harmless on a closed connection.
         loop.call_later(HANDSHAKE_LIMIT_SECONDS, self._finish_handshake)
         if not self._ranks.up_to_date:
             loop.call_later(RANK_CHECK_SECONDS, self._check_ranks, RANK_CHECKS)
@@ -329,6 +340,7 @@ class StoreConnection(ClientConnection):
         client.store_connection = None
 
         def withhold() -> None:
+            # After the delay of a planned stop, the process may have a new connection that has caught up already.
             current = client.store_connection
             if not (isinstance(current, StoreConnection) and current._ranks.up_to_date):
                 client.ranks_stale = bool(client.rank_owners)
@@ -340,6 +352,7 @@ class StoreConnection(ClientConnection):
 
     def _finish_handshake(self) -> None:
         handshake_reply = self._handshake_reply
+        # Cleared first, or ``server_data`` would keep the same bytes back again.
         self._handshake_reply = None
         if handshake_reply is not None:
             self.server_data(handshake_reply.finish())

@@ -75,6 +75,7 @@ def retire(transport: asyncio.Transport, start: RetireServer) -> None:
         transport.abort()
         return
     transport.set_protocol(_RetiredServer(transport, retirement))
+    # Back-pressure from the dead client may have paused it.
     if not transport.is_reading():
         transport.resume_reading()
     if retirement.first:
