@@ -26,6 +26,7 @@ from kvtierd.errors import HostError
 from kvtierd.host.docker_client import CHANGE_SECONDS, OWNER_LABEL, ContainerState, DockerClient
 
 EXIT_TRY_AGAIN = 69
+# ``plan.units.FATAL_EXITS`` and ``units.diagnosis`` hold this number too.
 EXIT_FATAL = 78  # trying again cannot help
 EXIT_NOT_STARTED = 125
 EXIT_KILLED = 128 + signal.SIGKILL
@@ -70,7 +71,9 @@ class _Run:
     def __init__(self, options: argparse.Namespace) -> None:
         self._options = options
         self._docker = DockerClient(options.docker)
+        # The signal handler ``_stop`` reads ``_id``, and may run between any two statements.
         self._id = ""
+        # The container's main process on the host; 0 until it has been seen.
         self._pid = 0
         self._stop_requested = False
         self._stopping: subprocess.Popen[bytes] | None = None
@@ -78,6 +81,7 @@ class _Run:
     def run(self) -> int:
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGALRM):
             signal.signal(number, self._stop)
+        # The deadline and the repetition in ``_stop`` share the one alarm timer. 0 sets no deadline.
         signal.setitimer(signal.ITIMER_REAL, self._options.deadline_seconds or 0)
         self._remove_leftover()
         arguments = self._arguments()
@@ -145,6 +149,7 @@ class _Run:
         sys.stderr.write(created.stderr)
         self._id = created.stdout.strip()
         try:
+            # A stop that came before ``_id`` was set has reached no container, so this one is not started.
             return 128 + signal.SIGTERM if self._stop_requested else self._attend()
         finally:
             container_id = self._id
@@ -155,6 +160,7 @@ class _Run:
     def _attend(self) -> int:
         """Starts the container and passes its output on until it has ended."""
         client = self._spawn("start", "--attach", self._id)
+        # With the pid, ``_inspect_patiently`` can tell whether the container lives while docker's daemon is away.
         while not self._pid and client.poll() is None:
             time.sleep(POLL_SECONDS)
             with contextlib.suppress(HostError):
@@ -164,6 +170,7 @@ class _Run:
             detached_at = time.time()
             state = self._inspect_patiently()
             if state is None:
+                # The container is gone. Popen gives signal N as -N, and an exit status gives it as 128 + N.
                 return code if code >= 0 else 128 - code
             if not state.pid:
                 return _exit_status(state)
@@ -214,6 +221,7 @@ class _Run:
 def _exit_status(state: ContainerState) -> int:
     """Returns the exit status of a container that has ended, and prints any cause that its own output cannot show."""
     if _NO_INIT.search(state.error):
+        # ``_Run.run`` recognises this message, and tries again without --init.
         raise HostError(state.error)
     if state.error:
         _report(f"the container cannot start: {state.error}")
@@ -258,6 +266,7 @@ def _strict_mounts(options: list[str]) -> list[str]:
         fields = ["type=bind", f"source={source}", f"target={target}"]
         if read_only:
             fields.append("readonly")
+        # Two words replace two, so the positions in ``options`` stay valid for ``result``.
         result[at : at + 2] = ["--mount", ",".join(map(_csv_field, fields))]
     return result
 

@@ -45,6 +45,7 @@ class L3Control:
         spec = node.supervisor.running_spec(spec)
         calls = tuple(self._identities.fill_call(spec, call) for call in calls_of(spec, on=on))
         lock = self._locks.setdefault(unit_id, asyncio.Lock())
+        # A second switch is refused, not queued. No ``await`` may come between this test and taking the lock.
         if lock.locked():
             raise UnitError(
                 f"the L3 of {unit_id} is already being attached or detached",
@@ -62,6 +63,7 @@ class L3Control:
         instance = self._instance(spec.id)
 
         async def send(call: HttpCall) -> bytes:
+            # The engine may restart while the switch waits for an idle moment. The call must not reach the new instance.
             if self._instance(spec.id) != instance:
                 raise UnitError(
                     f"{spec.id} restarted meanwhile: it has its L3 as at every start",
@@ -84,6 +86,7 @@ class L3Control:
             raise
         note = self._outcome(spec, done, on=on, by=by)
         try:
+            # The mark names the instance, so it does not apply to a later one, which starts with its L3.
             node.detached.mark(spec.id, None if on else instance, by)
         except StateError as error:
             note += f". {error.message}: a restarted kvtierd will not know it"

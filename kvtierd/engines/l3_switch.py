@@ -83,6 +83,7 @@ async def switch(
             others of :func:`kvtierd.engines.talk.ask`. Earlier calls are not undone.
     """
     started = clock()
+    # Counted over all calls, like the deadline.
     refusals = 0
     for call in calls:
         while True:

@@ -23,6 +23,7 @@ from kvtierd.units.first_error import Crash, FirstError
 from kvtierd.units.supervisor import Supervisor
 
 LINES_BEFORE = 400  # an adopted engine logged its capacity long ago
+# A line is slow if it takes more CPU time than this. Slow lines and errors are counted over an instance's whole output.
 SLOW_SECONDS = 0.02
 MAX_SLOW = 20
 MAX_ERRORS = 5
@@ -58,6 +59,7 @@ class LineObserver:
 
     def __init__(self, follow: Follow) -> None:
         self._follow = follow
+        # By unit, the instance and the task that reads it. ``watch`` adds and removes each together with its ``_stats``.
         self._tasks: dict[str, tuple[str, asyncio.Task[None]]] = {}
         self._calls = DeadlineCalls()
         self._stats: dict[tuple[str, str], _DriverStats] = {}  # by unit and instance
@@ -91,6 +93,7 @@ class LineObserver:
         """The same for an ended run. One that was too short to be followed is judged by its last lines."""
         followed = self._stats.get((unit_id, instance))
         if followed is not None and followed.fault is None and last_lines:
+            # The reader may lag behind the end of the run. ``followed`` stays usable if ``watch`` drops it meanwhile.
             await wait_until(
                 lambda: followed.first_error.is_complete or followed.last_line == last_lines[-1],
                 CATCH_UP_SECONDS,
@@ -112,6 +115,7 @@ class LineObserver:
         self._tasks.clear()
 
     async def _read(self, unit_id: str, instance: str, driver: EngineDriver, stats: _DriverStats) -> None:
+        """Feeds the output to the driver. It owns the task that follows the log, and cancels it however it ends."""
         lines: asyncio.Queue[str] = asyncio.Queue(MAX_WAITING)
         follower = spawn(f"follow the output of {unit_id}", self._follow_into(lines, unit_id, instance))
         try:
@@ -185,6 +189,7 @@ async def _next_batch(lines: asyncio.Queue[str], follower: asyncio.Task[None]) -
             await asyncio.wait({first, follower}, return_when=asyncio.FIRST_COMPLETED)
             batch = [first.result()] if first.done() else []
         finally:
+            # No line is lost: a ``get`` that has not finished leaves its line in the queue.
             first.cancel()
     else:
         batch = []

@@ -52,6 +52,7 @@ class Pairing:
 
         A follower that is stopping counts as ended. A ``head`` does not: it needs its followers for its last requests.
         """
+        # ``here`` and ``head`` are names of nodes; ``head`` is "" on the head's own node.
         if not local_run.running or local_run.instance != self.instance:
             self.instance = local_run.instance if local_run.running else ""
             self.partners = {}
@@ -79,6 +80,7 @@ class Pairing:
     def take_order(self, others: Others) -> str:
         """Returns an operator's order from another node that is new here, else ""."""
         orders = [(other.order_number, other.order) for other in others.values() if other is not None]
+        # With equal numbers the words decide, so all nodes agree, and "stop" wins.
         last = max(orders, default=(0, ""))
         if last <= (self.order_number, self.order):
             return ""

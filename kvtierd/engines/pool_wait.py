@@ -103,6 +103,7 @@ class PoolWait:
         """Returns why the engine must still wait for the pool before it starts."""
         why = self._why_no_pool(spec, views) or self._why_not_elsewhere(spec)
         plan = self._node.plan
+        # ``awaits_pool`` marks the variant with L3 off that ``without_pool`` makes. Its wait is already over.
         if why is None or spec.awaits_pool:
             return None
         if plan is None:
@@ -112,6 +113,8 @@ class PoolWait:
             needs = why_needs_pool(spec, self._node.settings, self._driver(spec))
             return f"{why}; cannot start without the pool: {needs}"
         self._waits[spec.id].begin(self._now())
+        # With "start" (it has no L3) or "join" (it joins later by itself), the engine starts as planned. With "restart"
+        # it is held back until ``units`` replaces its specification with the one that has L3 off.
         if after != "restart" and self._wait_is_over(spec, plan):
             return None
         limit = format_duration(wait_seconds(self._node.settings, plan))
@@ -160,6 +163,7 @@ class PoolWait:
             spec.id, PROBLEM_SOURCE, f"{WITHOUT_POOL}: {problem}" if degraded else None
         )
         if head := self._remote_head_node(spec):
+            # ``_remote_head_node`` returns only a key of ``others``.
             part = others[head]
             if part is None or part.state == PartState.WAITING:
                 wants_l3_off = runs_with_l3_off  # the head has not decided, so this part stays as it is
@@ -187,6 +191,7 @@ class PoolWait:
         )
 
     def _nodes(self, spec: UnitSpec) -> tuple[str, ...]:
+        """The nodes of a multi-host engine that uses the pool, its head first; none for any other unit."""
         if not (spec.uses_pool and self._node.membership.clustered):
             return ()
         return spanned_nodes(spec, self._node.settings, self._driver(spec))
@@ -247,6 +252,7 @@ class PoolWait:
 
     def _request_restart(self, view: UnitView, head: str, *, off: bool, wanted: bool) -> None:
         last_request = self._waits[view.id].restart
+        # A restart that has begun is left to finish.
         if not wanted:
             if last_request and last_request.state == "waiting":
                 last_request.end("dropped", "the pool's state has changed")

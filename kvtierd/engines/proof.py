@@ -39,6 +39,8 @@ class GenerationProof:
         self._find_driver = find_driver
         self._calls = DeadlineCalls()
         self._proved: dict[str, str] = {}  # unit -> instance
+        # By unit, the instance and its latest request. The task outlives the ``check`` that began it; it is cancelled by
+        # a ``check`` of another instance, or by ``close``.
         self._requests: dict[str, tuple[str, asyncio.Task[None]]] = {}
         self._failed: dict[str, _Failure] = {}  # by unit
 
@@ -62,6 +64,7 @@ class GenerationProof:
             await asyncio.wait({task}, timeout=0.2)  # a small engine has answered by then
             if self._proved.get(spec.id) == process.instance:
                 return None
+        # Read again, since the request may have failed during the wait above.
         failure = self._last_failure(spec, process)
         if failure is not None:
             return f"it has not generated a token: {failure.why}"
@@ -72,6 +75,7 @@ class GenerationProof:
         return failure if failure is not None and failure.instance == process.instance else None
 
     async def _prove(self, spec: UnitSpec, process: UnitProcess) -> None:
+        # ``check`` starts no request for a unit without these.
         assert spec.talk is not None
         assert spec.talk.generation is not None
         driver = self._find_driver(spec.plugin or "")

@@ -81,6 +81,7 @@ class EngineScraper:
         if target is None:
             return None
         await self._scrape_one(target)
+        # A failed scrape leaves the previous sample in place, so ``problems`` decides whether this one is fresh.
         sample = self.samples.get(unit_id)
         return None if unit_id in self.problems or sample is None else sample.observation
 
@@ -125,4 +126,5 @@ class EngineScraper:
 
 @functools.lru_cache(maxsize=32)
 def _samples_starting_with(prefixes: tuple[str, ...]) -> re.Pattern[str]:
+    """Matches each line after the first that starts with one of the prefixes, with the newline before it."""
     return re.compile(rf"\n(?:{'|'.join(map(re.escape, prefixes))}).*")

@@ -30,8 +30,10 @@ from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 STOP_SECONDS = 5.0  # for a part whose partner is gone: it would wait for requests that cannot finish
+# Well below ``FRESH_SECONDS``, after which a node's parts count as silent.
 QUIET_POLL_SECONDS = 5.0
 MAX_REASON_CHARS = 300
+# The fields of ``Pairing`` that the next daemon gets. ``_read_pairings`` must read the same ones.
 _STORED = ("instance", "partners", "options", "order", "order_number")
 
 
@@ -61,6 +63,7 @@ class MultiHostEngines:
             return
         engines = [spec for spec in plan.units if spec.kind == "engine" and node.view(spec.id)]
         nodes_by_unit = {spec.id: self._nodes_of(spec) for spec in engines}
+        # Before ``_follow``, which finds the other parts through it.
         self._nodes = {unit: nodes for unit, nodes in nodes_by_unit.items() if len(nodes) > 1}
         previous_runs = self.own
         self.own = tuple(self._follow(spec) for spec in engines if spec.id in self._nodes)
@@ -159,6 +162,7 @@ class MultiHostEngines:
         elif order == Order.START:
             node.supervisor.request_start(spec.id)
 
+        # ``round`` passes only units that have a view.
         view = node.units()[spec.id]
         head_node = self._remote_head_node(spec.id)
         is_head = not head_node
@@ -203,6 +207,7 @@ class MultiHostEngines:
                 self._tasks.start(f"end {view.id}", self._kill(view.id))
             return
         pending = self._pending_restart(view)
+        # A restart that a follower has asked for is not forced, and may wait. A broken run must not wait for it.
         if pending is None or not pending.force:
             restart = Restart(view.id, "recovery", reason, drain=False, force=True)
             self._restarts[view.id] = self._node.queue_restart(restart)

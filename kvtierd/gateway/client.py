@@ -48,6 +48,7 @@ async def observe(
     plan: GatewayPlan, driver: GatewayDriver, *, timeout_seconds: float = 2.0
 ) -> GatewayObservation:
     """One scrape of the gateway's metrics. Raises GatewayError."""
+    # ``metrics_url`` already includes the path.
     call = HttpCall(method="GET", path="")
     return await ask(plan.metrics_url, call, lambda body: driver.observe(body.decode()), timeout_seconds)
 

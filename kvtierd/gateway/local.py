@@ -32,6 +32,7 @@ from kvtierd.plan.gateway import GatewayDriver, GatewayPlan, Worker, WorkerState
 from kvtierd.settings import GatewaySettings
 
 CLAIM_SECONDS = 15.0  # a node that is silent for this long loses its turn to restart
+# Below ``membership.CALL_SECONDS``: a peer's call waits while the gateway is asked.
 ASK_SECONDS = 1.5
 UNLISTED_SECONDS = 15.0  # by then a gateway has dropped a worker that has left its list
 MAX_REMOVALS = 8  # for each look at the gateway
@@ -124,6 +125,7 @@ class LocalGateway:
         peers = {peer.name for peer in self._node.settings.cluster.peers} if plan is not None else set()
         for gone in self.reports.keys() - peers - {self.name, sender}:
             del self.reports[gone]
+        # A report that was restored from the file counts as heard at this daemon's start.
         claims = {
             name: last_report.restart
             for name, last_report in self.reports.items()
@@ -142,6 +144,7 @@ class LocalGateway:
 
     def _is_confirmed(self, sender: str, report: WorkerReport) -> bool:
         """Whether this report has been written already, and the gateway has followed it."""
+        # A write in progress may hold another report of this sender, and ``_saved`` does not show that yet.
         if self._writing.locked() or self._saved is None or self._saved.get(sender) != report:
             return False
         answer = self.confirmation(report)
@@ -160,6 +163,8 @@ class LocalGateway:
 
     async def _write(self) -> None:
         async with self._writing:
+            # Copied under the lock, so that the last write has the newest reports. ``accept`` changes them during the
+            # waits.
             reports = dict(self.reports)
             if (plan := self._plan) is not None:
                 await self._write_workers(plan, reports)
@@ -198,6 +203,7 @@ class LocalGateway:
             *workers,
             *await self.placeholders.beside(workers, served_names, disaggregated=plan.disaggregated),
         ]
+        # Before the file is written, or ``_remove_unlisted`` could take a new worker for a foreign one.
         self._note_listed(name for worker in workers for name in (worker.id, worker.url))
         try:
             data = await self._calls.ask(
@@ -214,7 +220,9 @@ class LocalGateway:
             self._write_problem = f"its driver cannot write the list of workers: {describe_exception(error)}"
 
     def _note_listed(self, names: Iterable[str]) -> None:
+        """Records the ids and addresses in the list, and remembers those that have left it for ``UNLISTED_SECONDS``."""
         now = time.monotonic()
+        # ``min`` turns "still in" (infinite) into "left now"; the next line undoes that for those that remain.
         left = {name: min(at, now) for name, at in self._left_seconds.items() if now - at < UNLISTED_SECONDS}
         self._left_seconds = left | dict.fromkeys(names, math.inf)
 
@@ -231,6 +239,7 @@ class LocalGateway:
         try:
             states = await list_workers(plan, self._driver(plan), timeout_seconds=ASK_SECONDS)
             routed = self.placeholders.observe({name for name, state in states.items() if state.routable})
+            # ``observe`` returns a subset of the ids that it was given, so each is in ``states``.
             in_flight = {name: max(0, states[name].in_flight or 0) for name in routed}
             self._last_answer = Confirmation(
                 in_flight, counts=count_engines(self.reports.values(), in_flight)
@@ -249,6 +258,7 @@ class LocalGateway:
         """
         if self._write_problem or time.monotonic() - self._started_seconds < UNLISTED_SECONDS:
             return  # the gateway may still have an earlier list
+        # By address where the driver gives one, since whoever adds a worker can choose its id.
         by_name = {state.url or name: state for name, state in states.items()}
         unlisted = {name: state for name, state in by_name.items() if name not in self._left_seconds}
         for name, state in itertools.islice(unlisted.items(), MAX_REMOVALS):

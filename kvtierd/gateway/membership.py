@@ -34,6 +34,7 @@ from kvtierd.units.views import UnitView, placeholder_spec
 CONFIRM_SECONDS = 5.0  # the longest that a step waits for the gateways
 CALL_SECONDS = 3.0
 POLL_SECONDS = 0.2
+# Also the pause between reports while this node claims a turn, so it must stay well below ``local.CLAIM_SECONDS``.
 RETRY_SECONDS = 1.0
 REPORT_SECONDS = 5.0  # at rest; longer with more than ten gateways
 
@@ -101,6 +102,7 @@ class GatewayMembership:
         if not claim:
             self._claimed_seconds = now
         running = {entry.key for entry in self._entries.values() if entry.worker is not None}
+        # A finished drain is kept while its instance runs: it tells ``why_not_stop`` that the stop may go ahead.
         self._stops = {i: task for i, task in self._stops.items() if i in running or not task.done()}
         for name in self._recipient_names() - self._recipients.keys():
             recipient = self._recipients[name] = _Recipient()
@@ -114,6 +116,7 @@ class GatewayMembership:
         return {*self._plan.nodes, self.local.name} if self._plan is not None else set()
 
     def _next_entries(self, plan: GatewayPlan) -> dict[str, EngineEntry]:
+        # A new daemon starts from the report that the last one saved, so that adopted engines stay listed.
         before = self._entries or {
             e.unit: e for e in self.local.reports.get(self.local.name, WorkerReport()).engines
         }
@@ -183,6 +186,7 @@ class GatewayMembership:
             except Exception as error:
                 answer = Confirmation(problem=describe_exception(error))
                 raise  # to be logged and counted
+        # ``surviving`` swallows the error that is raised again above, so this is reached after a failure too.
         return answer
 
     async def _deliver(self, name: str, report: WorkerReport) -> Confirmation:
@@ -223,6 +227,7 @@ class GatewayMembership:
         return {name: self._recipients[name] for name in names if name in self._recipients}
 
     def _is_recent(self, unit: str) -> bool:
+        # ``round`` records a time for every unit in ``_entries``, and callers pass no other.
         return time.monotonic() - self._changed_seconds[unit] < CONFIRM_SECONDS
 
     def _unconfirmed(self, unit: str) -> list[str]:
@@ -246,6 +251,7 @@ class GatewayMembership:
 
     def is_listed(self, unit: str) -> bool:
         entry = self._entries.get(unit)
+        # A withdrawn engine is out of the lists, but counts as listed until the step that holds it out has ended.
         return entry is not None and (entry.listing != "out" or entry.key in self._withdrawn)
 
     def is_joining(self, unit: str) -> bool:
@@ -293,6 +299,7 @@ class GatewayMembership:
         """Waits until the gateways have dropped an engine that is out of the list, then for its requests."""
         node = self._node
         entry = self._entries.get(unit)
+        # ``entry`` stays that of the instance to drain, even if ``round`` replaces it during the waits below.
         while (missing := self._unconfirmed(unit)) and self._is_recent(unit):  # noqa: ASYNC110 - also a deadline
             await asyncio.sleep(POLL_SECONDS / 4)
         if missing:
@@ -316,6 +323,7 @@ class GatewayMembership:
         outcome = await drain(
             lambda: scraper.observe_now(unit), deadline_seconds=deadline_seconds, ended=ended
         )
+        # This spares the stop that follows a second drain. An engine that is not held out may get requests again.
         if entry is not None and entry.key in self._withdrawn:
             self._drained.add(entry.key)
         return outcome
@@ -376,6 +384,7 @@ class GatewayMembership:
         workers = [worker for worker in status.workers if worker.state == "in"]
         for count in status.counts:
             listed_count = sum((worker.model, worker.role) == (count.model, count.role) for worker in workers)
+            # The counts include the engines named above. A negative difference adds nothing.
             workers += [pb.GatewayWorker(model=count.model, role=count.role)] * (count.routed - listed_count)
         return workers
 

@@ -31,6 +31,8 @@ class Placeholders:
     def __init__(self) -> None:
         self._servers: dict[str, asyncio.Server] = {}
         self._workers: dict[str, Worker] = {}  # by served name
+        # ``_listed`` holds the served names whose placeholder is in the list that kvtierd writes. ``_routable`` holds the
+        # ids of the workers that the gateway last reported as ready, which lags behind that list.
         self._listed: set[str] = set()
         self._engines: Sequence[Worker] = ()
         self._routable: Set[str] = frozenset()
@@ -40,6 +42,7 @@ class Placeholders:
         self, engines: Sequence[Worker], known: Set[str], *, disaggregated: bool
     ) -> list[Worker]:
         """The placeholders to list with these engines, for the served names in ``known``."""
+        # Calls must not overlap, or a name could get two servers. ``LocalGateway`` calls this under its write lock.
         self._engines = engines
         without_engine = known - {engine.served_name for engine in engines}
         not_taken_over = (known & self._listed) - self._served()
@@ -59,6 +62,7 @@ class Placeholders:
         """Notes the workers that the gateway routes to. Returns the engines that have taken over from their placeholder."""
         self._routable = routable
         standing = {name for name, worker in self._workers.items() if worker.id in routable}
+        # An engine does not count as routed while the gateway may still send its model's requests to the placeholder.
         hidden = {e.id for e in self._engines if e.served_name in standing}
         return set(routable) - hidden - {worker.id for worker in self._workers.values()}
 

@@ -38,6 +38,7 @@ KEEP_ALIVE_SECONDS = 600.0  # how long a replaced server takes requests on its o
 MAX_OLD_SERVERS = 4  # that do so
 MAX_MESSAGE_BYTES = 65536
 LOOPBACK = "127.0.0.1"
+# ``kvtierd.units.in_place`` expects this word, and the name of the launcher's control socket.
 OK = "ok"
 _EPOLL_CTL_ADD = 1
 _EPOLL_CTL_DEL = 2
@@ -66,6 +67,7 @@ def _read_config(path: str) -> Any:
 
 
 def _addresses(config_path: str) -> list[tuple[str, int]]:
+    """The clients' address, then that of the metrics. The listeners and a child's descriptors keep this order."""
     options = _read_config(config_path)["options"]
     return [(options["host"], options["port"]), (options["prometheus_host"], options["prometheus_port"])]
 
@@ -107,6 +109,7 @@ class Launcher:
                     [self._channel, self._control], [], [], 1 if self._draining else None
                 )
                 self._draining = [child for child in self._draining if child.poll() is None]
+                # The child has already reported its start, so its channel becomes readable only when it fails or ends.
                 if self._channel in readable:
                     _log(f"SMG ended with status {self._child.wait()}")
                     sys.exit(1)
@@ -126,6 +129,7 @@ class Launcher:
                     child.wait()  # bounded by the unit's stop timeout
 
     def _answer(self, peer: socket.socket) -> None:
+        # An abstract socket has no permissions, so the kernel is asked who calls: pid, uid and gid, 4 bytes each.
         _, uid, _ = struct.unpack("3I", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
         if uid not in {0, os.geteuid()}:
             return
@@ -148,6 +152,10 @@ class Launcher:
         peer.send(OK.encode())
 
     def _start(self, argv: list[str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
+        """Starts a child and waits until it accepts connections.
+
+        On success the caller owns the child and its channel. A ``StartError`` leaves neither behind.
+        """
         channel, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         fds = [sock.fileno() for sock in (theirs, *self._listeners)]
         try:
@@ -226,6 +234,7 @@ def _wait_for_workers(options: dict[str, Any], admin_key: str) -> None:
         except (OSError, ValueError, LookupError, TypeError):
             return 0
 
+    # When SMG first answered; both limits count from then.
     since = None
     while True:  # the main process enforces the deadline
         with contextlib.suppress(OSError):
@@ -281,6 +290,7 @@ def _swap(listener: tuple[int, int, bytes], new_fd: int) -> None:
     # epoll registers the socket behind a descriptor, so the old one is removed before ``dup2`` replaces it.
     epoll_ctl(epoll_fd, _EPOLL_CTL_DEL, fd, None)
     os.dup2(new_fd, fd)
+    # The caller has given up ``new_fd``. The socket lives on as ``fd``, which SMG owns.
     os.close(new_fd)
     if epoll_ctl(epoll_fd, _EPOLL_CTL_ADD, fd, event):
         raise OSError(ctypes.get_errno(), "epoll_ctl failed")
@@ -305,9 +315,11 @@ def _share_ports(
         channel.send(OK.encode())
         channel.recv(1)  # blocks until the main process closes the channel
         for listener in listeners:
+            # SMG keeps accepting, but on a port that no client knows. Its open connections are not touched.
             _swap(listener, _listen(LOOPBACK, 0).detach())
         _wait_for_clients(config_path, client_port, options["api_key"])
     finally:
+        # SMG runs in the main thread and shuts down on this signal, also after a failure in this thread.
         os.kill(os.getpid(), signal.SIGTERM)
 
 

@@ -19,6 +19,8 @@ from kvtierd.plan.model import FileSpec, HttpCall, StopPolicy
 from kvtierd.plan.samples import read_samples
 
 LAUNCHER = str(Path(__file__).with_name("run_smg.py"))
+# The label under which SMG reports the id from our list. The field "id" in its answer is SMG's own, which a removal
+# needs.
 _ID_LABEL = "smg.ai/discovery-id"
 _CONTROL_PATHS = ("/workers", "/liveness", "/readiness", "/health")
 _RESPONSES = "smg_http_responses_total"
@@ -34,6 +36,7 @@ class SmgDriver:
     api_version = API_VERSION
 
     def launch(self, context: GatewayContext) -> GatewayLaunch:
+        # ``run_smg.py`` reads these keys and several of the options by name. The file must stay its only argument.
         config = {
             "admin_key_file": context.admin_key_file,
             "api_key_file": context.settings.api_key_file,

@@ -24,6 +24,8 @@ MAX_COUNTS = 64  # models and roles in one confirmation
 
 def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
     request = pb.ReportWorkersRequest(restart=report.restart)
+    # The receiver refuses a whole message with more than ``MAX_ENGINES`` or ``MAX_COUNTS``, so senders cut the lists. A
+    # peer of an older release applies its own limits.
     for entry in report.engines[:MAX_ENGINES]:
         wire = request.engines.add(
             unit=entry.unit,
@@ -53,6 +55,7 @@ def report_from_wire(request: pb.ReportWorkersRequest) -> WorkerReport:
     if len(set(ids)) != len(ids):
         raise malformed("two workers with one id")
     engines = tuple(
+        # In the order of the fields of ``EngineEntry``. An empty id means that the engine has no worker.
         EngineEntry(
             text("unit", wire.unit),
             text("instance", wire.instance),

@@ -12,6 +12,7 @@ from kvtierd.engines.benefit.names import BenefitVerdict
 MIN_PAIRS: Final = 10
 MIN_HARMLESS_PAIRS: Final = 30
 """Fewer may by chance hold none of the loads that stall."""
+# At least 2: the variance of a band divides by one less than its number of pairs.
 MIN_BAND_PAIRS: Final = 3
 MIN_COVERAGE: Final = 0.8
 """The share of the tokens that must be of lengths for which there are pairs."""
@@ -29,6 +30,9 @@ class Prefills(NamedTuple):
         queued: They waited for other requests.
     """
 
+    # ``at_seconds`` must stay first, since ``_pairs`` sorts samples as tuples. ``BenefitTracker._add`` fills the fields
+    # by position. It makes ``requests``, ``tokens`` and ``prompt_tokens`` at least 1, which the logarithms and divisions
+    # in this module need.
     at_seconds: float
     requests: int
     seconds: float
@@ -49,6 +53,7 @@ class Saving(NamedTuple):
 
     @property
     def verdict(self) -> BenefitVerdict:
+        # Each verdict must hold over the whole range of the error. Harm is tested first, since it needs fewer pairs.
         margin = MIN_EFFECT * self.baseline_seconds
         if self.seconds + self.error_seconds < -margin:
             return BenefitVerdict.HARMS
@@ -73,6 +78,8 @@ class MatchedPairs:
     def __init__(
         self, treated: Sequence[Prefills], controls: Sequence[Prefills], length: Callable[[Prefills], float]
     ) -> None:
+        # The treated requests are those that may have saved time (hits, or all with L3 on); the controls are misses, or
+        # requests with L3 off. A pair is (treated, control), and is in the band of its treated request.
         def band(sample: Prefills) -> int:
             return 1 << int(math.log2(max(1.0, length(sample))))
 
@@ -98,6 +105,7 @@ class MatchedPairs:
             pairs = self._pairs[band]
             weight = requests / sum(paired_bands.values())
             size = len(pairs)
+            # The TTFT that each control would have had at its partner's length.
             scaled = [control.seconds * treated.tokens / control.tokens for treated, control in pairs]
             savings = [
                 expected - treated.seconds for expected, (treated, _) in zip(scaled, pairs, strict=True)
@@ -121,6 +129,7 @@ def _pairs(treated: Sequence[Prefills], controls: Sequence[Prefills]) -> Iterato
             continue
         sizes = (sample.requests, sample.tokens, sample.prompt_tokens)
         size_classes = tuple(int(2 * math.log2(size)) for size in sizes)  # two for each doubling
+        # The classes are 0-1, 2-3, 4-7, 8-15, ... running requests.
         load_class = (sample.running // 2).bit_length()
         sample_class = (size_classes, load_class)
         others = unpaired[sample_class, not is_treated]

@@ -12,6 +12,7 @@ from kvtierd.observe.benefit import Benefit
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.quantities import format_size
 
+# Differences of the hit rate: the least that a larger pool must add, and the most that half the pool may lose.
 GROW_GAIN: Final = 0.05
 SHRINK_LOSS: Final = 0.01
 _TRIAL: Final = "compare with L3 off during usual traffic, for ten minutes to an hour: {off}"
@@ -24,6 +25,7 @@ METHODS: Final[dict[str, str]] = {
     Method.SATURATED_TRIAL: "of engine time a request, against L3 off",
 }
 # For each reason, its explanation and the advice.
+# ``advise`` fills in ``{unit}`` and ``{off}`` (how to turn L3 off); any other brace in the advice would raise there.
 REASONS: Final[dict[str, tuple[str, str]]] = {
     BenefitReason.NO_METRICS: (
         "its metrics lack TTFT or prompt tokens by source",
@@ -72,6 +74,8 @@ def benefit_reports(snapshot: Snapshot) -> list[BenefitReport]:
     reports = []
     price_bytes = _bytes_per_saved_hour(snapshot)
     curve = snapshot.curve
+    # No advice on the size if even the rate of the present size is only a lower bound, or if the rates leave out the hits
+    # of an SSD tier.
     hit_rates = curve.by_factor if curve and curve.settled_factor >= 1 and not curve.ssd else {}
     for engine in snapshot.engines:
         if (benefit := engine.benefit) is not None:
@@ -153,6 +157,7 @@ def _bytes_per_saved_hour(snapshot: Snapshot) -> int | None:
     saved = sum(ratio or 0.0 for ratio in ratios)
     if snapshot.pool is None or snapshot.engines_elsewhere or None in ratios or saved <= 0:
         return None
+    # ``saved`` is in seconds saved per second, so this many bytes, held for an hour, save one hour.
     return round((snapshot.pool.capacity_bytes or 0) / saved)
 
 

@@ -30,6 +30,8 @@ REFRESH_SECONDS: Final = 60.0
 
 
 class _Totals(NamedTuple):
+    # An engine's running totals, in the order in which ``_totals`` lists them: first tokens, the sum of their TTFT, and
+    # the prompt tokens that were computed, loaded from L3, or found in the engine's own tiers.
     requests: float
     seconds: float
     computed: float
@@ -53,6 +55,7 @@ class BenefitTracker:
         self._singles: collections.deque[Prefills] = collections.deque(maxlen=MAX_SAMPLES)
         self._intervals_on: collections.deque[Interval] = collections.deque(maxlen=MAX_SAMPLES)
         self._intervals_off: collections.deque[Interval] = collections.deque(maxlen=MAX_SAMPLES)
+        # Each is oldest first. They must be changed in place, or this tuple would refer to the old ones.
         self._histories = (
             self._singles,
             self._with_l3,
@@ -64,9 +67,11 @@ class BenefitTracker:
         self._lookups: tuple[int, float] | None = None
         self._min_queued = math.inf  # since the last first token
         self._scrapes: collections.deque[_Scrape] = collections.deque(maxlen=MAX_SCRAPES)
+        # The instance, ``uses_pool`` and ``detached`` of the last scrape.
         self._mode: tuple[str | None, bool, bool] = (None, True, False)
         self._previous: _Totals | None = None
         self._counted: _Totals | None = None  # at the last first token: SGLang counts tokens chunk by chunk
+        # How many samples were added, and how many samples and intervals expired, since the last verdict.
         self._changes = 0
         self._judged_seconds = -math.inf
 
@@ -90,6 +95,7 @@ class BenefitTracker:
             self.benefit = self.benefit or Benefit(reason=BenefitReason.NO_METRICS)
             return
         if previous is None or any(now < before for now, before in zip(totals, previous, strict=True)):
+            # Counting starts anew. With ``previous`` equal to ``totals``, this scrape yields no sample below.
             self._counted = previous = totals
             self._scrapes.clear()
             self._interval = Interval(at_seconds)
@@ -107,6 +113,7 @@ class BenefitTracker:
         if self._counted is not None and totals.requests > previous.requests:
             increase = _Totals(*(now - before for now, before in zip(totals, self._counted, strict=True)))
             self._counted = totals
+            # Requests that are this short may be kvtierd's own probes for hangs.
             if increase.computed + increase.loaded + increase.local > MAX_PROBE_TOKENS * increase.requests:
                 self._add(increase, has_l3=uses_pool and not detached)
                 self._add_to_interval(at_seconds, increase, lookups, has_l3=uses_pool and not detached)
@@ -127,6 +134,7 @@ class BenefitTracker:
 
     def _add(self, increase: _Totals, *, has_l3: bool) -> None:
         """Records the requests that got their first token since the last scrape, as one sample of their means."""
+        # ``take`` calls this only if the count of requests rose between two scrapes, and both are in ``_scrapes``.
         seconds = increase.seconds / increase.requests
         computed = increase.computed / increase.requests
         loaded = increase.loaded / increase.requests
@@ -137,8 +145,11 @@ class BenefitTracker:
         now = scrapes[-1].at_seconds
         before = scrapes[-2].at_seconds
         # Only the load at arrival counts. Leaving out whatever overlaps later requests would hide the slow loads.
+        # This is the last scrape that certainly preceded the arrival, or -1 if none that old is kept.
         index_at_arrival = sum(scrape.at_seconds <= before - seconds for scrape in scrapes) - 1
+        # The first token came at some time between the two scrapes; the middle is assumed.
         arrival = (before + now) / 2 - seconds
+        # The tokens computed for earlier requests that still awaited their first token at this arrival.
         tokens_ahead = 0.0
         for other in reversed(samples):
             if other.at_seconds < arrival:
@@ -147,9 +158,12 @@ class BenefitTracker:
             if arrived_earlier:
                 tokens_ahead += other.requests * (other.tokens - other.loaded_tokens)
         arrival_unobserved = index_at_arrival < 0
+        # The arrival is known only to within one scrape period, so three scrapes enclose it.
         queue_at_arrival = any(
             scrape.has_queue for scrape in scrapes[index_at_arrival : index_at_arrival + 3]
         )
+        # Work ahead of up to a quarter of the request's own is tolerated. With index -1, ``running`` below is that of the
+        # wrong scrape, which does no harm: queued samples are never paired.
         queued = arrival_unobserved or queue_at_arrival or tokens_ahead > tokens / 4
         requests = int(increase.requests)
         sample = Prefills(
@@ -174,6 +188,7 @@ class BenefitTracker:
         step = Interval(
             at_seconds=at_seconds,
             seconds=seconds,
+            # Saturated: at every scrape of this step, at least as many requests queued as the step has served.
             saturated_seconds=seconds if self._min_queued >= increase.requests else 0.0,
             requests=increase.requests,
             ttft_seconds=increase.seconds,
@@ -184,6 +199,7 @@ class BenefitTracker:
         )
         self._min_queued = math.inf
         interval = self._interval = total((self._interval, step))
+        # ``intervals`` and ``verdict`` divide by the seconds, requests, tokens and TTFT of what is kept here.
         if interval.seconds >= MIN_SECONDS and interval.requests >= MIN_REQUESTS:
             if interval.ttft_seconds > 0:
                 intervals = self._intervals_on if has_l3 else self._intervals_off

@@ -15,6 +15,8 @@ from kvtierd.engines.benefit.matching import MIN_PAIRS, MatchedPairs, Prefills, 
 from kvtierd.engines.benefit.names import BenefitReason, BenefitVerdict, Method
 from kvtierd.observe.benefit import Benefit
 
+# A trial without a verdict is inconclusive after this long. The advice in ``report`` calls it "an hour". It must exceed
+# ``intervals.MIN_TRIAL_SECONDS`` and stay below ``tracker.MAX_AGE_SECONDS``.
 MAX_TRIAL_SECONDS: Final = 3600.0
 MAX_UTILIZATION: Final = 0.7
 """If an engine could be busier than this without the pool, even slow loads may pay by shortening its queue."""
@@ -32,6 +34,7 @@ def judge(
     """Decides whether the pool saves this engine time. ``singles`` are the samples with L3 that hold one request each."""
     if not intervals_on:
         return Benefit(reason=BenefitReason.FEW_REQUESTS)
+    # The tracker keeps only intervals that have seconds and requests, so both are safe to divide by.
     whole = total(intervals_on)
     per_second = whole.requests / whole.seconds
     hits = [sample for sample in singles if sample.loaded_tokens]
@@ -39,6 +42,7 @@ def judge(
     reason = _obstacle(singles, hits, misses, with_l3)
     by_load = MatchedPairs(hits, misses, lambda sample: sample.loaded_tokens)
     hit_saving = None if reason else by_load.saving()
+    # This reason is reported only if no estimate below gives a verdict.
     benefit = Benefit(
         reason=reason or (BenefitReason.NOISY if hit_saving else BenefitReason.UNLIKE),
         # A request that the engine's own tiers serve needs no lookup; further ones, before writes, delay nobody.
@@ -48,6 +52,7 @@ def judge(
         min_load_tokens=None if reason else _break_even_tokens(by_load),
     )
     estimates: list[tuple[Method, Saving | None]] = []  # the most trusted first; the first clear one decides
+    # By method, the estimated TTFT of a request that is computed in full.
     computed_seconds: dict[str, float] = {}  # for the methods that cannot see the queue without L3
     if intervals_off:
         saturated = whole.saturated and total(intervals_off).saturated
@@ -66,6 +71,7 @@ def judge(
         hit_saving = None  # tokens that are counted before their first token blur any difference
     cost_seconds = benefit.miss_cost_seconds or 0.0
     if hit_saving:
+        # Turns the saving of a hit into that of the mean request. ``_obstacle`` has ensured that there are singles.
         share = len(hits) / len(singles)
         mean = Saving(
             share * hit_saving.seconds,
@@ -81,6 +87,7 @@ def judge(
     if slope:
         method = Method.SATURATED_REGRESSION if whole.saturated else Method.REGRESSION
         estimates.append((method, _less_lookups(slope, cost_seconds, whole)))
+        # Only under this key: the saturated regression measures the engine's time, so the utilization test skips it.
         computed_seconds[Method.REGRESSION] = whole.mean_seconds() + slope.seconds - cost_seconds
     rates = sorted(interval.requests / interval.seconds for interval in intervals_on)
     peak_per_second = rates[len(rates) * 4 // 5]  # the 80th percentile
@@ -120,6 +127,8 @@ def _less_lookups(saving: Saving, lookup_seconds: float, whole: Interval) -> Sav
     high = lookup_seconds
     if not whole.saturated:  # if it blocks, the queue multiplies it (M/M/1)
         low = lookup_seconds
+        # TTFT per second is N, the mean number of requests that await their first token (Little's law). In such a queue,
+        # a little more work for each request lengthens the TTFT by (1 + N) squared times as much.
         high = lookup_seconds * (1 + whole.ttft_seconds / whole.seconds) ** 2
     return saving._replace(
         seconds=saving.seconds - (low + high) / 2, error_seconds=saving.error_seconds + (high - low) / 2
@@ -149,6 +158,7 @@ def _obstacle(
     for name, group in ((BenefitReason.FEW_HITS, hits), (BenefitReason.FEW_MISSES, misses)):
         if len(group) < MIN_PAIRS:
             return name
+        # Only requests that did not queue are paired, and they must be at least a tenth of their group.
         if sum(not sample.queued for sample in group) < len(group) / 10:
             return BenefitReason.BUSY
     return ""
@@ -161,6 +171,7 @@ def _loaded_share(samples: Sequence[Prefills]) -> float:
 
 def _break_even_tokens(by_load: MatchedPairs) -> int | None:
     """The length below which loads lose time and from which on they save it, if there is one."""
+    # Tries the boundary between each two successive bands, the longest first.
     for lower, band in reversed(list(zip(by_load.bands, by_load.bands[1:], strict=False))):
         nearest = by_load.saving(lower, band)
         below = by_load.saving(0, band)
@@ -172,5 +183,6 @@ def _break_even_tokens(by_load: MatchedPairs) -> int | None:
             and below.verdict == BenefitVerdict.HARMS
             and above.verdict == BenefitVerdict.PAYS
         ):
+            # Where the losing band ends. ``band`` is higher if the bands between the two have too few pairs.
             return 2 * lower
     return None

@@ -45,6 +45,8 @@ class HangDetector:
     """Call ``check`` every few seconds, and report probes with ``probe_sent`` and ``probe_ended``."""
 
     def __init__(self, now_seconds: float) -> None:
+        # ``_quiet_since`` is the last progress or end of a probe, and times the next probe. ``_stalled_since`` is set
+        # only while work waits too, and times the verdict.
         self._checked_at = self._quiet_since = now_seconds
         self._stalled_since: float | None = None
         self._excused_until = -math.inf
@@ -132,6 +134,7 @@ class HangDetector:
             self._activity.clear()
             return ""
         self._activity.append((now_seconds, activity))
+        # The sample just added is never too old, so the queue does not become empty.
         while self._activity[0][0] < now_seconds - limits.short_seconds:
             self._activity.popleft()
 
@@ -143,6 +146,7 @@ class HangDetector:
             return f"{activity.stopped} is stopped by a signal; {short_stall_text}"
         if self._verdict:
             return self._verdict
+        # Negative while the pool's absence excuses the stall; the limits count from the end of the excuse.
         stalled_seconds = now_seconds - max(self._stalled_since, self._excused_until)
         idle = 2 * sum(a.busy for a in recent) < len(recent)  # answering a scrape makes it busy for a moment
         if stalled_seconds >= limits.short_seconds and idle and self._probe_waits:

@@ -29,6 +29,7 @@ DUMP_SECONDS: Final = 20.0  # for all processes together: the restart waits for 
 PY_SPY_SECONDS: Final = 5.0
 MAX_STACK_CHARS: Final = 256 * 1024
 MAX_DUMPS: Final = 5  # of one engine
+# Captures the pid in a line of /proc/locks. The line of a waiter has "->" after the colon, and does not match.
 _FLOCK_HOLDER: Final = re.compile(r": FLOCK +ADVISORY +WRITE +(\d+) ")
 
 
@@ -56,6 +57,7 @@ class EngineProcesses:
         used = sum(p.cpu_ticks for p in processes) / os.sysconf("SC_CLK_TCK")
         then, used_then = self._usage
         self._usage = (now, used)
+        # The kernel's states: T is stopped by a signal, R runnable, D in an uninterruptible wait, as for a disk.
         stopped = next((_name(process) for process in processes if process.state == "T"), "")
         uses_cpu = used - used_then >= BUSY_SHARE * (now - then)
         if uses_cpu or not processes:
@@ -80,6 +82,7 @@ class EngineProcesses:
         directory.mkdir(parents=True, exist_ok=True)
         path = directory / time.strftime("%Y%m%dT%H%M%SZ.txt", time.gmtime())
         write_atomic(path, f"{readable_lines(redact(os.linesep.join(lines)))}\n".encode(), mode=0o640)
+        # The names sort by time. The new file is kept even if the clock was set back, and counts as one of the dumps.
         for old in sorted(set(directory.glob("*Z.txt")) - {path}, reverse=True)[MAX_DUMPS - 1 :]:
             old.unlink(missing_ok=True)
         return path

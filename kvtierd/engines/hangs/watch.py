@@ -46,6 +46,7 @@ class HangWatch:
 
     def round(self, plan: NodePlan) -> None:
         """Starts watching engines that became ready, and stops watching instances that ended."""
+        # Each watch that is still needed moves to the new table. Those left in ``before`` are cancelled with their tasks.
         before = self._watches
         self._watches = {}
         for spec in map(self._node.supervisor.running_spec, plan.units):
@@ -146,6 +147,7 @@ class _InstanceWatch:
         observation = await self._observation(
             fresh=detector.stalled or detector.probe_due(boottime_seconds(), limits)
         )
+        # After the waits above, during which a probe may have ended and given the detector a later time.
         now = boottime_seconds()
         pool_away = spec.uses_pool and self._pool_away()
         reason = detector.check(now, observation, activity, limits, pool_away=pool_away)
@@ -184,6 +186,7 @@ class _InstanceWatch:
             answered = True
         except UnitError as error:
             log.debug("hang-watch.probe-failed", unit=self._spec.id, error=error.message)
+        # A cancelled probe must not get here: it would mark the probe that replaced it as ended.
         self._detector.probe_ended(boottime_seconds(), answered=answered)
 
     def _cancel_probe(self) -> None:
@@ -206,4 +209,5 @@ class _InstanceWatch:
             except (KvtierError, OSError) as error:
                 stacks = f"could not be saved: {describe_exception(error)}"
             node.events.add("error", "engine.hung", f"hung: {reason}. Its stacks {stacks}", unit=unit_id)
+        # Only after the dump: the policy restarts the engine when it sees a reason, and the stacks would be lost.
         self.reason = reason
