@@ -152,6 +152,7 @@ def make_coordination(
     held = held_lease(Path(settings.paths.runtime)) if meta_runs else None
     coordinator: Coordinator
     if cluster.mode == "etcd":
+        # ``load`` also sets ``epoch_fence.master``, so it comes first.
         highest = epoch_fence.load()
         master = epoch_fence.master
         static_record = MasterStore(directory / "master.json", cluster.name).load()
@@ -230,6 +231,7 @@ def _by_key(shared: dict[str, dict[str, Any]]) -> dict[str, str]:
 
 def _shared_settings(settings: Settings) -> dict[str, dict[str, Any]]:
     """The settings that must match on all nodes; per-node sizes, ports and engines are left out."""
+    # Nodes compare a digest of the result. A key that is added here or to ``[cluster]`` changes that digest.
     cluster = settings.cluster.model_dump(mode="json", exclude={"tls", "etcd", "relay_processes"})
     if settings.cluster.mode == "etcd":
         # Two nodes that ask two etcds, or use different prefixes, elect two masters.

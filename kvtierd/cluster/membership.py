@@ -26,6 +26,7 @@ from kvtierd.settings import ClusterSettings
 # The minimum interval between extra heartbeats: a base, plus a share per peer.
 HEARTBEAT_SECONDS = 0.1
 HEARTBEAT_PER_PEER_SECONDS = 0.005
+# Keep it above ``heartbeat.ROUND_SECONDS`` plus its jitter of a quarter.
 CONTACT_SECONDS = 15.0  # a peer silent for longer counts as unreachable; heartbeats come every 10 s
 
 
@@ -56,6 +57,7 @@ class Membership:
         self._settings = settings
         self._planned_name = planned_name
         self._coordination = cluster_of_one(settings)
+        # The ``[cluster]`` that the network runs with. After a reload ``_settings()`` may differ from it.
         self._joined_with = settings()
         self._max_peers = 0
         self._heartbeats = Job("extra heartbeats")
@@ -64,7 +66,9 @@ class Membership:
     def join(self, coordination: Coordination) -> None:
         """Makes this node a member of a cluster. Nothing connects before ``start``."""
         self._joined_with = self._settings()
+        # The cluster of one that this replaces has opened nothing, so it is not closed.
         self._coordination = coordination
+        # The peer server's limit on concurrent calls is fixed when it is made, with room for this many.
         self._max_peers = len(self._joined_with.peers) + MAX_ADDED_PEERS
 
     async def follow_peers(self) -> str:
@@ -194,6 +198,7 @@ class Membership:
         age_seconds = self.network.leader_cache.age_seconds()
         if self.view is None or self.master in {"", self.name} or age_seconds <= SILENCE_SECONDS:
             return ""
+        # ``LeaderCache.seed`` gives this age to a view that no master has confirmed.
         never = age_seconds >= UNCONFIRMED_SECONDS
         since = "since this kvtierd started" if never else f"for {format_duration(age_seconds)}"
         return f"the master {self.master} has not been heard of {since}"

@@ -66,6 +66,7 @@ class Authority:
                 hint="make one with: kvtierctl certs init DIR; or name where it is with --ca DIR",
                 code="certs.no-authority",
             )
+        # ``read_certificates`` raises for a file without a certificate. Of several, the first is the one that signs.
         certificate = read_certificates(certificate_file)[0]
         key = _read_key(key_file)
         if key.public_key().public_numbers() != _public_numbers(certificate):
@@ -100,7 +101,7 @@ class Authority:
     ) -> Issued:
         """A new key and a certificate for it, for one node, as a server and as a client.
 
-        Addresses that are not numbers are left out: nodes check each other's names, which do not come from DNS.
+        Host names among ``addresses`` are left out: nodes check each other's names, which do not come from DNS.
 
         Raises:
             EndpointError: ``endpoint.names``: the names cannot be in a certificate.
@@ -131,6 +132,7 @@ class Authority:
 
     def refuse_foreign(self, file: Path, node: str, cluster: str) -> None:
         """Raises ``ClusterError`` (``certs.exists``) when the certificate there is not this node's by this authority."""
+        # ``read_certificates`` never returns an empty list. In a chain the node's own certificate comes first.
         certificate = read_certificates(file)[0]
         if not _signed_by(certificate, self.certificate):
             what = "was signed by another authority"

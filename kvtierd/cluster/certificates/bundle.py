@@ -69,6 +69,7 @@ class NodeBundle(BaseModel):
         Returns:
             The drop-ins that were left out for that reason.
         """
+        # The name "" stands for the settings file. It comes first, so that the drop-ins override its ``[node]``.
         sources = {"": file} | {path.name: path for path in drop_ins(file)}
         texts = {name: path.read_text(encoding="utf-8-sig") for name, path in sources.items()}
         left_out = []
@@ -84,6 +85,7 @@ class NodeBundle(BaseModel):
         if node.get("name", self.node) != self.node or node.get("address", address) != address:
             return []
         texts = {name: text for name, text in texts.items() if name not in left_out}
+        # 0o004 is the permission of other users to read.
         self.private = tuple(name for name in texts if not sources[name].stat().st_mode & 0o004)
         self.settings = texts.pop("")
         self.drop_ins = texts
@@ -121,6 +123,7 @@ class NodeBundle(BaseModel):
             peers = [peer for peer in cluster.peers if peer.name != node and ask_peers]
             with concurrent.futures.ThreadPoolExecutor(32) as threads:
                 answers = list(threads.map(lambda peer: why_peer_distrusts(staged.cluster, peer), peers))
+        # An answer is the reason for distrust, "" for trust, or ``None`` from a peer that was not reached.
         if refusals := [f"{peer.name}: {why}" for peer, why in zip(peers, answers, strict=True) if why]:
             raise ClusterError(
                 "with this bundle the node would be cut off; nothing was changed",

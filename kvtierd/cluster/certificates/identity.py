@@ -23,14 +23,17 @@ from kvtierd.errors import ClusterError, EndpointError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import ClusterSettings, PeerSettings, TlsSettings
 
+# The text of the event ``certs.renewed`` in ``coordination`` also names these 30 days.
 EXPIRES_SOON_SECONDS = 30 * 86400.0
 PEER_SECONDS = 3.0
 _DAY_SECONDS = 86400.0
 _IGNORE_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which ssl has no name for
+# Bounds the turns that client and server take in the in-memory handshake, which needs only a few.
 _MAX_FLIGHTS = 20
 _RENEW = "run kvtierctl certs bundle where the CA is, then kvtierctl certs install here; nothing restarts"
 # OpenSSL verify codes for "no chain to a trusted CA".
 _WRONG_CA = frozenset({2, 18, 19, 20, 21})
+# OpenSSL's X509_V_ERR_INVALID_PURPOSE.
 _WRONG_PURPOSE = 26
 
 
@@ -188,6 +191,7 @@ def _exposed(path: str) -> list[IdentityProblem]:
 
 
 def _contexts(tls: TlsSettings) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+    # The server's context, then the client's. Both ignore names and dates, which are checked separately.
     contexts = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     for context in contexts:
         context.check_hostname = False
@@ -282,6 +286,7 @@ def _authority_times(path: str, own: OwnCertificate, now: float) -> list[Identit
 
 def _names(path: str, own: OwnCertificate, node: str, cluster: str) -> list[IdentityProblem]:
     try:
+        # The second name is the full one, ``<node>.<cluster>.kvtierd``.
         wanted = certificate_names(node, cluster)[1]
         if matches_node(own.dns_names, node, cluster):
             return []

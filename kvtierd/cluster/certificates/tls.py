@@ -28,6 +28,7 @@ from kvtierd.settings.cluster import ClusterSettings, TlsSettings
 
 _log = structlog.get_logger()
 RELOAD_INTERVAL_SECONDS = 1.0
+# Must equal the suffix that ``certificate_names`` appends.
 NAME_SUFFIX = ".kvtierd"
 
 
@@ -62,6 +63,7 @@ class PeerTls:
     @property
     def own(self) -> OwnCertificate | None:
         """The certificate in use; ``None`` without TLS or peers, or while there is no usable one."""
+        # Reading ``generation`` loads the files, so it must come before the test of ``_files``.
         return self._files.own if self.cluster.peers and self.generation and self._files is not None else None
 
     def validity_problems(self) -> list[IdentityProblem]:
@@ -228,6 +230,8 @@ class _Files:
             ca, certificate, key = (Path(path).read_bytes() for path in (tls.ca, tls.cert, tls.key))
         except OSError as error:
             raise ClusterError(f"{error.filename}: {error.strerror}", code="certs.unreadable") from None
+        # The files were read twice, to validate them and to keep them. Only an unchanged stamp shows that the bytes
+        # kept are the ones that were validated.
         if stamp is None or _stamp(tls) != stamp:
             raise ClusterError("the certificate files are just being replaced", code="certs.unreadable")
         return cls(stamp, ca, certificate, key, identity)

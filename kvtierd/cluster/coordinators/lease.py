@@ -114,6 +114,7 @@ class LeaseCoordinator:
         self._witness = witness
         self._held = held
         self._now = now
+        # The iterator is endless, because ``random`` never returns its sentinel, -1.0.
         self._random_source = random_source or iter(random.SystemRandom().random, -1.0)
         self._eligible = not witness
         self._why_ineligible = "a witness only votes" if witness else ""
@@ -121,17 +122,20 @@ class LeaseCoordinator:
         self._problem = "this voter has not started yet"
         # After a failure, ``_begin`` proves that the disk is writable before it creates an elector.
         self._failed = False
+        # Set by a tick, so that a waiting message goes next even if another tick is due.
         self._ticked = False
         self._extension_due = False
         # ``_term`` is the lease that ``leadership`` reports; it outlasts a discarded elector. ``_held`` only carries
         # a lease to the next elector: ``_drop`` sets it, and ``_begin`` uses it up.
         self._term: _Term | None = None
         self._why_lost = ""
+        # A queued item's future is settled by ``_do``, or by ``_drop`` if the elector goes first.
         self._inbox: asyncio.Queue[_Envelope | _Resign] = asyncio.Queue(MAX_INBOX)
         self._outbox = Outbox(
             network, max(0.5, config.lease_seconds / 3), lambda answer: self._post(_Envelope(answer))
         )
         self._heartbeats = Background()
+        # One thread only: a write outlives a cancelled ``run``, and must end before the next elector reads the file.
         self._disk = concurrent.futures.ThreadPoolExecutor(1, "epoch file")
         self._changed: Callable[[LeadershipState], None] = lambda leadership: None
         self._notified: LeadershipState | None = None
@@ -333,6 +337,7 @@ class LeaseCoordinator:
             try:
                 await self._execute(elector.step(item.message, now), item.message.sender, answers)
             finally:
+                # After a failed write the list lacks the vote, because ``Persist`` precedes its ``Send``.
                 _settle(item.answers, answers)
         if self._extension_due:
             self._extension_due = False
@@ -365,7 +370,7 @@ class LeaseCoordinator:
             self._term = _Term(effect.epoch, effect.until_seconds, serve_after)
         self._why_lost = ""
         self._arm()
-        # Arm the guard before notifying peers.
+        # The daemon, which arms the guard, hears of the lease before the peers do.
         self._notify()
         if not isinstance(effect, LeaseRenewed) and self._now() < effect.until_seconds:
             raised = isinstance(effect, EpochRaised)
@@ -441,6 +446,7 @@ class LeaseCoordinator:
         """Announces epoch and master at once; the daemon publishes the full view when it serves."""
         term = self._term
         network = self._network
+        # Both callers have just set the term, with no await since.
         assert term is not None
         view = ClusterView(term.epoch, self._config.node, since_unix_seconds=time.time(), why=why)
         current = network.leader_cache.newest
@@ -463,6 +469,7 @@ class LeaseCoordinator:
 
 
 def _settle(future: asyncio.Future[Any] | None, result: object) -> None:
+    # A future is done already if the caller that waited for it was cancelled.
     if future is None or future.done():
         return
     if isinstance(result, Exception):

@@ -27,6 +27,7 @@ class Outbox:
         self._network = network
         self._timeout_seconds = timeout_seconds
         self._answered = answered
+        # The receiver of each task in flight. A task is removed by a callback of the loop, never during ``cancel``.
         self._sends: dict[asyncio.Task[None], str] = {}
 
     def send(self, to: str, message: AnyMessage) -> None:
@@ -84,6 +85,7 @@ async def check_successor(
             hint="choose another node; nothing was given up",
             code="cluster.unreachable",
         )
+    # The uptime comes from the last heartbeat, which the check above has shown to be fresh.
     up_seconds = network.uptime_seconds(to)
     if up_seconds < promise_seconds:
         raise ClusterError(

@@ -50,9 +50,12 @@ class StaticCoordinator:
         ask_seconds: float = ASK_SECONDS,
         now: Callable[[], float] = boottime_seconds,
     ) -> None:
+        # ``ClusterSettings`` refuses mode static without a master.
         assert network.settings.master is not None
         self._network = network
         self._node = network.node
+        # ``_named`` is the master in the settings, and ``record.named`` was that when the record was written.
+        # ``record.master`` is the actual master, which differs after a promotion or a switchover.
         self._named = network.settings.master
         self._store = store
         self._ask_seconds = ask_seconds
@@ -109,6 +112,8 @@ class StaticCoordinator:
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
         self._changed = changed
         try:
+            # From here on ``_record`` is never ``None``. Calls from outside can come earlier, and must test it or
+            # call ``_check_may_serve``.
             await self._load()
             while True:
                 # Cleared before the work, so that a change during it causes another round.
@@ -174,6 +179,7 @@ class StaticCoordinator:
             replaced = self._network.leader_cache.newest
             reached = await self._network.send_heartbeats(self._network.links, self._ask_seconds)
             assert self._record is not None
+            # ``order[0]`` is the cached view's epoch. It is read after the heartbeats, whose replies may raise it.
             epoch = max(self._record.epoch, self._network.leader_cache.entry.order[0]) + 1
             # A reachable old master stops its MetaService when notified; an unreachable one is left to the
             # operator.
@@ -282,6 +288,7 @@ class StaticCoordinator:
         self._problem = "newly named in the settings: asks the other nodes for the highest epoch"
         self._notify()
         await self._network.send_heartbeats(self._network.links, self._ask_seconds)
+        # ``order[0]`` is the cached view's epoch, which now takes the peers' replies into account.
         epoch = max(record.epoch, self._network.leader_cache.entry.order[0]) + 1
         self._problem = ""
         try:
@@ -298,6 +305,7 @@ class StaticCoordinator:
         self._problem = ""
         self._why = why
         self._serve(wait_seconds)
+        # The lock does not cover the leader cache: another master's view may have arrived during the write.
         if not self._network.leader_cache.mine:
             raise ClusterError(
                 "a later master has been named at the same time",
@@ -326,6 +334,7 @@ class StaticCoordinator:
         pause = MIN_ANNOUNCE_SECONDS
         while pending and self._serving and self._record is not None and self._record.epoch == epoch:
             pending -= await self._network.send_heartbeats(pending)
+            # A reload of the settings may have removed peers meanwhile.
             pending &= self._network.links.keys()
             await asyncio.sleep(pause)
             pause = min(2 * pause, MAX_ANNOUNCE_SECONDS)
@@ -383,6 +392,7 @@ class StaticCoordinator:
     async def _settle(self, rival: ClusterView) -> None:
         async with self._lock:
             record = self._record
+            # Checked again, because the master or the epoch may have changed while this waited for the lock.
             if not self._serving or record is None or record.epoch != rival.epoch:
                 return
             why = f"{self._node} and {rival.master} were both promoted under epoch {rival.epoch}; {self._node} goes on"

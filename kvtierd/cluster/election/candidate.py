@@ -72,20 +72,24 @@ class Candidate:
         self.epoch = 0
         # Request numbers start at random: a reply to an earlier process, mistaken for a current one, would start
         # the lease too late.
+        # The lower 32 bits count requests, and the 31 random bits above them leave room in the wire's uint64.
         self.number = int(next(random_source) * 2**31) << 32
         self.until_seconds = 0.0
         self.refusals: dict[str, LeaseRefusal] = {}
         self._random_source = random_source
+        # The epoch in the next request. It exceeds ``epoch`` only while a master moves to a later one.
         self._asking_epoch = 0
         self._extending = False
         self._highest = 0  # the highest epoch reported by any voter
         # Something may run, or may still have to be killed, under epochs up to this one: they are never released.
         self._may_run = voter.state.epoch if voter.state is not None else 0
+        # By request number, oldest first. A campaign has exactly one round; only a master has several.
         self._rounds: dict[int, Round] = {}
         self._due_at_seconds = 0.0  # the next renewal, or when a candidate stops waiting
         self._attempts = 0
         self._jitter = next(random_source)
         self.campaign_at_seconds = booted_at_seconds + self._jitter * config.spread_seconds
+        # Until then this node is the target of a switchover, and retries without back-off.
         self._chosen_until_seconds = booted_at_seconds
         self._deferred = False
         self._waits_for: set[str] = set()  # holders of the promises that blocked the last attempt
@@ -173,6 +177,7 @@ class Candidate:
                 return
             self.become_follower()
         self._deferred = True
+        # The other candidate needs two rounds: its pre-vote and its request.
         first_seconds = now_seconds + 2 * self.config.round_seconds
         self.campaign_at_seconds = max(self.campaign_at_seconds, first_seconds)
 
@@ -200,6 +205,7 @@ class Candidate:
         """Starts a pre-vote, so that a candidate that cannot win does not raise the epoch."""
         config = self.config
         state = self.voter.state
+        # ``Elector.tick`` starts no campaign without a state, and a voter never loses its state again.
         assert state is not None
         free_at_seconds = self.voter.free_at_seconds()
         if now_seconds < free_at_seconds:
@@ -247,6 +253,7 @@ class Candidate:
             config.digest,
             config.node,
             self._asking_epoch,
+            # The number that ``_start_round`` gives this round below.
             self.number + 1,
             state.incarnation,
             self._lease_to_request_seconds(),
@@ -335,6 +342,7 @@ class Candidate:
         config = self.config
         epoch = self.epoch
         role = self.role
+        # A campaign has one round: ``become_follower`` and ``on_willing`` clear the earlier ones.
         (vote_round,) = self._rounds.values()
         self.become_follower()
         if role == Role.REQUESTING:
@@ -348,6 +356,7 @@ class Candidate:
         retry_delays = sorted(refusal.remaining_seconds for refusal in vote_round.no.values())
         missing = config.quorum - len(vote_round.yes)
         wait_seconds = 0.0
+        # Wait until as many of the refusing voters are free as votes were missing.
         if 0 < missing <= len(retry_delays):
             wait_seconds = min(max(0.0, retry_delays[missing - 1]), config.promise_seconds)
         spread_seconds = config.spread_seconds * (1 + min(self._attempts, MAX_BACKOFF_STEPS))
@@ -396,6 +405,7 @@ class Candidate:
 
     def _release(self, epoch: int, successor: str, now_seconds: float, effects: list[Effect]) -> None:
         sends = self._release_to(self.config.others, epoch, successor)
+        # All sends carry the same message, which this node's own voter needs once too.
         for send in sends[:1]:
             assert isinstance(send.message, Release)
             self.voter.release(send.message, now_seconds)

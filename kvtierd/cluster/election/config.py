@@ -43,7 +43,9 @@ class ElectorConfig:
     others: tuple[str, ...] = dataclasses.field(init=False)
     quorum: int = dataclasses.field(init=False)
     digest: str = dataclasses.field(init=False)
+    # The largest ratio between two clocks' measurements of one interval: one is fast and the other slow.
     stretch: float = dataclasses.field(init=False)
+    # How long a vote binds a voter: on the fastest clock it still covers a lease on the slowest.
     promise_seconds: float = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
@@ -123,6 +125,8 @@ class ElectorConfig:
 
     def _digest(self) -> str:
         """A hash of the settings that all voters must share. Voter order and lease length may differ."""
+        # Epoch files store the digest and every message carries it. With another formula, or another default for
+        # drift or kill margin, an upgraded voter would refuse its own file and all older voters.
         agreed = [self.cluster, f"{self.drift:g}", f"{self.kill_margin_seconds:g}", *sorted(self.voters)]
         return hashlib.sha256("\0".join(agreed).encode()).hexdigest()[:16]
 

@@ -71,6 +71,7 @@ class Elector:
         self._why_ineligible = ""
         self._epoch_recovery = EpochRecovery(config)
         self._answered_at_seconds = math.inf  # when enough voters had first answered an epoch query
+        # Epoch queries take their numbers from the candidate's counter. Only answers above this number count.
         self._first_number = self.candidate.number
         self._query_at_seconds = booted_at_seconds
         self._first_effects: list[Effect] = []
@@ -197,6 +198,7 @@ class Elector:
         if self._first_effects:
             effects = self._first_effects
             self._first_effects = []
+        # Every call that returns effects passes here first, so that no input acts on an expired lease.
         self.candidate.expire(now_seconds, effects)
         return effects
 
@@ -255,6 +257,8 @@ class Elector:
         if self.voter.state is not None:
             return
         epoch = self._epoch_recovery.epoch()
+        # The voter asks twice. The first sufficient answers only start a wait of one promise, in which a vote that it
+        # has forgotten could still become a lease. The answers after that wait give the epoch.
         if epoch is None and self._answered_at_seconds == math.inf:
             return
         self._answered_at_seconds = min(self._answered_at_seconds, now_seconds)
@@ -266,6 +270,7 @@ class Elector:
             return
         if epoch is None:
             return
+        # The new incarnation takes all 53 random bits of a float.
         effects.append(Persist(self.voter.learn(epoch, int(next(self._random_source) * 2**53), now_seconds)))
         self.candidate.learned(epoch, now_seconds)
 

@@ -46,6 +46,7 @@ class EpochStore:
         self._node = node or config.node
         self._file = StateFile(path, VOTER_EPOCH)
         self._config = config
+        # The epoch last read or written. ``save`` compares with this, not with the file, so read before saving.
         self._epoch = 0
 
     def load(self) -> EpochState | None:
@@ -188,6 +189,7 @@ class EpochStore:
 
     @staticmethod
     def _state(content: dict[str, Any]) -> EpochState:
+        # The field names of ``EpochState`` are the file's keys: a new or renamed field is missing in existing files.
         return EpochState(**{field.name: content[field.name] for field in dataclasses.fields(EpochState)})
 
 
@@ -233,6 +235,8 @@ class SeenEpochStore:
     def admit(self, epoch: int, master: str) -> bool:
         """Whether this master may be followed. A later epoch is on disk before the answer is yes.
 
+        Call ``load`` first: this compares with the epoch in memory, not with the file.
+
         Raises:
             StateError: It cannot be written; the master must not be followed then.
         """
@@ -270,5 +274,6 @@ def read_verified(file: StateFile, kind: str, *, remedy: str) -> dict[str, Any] 
 def _clear_leftovers(path: Path) -> None:
     """Temporary files of writes that were cut off; only one kvtierd works on a state directory."""
     with contextlib.suppress(OSError):
+        # The pattern must match the temporary names that ``kvtierd.base.files`` uses.
         for leftover in path.parent.glob(f".{path.name}.*"):
             leftover.unlink()

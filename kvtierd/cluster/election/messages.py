@@ -2,6 +2,8 @@
 
 Every message carries the cluster name, the configuration digest and the sender. Messages may arrive late,
 duplicated or out of order; their handlers allow for that.
+
+The election and ``peers.wire`` build these classes with positional arguments, so the order of fields matters.
 """
 
 from __future__ import annotations
@@ -30,6 +32,8 @@ class Reason(enum.StrEnum):
 @dataclasses.dataclass(frozen=True, slots=True)
 class EpochState:
     """A voter's persistent state, synced before the reply that depends on it.
+
+    The field names are the keys of the epoch file, and ``EpochStore`` requires every one of them.
 
     Attributes:
         epoch: The highest epoch it has granted. 0: it has never granted any.
@@ -98,7 +102,11 @@ class LeaseRequest(Message):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Grant(Message):
-    """A granted vote. ``idle_seconds``: time since the last lease that this voter may have backed before this term ended."""
+    """A granted vote.
+
+    ``idle_seconds`` is the time since the end of the last earlier lease that this voter may have backed. The new
+    master subtracts it from its wait for the old MetaService to be killed.
+    """
 
     idle_seconds: float
 

@@ -43,6 +43,7 @@ class Voter:
         longest = max(config.promise_seconds, state.promise_seconds if state else 0.0)
         self.promise_until_seconds = booted_at_seconds + longest
         self.idle_since_seconds = booted_at_seconds
+        # The holder has given up ``state.epoch``. If it named a successor, only that node gets a vote for a while.
         self.released = False
         self.reserved_for = ""
         self.reserved_until_seconds = booted_at_seconds
@@ -112,6 +113,7 @@ class Voter:
         promise_seconds = request.lease_seconds * config.stretch
         changed: EpochState | None = None
         if request.epoch != state.epoch:
+            # This reads the previous term's ``released`` and promise, so it must precede their updates below.
             if not self.released:
                 self.idle_since_seconds = self.promise_until_seconds
             changed = EpochState(
@@ -141,6 +143,7 @@ class Voter:
 
     def willing(self, probe: Probe) -> Willing:
         """The answer to a probe that is not refused."""
+        # ``refusal`` refuses every probe while there is no state.
         assert self.state is not None
         config = self.config
         return Willing(config.cluster, config.digest, config.node, self.state.epoch, probe.number)

@@ -82,12 +82,14 @@ class EtcdClient:
         clock: Callable[[], float] = boottime_seconds,
     ) -> None:
         self.contacts = {endpoint: Contact() for endpoint in endpoints}
+        # Never empty: ``ClusterSettings`` refuses mode etcd without endpoints.
         self._endpoints = endpoints
         self._tls = tls
         self._attempt_seconds = attempt_seconds
         self._clock = clock
         self._current = 0
         self._cluster_id: int | None = None
+        # Leads to ``endpoint``, and is shared by requests and the watch: closing it ends them all.
         self._channel: grpc.aio.Channel | None = None
 
     @property
@@ -97,6 +99,7 @@ class EtcdClient:
 
     async def read(self, request: pb.RangeRequest) -> pb.RangeResponse:
         """Goes on to the next member while the cluster id is not accepted. Raises ``EtcdError``."""
+        # One attempt per member; ``_answered`` moves to the next. Only the last attempt's wrong id is raised.
         for _ in self._endpoints[1:]:
             with contextlib.suppress(_ClusterIdError):
                 return await self._read(request)
@@ -198,6 +201,8 @@ class EtcdClient:
         contact.at_seconds = self._clock()
         contact.cluster_id = cluster_id
         if cluster_id != self._cluster_id and self._has_majority(cluster_id):
+            # The members whose problem is their cluster id. They must be found before the accepted id changes,
+            # because ``_id_problem`` depends on it.
             unused = {
                 n: c for n, c in self.contacts.items() if c.problem and c.problem == self._id_problem(c)
             }
@@ -232,6 +237,7 @@ class EtcdClient:
         self.contacts[endpoint].problem = problem
 
     async def _leave(self, endpoint: str) -> None:
+        # A failure of a member that has been left already must not close the channel to the next one.
         if endpoint == self.endpoint:
             self._current = (self._current + 1) % len(self._endpoints)
             await self.close()

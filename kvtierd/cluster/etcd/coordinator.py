@@ -265,6 +265,7 @@ class EtcdCoordinator:
         return bool(self._highest_master) and holder.node != self._highest_master
 
     async def _resume(self, holder: KeyHolder, last: str) -> bool:
+        # ``None`` makes ``resume`` wait for a predecessor anew. An equal create revision means the same term.
         serve_after = None
         if self._former is not None and self._former.holder.create_revision == holder.create_revision:
             serve_after = self._former.serve_after_seconds
@@ -276,6 +277,7 @@ class EtcdCoordinator:
         try:
             proof = await self._terms.prove(term, sent)
         except TermOverError as over:
+            # The term may have expired during the await. A second ``_lose`` would erase ``_former``.
             if self._term is term:
                 self._lose(str(over))
             return True
@@ -301,6 +303,7 @@ class EtcdCoordinator:
         if self._term is not term:
             raise _unreachable(to, "the lease ran out meanwhile")
         # etcd may apply the release whatever it replies, so step down first.
+        # If it is not applied, ``_held_epoch`` lets ``_poll`` resume the term even on a node that is not eligible.
         self._held_epoch = term.holder.epoch
         self._lose(f"handing over to {to}")
         self._wake.set()
@@ -388,6 +391,7 @@ class EtcdCoordinator:
                 LeadershipState(NodeRole.UNKNOWN, last_leadership.epoch, last_leadership.master, why)
             )
         self._failures += 1
+        # A round is one failure per member; the settings require at least one member. The pause doubles per round.
         rounds = self._failures // len(self.config.endpoints)
         if self._failures % len(self.config.endpoints):
             return 0.0  # the next member may answer

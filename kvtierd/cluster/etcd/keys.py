@@ -35,7 +35,11 @@ class LastTerm(enum.StrEnum):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class KeyHolder:
-    """Who holds the leader key."""
+    """Who holds the leader key.
+
+    ``create_revision`` stays the same for a whole term, while ``mod_revision`` changes with each new lease.
+    ``lease`` is etcd's id of that lease, not a duration.
+    """
 
     node: str
     boot: str
@@ -75,6 +79,7 @@ class Keys:
     def __init__(self, prefix: str, cluster: str) -> None:
         root = f"{prefix.rstrip('/')}/{cluster}/".encode()
         self.first = root
+        # etcd's form of "all keys with this prefix": the range ends before the prefix with its last byte raised.
         self.end = root[:-1] + bytes([root[-1] + 1])
         self.leader = root + b"leader"
         self.boot = root + b"boot"
@@ -142,6 +147,7 @@ class Keys:
         if base != seen.base:
             changes.append(_put(self.base, str(base)))
         conditions = [
+            # A create revision of 0 means that the key does not exist.
             pb.Compare(target=pb.Compare.CREATE, key=self.leader, create_revision=0),
             _unchanged(self.last, seen.last_mod),
             _unchanged(self.next, seen.successor_mod),

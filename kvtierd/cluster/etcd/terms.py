@@ -1,6 +1,12 @@
 """The etcd operations that acquire, renew and release a term.
 
 ``coordinator`` decides when to call them. The keys are in ``keys``, the timings in ``config``.
+
+A *term* is one node's time as the master. A *lease* is the object in etcd that keeps its key alive, and a term may
+use several in turn. A *raft term* counts etcd's own elections.
+
+A new lease for the key is revoked only if etcd answers that the transaction's condition failed. After an error or
+a cancellation the key may depend on it, so it is left to expire.
 """
 
 from __future__ import annotations
@@ -72,6 +78,8 @@ class Terms:
     async def campaign(self, key_state: KeyState, highest_epoch: int) -> Term | None:
         """A new term, if nothing has changed since ``key_state``. Its epoch is above ``highest_epoch``."""
         config = self._config
+        # The new epoch is ``base`` plus a revision above the present one. If etcd was emptied or restored, that could
+        # repeat an epoch, so the base is raised.
         went_back = key_state.base + key_state.revision < highest_epoch
         base = highest_epoch if went_back else key_state.base
         if went_back or key_state.last in {"", LastTerm.UNSURE}:
@@ -86,6 +94,7 @@ class Terms:
             last = LastTerm.HELD
             wait_seconds = config.kill_wait_seconds
             why = "the lease of the last master has ended"
+        # Taken before the request, so that the term ends here before the lease can end in etcd.
         sent = self._clock()
         lease = await self._client.grant(config.ttl_seconds)
         request = self._keys.gain(key_state, config.node, self._boot, lease.ID, base=base, last=last)
@@ -93,6 +102,7 @@ class Terms:
         if not answer.succeeded:  # somebody was quicker
             await self._client.revoke(lease.ID)
             return None
+        # The transaction has created the key, so this is both its create revision and its mod revision.
         revision = answer.header.revision
         return Term(
             holder=KeyHolder(config.node, self._boot, revision, revision, lease.ID, base + revision),
@@ -116,6 +126,7 @@ class Terms:
         )
         term = Term(
             holder=holder,
+            # ``_attach`` fills in the raft term and the end.
             raft_term=0,
             until_seconds=float("-inf"),
             serve_after_seconds=0.0,
@@ -142,6 +153,8 @@ class Terms:
         renewal = await self._client.keep_alive(term.holder.lease)
         if renewal.TTL <= 0:
             raise TermOverError("its lease has ended in etcd")
+        # A replaced etcd leader may still answer a keep-alive. This read needs a majority, so it must come second:
+        # the same raft term in both replies shows that the current leader has renewed the lease.
         key_state = await self.read()
         holder = key_state.holder
         if holder is None:

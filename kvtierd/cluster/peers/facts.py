@@ -9,8 +9,10 @@ from typing import NamedTuple
 
 from kvtierd.plan.shares import EngineShare
 
+# ``EngineKeys.running`` of an engine whose keys do not identify its weights. The value is sent to peers.
 OLD_KEYS = "old"
 DIGEST_MARK = "#"  # begins a shared setting that goes as a digest
+# The pool's limits, by the names that they have in the table of ``differences``.
 CEILINGS = ("world_size", "max_rank_bytes")
 MAX_SAMPLES = 8
 STEP_SECONDS = 0.5  # two samples that differ by more indicate a clock step
@@ -62,7 +64,10 @@ class PartRun:
 
 
 class EngineKeys(NamedTuple):
-    """The weights in an engine's keys; see peers.proto."""
+    """The weights in an engine's keys; see peers.proto.
+
+    ``wire.facts_from_wire`` reads the fields by name, so each must be a string with the same name there.
+    """
 
     unit: str
     running: str = ""
@@ -169,12 +174,14 @@ def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) 
 
 def _holds_ceilings(facts: NodeFacts) -> bool:
     """A node on which no member runs takes on the others' ceilings, unless it is older than 0.3."""
+    # Only releases from 0.3 on report ``max_rank_bytes``.
     return facts.members_run or not facts.max_rank_bytes
 
 
 def _differing_keys(mine: NodeFacts, theirs: NodeFacts) -> list[str]:
     mismatches = []
     for key, here in mine.shared_settings.items():
+        # A key that the peer does not report counts as equal.
         there = theirs.shared_settings.get(key, here)
         if there != here:
             values = f"is {there} there and {here} here".replace("null", "not set")
@@ -192,6 +199,7 @@ def key_notes(engines: list[tuple[str, EngineKeys]]) -> list[str]:
     if old and any(keys.running not in {"", OLD_KEYS} for keys in keys_by_engine.values()):
         notes.append(f"engines with old and new keys share no blocks; these get new keys at a restart: {old}")
     for unchecked in sorted({keys.unchecked for keys in keys_by_engine.values()} - {""}):
+        # An engine without a ``weights_id`` gets its own name in that place, so that it matches no other.
         stated = {
             name: keys.stated or name for name, keys in keys_by_engine.items() if keys.unchecked == unchecked
         }
@@ -227,8 +235,10 @@ class ClockOffset:
         delay = elapsed_seconds - (sent - received)
         if not 0.0 <= delay <= elapsed_seconds + WRONG_CLOCK_SECONDS:
             return  # a clock was set in the middle of it
+        # The mean of the clock differences on the way there and back, in which equal travel times cancel out.
         offset = ((received - asked) + (sent - (asked + elapsed_seconds))) / 2
         estimate = self.seconds
+        # The sample may be wrong by half its delay, and the estimate by its own error. Only the rest is a step.
         if estimate is not None and abs(offset - estimate) > delay / 2 + self.error_seconds + STEP_SECONDS:
             self._samples.clear()  # a clock was set since: what was measured before says nothing any more
         self._samples.append(_Sample(offset, delay))

@@ -54,6 +54,7 @@ class Heartbeat:
         self._leader_cache = leader_cache
         self._facts = facts
         self.round_seconds = round_seconds
+        # In a large cluster, the peers that have not had their turn yet, in random order.
         self._turn: list[str] = []
 
     async def run(self) -> None:
@@ -84,10 +85,12 @@ class Heartbeat:
 
         async def greet(name: str) -> None:
             async with gate:
+                # A reload changes ``_links`` in place, and may have removed the peer since its name was chosen.
                 if name in self._links:
                     with suppressed(f"sending a heartbeat to {name}", ClusterError):  # the link says why
                         replies[name] = await self._hello(name, timeout_seconds, wants_summary=wants_summary)
 
+        # The timeout cancels the calls that are still open; the replies so far are kept.
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(asyncio.gather(*map(greet, names)), total_seconds)
         return replies

@@ -29,7 +29,7 @@ class CachedView:
 
     @property
     def order(self) -> tuple[int, int]:
-        """Of two, the one with the higher order is the newer."""
+        """(epoch, revision), with epoch 0 for no view. Of two entries the higher is the newer."""
         return (self.view.epoch if self.view else 0), self.revision
 
 
@@ -62,6 +62,7 @@ class LeaderCache:
         # This node has published the entry and not withdrawn it. ``mine`` also requires that its lease lasts.
         self._mine = False
         self._confirmed_seconds = now()
+        # By peer, the highest epoch that it has offered. It only decides what is logged.
         self._highest_of: dict[str, int] = {}
         self._wake = asyncio.Event()
         self.entry = CachedView()
@@ -81,6 +82,7 @@ class LeaderCache:
 
     def age_seconds(self) -> float:
         """Time since the master last confirmed the view; 0 on the master."""
+        # This node's own view begins to age when its lease ends.
         since = self.mine_until_seconds if self._mine else self._confirmed_seconds
         return max(0.0, self._now() - since)
 
@@ -172,6 +174,7 @@ class LeaderCache:
 
     def _post(self, view: ClusterView, revision: int) -> None:
         self.entry = CachedView(view, revision)
+        # Each change sets its own event, so that none of the many waiters in ``changed`` has to clear it.
         wake = self._wake
         self._wake = asyncio.Event()
         wake.set()

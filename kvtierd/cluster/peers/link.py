@@ -63,6 +63,9 @@ class HeartbeatReply:
 class PeerLink:
     """Calls to one peer. Every call has a deadline; the channel is opened with the first one.
 
+    All calls share that channel, so ``close`` and a renewed certificate end those under way. ``PeerNetwork``
+    closes its links; other users do not.
+
     Args:
         node: This node.
         name: The peer, as the settings name it.
@@ -107,6 +110,7 @@ class PeerLink:
         self._wall = wall
         self._channel: grpc.aio.Channel | None = None
         self._methods: Any = None
+        # The reload count of the certificates that the channel was opened with; -1 before the first channel.
         self._generation = -1
         self._max_backoff_seconds = max_backoff_seconds
         self._keepalive_seconds = keepalive_seconds
@@ -149,6 +153,7 @@ class PeerLink:
         """Makes the peer the master after this node; the new epoch, which it has on disk."""
         request = pb.TakeOverRequest(cluster=self._cluster, sender=self._node, epoch=under_epoch)
         reply = await self._call("TakeOver", request, pb.TakeOverReply, timeout_seconds)
+        # Epochs begin at 1. A refusal leaves the field unset.
         if reply.epoch == 0:
             raise _refused(reply)
         return self._read(lambda r: epoch("epoch", r.epoch), reply)
@@ -231,6 +236,7 @@ class PeerLink:
         """Delivers a sample to the master; the level for the next. A kvtierd that lacks the call wants no keys."""
         request.cluster = self._cluster
         request.sender = self._node
+        # A sample has one key in 2**level. The caller lowers the level to its own maximum.
         no_keys = pb.ReportAccessesReply(level=64)
         reply = await self._call(
             "ReportAccesses", request, pb.ReportAccessesReply, timeout_seconds, if_unimplemented=no_keys
@@ -362,7 +368,7 @@ def explain(error: grpc.aio.AioRpcError, timeout_seconds: float) -> tuple[str, s
     return "cluster.unreachable", "failed", details.rsplit("last error:", 1)[-1].strip() or status.name
 
 
-# gRPC gives what went wrong as text only.
+# gRPC gives what went wrong as text only. A row is (text in lower case, cause, explanation); the first match counts.
 _SIGNS: Sequence[tuple[str, str, str]] = (
     ("certificate has expired", "tls", "its certificate has expired, or the clock here is wrong"),
     ("certificate is not yet valid", "tls", "its certificate is not valid yet, or the clock here is wrong"),
@@ -400,6 +406,7 @@ def _offer(wire: pb.View) -> Offer:
 
 
 def _heartbeat_reply(wire: pb.HelloReply) -> HeartbeatReply:
+    # Called only to validate: ``hello`` takes both times from the reply itself.
     seconds("received", wire.received_unix_seconds)
     seconds("sent", wire.sent_unix_seconds)
     summary = checked_summary(wire.summary) if wire.HasField("summary") else None

@@ -73,6 +73,7 @@ class PeerNetwork:
         voters = settings.voters if settings.mode == "lease" else ()
         self._voters = frozenset(voters)
         self._security = security
+        # Links to removed or moved peers, still open. The next ``change_peers`` or ``close`` closes them.
         self._retired: list[PeerLink] = []
         # Other objects keep these two collections, so they are changed in place and never replaced.
         self.links = {peer.name: self._make_link(peer.name) for peer in settings.peers if peer.name != node}
@@ -128,6 +129,7 @@ class PeerNetwork:
         before = {peer.name: peer.address for peer in self.settings.peers}
         wanted = {peer.name: peer.address for peer in settings.peers if peer.name != self.node}
         self.settings = settings
+        # ``links`` was built from the previous settings, so each of its names is in ``before``.
         for name in [name for name in self.links if wanted.get(name) != before[name]]:
             self._retired.append(self.links.pop(name))
         self.links.update({name: self._make_link(name) for name in wanted if name not in self.links})
@@ -275,6 +277,7 @@ class PeerNetwork:
 
     async def _serve(self) -> None:
         """Starts the server, retrying while the node's address is not up yet."""
+        # The server outlives ``run``, which is called again after a failure. Only ``close`` stops it.
         while not self._listening:
             try:
                 await self.server.start()

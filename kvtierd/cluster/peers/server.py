@@ -167,6 +167,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         self._handshakes = handshakes
         self._now = now
         self._buckets: dict[str, _TokenBucket] = {}
+        # By peer, an event for each open stream, oldest first. Setting it ends the stream before its next write.
         self.streams: dict[str, list[asyncio.Event]] = {}
 
     async def Elect(self, request: pb.ElectionMessage, context: Context) -> pb.ElectionReply:  # noqa: N802
@@ -191,6 +192,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
             view = view_from_wire(request.view)
         except ClusterError as error:
             await self._abort(context, peer, error)
+        # ``_admit`` has found the link, and suspends only to refuse, so no reload can have removed it since.
         self._links[peer].record_contact(facts)
         self._leader_cache.offer(view, request.view.revision, request.view.age_seconds, peer)
         return pb.HelloReply(
@@ -206,6 +208,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         if self._handlers.take_over is None:
             await self._refuse(context, peer, "no-take-over", "this cluster's master is not named by hand")
         try:
+            # Shielded: gRPC cancels this call when the peer gives up, but an epoch that is written must take effect.
             epoch = await run_shielded("taking over as master", self._handlers.take_over(peer, request.epoch))
         except KvtierError as error:
             return _refusal(pb.TakeOverReply, error)
@@ -260,6 +263,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         except ClusterError as error:
             await self._abort(context, peer, error)
         try:
+            # Shielded, so that a master that disconnects or times out does not leave the change half done.
             unit, memory_bytes = await run_shielded(
                 "changing pool holders", self._handlers.change_holders(change)
             )
@@ -368,6 +372,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         raise AssertionError  # abort always raises
 
 
+# The refusals that show a mistake in the settings, and are logged. The others are normal in an election.
 _WRONG = {
     Reason.DIGEST_DIFFERS: "its list of voters, clock drift or kill margin is not the same as here",
     Reason.CLUSTER_DIFFERS: "it belongs to a cluster of another name",
@@ -393,7 +398,7 @@ class _Health(health_async.HealthServicer):  # type: ignore[misc]  # it has no t
 
 
 def _refusal(reply_type: type[_Reply], error: KvtierError) -> _Reply:
-    """A reply that carries the error."""
+    """A reply that carries the error with its code and hint. Unlike with ``_refuse``, the gRPC call succeeds."""
     return reply_type(code=error.stable_code, problem=error.message, why=error.why, hint=error.hint)
 
 
@@ -432,6 +437,8 @@ class PeerServer:
         self._server = grpc.aio.server(
             options=SERVER_OPTIONS,
             interceptors=(_UnreadCallDetector(refusals),),
+            # Room for each peer's streams and two other calls, and 64 to spare. It cannot be raised later, so
+            # ``Membership`` asks for a restart when more than ``MAX_ADDED_PEERS`` are added.
             maximum_concurrent_rpcs=64 + (STREAMS_PER_PEER + 2) * (len(links) + MAX_ADDED_PEERS),
         )
         self._health = _Health(self.handshakes)

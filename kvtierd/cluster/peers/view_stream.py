@@ -34,7 +34,7 @@ class ViewStream:
         hint: The node that is probably the master, before any view says so; "" for none.
 
     Attributes:
-        source: The peer whose stream is open; "" for none.
+        source: The peer whose stream is open; "" for none. A ``target`` becomes the source with its first message.
         opened: How many streams were opened.
     """
 
@@ -52,6 +52,7 @@ class ViewStream:
         self._node = node
         self._links = links
         self._leader_cache = leader_cache
+        # These stay in ``links`` when a reload changes it, because the voters change only with a restart.
         self._first = [name for name in first if name in links]
         self._hint = hint
         self._now = now
@@ -107,6 +108,7 @@ class ViewStream:
     def _next_try_seconds(self) -> float:
         if self._leader_cache.mine or not self._retry_seconds:
             return IDLE_SECONDS
+        # Past retry times are never removed, so the lower bound is what prevents a busy loop.
         return min(IDLE_SECONDS, max(0.05, min(self._retry_seconds.values()) - self._now()))
 
     def _read_timeout_seconds(self, target: str) -> float:
@@ -114,6 +116,7 @@ class ViewStream:
         master = self._master()
         if master in {"", target} or self._is_due(master):
             return self._silence_seconds
+        # A master that is not due has failed, so it has a retry time.
         return min(self._silence_seconds, max(0.0, self._retry_seconds[master] - self._now()))
 
     def _should_move(self, target: str) -> bool:
@@ -128,6 +131,7 @@ class ViewStream:
     async def _watch(self, target: str) -> None:
         self.opened += 1
         stream = self._links[target].watch(STREAM_SECONDS * random.uniform(0.8, 1.0))
+        # The read is a task of its own, so that this loop can wake without cancelling it, which would end the stream.
         reading = self._read(stream)
         opened_seconds = heard_seconds = self._now()
         try:
@@ -189,6 +193,7 @@ class ViewStream:
         self._failed_seconds.pop(target, None)
 
     def _failed(self, target: str) -> None:
+        # The cap of 10 only bounds the power below; the back-off has reached its maximum before.
         failures = self._failures[target] = min(self._failures.get(target, 0) + 1, 10)
         backoff = min(MAX_BACKOFF_SECONDS, FIRST_BACKOFF_SECONDS * 2**failures)
         self._failed_seconds[target] = self._now()

@@ -35,6 +35,7 @@ from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
 from kvtierd.plan.shares import EngineShare
 
+# The package and service name in peers.proto.
 SERVICE = "kvtierd.v1.Peers"
 _T = TypeVar("_T")
 SENDER_KEY = "kvtierd-node"  # metadata: who calls, for the record when the message itself cannot be read
@@ -48,6 +49,8 @@ MAX_PROBLEMS = 8  # in a node's summary
 MAX_TIERS = 8
 MAX_TOKENS = 2**50  # of a node, so that the sum of all fits its field
 MAX_EPOCH = 2**53
+# The longest that a standby MetaService may be asked to run. ``PERMIT_SECONDS`` in ``daemon.verbs.cluster`` must not
+# exceed it, or every ``Prepare`` is refused.
 MAX_PERMIT_SECONDS = 60.0
 KEEPALIVE_SECONDS = 1.0  # a dead peer is found within this and the next one
 PING_TIMEOUT_SECONDS = 1.0
@@ -57,6 +60,7 @@ LARGE_CLUSTER_KEEPALIVE_SECONDS = 3.0
 # The interval at which an unchanged view is resent. Pings detect dead hosts and frozen processes; this detects a
 # hung daemon whose gRPC threads still answer pings, and refreshes the view's age.
 HEARTBEAT_SECONDS = 20.0
+# Must stay well above ``HEARTBEAT_SECONDS``, or a healthy stream without changes counts as silent.
 SILENCE_SECONDS = 50.0  # after this the stream is given up
 
 
@@ -161,6 +165,7 @@ def election_from_wire(wire: pb.ElectionMessage) -> AnyMessage:
     Raises:
         ClusterError: ``cluster.malformed``.
     """
+    # In the order of the fields of ``Message``, with which every message class begins.
     base = (
         text("cluster", wire.cluster),
         text("digest", wire.digest),
@@ -235,6 +240,7 @@ def view_from_wire(wire: pb.View) -> ClusterView | None:
     seconds("age", wire.age_seconds)
     if len(wire.pool_ranks) > MAX_RANKS:
         raise malformed(f"a view with {len(wire.pool_ranks)} ranks")
+    # A master may count on from a revision that it receives, so the bound leaves room in the uint64.
     if not wire.master or wire.revision > 2**62:
         raise malformed("a view without a master, or with an impossible revision")
     return ClusterView(
@@ -412,6 +418,7 @@ def _run_from_wire(wire: pb.PartRun) -> PartRun:
     return PartRun(
         running=wire.running,
         partners={text("node", name): text("instance", instance) for name, instance in partners},
+        # The bound leaves room in the uint64 for later orders.
         order_number=min(wire.order_number, 2**62),
         **{name: text(name, getattr(wire, name)) for name in texts},
     )
@@ -422,6 +429,7 @@ def _memory_from_wire(wire: pb.HostMemory) -> HostMemory:
         wire.available_bytes,
         wire.total_bytes,
         wire.headroom_bytes,
+        # ``_memory_to_wire`` puts the room in one of the two fields, and 0 in the other.
         wire.room_bytes + wire.shares_room_bytes if wire.HasField("room_bytes") else None,
         tuple(text("holder", h) for h in bounded("holders", wire.holders, MAX_HOLDERS)),
         tuple(map(_share_from_wire, bounded("shares", wire.shares, MAX_ENGINES))),
