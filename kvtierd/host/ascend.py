@@ -95,6 +95,7 @@ def _cann(view: HostView, driver_home: str | None, problems: list[str]) -> tuple
             continue
         info = parse_info(text)
         version = info.get("version") or _version_in(info.get("path", "")) or _version_in(home)
+        # max() below compares these tuples: the newest version wins, and among equals the earliest candidate.
         toolkits.append((_version_key(version), -rank, home, version))
     if not toolkits:
         if foreign:
@@ -139,4 +140,5 @@ def _version_key(version: str | None) -> tuple[int, ...]:
     numbers = [int(number) for number in re.findall(r"\d+", release)][:3]
     padded = [*numbers, 0, 0, 0][:3]
     number = re.match(r"\d+", candidate)
+    # The large number puts a final release after all of its release candidates.
     return (*padded, int(number[0]) if number else 1_000_000)

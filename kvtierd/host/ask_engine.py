@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 MARK = "KVTIERD-ENGINE "
+# The keys must be values of Form in kvtierd.plan.engine_profile, which this script cannot import.
 SAMPLES = {"word": "kvtierd", "whole": "1", "number": "1.5", "size": "1K", "object": "{}", "list": "[]"}
 
 
@@ -73,6 +74,7 @@ def options_of(start: list[str]) -> list[dict[str, Any]]:
     """Runs the program up to its argument parsing and returns its options."""
     options: list[dict[str, Any]] = []
 
+    # A BaseException, so that an "except Exception" in the engine does not catch it.
     class ReachedError(BaseException):
         pass
 
@@ -87,6 +89,7 @@ def options_of(start: list[str]) -> list[dict[str, Any]]:
             options.append(describe_option(action, names[id(action)], is_old))
         raise ReachedError
 
+    # parse_args calls this method too. It is never restored, since the process ends after one answer.
     setattr(argparse.ArgumentParser, "parse_known_args", caught)  # noqa: B010 - mypy refuses the plain way
     try:
         if start[0] == "-m":
@@ -131,6 +134,7 @@ def keys_in(paths: str) -> dict[str, Any]:
             elif (
                 isinstance(node, ast.If) and id(node) not in inner and (reason := raise_message(node.body[0]))
             ):
+                # A key is refused by 'if "key" in table: raise ...'. Of an "or", only the first part is read.
                 either = isinstance(node.test, ast.BoolOp) and isinstance(node.test.op, ast.Or)
                 test = node.test.values[0] if either else node.test  # type: ignore[attr-defined]
                 if isinstance(test, ast.Compare) and isinstance(test.ops[0], ast.In):

@@ -87,6 +87,7 @@ def _first_process_with_home(name: str) -> int:
         runs_as_root = "\nUid:\t0\t" in status
         if is_first_in_container and runs_as_root:
             mounts = (view.text(f"/proc/{pid}/mountinfo") or "").splitlines()
+            # The fifth field of a line of mountinfo is the mount point.
             if any(line.split()[4].endswith(home) for line in mounts):
                 return int(pid)
     return 0

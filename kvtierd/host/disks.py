@@ -22,6 +22,7 @@ BLOCK = "/sys/class/block"
 SECTOR_BYTES = 512  # the unit of sysfs, whatever the disk's own
 MIN_BYTES = 1024**2  # below it: no medium, or the stub of an extended partition
 INSPECT_SECONDS = 10.0
+# The first with content is the identity, which the ledger stores. In another order, prepared disks may not be recognised.
 _IDENTITY_FILES = ("wwid", "device/wwid", "dm/uuid", "md/uuid", "serial", "loop/backing_file")
 
 
@@ -81,6 +82,7 @@ def is_same_disk(view: HostView, path: str, identity: str | None) -> bool:
 def written_bytes(view: HostView, path: str) -> int | None:
     """What the kernel has written to the device since it appeared."""
     try:
+        # The seventh field of stat counts the sectors written.
         return int(view.read(f"{_locate(view, path)[1]}/stat").split()[6]) * SECTOR_BYTES
     except (OSError, IndexError, ValueError):
         return None

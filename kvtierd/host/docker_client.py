@@ -145,6 +145,7 @@ class DockerClient:
         try:
             self.call("rm", "--force", "--volumes", container_id, seconds=CHANGE_SECONDS)
         except HostError:
+            # It may have gone by itself (--rm) or been removed by somebody else meanwhile, which counts as success.
             if self.container(container_id) is not None:
                 raise
 
@@ -166,6 +167,8 @@ class DockerClient:
         last_line = lines[-1][:500] if lines else f"exit {result.returncode}"
         default_message = f"{self.program} {arguments[0]} failed: {last_line}"
         names = {"who": self._who, "client": self.program, "last": arguments[-1]}
+        # The first match wins, so the order of _COMPLAINTS matters. {last} is the image only if that is the last
+        # argument.
         for pattern, code, message, hint in _COMPLAINTS:
             if re.search(pattern, result.stderr, re.IGNORECASE):
                 return HostError(

@@ -63,6 +63,8 @@ async def ask_engines(
     file, cached = earlier_answers(cache, ENGINE_PROFILES)
     keys = [await asyncio.to_thread(_key, installation) for installation in installations]
     now = time.monotonic()
+    # failed maps a key to (monotonic time, answer), and |= below updates the caller's dictionary in place. uncached has
+    # the answers that are not in the file: recent failures, and then those of this call.
     uncached = {key: answer for key, (at, answer) in failed.items() if now - at < ASK_AGAIN_SECONDS}
     to_ask = {
         key: installation
@@ -87,6 +89,7 @@ async def ask_engines(
 
 def _key(installation: Installation) -> str:
     """The cache key. It changes with the image, and whenever pip changes the packages of an interpreter of the host."""
+    # PREFIX/bin/python gives PREFIX. Links are not resolved, since that would lead out of a virtual environment.
     place = Path(installation.python).parent.parent
     sites = [] if installation.image else sorted(place.glob("lib/python3*/site-packages"))
     times = [str(site.stat().st_mtime_ns) for site in sites]
@@ -101,6 +104,7 @@ def _key(installation: Installation) -> str:
 
 
 async def _ask(installation: Installation, seconds: float) -> dict[str, Any]:
+    # kvtierd.node.assembly makes no Installation for a source with an empty start.
     start = list(installation.source.start)
     if start[0] != "-m":
         start[0] = os.path.join(os.path.dirname(installation.python), start[0])  # noqa: PTH118, PTH120 - of a container too

@@ -40,6 +40,7 @@ MAX_CACHED = 32
 MAX_NAMES = 500
 SERVICE_CACHE = Path("/var/cache/kvtierd")  # kvtierctl has a cache of its own, and falls back on the daemon's
 
+# The show function in _READ_SCRIPTS prints the same bytes.
 _MARK = "\0KVTIERD-ENV\0"
 # Prints the environment before and after reading the scripts that exist. Without --cxx_abi, ATB's would import torch.
 _READ_SCRIPTS = r"""
@@ -81,6 +82,7 @@ class Asker:
                 deadline_seconds=seconds,
             )
             outer = client_env(self.toolchain, env)
+            # The extra seconds let the wrapper end the container at its own deadline, before the wrapper is killed.
             return await run_outside(self.view, argv, timeout_seconds=seconds + 5, env=outer, user=who)
 
         return run
@@ -100,6 +102,7 @@ class Asker:
         new: dict[str, Any] = {}
 
         async def ask(key: str, start: StartEnvironment, unit: UnitSettings) -> StartEnvironment:
+            # The host is asked every time, and an image only when its stamp has changed.
             stamp, last = _last_answer(cached.get(key))
             try:
                 if not start.image:
@@ -166,6 +169,7 @@ class Asker:
                 code="host.image-query",
             )
         masked = redact(answer.env)
+        # A value that redact changes holds a secret, and must reach neither the cache nor the inventory.
         env = {n: v for n, v in answer.env.items() if masked[n] == v and n not in _OF_THE_SHELL}
         scripts = cann_scripts(env.get("ASCEND_HOME_PATH") or IMAGE_CANN_HOME, env)
         cann_env: dict[str, str] = {}
@@ -213,6 +217,7 @@ async def read_scripts(run: Run, scripts: Sequence[str], seconds: float) -> dict
     result = await run(["bash", "--noprofile", "--norc", "-c", _READ_SCRIPTS, "bash", *scripts], seconds)
     _, *parts = result.stdout.split(_MARK)
     if len(parts) != 2 or not result.ok:
+        # 127 is "command not found". If no mark was printed, the missing command is bash itself.
         code = "host.no-bash" if result.code == 127 and not parts else "host.cann-scripts"
         raise HostError(f"CANN's set_env.sh cannot be read: {failure_of(result)}", code=code)
     before, after = (dict(e.split("=", 1) for e in part.split("\0") if "=" in e) for part in parts)

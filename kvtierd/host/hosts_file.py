@@ -19,6 +19,7 @@ from kvtierd.errors import HostError, StateError
 from kvtierd.mmc_conf.urls import is_ip_address
 
 HOSTS_FILE: Final = Path("/etc/hosts")
+# Lines written earlier are recognised by this text. If it changes, they are refused as somebody else's.
 MARK: Final = b"# kvtierd writes this line: the master's MetaService"
 MAX_BYTES: Final = 4 * 1024 * 1024
 _NAME = re.compile(r"[a-z0-9-]{1,63}(\.[a-z0-9-]{1,63})*", re.ASCII)
@@ -135,6 +136,7 @@ def _replace(path: Path, before: bytes, after: bytes) -> None:
             attributes=_attributes(path),
         )
     except StateError as error:
+        # write_atomic wraps the OSError. It is unwrapped here, so that point_alias reports it as hosts.read-only.
         if not isinstance(error.__cause__, OSError):
             raise
         if error.__cause__.errno not in _NO_RENAME:

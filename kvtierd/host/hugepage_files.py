@@ -104,6 +104,7 @@ class HugepageFiles:
         syncing.start()
         syncing.join(timeout_seconds)
         missed = ["sync did not end in time"] if syncing.is_alive() else []
+        # 3 drops the page cache, directory entries and inodes. That comes first, so that compaction has more room.
         for name, value in (("drop_caches", "3"), ("compact_memory", "1")):
             try:
                 self._put(self._view.path(f"/proc/sys/vm/{name}"), value)

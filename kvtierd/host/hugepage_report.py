@@ -69,6 +69,7 @@ class ReserveReport(Record):
         """
         if bytes_per_rank <= 0:
             raise ValueError("bytes_per_rank must be positive")
+        # The division rounds up.
         pages_per_rank = -(-bytes_per_rank // self.page_size_bytes)
         return sum(pool.got_pages // pages_per_rank for pool in self.pools)
 

@@ -221,6 +221,7 @@ class Hugepages:
             goal = min(target, before.total + min(step, available))
             self._files.write(size, node, goal)
             after = self._read(size, node)
+            # goal is this step's count, and target the final one. The less the kernel grants, the smaller the next step.
             if after.total >= goal:
                 stalled_rounds = 0
             elif after.total > before.total:

@@ -16,6 +16,7 @@ from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import MemcacheInstall, Record
 
 DEFAULT_BINARY_HOME = "/usr/local/memcache_hybrid/latest"
+# The last line of PROBE repeats this text.
 _MARK = "KVTIERD-PROBE "
 
 # Runs in the other interpreter, which may be old: plain Python 3.6 syntax, standard library only.
@@ -97,6 +98,7 @@ async def probe_interpreter(
         [python, "-I", "-c", PROBE, *packages], timeout_seconds=timeout_seconds, env=env, user=user
     )
     if not result.ok:
+        # describe() begins with the first three words of the command.
         why = result.describe().removeprefix(f"{python} -I -c: ")
         return MemcacheInstall(
             runtime="wheel",
@@ -130,6 +132,7 @@ def probe_run_package(view: HostView, home: str = DEFAULT_BINARY_HOME) -> Memcac
     fabric = _colon_values(view.text(f"{fabric_home}/version.info") or "")
     dirs: list[str] = []
     for base in (home, fabric_home):
+        # set_env.sh is one directory above the home, beside "latest".
         environment = parse_set_env(view.text(f"{base.rsplit('/', 1)[0]}/set_env.sh") or "")
         dirs.append(f"{base}/{machine}-linux/lib64")
         dirs += [part for part in environment.get("LD_LIBRARY_PATH", "").split(":") if part.startswith("/")]

@@ -38,6 +38,7 @@ _CARD_OWNED = "-8020"  # DCMI's "resource occupied"
 _PCI = "/sys/bus/pci/devices"
 _HUAWEI = "0x19e5"
 _ACCELERATOR_CLASS = "0x1200"  # without the programming interface
+# PCI device id -> the chip's name, which chip_family must know.
 _CHIPS = {"0xd802": "910B", "0xd803": "910_93", "0xd806": "950"}
 
 T = TypeVar("T")
@@ -80,6 +81,7 @@ async def take_inventory(
     no_ports: tuple[PortOwner, ...] = ()
     no_installs: tuple[MemcacheInstall, ...] = ()
     no_ascend = AscendFindings(install=AscendInstall())
+    # Each reader reports a failure in its result or in problems. One that raised would cancel all the others.
     async with asyncio.TaskGroup() as group:
         ascend_task = group.create_task(
             _read("driver and CANN", lambda: find_ascend(view), no_ascend, problems)
@@ -244,6 +246,7 @@ def _run_packages(view: HostView, homes: Sequence[str]) -> tuple[MemcacheInstall
 async def _read(what: str, read: Callable[[], T], default: T, problems: list[str]) -> T:
     """Runs a blocking reader with a timeout: reads from a dead mount or a broken driver may never return."""
     try:
+        # After a timeout the thread goes on and its result is dropped, so a reader must not change shared state.
         return await asyncio.wait_for(asyncio.to_thread(read), FILES_TIMEOUT_SECONDS)
     except TimeoutError:
         problems.append(f"{what}: no answer within {FILES_TIMEOUT_SECONDS:.0f} s")

@@ -71,6 +71,7 @@ def settle(entry: LedgerEntry, persistent_pages: int) -> LedgerEntry:
         least_pages = min(0, wanted)
         most_pages = max(0, wanted)
         raised += max(least_pages, min(done, most_pages))
+    # Pages that somebody has taken away count against kvtierd's first, so a release never goes below before_pages.
     before = min(entry.before_pages, persistent_pages)
     raised = max(0, min(raised, persistent_pages - before))
     return entry.model_copy(update={"before_pages": before, "raised_pages": raised, "intent": None})
@@ -102,6 +103,7 @@ class Ledger:
         lock_file = self.path.with_suffix(".lock")
         deadline = time.monotonic() + timeout_seconds
         try:
+            # try_lock is negative while the lock is held elsewhere. Closing the descriptor, below, releases it.
             while (handle := try_lock(lock_file)) < 0:
                 if time.monotonic() >= deadline:
                     raise HugepageError(

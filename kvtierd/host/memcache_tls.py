@@ -19,6 +19,7 @@ from kvtierd.plan.model import MemcacheTls
 from kvtierd.plan.tls import CA, CERT, KEY, LIBRARIES, OPENSSL
 
 MAX_BYTES: Final = 64 * 1024 * 1024
+# Suffixes of the libraries' file names, the preferred one first.
 VERSIONS: Final = (".3", "", ".1.1")
 SYSTEM_DIRECTORIES: Final = ("/usr/lib64", "/usr/lib", "/lib64", "/usr/local/lib64", "/usr/local/lib")
 
@@ -40,6 +41,7 @@ def prepare_tls(
     directory = Path(tls.directory)
     libraries = directory / OPENSSL
     openssl_files = find_openssl((tls.openssl,) if tls.openssl else (directories or _system_directories()))
+    # Another user must be able to enter kvtierd's directories. The modes of the copies keep them private.
     mode = 0o700 if owner is None else 0o755
     make_directory(str(directory), mode=mode)
     if libraries.is_symlink():

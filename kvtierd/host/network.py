@@ -65,6 +65,7 @@ def read_ports(view: HostView) -> tuple[PortOwner, ...]:
     owners: dict[tuple[int, str], int | None] = dict.fromkeys(listeners.values())
     # Forked servers share a socket; the lowest pid is the one that opened it.
     for pid in sorted(psutil.pids(), reverse=True):
+        # The pids come in falling order, so the lowest is written last and stays.
         owners.update((listeners[inode], pid) for inode in socket_inodes(pid) or () if inode in listeners)
     return tuple(
         _with_process_name(PortOwner(address=address, port=port, pid=pid))

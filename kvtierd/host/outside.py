@@ -20,6 +20,7 @@ from kvtierd.errors import HostError
 from kvtierd.host.view import CommandResult, HostView
 
 DRIVER_TOOLS = ("npu-smi", "hccn_tool")
+# Its bit in the capability masks of /proc/PID/status.
 _CAP_SYS_ADMIN = 21
 _SEARCH_PATHS = ("PATH", "LD_LIBRARY_PATH")
 
@@ -88,6 +89,8 @@ async def run_outside(
             file.flush()
             options.append(f"--property=EnvironmentFile=/proc/{os.getpid()}/fd/{file.fileno()}")
         arguments = [word.replace("$", "$$") for word in words[1:]]  # systemd would expand variables
+        # This must stay inside the with block: systemd reads the file through our descriptor. A timeout or cancellation
+        # kills only systemd-run; RuntimeMaxSec then ends the service.
         result = await view.runner.run(
             ["systemd-run", *options, "--", program, *arguments], timeout_seconds=timeout_seconds
         )

@@ -71,6 +71,7 @@ class CommandResult:
         """Why it is not ok, in one line for an operator; empty when it is."""
         if self.ok:
             return ""
+        # environments.failure_of and interpreters.probe_interpreter strip this prefix, and count on three words.
         name = " ".join(self.argv[:3])
         if self.error:
             return f"{name}: {self.error}"
@@ -143,6 +144,8 @@ class SystemRunner:
             return CommandResult(words, error=f"cannot be run{who}: {exc.strerror}{needs}")
         except ValueError as exc:
             return CommandResult(words, error=f"cannot be run: {exc}")
+        # From here on this call owns the child. The finally block kills it after success, timeout and cancellation alike.
+        # start_new_session has made its pid the id of its process group.
         timed_out = False
         try:
             async with asyncio.timeout(timeout_seconds):
@@ -174,6 +177,7 @@ class _Collector(asyncio.SubprocessProtocol):
     """
 
     def __init__(self) -> None:
+        # By file descriptor: 1 is stdout and 2 is stderr.
         self._data = {1: bytearray(), 2: bytearray()}
         self.full = False
         self.exited = asyncio.Event()
@@ -234,6 +238,7 @@ class HostView:
         """
         if self.live:
             return Path(name)
+        # A stack of the parts still to resolve, with the next one at its end. done has those resolved so far.
         pending = [part for part in name.split("/") if part not in ("", ".")][::-1]
         done: list[str] = []
         links = 0

@@ -45,9 +45,12 @@ def plan_addresses(
     meta = settings.meta
     relay = meta.endpoint == "relay"
     standalone = settings.cluster.mode == "standalone"
+    # The servers listen on bind, and clients connect to dial. With a relay, the endpoint has the configured ports and the
+    # MetaService moves to the backend ports behind it.
     bind = LOOPBACK if relay or standalone else node_address(settings.cluster, node)
     dial = alias or (LOOPBACK if relay or standalone else node_address(settings.cluster, master))
     owner = ENDPOINT_ID if relay else META_ID
+    # Some of these ports are claimed only later, so the default ports below are told to avoid them.
     configured = {p for p in (meta.metrics_port, meta.backend_port, meta.backend_config_store_port) if p}
     configured |= {meta.port, meta.config_store_port, *_link_ports(meta, pool), *engine_ports}
     ports.claim(meta.port, owner, "MetaService for engines", address=bind, setting="[meta] port")
@@ -167,6 +170,7 @@ def engine_hosts(settings: Settings) -> dict[str, set[str]]:
         configured_hosts = {
             host for host in configured_hosts if not is_loopback(host) and host not in WILDCARDS
         }
+        # A peer with a loopback address runs on this host, so its engines may use loopback.
         same_host = {LOOPBACK} if is_loopback(peer.address) else set()
         hosts_by_node[peer.name] = set(
             map(canonical_host, {peer.address, *configured_hosts, *same_host, *further.get(peer.name, ())})

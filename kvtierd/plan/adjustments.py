@@ -153,12 +153,14 @@ def engine_shares(
     step_bytes = pool.alignment_bytes
     least_bytes = pool.dram_bytes_per_provider
     ceiling_bytes = pool.ceilings.rank_bytes
+    # These sizes are for one rank. plan_pool makes providers at least 1.
     allowed_bytes = min((dram_max_bytes or 0) // pool.providers, ceiling_bytes)
     most_bytes = max(least_bytes, align_down(allowed_bytes, step_bytes))
 
     def share(unit: str, count: int) -> EngineShare:
         wanted_bytes = align_down(adjusted.engine_bytes.get(unit, 0) // count, step_bytes)
         rank_bytes = min(max(wanted_bytes, least_bytes), most_bytes)
+        # The sizes are for the whole engine, in the order of EngineShare's fields.
         return EngineShare(
             unit,
             count,

@@ -70,6 +70,7 @@ def prepare_refusal(disk: Disk) -> HostError | None:
             hint="give a virtual disk a serial number, or use an LVM volume or multipath device on top of it",
             code="ssd.no-identity",
         )
+    # This must come before the check of problem, which is set too. plan.ssd knows this code and only notes it.
     if disk.needs_root:
         return HostError(
             f"only root can check what {label} holds and whether it is prepared",

@@ -29,6 +29,7 @@ def engine_context(
         port=engine.port or driver.default_port,
         python=_engine_python(node, engine),
         args=engine.args,
+        # Only the plain variables. in_its_environment adds the search paths that refer to other variables.
         env=split_references(engine.env)[0],
         **_pool_fields(node, engine, memcache),
         work_dir=f"{node.settings.paths.state}/engines/{engine.name}",
@@ -71,6 +72,7 @@ def _inventory(node: NodeContext, engine: EngineSettings) -> Inventory:
     """For an engine in an image, ``install_in`` answers with what the image has."""
     inventory = node.inventory
     install = node.start_of(engine).install
+    # install_in returns the first match, so the image's entry hides a host interpreter with the same path.
     return inventory.model_copy(update={"memcache": (install, *inventory.memcache)}) if install else inventory
 
 
@@ -106,6 +108,7 @@ def _profile(
     node: NodeContext, driver: EngineDriver, engine: EngineSettings, version: str | None
 ) -> EngineProfile:
     """The options that the engine reported, else the plugin's recorded profile of the nearest version."""
+    # This must equal the place under which kvtierd.host.engine_profiles.ask_engines reports the profile.
     place = engine.image if engine.runner == "docker" else _engine_python(node, engine)
     reported = node.inventory.profile_in(place or "", driver.package)
     if reported is not None and reported.options:

@@ -12,6 +12,8 @@ from pydantic import Field
 
 from kvtierd.plan.record import Record
 
+# The keys of SAMPLES in kvtierd.host.ask_engine must be among these. "word" is any text, so it is never the reason for a
+# complaint and needs no entry in _FORM_NAMES.
 Form = Literal["word", "whole", "number", "size", "object", "list"]
 _FORM_NAMES: dict[str, str] = {
     "whole": "a whole number",
@@ -147,6 +149,7 @@ def _parse_options(
 ) -> Iterator[tuple[str, list[str]]]:
     """Options with their values. ``--a_b=1``, ``--a.key 1`` and an unambiguous abbreviation count as the option."""
     name = ""
+    # The values of the option in name. While name is "", words are skipped up to the next option.
     values = list[str]()
     for word in words:
         if re.match(r"--[A-Za-z]", word) or word in options_by_name:
@@ -179,6 +182,7 @@ def _wrong_values(
         return
     if not values and option.count not in {"*", "?"}:
         yield ArgumentProblem(f"{name} has no value")
+    # Without a count the option takes one value; further words may be positional arguments.
     for value in values[: None if option.count else 1]:
         if option.choices:
             if value not in option.choices:

@@ -1,6 +1,8 @@
 """Calls engine drivers and turns their launches into unit specifications.
 
 Drivers are third-party code. If one raises, hangs or returns invalid data, only its engine is left out of the plan.
+No deadline is enforced here: ``kvtierd.node.assembly`` gives the planner each driver as a ``kvtierd.drivers.BoundedDriver``,
+which turns a call that hangs into a ``PluginError``.
 """
 
 from __future__ import annotations
@@ -39,6 +41,8 @@ def _command(
     launch = planned.launch
     if engine.runner == "host":
         return launch.argv
+    # Of kvtierd's directories, the container may write to all but the one with MemCache's files. Without a pool, conf_dir
+    # is "" and matches none.
     directories = (*directories, *filter(None, [planned.home]))
     conf_dir = planned.context.local_conf_path.rpartition("/")[0]
     return docker_argv(
@@ -63,11 +67,13 @@ def _command(
     )
 
 
+# How much longer than its container the wrapper (kvtierd.engines.docker_run) may take to stop.
 CONTAINER_REMOVAL_SECONDS = 10.0
 PLUGIN_FAILED = "engine.plugin-failed"
 ARGUMENTS = "engine.arguments"
 PLUGIN_MISSING = "engine.plugin-missing"
 
+# These names become the keys of EngineTalk.flush and no_flush. kvtierd.workload.verify.subject looks them up by name.
 FLUSHES: dict[str, frozenset[Tier]] = {
     "L1": frozenset({"L1"}),
     "L1+L2": frozenset({"L1", "L2"}),
@@ -86,6 +92,9 @@ class PlannedEngine:
     metrics_url: str | None
     talk: EngineTalk
     keys: KeyPlan | None = None
+    # plan_engine leaves these two unset. engine_environment.in_its_environment sets them, and must run before
+    # engine_unit. workdir is the home, or None if the engine cannot run there. context.work_dir is another directory,
+    # which holds the files of the launch.
     home: str | None = None
     workdir: str | None = None
 
@@ -105,6 +114,7 @@ def plan_engine(
         if engine.api_key_file:
             talk = _with_key(talk, engine.api_key_file)
     except Exception as error:  # noqa: BLE001 - a plugin may raise anything
+        # This must be the last note before the return: planner._engines takes it as the reason.
         remarks.note(
             PLUGIN_FAILED,
             f"engine {engine.name!r} is left out: a fault of the driver {engine.plugin!r}: {describe_exception(error)}",
@@ -115,6 +125,7 @@ def plan_engine(
         remarks.note(note.code, f"engine {engine.name}: {note.message}")
     for refusal in launch.refusals:
         remarks.refuse(refusal.code, f"engine {engine.name}: {refusal.message}", refusal.hint)
+    # l3_fixed is text: the reason why L3 cannot be switched, or "" if there is none.
     if context.l3_switch and talk.l3_fixed:
         remarks.refuse(
             "engine.l3-fixed",
@@ -204,6 +215,7 @@ def find_driver(
     """The engine's driver, or ``None`` with a note if its plugin is missing."""
     driver = drivers.get(engine.plugin)
     if driver is None:
+        # As in plan_engine, the planner takes the last note as the reason why the engine is left out.
         installed = ", ".join(sorted(drivers)) or "none"
         remarks.note(
             PLUGIN_MISSING,
@@ -233,7 +245,7 @@ def engine_unit(
 ) -> UnitSpec:
     """The unit of one engine.
 
-    ``directories`` are kvtierd's own that a container must see.
+    ``after`` are the units that must be ready first. ``directories`` are kvtierd's own that a container must see.
     """
     launch = planned.launch
     engine = planned.settings
@@ -247,6 +259,7 @@ def engine_unit(
         user=engine.user,
         cwd=(planned.workdir if engine.runner == "host" else None) or "/",
         devices=engine.devices,
+        # MemCache's file must come first: pool_wait.without_pool skips it by its position.
         files=tuple(filter(None, (planned.context.local_conf_path, *(f.path for f in files)))),
         secret_files=tuple(f.path for f in files if f.secret),
         after=after,
@@ -265,6 +278,7 @@ def engine_unit(
         talk=planned.talk,
         kv_keys=planned.keys,
         group=engine.group,
+        # clients counts the engine's MemCache ranks. None stands for the default, which is at least one.
         uses_pool=launch.clients != 0,
         l2_bytes=engine.l2,
         # A container has limits of its own; those of docker's client would not reach it.

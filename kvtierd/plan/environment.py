@@ -177,4 +177,5 @@ def expand_references(
 
 
 def _expanded(text: str, values: Mapping[str, str]) -> str:
+    # expand_references has checked that values has every name.
     return _REFERENCE.sub(lambda reference: values[reference[1] or reference[2]], text)

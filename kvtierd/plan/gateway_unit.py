@@ -84,6 +84,7 @@ def plan_gateway(
             liveness_seconds=10,
             kill_when_hung=True,
         ),
+        # 720 tries, 5 s apart, are about an hour.
         restart=RestartPolicy(first_seconds=0.1, longest_seconds=5, limit=720, fatal_exit_codes=FATAL_EXITS),
         stop=launch.stop,
         restarts_in_place=launch.restarts_in_place,
@@ -132,6 +133,7 @@ def _launch(node: NodeContext, context: GatewayContext) -> GatewayLaunch | None:
         )
         return None
     try:
+        # A plugin's driver is a kvtierd.drivers.BoundedGateway, which raises if the call hangs.
         launch = GatewayLaunch.model_validate(node.gateways[name].launch(context))
     except Exception as error:  # noqa: BLE001 - a plugin may raise anything
         node.remarks.note(
@@ -151,6 +153,7 @@ def _plan_workers(
     model = _model(node, settings, served)
     roles = {e.role for e in node.settings.engine if settings.model in {None, e.model}}
     disaggregated = bool(roles - {"both"})
+    # If one half of the pair is missing, the gateway falls back on the engines of role both, if there are any.
     missing = {"prefill", "decode"} - roles
     if disaggregated and missing:
         disaggregated = "both" not in roles
@@ -158,6 +161,7 @@ def _plan_workers(
     address = node_address(node.settings.cluster, node.name)
     remote_gateways = [] if is_loopback(address) else [name for name in nodes if name != node.name]
     workers = {}
+    # node.engines also has those whose driver failed. The loop replaces or deletes the entry of each planned one.
     excluded = {engine_id(e.name): "it is left out of the plan" for e in node.engines}
     for planned in engines:
         engine = planned.settings
@@ -165,6 +169,7 @@ def _plan_workers(
         local_only = bool(remote_gateways) and is_loopback(engine.host)
         name = served.names.get(engine.name, "")
         why = _why_no_worker(planned, settings.model, disaggregated=disaggregated)
+        # served_models gives every value of names an entry in models.
         has_other_weights = bool(name) and served.models[name] != engine.model
         if why is None and has_other_weights and not settings.mixed_weights:
             why = other_weights(engine.model, name, served.models[name])
@@ -175,6 +180,7 @@ def _plan_workers(
                 ' set host = "0.0.0.0" in its [[engine]]'
             )
             node.remarks.note("gateway.loopback", f"engine {engine.name}: {problem}")
+            # A gateway on this node can still reach it, so it is excluded only if there is none.
             if node.name not in nodes:
                 why = problem
         if why is not None:

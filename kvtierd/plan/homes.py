@@ -16,6 +16,7 @@ HOME_KINDS = ("engine", "meta", "pool")
 # The first statement of a program for ``python -c``. Unlike -P it works before Python 3.11, and also where PYTHONPATH
 # has an empty entry, as CANN's scripts leave one; unlike -I it keeps PYTHONPATH and PYTHONHASHSEED.
 IGNORE_WORKING_DIRECTORY = 'import os,sys;sys.path[:]=[p for p in sys.path if p not in("",os.getcwd())]'
+# It runs as "python -c THIS -m MODULE ...", so sys.argv begins with "-c" and "-m", which it deletes.
 _RUN_MODULE = (
     f"{IGNORE_WORKING_DIRECTORY};import runpy;del sys.argv[:2];"
     'runpy.run_module(sys.argv[0],run_name="__main__",alter_sys=True)'
@@ -49,6 +50,7 @@ class Home:
         usual_home = "/root" if start.image or not start.user else f"/home/{start.user}"
         real_home = start.env.get("HOME") or usual_home
         needs_real_home = any(_configures(mount, real_home) for mount in start.mounts)
+        # as_root is false only for an image that runs as another user, who cannot write to the home.
         if "HOME" in env or not start.as_root or needs_real_home:
             return result
         given = start.env | result
@@ -92,8 +94,10 @@ def without_working_directory(argv: Sequence[str]) -> tuple[str, ...]:
 
 def _configures(mount: str, home: str) -> bool:
     """Whether a mount is the home itself, CANN's logs or a hidden entry of it other than the cache."""
+    # The settings accept a mount only in the form /source:/target[:ro].
     target = PurePosixPath(mount.split(":")[1])
     if not target.is_relative_to(home):
         return False
+    # The home itself has no parts; "." makes it count as a hidden entry.
     first = next(iter(target.relative_to(home).parts), ".")
     return first == "ascend" or (first.startswith(".") and first != ".cache")

@@ -163,6 +163,7 @@ class StartEnvironment(Record):
     @property
     def key(self) -> tuple[str, str, str | None, tuple[str, ...]]:
         """Units with the same key start in the same environment."""
+        # kvtierd.host.environments stores its answers under this tuple; after a change it finds none of the old ones.
         return self.image, self.python, self.user, self.mounts
 
 

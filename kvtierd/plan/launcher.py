@@ -135,6 +135,7 @@ def memcache_launcher(
         start, homes: as in ``MemcacheLauncher``.
         directories: of MemCache's files and of its logs; a container gets them as mounts.
     """
+    # meta.home is where the run package is installed. It has nothing to do with the units' homes.
     home_program = f"{meta.home}/{inventory.machine}-linux/bin/mmc_meta_service"
     ascend = ascend_env(start, inventory)
     if meta.runner == "host":
@@ -143,6 +144,7 @@ def memcache_launcher(
         if meta.runtime == "binary":
             installed_program = install.executable if install else None
             program = installed_program or home_program
+        # On the host, meta_env and pool_env are the same.
         return MemcacheLauncher(python, program, env, env, start, homes, user=meta.user)
     conf_dir, log_dir = directories
     libraries = tuple(f"{home}/{inventory.machine}-linux/lib64" for home in (meta.home, meta.fabric_home))

@@ -147,6 +147,7 @@ class MemcacheConf:
     def files(self, remarks: Remarks, *, a3: bool) -> list[FileSpec]:
         """Renders the files; invalid values become refusals. Without a MemCache version, only the endpoint's file."""
         version = self.version
+        # planner._memcache_units and kvtierd.node.stored_plan repeat some of these file names.
         files: list[FileSpec] = []
         if self.settings.meta.endpoint == "relay":
             files.append(self._file("endpoint.json", self._endpoint_json()))
@@ -157,6 +158,7 @@ class MemcacheConf:
             exposed = is_direct_cluster(self.settings)
             text = render_meta(self.meta, version, allow_exposed=exposed)
             files.append(self._file("mmc-meta.conf", text))
+            # pool_holders gives holders the same file only if their configuration is the same, so any one can render it.
             holders_by_file = {h.file: h for h in pool_holders(self.pool, self.adjustments, self.ssd)}
             for name, holder in holders_by_file.items():
                 files.append(self._file(name, render_local(self._holder_conf(holder), version, a3=a3)))
@@ -185,6 +187,7 @@ class MemcacheConf:
             "purge_on_unclean": self.settings.pool.purge_on_unclean,
         }
         if self.settings.cluster.mode != "standalone":
+            # This also replaces target and state_file.
             config |= self._endpoint_cluster_config()
         return json.dumps(config, indent=2) + "\n"
 

@@ -275,6 +275,8 @@ class UnitSpec(Record):
     @property
     def digest(self) -> str:
         """Changes exactly when a running process no longer matches the specification."""
+        # Running units carry digests that earlier releases made. Add a field only where it is set, as below; otherwise
+        # every digest changes with the upgrade.
         relevant = self.model_dump(
             include={"id", "argv", "env", "user", "cwd", "devices", "namespace", "files_digest"}, mode="json"
         )
@@ -350,6 +352,7 @@ class PoolPlan(Record):
     def rank_bytes(self, unit_id: str) -> int:
         """The memory of each rank of a planned provider."""
         share = next((share for share in self.shares if share.unit == unit_id), None)
+        # adjustments.engine_shares makes no share for an engine without ranks.
         return share.dram_bytes // share.ranks if share else self.dram_bytes_per_provider
 
     def is_provider(self, unit: UnitSpec) -> bool:
@@ -521,6 +524,8 @@ class GatewayPlan(Record):
     workers_call: HttpCall | None = None
 
 
+# What as_json_values hides from old clients, in the form of pydantic's exclude. They refuse unknown fields, so a new
+# field must be listed here or be absent with their settings, which is what exclude_if is for.
 _NEW_FIELDS: Final[dict[str, Any]] = {
     "made_by": True,
     "pool": {"pending_restart", "max_rank_bytes", "next_ceilings", "shares"},
@@ -560,6 +565,7 @@ class NodePlan(Record):
         """This plan with its clients connecting to ``master``; unchanged if that node cannot be the master."""
         if self.direct is None or master == self.direct.master or master not in self.direct.addresses:
             return self
+        # The planner makes one for every node in direct.addresses, unless the plan has refusals.
         other = self.failover_plans[master]
         return self.model_copy(
             update={name: getattr(other, name) for name in ("master", "meta", "files", "units", "direct")}

@@ -183,6 +183,7 @@ def _plan(
         pool=pool,
         meta=memcache.address if memcache else None,
         files=tuple(files),
+        # files must be complete here: a file that is missing from it does not enter its unit's digest.
         units=tuple(with_files_digest(unit, files, node.version, direct) for unit in units),
         ports=node.ports.uses,
         notes=tuple(node.remarks.notes),
@@ -238,6 +239,7 @@ def _pool(
         growth=node.settings.policy.grow_holders,
         tight=needs_tight_ceilings(node.version, node.settings.meta),
     )
+    # fixed is the result of fit_to_running. The configured pool is planned even then, for its notes and refusals.
     pool = fixed or configured
     keeps_running_world_size = pool.world_size != configured.world_size
     if keeps_running_world_size and pool.providers + pool.clients > pool.world_size:
@@ -430,6 +432,7 @@ def _engines(
 
 
 def _engine_unit(node: NodeContext, engine: PlannedEngine, pool: PoolPlan) -> UnitSpec:
+    # An engine waits for the configured holders only, not for added ones. They wait for _client_dependencies.
     holders = tuple(pool_id(i) for i in range(pool.providers)) if pool.placement == "standalone" else ()
     return engine_unit(
         engine,

@@ -332,6 +332,7 @@ def check_memory(
             "lower [pool] dram_max",
         )
     left_now_bytes = inventory.memory_available_bytes - new_huge_bytes
+    # Of the memory available now, at most half the host's must stay free, however large the reserve is.
     if new_huge_bytes and left_now_bytes < min(reserve_bytes, host_bytes // 2):
         remarks.refuse(
             "memory.busy-now",

@@ -48,6 +48,7 @@ def after_wait(
 
 def why_needs_pool(spec: UnitSpec, settings: Settings, driver: EngineDriver | None) -> str:
     """Why the engine cannot be started with L3 off; "" if it can."""
+    # An engine on one host has no spanned nodes. Exactly one means that it spans hosts and the others are unknown.
     if len(spanned_nodes(spec, settings, driver)) == 1:
         return "its other parts must agree, and are not in the nodes of its [[engine]]"
     return "its plugin cannot turn L3 off" if _argv_without_pool(spec.argv, driver) == spec.argv else ""
@@ -58,6 +59,7 @@ def spanned_nodes(spec: UnitSpec, settings: Settings, driver: EngineDriver | Non
     if _options(driver, "multi_host_options").isdisjoint(spec.argv):
         return ()
     engine_nodes = next((engine.nodes for engine in settings.engine if engine.name == spec.name), ())
+    # Without a cluster, "" stands for this node: the result must not be empty for a multi-host engine.
     return engine_nodes or tuple(peer.name for peer in settings.cluster.nodes) or ("",)
 
 
@@ -67,6 +69,7 @@ def without_pool(spec: UnitSpec, driver: EngineDriver | None, files: Sequence[Fi
     fixed = {"l3_attach": (), "l3_detach": (), "l3_fixed": f"it {WITHOUT_POOL}"}
     talk = spec.talk and spec.talk.model_copy(update=fixed)
     off = spec.model_copy(update={"argv": argv, "talk": talk, "uses_pool": False, "awaits_pool": True})
+    # engines.engine_unit puts MemCache's file first. The version ("") matters only for the MetaService's digest.
     return with_files_digest(off, [file for file in files if file.path in spec.files[1:]], "", None)
 
 
@@ -85,6 +88,7 @@ def _rewrite(
         if word not in options:
             new_argv.append(word)
             continue
+        # Each of these options is taken to have one value, in the next word. rest is the driver's value_without_pool.
         value = next(words, "")
         if value and rest:
             try:

@@ -55,6 +55,7 @@ class PortPlan:
                 f"port {port} is wanted by {other.unit} ({other.purpose}) and by {unit} ({purpose})",
                 f"give one of them another port{f': {setting}' if setting else ''}",
             )
+        # An empty address is no IP address, so it overlaps with every listener.
         owner = next(
             (o for o in self._foreign if o.port == port and addresses_overlap(o.address, address)), None
         )

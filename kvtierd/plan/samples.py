@@ -36,6 +36,7 @@ def read_samples(metrics_text: str, names: Collection[str]) -> dict[str, list[Sa
     Raises:
         ValueError: A line of one of these names is not a sample.
     """
+    # With this, the first line too follows a line feed, so one search finds a name at the start of any line.
     text = f"\n{metrics_text}"
     samples: dict[str, list[Sample]] = {}
     for name in names:

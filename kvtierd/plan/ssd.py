@@ -40,6 +40,7 @@ def plan_ssd(node: NodeContext, pool: PoolPlan, holders: Sequence[str]) -> SsdPl
     settings = node.settings.pool
     disks: list[SsdDisk] = []
     for index, name in enumerate(settings.ssd):
+        # plan_pool makes providers at least 1.
         disks.append(_plan_disk(node, name, pool_id(index % pool.providers), disks))
     owners = {disk.unit for disk in disks if not disk.off}
     if not owners:
@@ -121,6 +122,7 @@ def _plan_disk(node: NodeContext, name: str, unit: str, earlier: Sequence[SsdDis
     if error is not None and error.stable_code == "ssd.needs-root":
         node.remarks.note(error.stable_code, error.message)  # the daemon checks before each start
     elif error is not None and off:
+        # The pool already runs without this disk, so its fault must not block the plan.
         node.remarks.note(error.stable_code, f"{error.message}; {error.hint}")
     elif error is not None:
         off = error.message
@@ -137,6 +139,7 @@ def _plan_disk(node: NodeContext, name: str, unit: str, earlier: Sequence[SsdDis
 
 
 def _unsuitable(disk: Disk, earlier: Sequence[SsdDisk]) -> HostError | None:
+    # Two disks without an identity do not match: it is None in a Disk and "" in an SsdDisk.
     if same := next((other for other in earlier if other.identity == disk.identity), None):
         return HostError(
             f"{disk.name} is the same disk as {same.name}",

@@ -176,6 +176,7 @@ def pool_unit(
     join_seconds = JOIN_SECONDS + allocation_seconds(dram_bytes)
     if emulated:
         join_seconds = TLS_JOIN_SECONDS if tls else EMULATED_JOIN_SECONDS
+    # The operator's deadline replaces the whole sum, including the time for the SSDs.
     join_seconds = ready_within_seconds or join_seconds + ssd_seconds
     deadline_args = ("--init-deadline", f"{join_seconds:g}")
     # UBS IO never takes a failed disk back. This changes the digest, so that apply restarts a holder that outlived one.
@@ -206,6 +207,7 @@ def pool_unit(
         after=after,
         namespace=toolchain.namespace,
         readiness=Readiness(
+            # kvtierd/memcache/run_pool.py prints this once it has joined.
             probes=(LogProbe(contains="kvtierd-pool ready"),),
             deadline_seconds=join_seconds + 30,  # the holder gives up first, and says why
         ),
@@ -233,6 +235,7 @@ def resolve_unit(name: str, known: Sequence[str]) -> str:
         if candidate in known:
             return candidate
     names = [unit_name(unit) for unit in known]
+    # An id is kvtier-KIND-NAME. A typing mistake is compared with the bare NAME too.
     spellings = {unit.split("-", 2)[-1]: unit_name(unit) for unit in known} | {name: name for name in names}
     near = difflib.get_close_matches(unit_name(wanted), spellings, n=1, cutoff=0.5)
     raise UsageError(
