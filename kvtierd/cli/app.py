@@ -85,6 +85,8 @@ class _Verb(TyperCommand):
 def _load(name: str) -> Any:
     module, _, attribute = _TARGETS[name].partition(":")
     target = getattr(importlib.import_module(f"kvtierd.cli.{module}"), attribute)
+    # Typer builds commands only from an app, so each verb gets one of its own. An app with a single command and no
+    # completion options turns into that command instead of a group.
     parent = typer.Typer(add_completion=False, rich_markup_mode=None)
     if isinstance(target, typer.Typer):
         parent.add_typer(target, name=name)
@@ -106,6 +108,7 @@ class _LazyVerbs(Mapping[str, Any]):
 
 class _Root(TyperGroup):
     def __init__(self, **attributes: Any) -> None:
+        # Typer looks verbs up in ``commands``. Reading its values imports every verb, so the help uses only the names.
         super().__init__(**attributes | {"commands": _LazyVerbs()})
 
     def list_commands(self, ctx: Any) -> list[str]:

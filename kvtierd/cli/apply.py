@@ -79,6 +79,7 @@ def apply(
         if wait:
             from kvtierd.cli.rollout.verdict import Thresholds
 
+            # The arguments are in the order of the fields of ``Thresholds``.
             limits = Thresholds(
                 timeout, window, warmup, min_requests, max_failure_increase, max_ttft_ratio, max_hit_rate_drop
             )
@@ -115,11 +116,13 @@ def reload(settings: SettingsOption = None, socket: SocketOption = None, as_json
 
 
 def _check_usage(context: typer.Context) -> None:
+    # The keys are the names of the parameters of ``apply``.
     given = context.params
     if given["wait"] and given["dry_run"]:
         raise UsageError("--dry-run changes nothing to wait for", hint="leave out --wait or --dry-run")
     for option in context.command.params:
         if getattr(option, "rich_help_panel", None) == _WAIT_PANEL and option.name:
+            # "nan" passes the option's min and max, since every comparison with it is false.
             if math.isnan(given[option.name]):
                 raise UsageError(f"{option.opts[0]} must be a number")
             if given[option.name] != option.default and not given["wait"]:
@@ -140,6 +143,7 @@ def _apply_and_wait(
         watch = RolloutWatch(client, limits, say)
         reply = watch.apply()
         if not as_json:
+            # An empty message removes the progress line before other text is printed.
             say("")
             _print_applied(reply, announced_lines)
         verdict, checks = watch.wait()

@@ -99,6 +99,7 @@ def issue(
     """
     from kvtierd.cluster.certificates import authority as certs
 
+    # Exactly one of the two is needed, so below a ``name`` of None means --all.
     if every == (name is not None):
         raise UsageError("say for whom: a node's name, or --all")
     if every and address:
@@ -235,6 +236,7 @@ def install(
     loaded = load(settings)
     trusted_by = new.check(loaded, ask_peers=not force)
     new.install_certificates(loaded.cluster.tls)
+    # ``describe`` raises for a file without a certificate, and the node's own is the first in its file.
     until = certs.describe(Path(loaded.cluster.tls.cert))[0].not_after
     if as_json:
         print_json({"node": new.node, "not_after": until, "trusted_by": trusted_by})
@@ -284,6 +286,7 @@ def show(
         for problem in problems:
             lines += ["", f"{'WRONG' if problem.fatal else 'note'}: {problem.message}"]
             lines += [f"    do: {problem.hint}"] if problem.hint else []
+        # Each entry begins with an empty line, which the first one does not need.
         print_text(*lines[1:])
     if any(not entry.valid for entry in shown) or any(problem.fatal for problem in problems):
         raise typer.Exit(1)
@@ -343,6 +346,7 @@ def _issue(
         if pair[0].name == certs.CA_CERTIFICATE:
             raise UsageError(f"a certificate for {node} would be named like the authority's: rename the node")
     existing = {node for node, pair in files.items() if all(file.exists() for file in pair)}
+    # With ``keep`` (--all), a node that has both files keeps them. Any other existing file is refused unless ``force``.
     already_issued = existing if keep and not force else set()
     for node in already_issued:
         authority.refuse_foreign(files[node][0], node, cluster)

@@ -46,6 +46,7 @@ def render(reply: pb.ClusterStatusReply) -> RenderableType:
 
     nodes = list(reply.nodes)
     if len(nodes) > MAX_ROWS:
+        # False sorts first: the master, then this node, nodes with problems, and voters.
         nodes.sort(
             key=lambda node: (node.role != "master", not node.this_node, not node.problems, not node.voter)
         )

@@ -81,6 +81,7 @@ def socket_path(settings: Path | None, socket: Path | None, *, needs_settings: b
         if needs_settings or runtime is None or not os.access(runtime / DEFAULT_SOCKET.name, os.F_OK):
             raise
         # A misspelled key is also a missing one; the unknown name shows the typo.
+        # The verb goes on with a warning, so that a typo in the settings does not cut the operator off from the daemon.
         first, *others = sorted(error.problems, key=lambda problem: problem.code != "unknown-key")
         more = f" (and {len(others)} more: kvtierctl conf check {file})" if others else ""
         text = "; ".join(line.strip() for line in str(first).splitlines())

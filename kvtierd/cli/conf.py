@@ -140,6 +140,7 @@ def _engine_arguments(file: Path, settings: Settings) -> list[dict[str, Any]]:
     plugins = load_plugins()
     nodes: list[str | None] = [peer.name for peer in settings.cluster.peers]
     for node in nodes or [None]:
+        # An empty host causes refusals of its own, so only findings about the engines' arguments are kept below.
         nowhere = Inventory(hostname=node or "host", memory_total_bytes=0, memory_available_bytes=0)
         try:
             plan = plan_for(settings, nowhere, plugins, node=node)

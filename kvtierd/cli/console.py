@@ -81,6 +81,7 @@ class FittedTable:
         self, console: rich.console.Console, options: rich.console.ConsoleOptions
     ) -> Iterator[Text]:
         widths = {c: max(row[c].cell_len for row in (self._header, *self._rows)) for c in self._header}
+        # Columns move in the order of ``movable``, until the rest fits. ``widths`` keeps those that stay.
         for column in self._movable:
             if sum(widths.values()) + len(GAP) * (len(widths) - 1) > options.max_width:
                 del widths[column]

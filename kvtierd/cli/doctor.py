@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from kvtierd.doctor.run import CheckResult
 
 DAEMON_SECONDS = 1.5
+# Each of these three tables needs a key for every severity in ``kvtierd.checks.SEVERITIES``.
 _WORDS = {"ok": "ok", "note": "note", "unknown": "?", "warn": "WARN", "fail": "FAIL"}
 _COUNTED = {"ok": "ok", "note": "note{s}", "unknown": "unknown", "warn": "warning{s}", "fail": "failed"}
 _STYLES = {"ok": "green", "note": "", "unknown": "", "warn": "yellow", "fail": "bold red"}
@@ -74,6 +75,7 @@ def doctor(
     context = build_context(
         plugins,
         root=root.absolute(),
+        # The default settings and the daemon belong to this host, so they are not used with another --root.
         settings_file=file if is_explicit or (root == Path("/") and file.exists()) else None,
         confs=tuple(conf or ()),
         engine_argv=tuple(engine or ()),

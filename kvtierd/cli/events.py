@@ -47,6 +47,7 @@ def events(
     """
     start = 0.0 if since is None else parse_since(since, time.time())
     source = ctx.get_parameter_source("last")
+    # --since lifts the default limit, but not a --last that the operator has given.
     if since and source is not None and source.name == "DEFAULT":
         last = 0
     with connect(settings, socket) as client:
@@ -68,6 +69,7 @@ def parse_since(text: str, now_unix_seconds: float) -> float:
     """Unix seconds from a duration before now, a time of today, or an ISO date; local time unless it has an offset."""
     with contextlib.suppress(ValueError):
         return now_unix_seconds - parse_duration(text)
+    # A colon this early marks a time without a date. ISO needs two digits for the hour, so 9:30 becomes 09:30.
     if ":" in text[:3]:
         today = time.strftime("%Y-%m-%d", time.localtime(now_unix_seconds))
         stamp = f"{today} {'0' if text[1:2] == ':' else ''}{text}"
@@ -94,8 +96,11 @@ def _filtered(
     def matches(event: Any) -> bool:
         return event.at >= start_unix_seconds and (not ids or event.unit in ids)
 
+    # A ``last`` of 0 means all events: ``[-0:]`` is the whole list.
     yield from list(filter(matches, past))[-last:]
     if follow:
+        # The second stream begins with all past events again, so that none is lost between the two calls; those of the
+        # first call are skipped. An id alone is no key: each node counts its own, from 1 again if its log is lost.
         past_keys = {(e.node, e.id, e.at) for e in past}
         stream = client.events(last=0, follow=True, cluster=cluster)
         yield from (e for e in stream if matches(e) and (e.node, e.id, e.at) not in past_keys)

@@ -44,6 +44,7 @@ def hugepages(
         print_json(answer)
     else:
         print_text(*text.split("\n"))
+    # Only the answer of reserve has this key.
     if not answer.get("complete", True):
         raise typer.Exit(1)
 
@@ -90,6 +91,7 @@ def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
     witness = is_witness(settings)
     stopping = () if witness else page_refusals(plan)
     if stopping:
+        # During boot the driver may not list all NPUs yet. A last plan is returned only if some of its NPUs are missing.
         last = asyncio.run(fitting_last_plan(settings, inventory))
         if last is None:
             raise PlanError(stopping[0].message, hint=stopping[0].hint, code="plan.refused")

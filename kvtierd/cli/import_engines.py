@@ -122,6 +122,7 @@ def _running(starts_engine: StartsEngine) -> tuple[list[FoundEngine], dict[str, 
         if process.pid not in ours and conf.kind == "meta":
             meta_conf = read_small(conf.path) or ""
             break
+    # The first client is the default of [node] container_client, and need not be written.
     node = {} if client == CLIENTS[0] else {"container_client": client}
     return engines, node, meta_conf
 
@@ -141,6 +142,7 @@ def _write(output: Path, text: str, result: ImportResult) -> list[str]:
             output.parent if output.parent.name == DROP_IN_DIRECTORY else output.parent / DROP_IN_DIRECTORY
         )
         files[directory / f"{output.stem}_secrets.toml"] = (toml_text({"engine": secrets}), 0o600, "")
+    # The settings are written last, so that they never exist without their secrets.
     files[output] = (text, 0o644, "")
     created: list[Path] = []
     try:
@@ -149,6 +151,8 @@ def _write(output: Path, text: str, result: ImportResult) -> list[str]:
             with os.fdopen(
                 os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8"
             ) as file:
+                # Recorded after the exclusive open and before the write: a failure then removes a half-written file, but
+                # never one that was there before.
                 created.append(path)
                 file.write(content)
                 if user:
@@ -199,6 +203,7 @@ def _report(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
     yield f"Written: {', '.join(written)}"
     yield "Next: stop the old engine, its container and its MetaService. Then:"
     yield "  systemctl enable --now kvtierd"
+    # ``_running`` and ``engines_in_files`` raise if they find no engine.
     yield f"  kvtierctl verify {result.engines[0].table['name']} --yes --wait 1800"
 
 

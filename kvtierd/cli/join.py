@@ -69,6 +69,7 @@ def join(
         backup = _replace(target.parent / name, text.encode(), private=name in private)
         if backup:
             saved.append(backup)
+    # kvtierd.service reads only the default settings file.
     started = start and target == DEFAULT_SETTINGS
     if started:
         for verb in ("enable", "restart"):

@@ -28,11 +28,13 @@ NodeOption = Annotated[
 ]
 
 
+# A text for every ``means`` that a client in ``NodePlan.direct`` can have.
 MEANS = {
     "conf": "its file is rewritten",
     "alias": "the host name is pointed at the new master",
     "restart": "it is restarted",
 }
+# A text for every result of ``kvtierd.plan.pool_wait.after_wait``.
 AFTER_WAIT = {
     "start": "waits {limit} for the pool, then starts",
     "join": "waits {limit} for the pool, then serves without it and joins it later",
@@ -60,6 +62,7 @@ def plan(
 
     loaded = load(settings)
     plugins = load_plugins()
+    # ``shown`` hides the secrets, so print only its result.
     node_plan = _make(loaded, plugins, inventory, node).shown()
     waits = _engine_waits(node_plan, loaded, plugins)
     if as_json:

@@ -152,6 +152,8 @@ def _shown(key: str, value: Any) -> str:
     from kvtierd.settings.policy import PolicySettings
 
     field = PolicySettings.model_fields.get(key)
+    # Durations and sizes arrive as plain numbers. They are recognized by the name of the field's validator, so these
+    # strings must follow a renaming of the functions. A daemon of another version may send an unknown key.
     kind = str(field.metadata) if field is not None else ""
     if "parse_duration" in kind:
         return format_duration(value)

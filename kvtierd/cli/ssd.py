@@ -31,6 +31,7 @@ def list_disks(settings: SettingsOption = None, as_json: JsonOption = False) -> 
     view = HostView()
     state = loaded.paths.state
     disks = [asyncio.run(inspect_disk(view, name, state)) for name in loaded.pool.ssd]
+    # The ledger adds the disks that are prepared but not in the settings, even if they are no longer attached.
     for identity, entry in DiskLedger(state, warn).read().items():
         if all(disk.identity != identity for disk in disks):
             candidates = [asyncio.run(inspect_disk(view, path, state)) for path in paths_of(view, identity)]

@@ -26,6 +26,8 @@ _VERDICTS = {
 def render(reply: pb.StatusReply, *, in_full: bool = False) -> RenderableType:
     """The status for a terminal. Unless ``in_full``, ready units share a row while it would not fit the screen."""
     console = Console()
+    # Each try sums up more kinds of units; the last is used even if it does not fit. Each kind needs a ``_KIND_NOUNS``
+    # key.
     for summed_up in ((), ("pool",), ("pool", "engine")):
         text = Group(*_parts(reply, summed_up, in_full=in_full))
         if in_full or len(console.render_lines(text, pad=False)) <= SCREEN_LINES:
@@ -182,6 +184,8 @@ def _units(reply: pb.StatusReply, summed_up: Collection[str]) -> FittedTable:
         right=("PID", "SINCE", "RESTARTS"),
         movable=("WHY",),
     )
+    # The key is a kind for units that share a row, and otherwise the unit's id. Units that share a row are all ready and
+    # have no reason to show, so the first can stand for them.
     rows: dict[str, list[pb.Unit]] = {}
     for unit in reply.units:
         plain = unit.state == "ready" and not _why(unit) and all(p.state == "ready" for p in unit.other_parts)

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 PLAN_POLL_SECONDS = 0.1
 
 MoreUnits = Annotated[list[str] | None, typer.Argument(help="Further units.", autocompletion=unit_names)]
+# The maximum is the daemon's limit for ``wait_seconds``: ``FIELD_LIMITS`` in ``kvtierd.control.handlers``.
 WaitOption = Annotated[
     float,
     typer.Option(
@@ -64,6 +65,7 @@ def start(
     with connect(settings, socket) as client:
         ids = _resolve(client, [unit, *more], wait) if more else _all_units(client, wait)
         _start_each(client, ids, 0.0)  # at once, since they wait for one another
+        # The second round is there to wait for each unit.
         units = _start_each(client, ids, wait)
         # One that was ready may have ended, or been stopped by somebody else, while the others were starting.
         now = {reported.id: reported for reported in client.status().units}
@@ -96,6 +98,7 @@ def restart(
         remaining = _resolve(client, [unit, *more], wait)
         try:
             while remaining:
+                # Taken off before the call, so that the warning below names only units that were never tried.
                 units.append(client.control_unit(remaining.pop(0), "ACTION_RESTART", wait, force=force).unit)
                 if wait > 0 and units[-1].state != "ready":
                     break

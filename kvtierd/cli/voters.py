@@ -111,6 +111,8 @@ def recover(
 
 def _store(settings: Settings, node: str, directory: Path) -> EpochStore:
     cluster = settings.cluster
+    # ``elector_config`` refuses a node that is no voter, as this one may now be. Any voter's name serves instead, since
+    # the store takes the file's owner from ``node``.
     return EpochStore(directory / VOTER_FILE, elector_config(cluster, cluster.voters[0]), node)
 
 
@@ -134,6 +136,7 @@ def _all_stopped(settings: Settings, node: str) -> Iterator[Path]:
         )
     with contextlib.ExitStack() as stack:
         lock = DirectoryLock(state)
+        # Releasing a lock that was never acquired does nothing.
         stack.callback(lock.release)
         running = [
             p.name for p in cluster.peers if p.voter and p.name != node and _listens(p.address, cluster.port)
@@ -151,6 +154,7 @@ def _all_stopped(settings: Settings, node: str) -> Iterator[Path]:
                 hint=_STOP_FIRST,
                 code="cluster.voter-runs",
             )
+        # This must be the directory that ``kvtierd.cluster.coordination`` uses.
         yield state / "cluster"
 
 

@@ -15,7 +15,9 @@ from kvtierd.plan.gateway import GatewayObservation
 
 MIN_FAILURES: Final = 3  # above the number expected from the rate before
 MIN_P95_REQUESTS: Final = 200  # ten above the quantile
+# A rise of the TTFT up to this always passes, whatever its ratio.
 TTFT_NOISE_SECONDS: Final = 0.02
+# ``_why_cold`` takes hit rates that differ by no more than this as equal.
 HIT_RATE_NOISE: Final = 0.02
 PROBE_SECONDS: Final = 10.0  # short prompts that are this rare count as idle probes
 
@@ -163,6 +165,7 @@ def judge_traffic(
     Failures count over all windows. TTFT and hit rate are those of the last one: caches are cold after a restart, so they
     may pass at any time, but fail only in a window that began after the warm-up.
     """
+    # ``RolloutWatch._compare`` adds a window before each call, so there is at least one.
     after = windows[-1]
     failures = check_failures("failed_requests", before, sum_traffic(windows), limits)
     warmed_up = (len(windows) - 1) * limits.window_seconds >= limits.warmup_seconds

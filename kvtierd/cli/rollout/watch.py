@@ -86,6 +86,7 @@ class RolloutWatch:
         plan = self._plan()
         status, checks = self._wait_ready(plan)
         if verdict_of(checks) == RolloutVerdict.BAD or not _changes(self._change):
+            # The second argument is the verdict only if all checks have passed.
             return verdict_of(checks, RolloutVerdict.UNCHANGED), checks
         if not self._limits.window_seconds:
             return RolloutVerdict.READY, checks
@@ -138,6 +139,7 @@ class RolloutWatch:
         before = sum_traffic([self._baseline[unit] for unit in measured_before or self._baseline])
         windows: list[WindowTraffic] = []
         checks: list[RolloutCheck] = []
+        # ``start`` stays the scrape before all windows; ``first`` and ``last`` enclose the current one.
         start = last = self._scrape(plan)
         final = not engines and not gateway
         while not final:

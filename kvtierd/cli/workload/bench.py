@@ -170,6 +170,7 @@ def run(
         salt=salt,
         limit=limit,
         label=label or output.name,
+        # The option's default is never used: without --trace-block, None has the size detected.
         trace_block_tokens=None if source is None or source.name == "DEFAULT" else trace_block,
         time_unit=None if time_unit is None else time_unit.value,
         chars_per_token=chars_per_token,
@@ -181,6 +182,7 @@ def run(
     with display as say:
         result, problem = run_load(request, target, api_key=key, say=say)
     _show(request, result, as_json=as_json)
+    # Raised only now, so that what was measured is still shown.
     if problem is not None:
         raise problem
     _exit(result, max_error_share)
@@ -237,6 +239,7 @@ def _load(
         max_tokens=max_tokens,
         ignore_eos=not stop_at_eos,
         api=cast("Any", api),
+        # By default there is one warm-up request for each concurrent conversation, and at most four.
         warm_up=min(concurrency or 4, 4) if warm_up is None else warm_up,
         request_seconds=timeout,
         deadline_seconds=deadline,
@@ -338,6 +341,7 @@ def aisbench_config(
         model=model,
         tokenizer=tokenizer,
         concurrency=concurrency or 1,
+        # The same default as for bench run: ``DEFAULT_TOKENS`` in ``kvtierd.workload.load.runner``.
         max_tokens=max_tokens or 128,
         rate=rate or 0.0,
         api=load.api,

@@ -29,6 +29,8 @@ class _ManyValues(TyperCommand):
     """Lets an option take several values, ``--input a b``, as argparse does."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        # Rewrites "--input a b" as "--input a --input b". ``list_option`` is the option whose values are being read; it
+        # is empty at the first word, so ``number - 1`` is never negative.
         expanded: list[str] = []
         list_option = ""
         for number, word in enumerate(args):

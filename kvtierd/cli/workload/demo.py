@@ -150,6 +150,7 @@ def demo(
     with progress(quiet=as_json) as show:
         say = _Steps(show, quiet=as_json)
         say.step("Starting MemCache's MetaService, a pool and the engine")
+        # Entering the node starts its daemon. The node cleans up when the block is left, and when its start fails.
         with errors_reworded(), _node(say, engine, python, str(model or HUB_MODEL)) as node:
             passes = _run(node, _texts(prompts, length), say)
             reply = settled_status(node) if as_json else None
@@ -166,8 +167,10 @@ def demo(
     if as_json:
         _print_json(passes, reply, report, same=same, seconds=seconds)
     elif report is not None:
+        # Only the first of the two tables, which ``comparison_text`` separates by an empty line.
         print_text(*report.text.partition("\n\n")[0].splitlines())
         print_text(*(f"report with plots: {path}" for path in report.files if path.suffix == ".html"))
+    # ``_run`` returns three passes in this order: cold, repeated, and after the engine's restart.
     _, repeated, restored = passes
     hit = restored.tokens("l3_tokens") > 0 and repeated.tokens("l1_tokens") > 0
     if not (same and hit):
@@ -207,6 +210,7 @@ def _node(say: Callable[[str], None], engine: str, python: Path | None, model: s
     lines = f'model = "{place}"\n{hub_environment()}'
     node = functools.partial(node, engine_name=engine, ready_seconds=SLOW_READY_SECONDS)
     if engine in {"vllm-ascend", "sglang"}:
+        # The interpreter is ENV/bin/python. It is not resolved, since it may be a link that leads out of ENV.
         file = python.absolute().parent.parent / CPU_SETTINGS
         cpu_settings = file.read_text(encoding="utf-8") if file.is_file() else ""
         if f'plugin = "{engine}"' not in cpu_settings:
@@ -258,6 +262,7 @@ def _send(node: DemoNode, name: str, texts: list[str], model: str, say: Callable
             )
         )
     if all("kvtier" in a.usage for a in answers):
+        # ``Pass.tokens`` makes the same test, and then never reads these zeros.
         return Pass(name, tuple(answers), HitTokens(0, 0))
     after = _counters(settled_status(node))
     return Pass(name, tuple(answers), HitTokens(after.l1 - before.l1, after.l3 - before.l3))

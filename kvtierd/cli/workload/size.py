@@ -230,6 +230,7 @@ def size(
         engine=engine,
         metrics=metrics,
         config=config,
+        # With --tp and --pp at their defaults the cards count as not given, so that a log can supply them.
         cards=cards or (tp * pp if tp * pp > 1 else None),
         spread=Parallelism(tp, pp, dp),
         dtype=dtype,
@@ -288,6 +289,7 @@ def _ssd_setup(
         ssd_bytes=None if ssd is None else _size_option("--ssd", ssd, MIN_DISK_BYTES),
         nodes=nodes,
         share=share,
+        # Usage moves between the two thresholds. Their sum over 200 is their mean, as a share instead of in percent.
         fill_alone=sum(thresholds) / 200,
         fill_with_ssd=sum(SSD_THRESHOLDS if high is None and low is None else thresholds) / 200,
     )

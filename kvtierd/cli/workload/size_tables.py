@@ -14,6 +14,7 @@ from kvtierd.workload.sizing.hit_rates import KNEE_SHARE, size_for
 from kvtierd.workload.sizing.result import Estimate, TraceResult
 from kvtierd.workload.sizing.ssd import SsdCurve
 
+# ``KNEE_SHARE`` must be among these, or no row is marked as the knee.
 _SHOWN_SHARES = (0.25, 0.5, 0.75, 0.9, 0.95, 1.0)
 
 
@@ -104,6 +105,7 @@ def _curve(traced: TraceResult, per_token: float | None) -> Table:
         table.add_row(
             f"{tokens * per_token / GB:,.3f} GB" if per_token else f"{tokens:,} tokens",
             f"{rate:.1%}",
+            # ``show`` asks for this table only if ``max_hit_rate`` is above zero.
             f"{rate / traced.rates.max_hit_rate:.0%}{mark}",
         )
     return table

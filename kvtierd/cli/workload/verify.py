@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from kvtierd.workload.verify.subject import EngineUnderTest
 
 PLANNING_SECONDS = 300.0
+# A label for the name of every step that ``kvtierd.workload.verify.proof`` records.
 _STEPS = {
     "cold": "first: computed",
     "warm": "again: from L1",
@@ -104,6 +105,7 @@ def verify(
         )
     if not handover and bool(engine_name) == bool(url):
         raise UsageError("name an engine of this node, or give --url with --engine-kind")
+    # ``engine`` is the kind of the server at --url; ``engine_name`` is an engine that kvtierd runs.
     if bool(url) != bool(engine):
         raise UsageError(
             "--url and --engine-kind go together", hint="--engine-kind vllm or --engine-kind sglang"
@@ -220,6 +222,7 @@ def _managed(name: str, settings: Path | None, socket: Path | None, wait_seconds
 
     def restart(unit: str) -> None:
         with connect(settings, socket) as client:
+            # 3600 is the daemon's limit for ``wait_seconds``: ``FIELD_LIMITS`` in ``kvtierd.control.handlers``.
             after = client.control_unit(unit, "ACTION_RESTART", min(wait_seconds, 3600.0)).unit
         if after.state != "ready":
             raise WorkloadError(
@@ -272,6 +275,7 @@ def _as_dict(proof: Proof) -> dict[str, object]:
 
 
 def _l1_result(proof: Proof) -> str:
+    # Called only for an ``l1_only`` proof, which ends with the step that repeats the prompt.
     return f"L1 works (it served {proof.steps[-1].tokens.l1:,} tokens of the repeated prompt)"
 
 

@@ -85,6 +85,7 @@ def timeline_plot(runs: Sequence[RunData]) -> RenderedPlot:
     pyplot = _pyplot()
     with pyplot.rc_context(_STYLE):
         # At most three runs side by side, so that the text stays readable at the page's width.
+        # A band is one row of runs, and takes two rows of the grid. ``runs`` must not be empty.
         bands = math.ceil(len(runs) / 3)
         columns = math.ceil(len(runs) / bands)
         figure = pyplot.figure(figsize=(10, 4.8 * bands), layout="constrained")
@@ -130,6 +131,7 @@ def comparison_plot(runs: Sequence[RunData]) -> RenderedPlot:
         names = ("mean", "p50", "p99")
         for offset, (name, shade) in enumerate(zip(names, (1.0, 0.65, 0.35), strict=True)):
             heights = [run.row[f"ttft_{name}_seconds"] or 0 for run in runs]
+            # The three bars of run ``i`` are centred on ``i``: 0.26 apart, and 0.24 wide to leave a gap.
             places = [i + (offset - 1) * 0.26 for i in range(len(runs))]
             bars = left.bar(places, heights, 0.24, color=COLORS[0], alpha=shade, label=name)
             left.bar_label(bars, [_short(h) for h in heights], fontsize=8, padding=2)
@@ -209,6 +211,7 @@ def _plotted(figure: Any, name: str, title: str) -> RenderedPlot:
             figure.savefig(png, format="png", dpi=130, metadata={"Software": None})
             figure.savefig(svg, format="svg", metadata={"Date": None, "Creator": None})
     finally:
+        # pyplot keeps every figure until it is closed. Each plot function hands its figure over to be closed here.
         pyplot.close(figure)
     return RenderedPlot(name, title, png.getvalue(), svg.getvalue())
 

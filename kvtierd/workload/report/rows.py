@@ -19,6 +19,7 @@ def rows_of(results: Sequence[Mapping[str, Any]]) -> list[Row]:
         if reason:
             row["no_speed_up_because"] = reason
             continue
+        # Neither mean is None: ``incomparable_reason`` has refused runs without a TTFT.
         was = base["ttft_mean_seconds"]
         now = row["ttft_mean_seconds"]
         row["ttft_reduction"] = 1 - now / was

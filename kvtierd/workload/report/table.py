@@ -90,6 +90,8 @@ def _table(columns: Sequence[tuple[str, str, Callable[[Any], str]]], rows: Seque
 
 def _labelled(labels: Sequence[str], figures: Sequence[str]) -> list[str]:
     """Puts each label before its line of figures, or above it if the table would become too wide."""
+    # ``figures[0]`` is the header. Its cells are right-aligned, so it has the full width; 2 is the gap that ``grid``
+    # adds.
     room = MAX_TABLE_COLUMNS - len(figures[0]) - 2
     fits = [_width(readable(label).expandtabs()) <= room for label in labels]
     cells = [(label if fit else "", line) for label, fit, line in zip(labels, fits, figures, strict=True)]

@@ -224,6 +224,7 @@ class BlockTrace:
         group_rate = self.rate / GROUPS
         largest_size = max(2.0, len(requests.hashes) / self.rate)
         sizes = np.concatenate((np.geomspace(1, largest_size, 200), np.linspace(1, largest_size, 200)))
+        # The mask and the data type need ``GROUPS`` to be a power of two, and at most 256.
         group_numbers = (requests.hashes & np.uint64(GROUPS - 1)).astype(np.uint8)
         curves = []
         for number in range(GROUPS):

@@ -23,7 +23,9 @@ from kvtierd.settings import PoolSettings
 from kvtierd.settings.policy import PolicySettings
 
 MAX_HIGH: Final = 99  # MemCache from 1.1 on refuses 100
+# The evict_low that is suggested together with ``MAX_HIGH``.
 _TIGHT_LOW: Final = 90
+# This must not exceed the upper limit of ``PoolSettings.holders``.
 _MAX_HOLDERS: Final = 16
 _MAX_SUGGESTED_NODES: Final = 64
 _MAX_BYTES: Final = 1 << 60
@@ -123,6 +125,7 @@ def size_pool(
                     f" {100 - high} % are there: some writes will fail; lower evict_high"
                 )
             else:
+                # At least 2, so that evict_low can still lie between 0 and it.
                 high = max(2, math.floor(100 - min(headroom, 98)))
                 low = max(1, high - _default_threshold_gap())
                 sized = _sized(kv_bytes, cards, nodes, series, high, low)
@@ -211,8 +214,10 @@ def _headroom_percent(plan: PoolPlan, value_bytes: int) -> float:
 def _sized(kv_bytes: int, cards: int, nodes: int, series: Series, high: int, low: int) -> _PlannedPool:
     facts = series_defaults(series)
     step = alignment_bytes(facts.protocol, a3=series == "A3")
+    # ``-(-a // b)`` divides and rounds up. A host's part of the demand must fit into ``high`` percent of its memory.
     host_bytes = -(-kv_bytes * 100 // (high * nodes))
     holders = min(_MAX_HOLDERS, max(1, -(-host_bytes // MAX_SIZE_BYTES)))
+    # A provider gives one aligned segment to the pool: either a card's engine process, or a separate holder process.
     providers = cards if facts.placement == "engine" else holders
     provider_bytes = -(-host_bytes // (providers * step)) * step
     pool = PoolSettings(

@@ -70,16 +70,19 @@ def estimate(request: SizeRequest) -> Estimate:
                 "nothing to size by",
                 hint="kvtierctl size --log vllm.log --cards 4, or --config config.json --tp 4; see --help",
             )
+        # With one byte for a token, all sizes come out in tokens. The output relies on that when there are no figures.
         _trace(request, request.trace, request.block_tokens or DEFAULT_BLOCK_TOKENS, 1, result)
         result.notes.append("for sizes in bytes and settings, add --log, --config or --bytes-per-token")
         return result
     try:
+        # Appended one by one, so that the earlier figures are kept when a later source fails.
         for figure in _figures(request):
             result.figures.append(figure)
     except KvtierError as error:
         if not result.figures or isinstance(error, UsageError):
             raise
         result.failure = error
+    # There is a figure: a source was given, and a failure of the first one was raised above.
     result.best = best_of(result.figures) or result.figures[0]
     result.disagreements = disagreements(result.figures)
     result.notes = list(dict.fromkeys(note for f in [*result.figures, result.best] for note in f.notes))
@@ -92,6 +95,7 @@ def estimate(request: SizeRequest) -> Estimate:
             _size(request, result.bytes_per_token, result)
         except KvtierError as error:
             result.failure = error
+    # ``_figures`` yields the given figure first. If it is also the last, there is only the operator's input to show.
     nothing_new = result.pool_bytes is None and not result.traced and result.figures[-1].source == "given"
     if result.failure is not None and nothing_new:
         raise result.failure
@@ -145,6 +149,7 @@ def _size(request: SizeRequest, per_token: float, result: Estimate) -> None:
             if request.ssd is None:
                 _size_for_trace(request, traced, per_token, result)
         finally:
+            # The curve is drawn even if no pool can be planned for it.
             if request.plot is not None:
                 title = f"{request.trace.name}: {traced.rates.requests:,} requests"
                 plot(traced.rates, request.plot, title=title, ssd=traced.ssd)
@@ -159,6 +164,7 @@ def _block_tokens(given: int | None, result: Estimate) -> int:
         result.disagreements.append(
             f"the log's block size is {logged:,}, but hits are counted with --block-size {given}"
         )
+    # A hybrid model's block size wins, since its bytes per token were computed for that size.
     hybrid = next((figure.block_tokens for figure in result.figures if figure.state_bytes), None)
     return hybrid or given or logged or DEFAULT_BLOCK_TOKENS
 
@@ -241,6 +247,7 @@ def _trace(
         ssd = ssd_curve(blocks, request.ssd, block_tokens=facts.block_tokens, bytes_per_token=per_token)
         if ssd.sample_rate < 1:
             notes.append(f"DRAM + SSD was simulated on {ssd.sample_rate:.3%} of the blocks")
+    # This consumes the trace, so ``ssd_curve`` has to come first.
     curve = blocks.curve()
     rates = hit_rates(curve, block_tokens=facts.block_tokens, bytes_per_token=per_token)
     notes += facts.notes

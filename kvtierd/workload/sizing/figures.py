@@ -61,6 +61,7 @@ def disagreements(figures: Sequence[TokenFigure]) -> list[str]:
     """Where two sources differ by more than 5 %: bytes that the cards hold per token, or capacity in tokens."""
     messages = [conflict for figure in figures for conflict in figure.conflicts]
     for first, second in itertools.combinations(figures, 2):
+        # ``_differ`` is false for None and for 0, which makes the assertions and divisions in this loop safe.
         if _differ(first.bytes_on_cards, second.bytes_on_cards):
             assert first.bytes_on_cards is not None
             assert second.bytes_on_cards is not None
@@ -104,6 +105,7 @@ def best_of(figures: Sequence[TokenFigure]) -> TokenFigure | None:
             return config
         if _has_uneven_stages(best, config):
             return config
+        # ``figure_of_config`` always sets both.
         assert config.bytes_per_token is not None
         assert config.bytes_on_cards is not None
         copies = config.bytes_on_cards / config.bytes_per_token

@@ -80,6 +80,7 @@ def figure_of_config(
         )
     caches = []
     for index, layer in enumerate(layers):
+        # These kinds have attention. "both" also has a recurrent state, which is counted below.
         if layer not in {"full", "window", "both"}:
             continue
         layer_dtype = types.of_layer(index)
@@ -98,6 +99,7 @@ def figure_of_config(
     if recurrent := layers.count("state") + layers.count("both"):
         layer_bytes = state_bytes(model, spread.tensor)
         states_bytes = recurrent * layer_bytes
+        # ``caches[0]`` is the first attention layer, since the indexers were added at the end.
         block = _hybrid_block_tokens(layer_bytes, caches[0], block_tokens)
         formula = f"hybrid, {formula} + {states_bytes:,} bytes of state / {block:,} tokens"
         conditions.append(
@@ -165,6 +167,7 @@ def _latent(model: TextModel, dtype: str, tensor: int) -> _LayerCache:
     formula = f"({rank} + {rope}) x {dtype}"
     if element_bytes < 2:
         scales = rank // 128 if model.kind.indexer else 0  # sparse attention packs them with the latent
+        # The rotary part has 2 bytes an element; a scale has 4 bytes, and covers 128 elements of the latent.
         size_bytes = rank * element_bytes + rope * 2 + scales * 4
         formula = f"({rank} x {dtype} + {rope} x bf16{f' + {scales} x fp32' if scales else ''})"
         notes.append("only the latent is quantised; its rotary part keeps 16 bits, as on Ascend")

@@ -110,6 +110,7 @@ class EngineLog:
                     " the log of one engine alone is more reliable"
                 )
         if not figures:
+            # ``_sources`` raises unless there is a start, and each current start gives a figure or a failure.
             name, first = failures[0]
             if len(failures) == 1:
                 raise first
@@ -179,6 +180,7 @@ def _current(starts: list[LoggedStart]) -> tuple[list[LoggedStart], str]:
     ended = [start for start in starts if start.has_ended]
     if not ended:
         ended = starts
+    # ``_sources`` lists no source without a start, and ``group_starts`` returns no start without a size line.
     latest = ended[-1]
     current = [start for start in ended if start.logs_size_since(latest.lines[0])]
     if len(current) == len(starts):
@@ -200,6 +202,7 @@ def _of_start(
     replicas = start.replicas()
     with_capacity = [lines for lines in replicas if any(line.has_capacity for line in lines)]
     figures = [StartFigure(lines).compute(cards, block_tokens) for lines in with_capacity or replicas]
+    # The replica with the least room, preferring those whose bytes per token are known.
     least = min(figures, key=lambda figure: (figure.bytes_per_token is None, figure.kv_tokens or 0))
     if least.bytes_per_token is None and need_bytes:
         raise WorkloadError(
@@ -258,6 +261,7 @@ def figure_of_metrics(
         if not capacity:
             reasons.append(f"{name}: no KV cache capacity in it")
             continue
+        # ``l1_capacity_tokens`` is the sum over the replicas, whereas ``kv_tokens`` is that of one.
         tokens = capacity // replicas if observation.kv_tokens is None else capacity
         memory = observation.kv_memory_bytes
         if memory is not None and memory <= 0:

@@ -57,6 +57,7 @@ def hit_rates(curve: HitCurve, *, block_tokens: int, bytes_per_token: float) -> 
             code="sizing.no-blocks",
         )
     block_bytes = block_tokens * bytes_per_token
+    # What one hit block adds to the hit rate.
     share = block_tokens / curve.prompt_tokens
 
     def at(blocks: float) -> Point:
@@ -81,6 +82,8 @@ def hit_rates(curve: HitCurve, *, block_tokens: int, bytes_per_token: float) -> 
 
 def size_for(curve: HitCurve, share_of_max: float) -> int:
     """Blocks of the smallest pool with this share (0 to 1) of an unbounded pool's hits."""
+    # The last factor keeps a rounding error from putting the goal just above the size that meets it. The search relies on
+    # hits never falling with size. Its index is the size, and is ``saturation_blocks`` if no smaller one suffices.
     hits = share_of_max * curve.max_hits * (1 - 1e-12)
     return bisect.bisect_left(
         range(curve.saturation_blocks), hits, lo=1, key=lambda size: float(curve.hits(size))

@@ -57,6 +57,7 @@ def cache_dtype(model: TextModel, given: str | None, files: Mapping[str, Mapping
     """
     if given is not None and given.lower() != "auto":
         return CacheDtype(_standard_name(given, "--dtype"))
+    # The first field that names a type wins: in config.json, then in ``files`` in their order.
     documents = {"the configuration": model.get("quantization_config", "compression_config"), **files}
     for source, document in documents.items():
         if not isinstance(document, dict):

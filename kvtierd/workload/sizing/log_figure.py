@@ -37,6 +37,7 @@ class StartFigure:
 
     def __init__(self, lines: Sequence[StartLine]) -> None:
         self._lines = lines
+        # The lines come from ``LoggedStart.replicas``, which returns no empty list.
         self._facts = functools.reduce(StartFacts.updated, (line.facts for line in lines))
         self._notes: list[str] = []
         self._conflicts: list[str] = []
@@ -128,6 +129,7 @@ class StartFigure:
             )
         if tokens is None and blocks:
             if by_concurrency:  # rounded to two decimals, but exact enough to show the block size
+                # Tokens per block, rounded to a power of two. If that does not fit, the block size is not derived.
                 size = 2 ** max(0, round(math.log2(by_concurrency / blocks)))
                 if abs(size * blocks - by_concurrency) > DISAGREEMENT * by_concurrency:
                     return by_concurrency
@@ -188,10 +190,12 @@ class StartFigure:
         for writer in smallest_first:  # the smallest worker of each stage counts
             stage = "".join(_STAGE.findall(writer.name))
             stages.setdefault(stage, self._pools[writer])
+        # A pool is (bytes, tokens), so this also guards the division by tokens below.
         if any(min(pool) <= 0 for pools in stages.values() for pool in pools):
             raise WorkloadError(
                 "the log names a KV pool without room", hint=NO_MEMORY_HINT, code="sizing.no-memory"
             )
+        # ``compute`` calls this only if there are pools.
         first = next(iter(stages.values()))
         if len(first) > 1:
             self._conditions.append(

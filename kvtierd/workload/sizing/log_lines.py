@@ -57,6 +57,7 @@ class LineWriter:
 
 def lines_with(text: str, markers: Iterable[str]) -> Iterator[str]:
     """The lines that contain a marker, in order. Many times faster than a test of each line."""
+    # A set, since a line may have several markers. No marker may be empty, or its search would never end.
     spans = set()
     for marker in markers:
         end = 0

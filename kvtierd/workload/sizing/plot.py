@@ -62,6 +62,7 @@ def plot(rates: HitRates, path: Path, *, title: str, ssd: SsdCurve | None = None
     figure = figure_class(figsize=(8, 4.5), dpi=120, layout="constrained")
     axes = figure.subplots()
     axes.plot(sizes, shares, color="#1f5fa8", linewidth=2, label="DRAM alone" if ssd else "hit rate")
+    # The first point of the curve is that without an SSD, and is left out.
     if ssd:
         axes.plot(
             [point.pool_bytes / factor for point in ssd.curve[1:]],
@@ -102,6 +103,7 @@ def plot(rates: HitRates, path: Path, *, title: str, ssd: SsdCurve | None = None
         axes.set_xscale("log")
     else:
         axes.set_xlim(left=0)
+    # In percent, with 15 % of room above the highest hit rate.
     axes.set_ylim(0, max(5.0, min(100.0, 115 * rates.max_hit_rate)))
     axes.set_xlabel(f"KV cache that the pool holds ({unit})")
     axes.set_ylabel("prompt tokens found (%)")

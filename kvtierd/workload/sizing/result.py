@@ -32,6 +32,7 @@ class TraceResult:
 
     def hit_rate(self, blocks: float) -> float:
         """The hit rate of a pool that holds so many blocks."""
+        # ``hit_rates`` has refused a trace without prompt tokens.
         return float(self.curve.hits(blocks)) * self.facts.block_tokens / self.rates.prompt_tokens
 
 
@@ -83,6 +84,7 @@ class Estimate:
         if self.pool is not None:
             document |= _pool_dict(self.pool)
         if self.failure is not None:
+            # This replaces a trace's sampling error, which has the same key.
             document["error"] = self.failure.as_dict()
         return document
 

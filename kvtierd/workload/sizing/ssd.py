@@ -68,11 +68,13 @@ def ssd_curve(trace: BlockTrace, setup: SsdSetup, *, block_tokens: int, bytes_pe
     def at(ssd_bytes: int) -> SsdPoint:
         dram = setup.nodes * setup.dram_bytes * (setup.fill_with_ssd if ssd_bytes else setup.fill_alone)
         ssd = setup.nodes * max(0, ssd_bytes * DISK_EVICT_PERCENT // 100 - RESERVED_DISK_BYTES)
+        # The sample has ``rate`` of the blocks, so both media shrink by that factor, and the counts are scaled back.
         misses, ssd_hits, writes = _replay(requests, dram * rate / block_bytes, ssd * rate / block_bytes)
         # From the misses, since the hits depend on whether the sample has the few hottest blocks.
         hit_rate = min(1.0, max(0.0, trace.countable_references - misses / rate) * token_share)
         return SsdPoint(
             ssd_bytes=ssd_bytes,
+            # Not their sum, since a value is written to both.
             pool_bytes=round(max(dram, ssd)),
             hit_rate=hit_rate,
             ssd_hit_rate=min(hit_rate, ssd_hits / rate * token_share),
@@ -83,6 +85,7 @@ def ssd_curve(trace: BlockTrace, setup: SsdSetup, *, block_tokens: int, bytes_pe
     sizes = _disk_sizes(setup.dram_bytes, all_bytes / setup.nodes)
     points = {size: at(size) for size in sorted({0, setup.ssd_bytes or 0, *sizes})}
     wanted = setup.share * max(point.hit_rate for point in points.values())
+    # The points are in ascending size. --share is at most 1, so the best point always qualifies.
     chosen = setup.ssd_bytes or next(size for size, point in points.items() if point.hit_rate >= wanted)
     return SsdCurve(setup.dram_bytes, tuple(points.values()), points[chosen], rate)
 
@@ -101,6 +104,7 @@ def _replay(
     dram: collections.OrderedDict[int, None] = collections.OrderedDict()
     ssd: collections.OrderedDict[int, None] = collections.OrderedDict()
     misses = ssd_hits = writes = 0
+    # ``countable`` is how many of a request's blocks, from the first on, could be hits.
     for blocks, countable in requests:
         hitting = True
         for position, block in enumerate(blocks):

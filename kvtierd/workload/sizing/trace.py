@@ -34,6 +34,7 @@ T = TypeVar("T")
 R = TypeVar("R", Conversation, TraceRequest)
 
 _BATCH_BYTES: Final = 2 * 1024 * 1024
+# The item sizes of the array types "I" (tokens) and "Q" (block ids). ``_Batch`` needs multiples of 4 bytes.
 _TOKEN_BYTES: Final = 4
 _ID_BYTES: Final = 8
 
@@ -133,6 +134,7 @@ def _add_trace(trace: BlockTrace, facts: TraceFacts, reader: RequestReader, conc
         tokens += request.input_tokens
         has_sessions = has_sessions or bool(request.session)
     batch.flush()
+    # ``facts.requests`` is not zero: ``trace_requests`` raises for a trace without a request.
     if facts.form == "lengths" and not has_sessions:
         raise WorkloadError(
             "the trace has only lengths, so it does not tell which prompts share a prefix",
@@ -219,6 +221,7 @@ def _packed(typecode: Literal["I", "Q"], numbers: Iterable[int]) -> bytes:
     try:
         return array.array(typecode, numbers).tobytes()
     except OverflowError:
+        # The numbers only serve to tell blocks apart, so negative and oversized ones may wrap around.
         modulus = 256 ** array.array(typecode).itemsize
         return array.array(typecode, [number % modulus for number in numbers]).tobytes()
 
@@ -233,6 +236,7 @@ class _Batch:
         self._facts = facts
         self._block_bytes = block_bytes
         # Multilinear hashing: each 32-bit word of a block has a fixed, random 64-bit factor.
+        # That is 8 bytes of factors for every 4 of the block.
         self._factors = np.frombuffer(hashlib.shake_128().digest(2 * block_bytes), "<u8")
         self._content = bytearray()
         self._lengths: list[int] = []
