@@ -51,12 +51,12 @@ class _Wait:
 
     Attributes:
         since: When it began to wait. That is kept until the pool is ready, so that a restart does not wait again.
-        unjoined_since: Since when it has served without joining.
+        join_due_at: From when it is late in joining; ``None`` unless it serves without having joined.
         restart: The last request to restart it with L3 on or off.
     """
 
     since: float | None = None
-    unjoined_since: float | None = None
+    join_due_at: float | None = None
     restart: Restart | None = None
 
     def begin(self, now: float) -> None:
@@ -77,6 +77,12 @@ def _problem(use: PoolUse, why_no_pool: str | None, *, has_other_parts: bool) ->
     if use is PoolUse.UNJOINED:
         return "it has not joined yet; if that lasts, see its log and restart it"
     return ""
+
+
+def _head_wants_l3_off(head: EnginePart | None, *, runs_with_l3_off: bool) -> bool:
+    if head is None or head.state == PartState.WAITING:
+        return runs_with_l3_off  # the head has not decided, so this part stays as it is
+    return head.state == PartState.L3_OFF
 
 
 class PoolWait:
@@ -100,7 +106,7 @@ class PoolWait:
         self.parts = EngineParts(node)
 
     def why_not_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
-        """Returns why the engine must still wait for the pool before it starts."""
+        """Returns why the engine must still wait for the pool before it starts. The first such answer begins its wait."""
         why = self._why_no_pool(spec, views) or self._why_not_elsewhere(spec)
         plan = self._node.plan
         # ``awaits_pool`` marks the variant with L3 off that ``without_pool`` makes. Its wait is already over.
@@ -123,26 +129,35 @@ class PoolWait:
 
     def units(self, plan: NodePlan) -> Sequence[UnitSpec]:
         """The units to run now. Call it in every round: it also updates the engines' problems and restarts."""
-        wanted = [self._engine(spec, plan) if spec.kind == "engine" else spec for spec in plan.units]
+        wanted = [self._update_engine(spec, plan) if spec.kind == "engine" else spec for spec in plan.units]
         if self._node.membership.clustered:
-            self.parts.publish({part: self._nodes(s) for s in plan.units if (part := self._own_part(s))})
+            self._publish_parts(plan)
         for unit in self._waits.keys() - {spec.id for spec in plan.units}:
             del self._waits[unit]
-        return wanted if any(spec.awaits_pool for spec in wanted) else plan.units
+        if any(spec.awaits_pool for spec in wanted):
+            return wanted
+        return plan.units  # the very same object, by which the supervisor sees that it can skip its pass
+
+    def _publish_parts(self, plan: NodePlan) -> None:
+        nodes_by_part = {}
+        for spec in plan.units:
+            if part := self._own_part(spec):
+                nodes_by_part[part] = self._nodes(spec)
+        self.parts.publish(nodes_by_part)
 
     def _use(self, spec: UnitSpec) -> PoolUse:
-        # Before any return: it also starts or resets ``unjoined_since``.
-        unjoined = self._is_unjoined(spec)
+        wait = self._waits[spec.id]
         if spec.uses_pool and self._node.supervisor.running_spec(spec).awaits_pool:
             return PoolUse.L3_OFF
-        if unjoined:
+        if wait.join_due_at is not None and self._now() >= wait.join_due_at:
             return PoolUse.UNJOINED
-        return PoolUse.USUAL if self._waits[spec.id].since is None else PoolUse.WAITING
+        return PoolUse.USUAL if wait.since is None else PoolUse.WAITING
 
-    def _engine(self, spec: UnitSpec, plan: NodePlan) -> UnitSpec:
-        """The specification with which the engine should run now."""
+    def _update_engine(self, spec: UnitSpec, plan: NodePlan) -> UnitSpec:
+        """Updates the engine's timers, problem and restart. Returns the specification with which it should run now."""
         node = self._node
-        # Before ``since`` is reset below, which this reads.
+        # Both read ``since``, so they come before it is reset below.
+        self._update_join_timer(spec)
         use = self._use(spec)
         others = self._others(spec)
         runs_with_l3_off = use is PoolUse.L3_OFF
@@ -150,39 +165,37 @@ class PoolWait:
         if view is None:
             node.supervisor.set_problem(spec.id, PROBLEM_SOURCE, None)
             return spec
+
         why = self._why_no_pool(spec, node.units()) or self._why_not_elsewhere(spec)
         if runs_with_l3_off:
-            why = why or self._why_parts_are_silent(
-                spec
-            )  # a part that cannot follow would take the engine down
+            # A part that cannot follow a restart would take the engine down.
+            why = why or self._why_parts_are_silent(spec)
+        head = self._remote_head_node(spec)
         if why is None:
             self._waits[spec.id].since = None
-        problem = _problem(use, why, has_other_parts=bool(others))
-        degraded = problem and spec.uses_pool and view.pid is not None
-        node.supervisor.set_problem(
-            spec.id, PROBLEM_SOURCE, f"{WITHOUT_POOL}: {problem}" if degraded else None
-        )
-        if head := self._remote_head_node(spec):
-            # ``_remote_head_node`` returns only a key of ``others``.
-            part = others[head]
-            if part is None or part.state == PartState.WAITING:
-                wants_l3_off = runs_with_l3_off  # the head has not decided, so this part stays as it is
-            else:
-                wants_l3_off = part.state == PartState.L3_OFF
+        elif not head and not runs_with_l3_off and self._another_part_waits(spec):
+            self._waits[spec.id].begin(self._now())  # the head keeps the time for all parts
+
+        self._report_problem(spec, view, _problem(use, why, has_other_parts=bool(others)))
+        if head:
+            wants_l3_off = _head_wants_l3_off(others[head], runs_with_l3_off=runs_with_l3_off)
         else:
             wants_l3_off = why is not None and (runs_with_l3_off or self._gives_up(spec, view, plan))
         needs_restart = bool(view.pid) and wants_l3_off != runs_with_l3_off and node.planned
         self._request_restart(view, head, off=wants_l3_off, wanted=needs_restart)
         return without_pool(spec, self._driver(spec), plan.files) if wants_l3_off else spec
 
-    def _gives_up(self, spec: UnitSpec, view: UnitView, plan: NodePlan) -> bool:
-        """Whether the engine, or another part of it, has waited long enough to start with L3 off.
+    def _report_problem(self, spec: UnitSpec, view: UnitView, problem: str) -> None:
+        degraded = problem and spec.uses_pool and view.pid is not None
+        text = f"{WITHOUT_POOL}: {problem}" if degraded else None
+        self._node.supervisor.set_problem(spec.id, PROBLEM_SOURCE, text)
 
-        It also begins the wait here if another part is waiting.
-        """
-        if any(part and part.state == PartState.WAITING for part in self._others(spec).values()):
-            self._waits[spec.id].begin(self._now())
-        elif view.pid is not None:
+    def _another_part_waits(self, spec: UnitSpec) -> bool:
+        return any(part and part.state == PartState.WAITING for part in self._others(spec).values())
+
+    def _gives_up(self, spec: UnitSpec, view: UnitView, plan: NodePlan) -> bool:
+        """Whether the engine, or another part of it, has waited long enough to start with L3 off."""
+        if view.pid is not None and not self._another_part_waits(spec):
             return False
         return (
             self._wait_is_over(spec, plan)
@@ -202,7 +215,7 @@ class PoolWait:
         return {name: self.parts.on(name, spec.id) for name in self._nodes(spec) if name != local_node}
 
     def _remote_head_node(self, spec: UnitSpec) -> str:
-        """The other node that decides for this part, or ""."""
+        """The other node that decides for this part, which is a key of ``_others``; or ""."""
         nodes = self._nodes(spec)
         if nodes and nodes[0] in self._others(spec):
             return nodes[0]
@@ -234,21 +247,21 @@ class PoolWait:
 
         Only engines that join late can be in this state.
         """
-        node = self._node
-        wait = self._waits[spec.id]
+        supervisor = self._node.supervisor
         client = self._pool.recovery.clients.get(spec.id)
-        if (
-            client is None
-            or client.linked is not None
-            or client.instance != node.supervisor.instance(spec.id)
-            or self._pool.status is None
-            or self._after_wait(node.supervisor.running_spec(spec)) != "join"
-        ):
-            wait.unjoined_since = None
-            return False
-        if wait.unjoined_since is None:  # one that has waited for the pool is late already
-            wait.unjoined_since = self._now() - (0.0 if wait.since is None else JOIN_SECONDS)
-        return self._now() - wait.unjoined_since >= JOIN_SECONDS
+        if client is None or client.instance != supervisor.instance(spec.id):
+            return False  # nothing is known of this run
+        if client.linked is not None or self._pool.status is None:
+            return False  # it has connected, or there is no endpoint that could tell
+        return self._after_wait(supervisor.running_spec(spec)) == "join"
+
+    def _update_join_timer(self, spec: UnitSpec) -> None:
+        wait = self._waits[spec.id]
+        if not self._is_unjoined(spec):
+            wait.join_due_at = None
+        elif wait.join_due_at is None:
+            is_late_already = wait.since is not None  # it has waited for the pool before its start
+            wait.join_due_at = self._now() + (0.0 if is_late_already else JOIN_SECONDS)
 
     def _request_restart(self, view: UnitView, head: str, *, off: bool, wanted: bool) -> None:
         last_request = self._waits[view.id].restart

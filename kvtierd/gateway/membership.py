@@ -329,7 +329,10 @@ class GatewayMembership:
         return outcome
 
     def why_not_stop(self, unit: str) -> str | None:
-        """The supervisor's stop gate: an engine that is stopped or removed from the plan is drained first."""
+        """The supervisor's stop gate: an engine that is stopped or removed from the plan is drained first.
+
+        Asking records the stop, which begins that drain.
+        """
         if not self._recipients:
             self.round()  # the daemon's first pass may already stop an adopted engine
         entry = self._entries.get(unit)

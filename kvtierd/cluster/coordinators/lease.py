@@ -359,9 +359,9 @@ class LeaseCoordinator:
             elif isinstance(effect, LeaseLost):
                 self._lost(effect)
             else:
-                self._has_lease(effect)
+                self._record_lease(effect)
 
-    def _has_lease(self, effect: LeaseGained | LeaseRenewed | EpochRaised) -> None:
+    def _record_lease(self, effect: LeaseGained | LeaseRenewed | EpochRaised) -> None:
         before = self._term
         if isinstance(effect, LeaseGained):
             self._term = _Term(effect.epoch, effect.until_seconds, effect.serve_after_seconds)

@@ -60,7 +60,10 @@ class SsdMonitor:
         self._error = ""
 
     def why_not_start(self, spec: UnitSpec) -> str | None:
-        """Returns why a unit must wait. Its disks are checked just before every start, since UBS IO overwrites them."""
+        """Returns why a unit must wait. Its disks are checked just before every start, since UBS IO overwrites them.
+
+        Asking marks the unit as starting, which orders that check.
+        """
         if not spec.disks:
             return None
         if failed := [self._failed[d.name] for d in self._disks(spec.id) if d.name in self._failed]:

@@ -17,7 +17,7 @@ from dbus_fast.errors import AuthError, DBusError
 from dbus_fast.message import Message
 from dbus_fast.unpack import unpack_variants
 
-from kvtierd.base.tasks import spawn, suppressed, surviving_endless
+from kvtierd.base.tasks import Background, spawn, suppressed, surviving_endless
 from kvtierd.errors import UnitError
 
 SYSTEMD = "org.freedesktop.systemd1"
@@ -55,7 +55,8 @@ class SystemdBus:
 
     Args:
         on_signal: ``(path, member, body)`` of each signal of systemd that was asked for; must not block.
-        on_gap: Signals may have been missed: the connection is new, or systemd was executed again.
+        on_gap: Signals may have been missed: the connection has ended or is new, or systemd was executed again.
+            What was watched must then be watched again.
     """
 
     def __init__(self, on_signal: Callable[[str, str, list[Any]], None], on_gap: Callable[[], None]) -> None:
@@ -66,7 +67,7 @@ class SystemdBus:
         self._watched: set[str] = set()
         self._connecting = asyncio.Lock()
         self._keeping: asyncio.Task[None] | None = None
-        self._subscribing: asyncio.Future[None] | None = None
+        self._subscribing = Background()
         self._closed = False
         self._why = "it has not been tried yet"
 
@@ -135,12 +136,15 @@ class SystemdBus:
         """Subscribes to property changes of this object, once per connection."""
         if path in self._watched:
             return
+        bus = await self._connect()
         await self._add_match(
-            await self._connect(),
+            bus,
             f"type='signal',sender='{SYSTEMD}',path='{path}',"
             "interface='org.freedesktop.DBus.Properties',member='PropertiesChanged'",
         )
-        self._watched.add(path)
+        # The connection may have been dropped meanwhile, with its rules. The next one has to subscribe anew.
+        if bus is self._bus:
+            self._watched.add(path)
 
     async def close(self) -> None:
         self._closed = True
@@ -149,6 +153,7 @@ class SystemdBus:
             self._keeping.cancel()
             await asyncio.gather(self._keeping, return_exceptions=True)
         self._drop()
+        await self._subscribing.close()
 
     # --- the connection ---
 
@@ -156,18 +161,24 @@ class SystemdBus:
         """Returns the connection. The first caller opens it; reconnection happens only in the background."""
         if self._bus is not None and self._bus.connected:
             return self._bus
-        if self._closed:
-            raise _no_bus("the backend is closed")
+        self._refuse_if_closed()
         async with self._connecting:
             # Another caller may have connected while this one waited for the lock.
             if self._bus is not None and self._bus.connected:
                 return self._bus
             if self._keeping is None:
                 await self._connect_now()
+                # A ``close`` during that await found neither a connection nor a task to end.
+                self._refuse_if_closed()
                 self._keeping = spawn("systemd bus", self._keep_connected())
         if self._bus is None or not self._bus.connected:
             raise _no_bus(self._why)
         return self._bus
+
+    def _refuse_if_closed(self) -> None:
+        if self._closed:
+            self._drop()
+            raise _no_bus("the backend is closed")
 
     async def _connect_now(self) -> None:
         self._drop()
@@ -259,7 +270,7 @@ class SystemdBus:
                 self._owner = str(new_owner)
                 self._on_gap()
                 if self._owner and self._bus is not None:
-                    self._subscribing = spawn("subscribing to systemd", self._subscribe_again(self._bus))
+                    self._subscribing.start("subscribing to systemd", self._subscribe_again(self._bus))
             return
         if message.sender == self._owner and self._owner and message.path and message.member:
             self._on_signal(message.path, message.member, list(unpack_variants(message.body)))
