@@ -95,7 +95,8 @@ async def test_a_failed_round_of_supervision_is_survived(daemon):
     assert await daemon._try_round()
 
 
-async def test_endless_work_has_recovered_once_it_has_run_for_a_while(monkeypatch, virtual_time):
+@pytest.mark.usefixtures("virtual_time")
+async def test_endless_work_has_recovered_once_it_has_run_for_a_while(monkeypatch):
     monkeypatch.setattr(tasks, "_failures", {})
     for _ in range(2):
         with tasks.surviving_endless("watching"):
