@@ -242,7 +242,7 @@ class PeerListener:
         if process.failure and any(arrival.row is not None for arrival in arrivals):
             self._links_lost()
         for arrival in arrivals:
-            if arrival.duplicate is not None and arrival.store is None:
+            if arrival.duplicate is not None and arrival.store is None:  # a link on the meta port
                 self._background.start("retiring a link of a failed relay", take_over(arrival.duplicate))
                 arrival.duplicate = None
             if arrival.row is None:

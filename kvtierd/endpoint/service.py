@@ -88,6 +88,7 @@ class EndpointService:
         self._saver = StateSaver(config.state_file, self.state)
         self._control: CommandServer | None = None
         self._connections: set[ClientConnection] = set()
+        # The connections that do not relay yet. A cut and a change of master skip them.
         self._admissions: dict[ClientConnection, asyncio.Task[None]] = {}
         self._servers: list[asyncio.Server] = []
         self._background = Background()
@@ -246,6 +247,8 @@ class EndpointService:
     async def _admit(self, connection: ClientConnection) -> None:
         try:
             await self.admission_control.admit(connection)
+            # The link relays from now on. After an await, or left to the task's callback, it could escape a cut.
+            self._admissions.pop(connection, None)
             self._wake_ticker.set()
         except NotAdmitted as refusal:
             self._refuse(connection, str(refusal))

@@ -197,7 +197,8 @@ def worker_list(
 ) -> tuple[list[Worker], dict[str, str]]:
     """The workers of the gateway on node ``here``, and by id why other offered ones are left out.
 
-    Each served name stands for one model: that of the settings, or, while no engine has it, one other.
+    Each served name stands for one model, normally the one in the settings. While no engine runs that model, one of
+    the models that do run under the name takes its place.
 
     Args:
         model: The one that is preferred where names are not known.

@@ -308,7 +308,7 @@ class Link:
         answers = self._send_answers(self._requests.take_answers())
         for request in still_held:
             self._requests.hold(*request)
-        return [DropServer(), *answers]
+        return [DropServer(), *answers]  # ``MetaConnection.tick`` expects the drop to come first
 
     def cut(self, now: float, *, shutdown: bool = False) -> list[Action]:
         """Makes the client reconnect, after its in-flight requests are answered if possible.
