@@ -69,6 +69,7 @@ from kvtierd.plan.hardware import uses_hcom
 from kvtierd.plan.inventory import Inventory, Record
 from kvtierd.plan.model import (
     SECRET_MARK,
+    FailedLoad,
     FileSpec,
     Handover,
     HttpProbe,
@@ -103,6 +104,7 @@ __all__ = [
     "EngineLine",
     "EngineObservation",
     "EngineProfile",
+    "FailedLoad",
     "FileSpec",
     "GatewayContext",
     "GatewayDriver",

@@ -16,6 +16,7 @@ from kvtierd.plan.engine_profile import EngineProfile, ProfileSource
 from kvtierd.plan.inventory import Inventory, Record
 from kvtierd.plan.model import (
     IDENTITY_MARK,
+    FailedLoad,
     FileSpec,
     Handover,
     HttpCall,
@@ -185,6 +186,8 @@ class EngineLaunch(Record):
         follows_conf: All its MemCache clients are full ones and read ``local_conf_path`` themselves, so it follows new
             addresses in that file while it runs (``endpoint = "direct"``). Say ``False`` when in doubt.
         kv_inputs: What ``IDENTITY_MARK`` is made from. ``None``: it cannot separate the keys of different weights.
+        on_failed_load: What a failed load from the pool does to it. Unless it ``recomputes``, its loads wait for a stalled
+            MetaService instead of missing. If it ``ignores`` the failure, kvtierd empties the caches afterwards.
         readiness, restart, stop: When it counts as ready, how it is restarted, and how it is stopped.
         notes, refusals: What ``kvtierctl plan`` tells the operator. The plan is not applied while there is a refusal.
     """
@@ -199,6 +202,7 @@ class EngineLaunch(Record):
     clients: int | None = None
     follows_conf: bool = False
     kv_inputs: KvInputs | None = None
+    on_failed_load: FailedLoad = "unknown"
     readiness: Readiness = Readiness()
     restart: RestartPolicy = RestartPolicy()
     stop: StopPolicy = StopPolicy()

@@ -280,6 +280,7 @@ def engine_unit(
         group=engine.group,
         # clients counts the engine's MemCache ranks. None stands for the default, which is at least one.
         uses_pool=launch.clients != 0,
+        on_failed_load=launch.on_failed_load,
         l2_bytes=engine.l2,
         # A container has limits of its own; those of docker's client would not reach it.
         resources=resources if engine.runner == "host" else NO_RESOURCES,

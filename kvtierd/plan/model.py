@@ -17,6 +17,11 @@ from kvtierd.plan.shares import EngineShare
 
 Series = Literal["300I-A2", "800I-A2", "A3", "A5", "emulated"]
 UnitKind = Literal["endpoint", "meta", "pool", "engine", "gateway"]
+FailedLoad = Literal["recomputes", "fails-request", "ends-engine", "ignores", "unknown"]
+"""What an engine does when blocks that its lookup has found cannot be loaded. Only one that recomputes them survives that.
+
+One that ignores the failure computes with whatever its memory held, so it can answer wrongly or save wrong blocks.
+"""
 
 
 SECRET_MARK: Final = "<secret>"  # noqa: S105 - a placeholder
@@ -267,6 +272,7 @@ class UnitSpec(Record):
     # The digest of a process that differs from this specification only by an upgrade, and so needs no restart.
     earlier_digest: str = Field(default="", exclude_if=lambda value: not value)
     kv_keys: KeyPlan | None = Field(default=None, exclude_if=lambda value: value is None)
+    on_failed_load: FailedLoad = Field(default="unknown", exclude_if=lambda value: value == "unknown")
     planned_digest: str = Field(default="", exclude=True)  # the digest before IDENTITY_MARK was filled in
     guard_file: str | None = (
         None  # holds the deadline after which the unit is killed, even if the daemon is down

@@ -103,6 +103,7 @@ class RefengineDriver:
             env=env,
             clients=1 if uses_l3 else 0,
             follows_conf=True,
+            on_failed_load="recomputes",
             kv_inputs=KvInputs(weights=weights),
             readiness=Readiness(
                 probes=(HttpProbe(url=f"{context.url}/health", body_contains='"status": "ok"'),),

@@ -147,6 +147,7 @@ class SglangDriver:
             handover="" if context.role == "both" else "bootstrap",
             serves_http=serves_http,
             clients=ranks_here if tiers.l3 and self.uses_memcache else 0,
+            on_failed_load="recomputes",
             kv_inputs=kv_inputs(context, options),
             readiness=Readiness(
                 probes=probes,

@@ -31,7 +31,7 @@ from kvtierd_vllm.forms import NEWEST, VERSIONS, Form, form_of
 from kvtierd_vllm.hosts import Placement, follower_readiness, place
 from kvtierd_vllm.importing import import_command
 from kvtierd_vllm.kv_inputs import ascend_kv_inputs, with_identity
-from kvtierd_vllm.pool_faults import note_faults, own_conf, with_safe_loads
+from kvtierd_vllm.pool_faults import failed_load_outcome, note_faults, own_conf, with_safe_loads
 from kvtierd_vllm.serving import (
     DEV_MODE,
     VllmServer,
@@ -148,6 +148,7 @@ class VllmAscendDriver(VllmServer):
             handover=handover(context, options),
             serves_http=not placement.headless,
             clients=workers if uses_pool_itself else 0,
+            on_failed_load=failed_load_outcome(context, args_by_name, options),
             kv_inputs=ascend_kv_inputs(context, options) if separates_keys else None,
             readiness=follower_readiness(placement, READY_SECONDS)
             if placement.headless

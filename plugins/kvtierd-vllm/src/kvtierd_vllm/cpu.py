@@ -107,6 +107,7 @@ class VllmCpuDriver(VllmServer):
             env=complete_env(context, context.memcache_env, driver_env),
             files=files,
             clients=1 if uses_pool else 0,
+            on_failed_load="recomputes",
             kv_inputs=kv_inputs(context),
             extra_ports=dict(placement.ports),
             serves_http=not placement.headless,

@@ -16,7 +16,15 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvtierd.plugin_api import KNOWN_VERSIONS, ConfError, EngineContext, FileSpec, Remarks, render_local
+from kvtierd.plugin_api import (
+    KNOWN_VERSIONS,
+    ConfError,
+    EngineContext,
+    FailedLoad,
+    FileSpec,
+    Remarks,
+    render_local,
+)
 from kvtierd_vllm.forms import form_of, parsed_version
 from kvtierd_vllm.transfer import OPTIONS_KEY, TransferOptions
 
@@ -67,6 +75,22 @@ def with_safe_loads(
     return options.model_copy(
         update={"kv_load_failure_policy": wanted or ("recompute" if recomputes else "fail")}
     )
+
+
+def failed_load_outcome(
+    context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
+) -> FailedLoad:
+    """The worst that a failed load does to this engine. ``options`` are those from ``with_safe_loads``."""
+    version = _version(context)
+    if version == (0, 0):
+        return "unknown"
+    if version < _REPORTS_FAILED_LOADS:
+        return "ignores"
+    if _is_hybrid(context, options) and version < _SURVIVES_MORE:
+        return "ends-engine" if options.use_layerwise else "ignores"
+    if options.kv_load_failure_policy != "recompute":
+        return "fails-request"
+    return "recomputes" if _repeats_correctly(context, args_by_name, options) else "ignores"
 
 
 def note_faults(
