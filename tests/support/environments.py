@@ -12,8 +12,11 @@ from kvtierd_vllm import tiny_model
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvtierd" / "engines"
 VLLM_CPU = "vllm-cpu-0.32.0"
 VLLM_ASCEND = "vllm-ascend-cpu-0.30"
+VLLM_ASCEND_0_13 = "vllm-ascend-cpu-0.13"
 SGLANG = "sglang-cpu-1.0.1"
 VLLM_CACHE = CACHE / VLLM_CPU / "cache"  # shared, so that only the first start inspects the model class
+# For env.ASCEND_STAND_INS: an engine then uses this checkout's stand-ins, not the copy in the shared cache.
+STAND_INS = Path(__file__).parents[2] / "plugins" / "kvtierd-vllm" / "engine-env" / "stand_ins"
 
 
 def environment(name: str) -> Path:

@@ -1,24 +1,14 @@
 """A vLLM plugin that gives vLLM on a CPU the AscendStoreConnector of vllm-ascend, and nothing else of it.
 
-The connector is upstream's, unchanged. This does the three things for it that vllm-ascend's worker does on an NPU: it
-registers the connector, puts the KV cache into device memory, and tells the connector when attention runs.
+The connector is upstream's, unchanged. What vllm-ascend's worker does for it on an NPU is done here by the module of the
+installed version, such as ``ascend_0_13``.
 """
 
 from __future__ import annotations
 
-import ctypes
-import functools
-import importlib.util
-import mmap
 import os
-import sys
-import types
-from typing import Any
 
-STORE = "vllm_ascend.distributed.kv_transfer.kv_pool.ascend_store"
-DEVICE_ADDRESS = 18 * 2**40  # for the emulated driver, 16 to 24 TiB are the device's
 ENVIRONMENT = {
-    "VLLM_PLUGINS": "ascend_on_cpu",  # vllm-ascend's own plugins would make the NPU vLLM's platform
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # a single rank runs in the scheduler's process, as on an NPU
     "VLLM_CPU_KVCACHE_SPACE": "1",  # GiB
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
@@ -43,54 +33,9 @@ def set_defaults() -> None:
 
 def register() -> None:
     """vLLM calls this in each of its processes."""
+    import importlib.metadata
+
     import torch_npu  # noqa: F401 - it adds torch.npu
-    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
-    _skip_package_init("vllm_ascend.spec_decode")  # it imports the NPU's kernels
-    KVConnectorFactory.register_connector(
-        "AscendStoreConnector", f"{STORE}.ascend_store_connector", "AscendStoreConnector"
-    )
-    _put_the_cache_on_the_device()
-    _announce_attention()
-
-
-def _skip_package_init(name: str) -> None:
-    package = types.ModuleType(name)
-    package.__path__ = list(importlib.util.find_spec(name).submodule_search_locations)
-    sys.modules[name] = package
-
-
-def _put_the_cache_on_the_device() -> None:
-    """MemFabric refuses the connector's copies unless the KV cache has a device address."""
-    from unittest import mock
-
-    from vllm.v1.worker import utils
-
-    utils.allocate_kv_cache = mock.patch("torch.zeros", _device_zeros)(utils.allocate_kv_cache)
-
-
-def _device_zeros(size_bytes: int, *, dtype: Any, device: Any) -> Any:
-    import torch
-
-    libc = ctypes.CDLL(None)
-    word = ctypes.c_size_t
-    libc.mmap.restype = word
-    protection = mmap.PROT_READ | mmap.PROT_WRITE
-    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
-    if libc.mmap(word(DEVICE_ADDRESS), word(size_bytes), protection, flags, -1, word(0)) != DEVICE_ADDRESS:
-        raise MemoryError(f"cannot map {size_bytes} bytes of device memory at {DEVICE_ADDRESS:#x}")
-    return torch.frombuffer((ctypes.c_char * size_bytes).from_address(DEVICE_ADDRESS), dtype=dtype)
-
-
-def _announce_attention() -> None:
-    """With use_layerwise, the next layer is loaded while attention runs; the attention back end says when that is."""
-    from vllm.v1.attention.backends.cpu_attn import CPUAttentionBackendImpl
-
-    forward = CPUAttentionBackendImpl.forward
-
-    @functools.wraps(forward)
-    def announced(*arguments: Any, **named: Any) -> Any:
-        with importlib.import_module(f"{STORE}.attention_fence").attention_transfer_window():
-            return forward(*arguments, **named)
-
-    CPUAttentionBackendImpl.forward = announced
+    major, minor, *_ = importlib.metadata.version("vllm-ascend").split(".")
+    importlib.import_module(f"ascend_{major}_{minor}").register()

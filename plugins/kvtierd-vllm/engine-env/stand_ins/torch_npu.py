@@ -26,6 +26,8 @@ class Event:
 class Stream:
     """A queue of the device's work. It is always empty."""
 
+    def wait_stream(self, other: Stream) -> None: ...
+
     def synchronize(self) -> None: ...
 
 

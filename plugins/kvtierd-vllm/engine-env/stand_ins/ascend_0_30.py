@@ -1,0 +1,45 @@
+"""Does for the connector of vllm-ascend 0.30 what that version's worker does on an NPU."""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+import sys
+import types
+from typing import Any
+
+from cpu_worker import with_device_memory
+
+STORE = "vllm_ascend.distributed.kv_transfer.kv_pool.ascend_store"
+
+
+def register() -> None:
+    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+    from vllm.v1.worker import utils
+
+    _skip_package_init("vllm_ascend.spec_decode")  # it imports the NPU's kernels
+    KVConnectorFactory.register_connector(
+        "AscendStoreConnector", f"{STORE}.ascend_store_connector", "AscendStoreConnector"
+    )
+    utils.allocate_kv_cache = with_device_memory(utils.allocate_kv_cache)
+    _announce_attention()
+
+
+def _skip_package_init(name: str) -> None:
+    package = types.ModuleType(name)
+    package.__path__ = list(importlib.util.find_spec(name).submodule_search_locations)
+    sys.modules[name] = package
+
+
+def _announce_attention() -> None:
+    """With use_layerwise, the next layer is loaded while attention runs; the attention back end says when that is."""
+    from vllm.v1.attention.backends.cpu_attn import CPUAttentionBackendImpl
+
+    forward = CPUAttentionBackendImpl.forward
+
+    @functools.wraps(forward)
+    def announced(*arguments: Any, **named: Any) -> Any:
+        with importlib.import_module(f"{STORE}.attention_fence").attention_transfer_window():
+            return forward(*arguments, **named)
+
+    CPUAttentionBackendImpl.forward = announced
