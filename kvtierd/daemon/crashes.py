@@ -22,7 +22,9 @@ async def explain_crash(
 ) -> str:
     """The cause of an engine's crash; "" for another unit, or if the engine has announced none."""
     driver = node.plugins.drivers.get(spec.plugin or "")
-    crash = await lines.final_crash(spec.id, process.instance, driver, last_lines) if driver else None
+    if driver is None:
+        return ""
+    crash = await lines.final_crash(spec.id, process.instance, driver, last_lines, node.backend.tail)
     if crash is None:
         return ""
     faults = await device_faults(check_context(node)) if crash.of_device else []

@@ -11,7 +11,7 @@ import contextlib
 import dataclasses
 import functools
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
@@ -32,6 +32,12 @@ MAX_WAITING = 1000  # lines; the rest waits in the log
 DRIVER_SECONDS = 5.0  # for a batch
 MAX_LINE_CHARS = 64 * 1024
 CATCH_UP_SECONDS = 3.0  # for the lines that an ended run has written last
+# The most that a crash is expected to take and to write, from its first error to the engine's end.
+CRASH_SECONDS = 60.0
+CRASH_LINES = 50_000
+
+Tail = Callable[[str, int], Awaitable[list[str]]]
+"""A backend's ``tail``: so many lines from the end of a unit's last run."""
 
 
 class Follow(Protocol):
@@ -88,22 +94,39 @@ class LineObserver:
         return stats.crash if stats else None
 
     async def final_crash(
-        self, unit_id: str, instance: str, driver: EngineDriver, last_lines: Sequence[str]
+        self, unit_id: str, instance: str, driver: EngineDriver, last_lines: Sequence[str], tail: Tail
     ) -> Crash | None:
-        """The same for an ended run. One that was too short to be followed is judged by its last lines."""
+        """The same for the unit's last run, which has ended. Its log is read again unless it was followed in time."""
         followed = self._stats.get((unit_id, instance))
-        if followed is not None and followed.fault is None and last_lines:
+        # The reader starts a moment after the run or the daemon, with the last LINES_BEFORE lines. If the crash came
+        # first, its first error is further back, behind a traceback for every open request.
+        in_time = followed is not None and time.monotonic() - followed.since_seconds > CRASH_SECONDS
+        if followed is not None and in_time and followed.fault is None and last_lines:
             # The reader may lag behind the end of the run. ``followed`` stays usable if ``watch`` drops it meanwhile.
-            await wait_until(
+            caught_up = await wait_until(
                 lambda: followed.first_error.is_complete or followed.last_line == last_lines[-1],
                 CATCH_UP_SECONDS,
                 0.02,
             )
             if followed.crash is not None:
                 return followed.crash
+            if caught_up:
+                return await self._crash_in(last_lines, unit_id, driver)
+        lines = last_lines
+        with suppressed(f"read the log of {unit_id}", KvtierError):
+            lines = await tail(unit_id, CRASH_LINES)
+        return await self._crash_in(lines, unit_id, driver)
+
+    async def _crash_in(self, lines: Sequence[str], unit_id: str, driver: EngineDriver) -> Crash | None:
         stats = _DriverStats()
+
+        def read() -> None:
+            for start in range(0, len(lines), MAX_BATCH_LINES):
+                _read_batch(driver, lines[start : start + MAX_BATCH_LINES], stats)
+                if stats.fault is not None or stats.first_error.is_complete:
+                    return
+
         with suppressed(f"parse the last lines of {unit_id}", PluginError):
-            read = functools.partial(_read_batch, driver, last_lines, stats)
             await self._calls.ask(f"read_line() for the end of {unit_id}", read, seconds=DRIVER_SECONDS)
         return stats.crash
 
@@ -172,6 +195,7 @@ def watch_output(
 class _DriverStats:
     """A driver's progress, errors and slow calls on one instance's output. ``fault`` is why it was disabled."""
 
+    since_seconds: float = dataclasses.field(default_factory=time.monotonic)
     slow: int = 0
     errors: int = 0
     error: str | None = None

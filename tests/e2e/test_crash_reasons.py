@@ -1,4 +1,7 @@
-"""The daemon's reason for an engine's end. A script prints what the engine would, and ends as it does."""
+"""The daemon's reason for an engine's end. A script prints what the engine would, and ends as it does.
+
+It crashes at once, so the daemon begins to follow its output too late.
+"""
 
 import sys
 
@@ -15,9 +18,8 @@ ADVICE = (
     + "lower it."
 )
 ENGINE = f"""#!{sys.executable}
-import os, sys, time
+import os, sys
 name, core = os.environ.get("CRASH"), "(EngineCore pid=1) ERROR 01-02 03:04:05 [core.py:1] "
-time.sleep(1)
 if name == "flood":
     print(core + "EngineCore encountered a fatal error.")
     print(core + "RuntimeError: ACL stream synchronize failed, error code:507035")

@@ -11,7 +11,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-TAIL_BYTES = 1024 * 1024  # the most that is read to find the last lines
+# To find the last lines, the larger of these two is read at most.
+TAIL_BYTES = 1024 * 1024
+TAIL_BYTES_PER_LINE = 200
 FOLLOW_BYTES = 1024 * 1024  # the most that one call of OutputFollower.read takes
 
 
@@ -63,7 +65,7 @@ def _tail(files: list[_Opened], count: int, since: tuple[int, int] | None) -> by
     for file, inode, size_bytes in files:
         run_began_here = inode == run_inode
         wanted_start = run_offset if run_began_here else 0
-        budget_bytes = TAIL_BYTES - len(data)
+        budget_bytes = max(TAIL_BYTES, count * TAIL_BYTES_PER_LINE) - len(data)
         start = max(wanted_start, size_bytes - budget_bytes)
         file.seek(start)
         data = file.read(max(0, size_bytes - start)) + data
@@ -82,7 +84,7 @@ def _last(data: bytes, count: int) -> list[bytes]:
 
 
 def last_lines(path: Path, count: int, since: tuple[int, int] | None = None) -> list[bytes]:
-    """The last ``count`` lines without their ends, oldest first; at most 1 MiB is looked at.
+    """The last ``count`` lines without their ends, oldest first; fewer if they are very long.
 
     Args:
         path: The current log file; rotated ones stand beside it.

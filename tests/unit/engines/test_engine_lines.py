@@ -161,3 +161,32 @@ def test_newer_figures_win_and_unknown_ones_do_not_erase():
     assert merged(older, EngineObservation(l1_window_rate=0.0)) == EngineObservation(
         kv_tokens=5, l1_window_rate=0.0
     )
+
+
+@pytest.mark.parametrize("followed_late", [False, True])
+async def test_a_crash_that_began_before_the_reader_is_found_in_the_log(output, followed_late):
+    log = ["EngineCore dead", "RuntimeError: the first", *["OSError: a request"] * 20_000, "server dead"]
+
+    async def tail(unit, count):
+        return log[-count:]
+
+    observer = LineObserver(output.follow)
+    if followed_late:
+        observer.watch({"e": ("one", Driver())})
+        say(output, "e", *log[-module.LINES_BEFORE :])
+        await until(lambda: observer.crash("e", "one"))
+        assert observer.crash("e", "one").cause == "OSError: a request"
+    crash = await observer.final_crash("e", "one", Driver(), log[-20:], tail)
+    assert crash.cause == "RuntimeError: the first"
+    await observer.close()
+
+
+async def test_the_log_of_a_run_that_was_followed_in_time_is_not_read_again(output, monkeypatch):
+    monkeypatch.setattr(module, "CRASH_SECONDS", -1)
+    observer = LineObserver(output.follow)
+    observer.watch({"e": ("one", Driver())})
+    say(output, "e", "EngineCore dead", "RuntimeError: the first", "bye")
+    await until(lambda: observer.crash("e", "one"))
+    crash = await observer.final_crash("e", "one", Driver(), ["bye"], tail=None)
+    assert crash.cause == "RuntimeError: the first"
+    await observer.close()
