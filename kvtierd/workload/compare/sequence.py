@@ -151,7 +151,7 @@ def _directory(comparison: Comparison, mode: CacheMode, pass_name: str) -> Path:
 
 def _written_args(comparison: Comparison, unit: dict[str, Any]) -> Args:
     for engine in load_settings(comparison.settings).engine:
-        if unit["id"].endswith(f"-{engine.name}"):
+        if engine.name == _engine_name(unit["id"]):
             return engine.args
     raise WorkloadError(
         f"{comparison.settings} has no engine named {comparison.engine!r}",
@@ -160,8 +160,8 @@ def _written_args(comparison: Comparison, unit: dict[str, Any]) -> Args:
     )
 
 
-def _name_of(comparison: Comparison, unit_id: str) -> str:
-    return next(e.name for e in load_settings(comparison.settings).engine if unit_id.endswith(f"-{e.name}"))
+def _engine_name(unit_id: str) -> str:
+    return unit_id.removeprefix("kvtier-engine-")
 
 
 def _set_mode(
@@ -175,7 +175,7 @@ def _set_mode(
 ) -> None:
     say(f"{mode.label}: restarting the engine")
     if mode.args:
-        text = drop_in(_name_of(comparison, unit_id), mode.args, written)
+        text = drop_in(_engine_name(unit_id), mode.args, written)
         write_atomic(drop_in_path, text.encode())
     else:
         drop_in_path.unlink(missing_ok=True)

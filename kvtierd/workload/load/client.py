@@ -220,10 +220,12 @@ def request_body(
 
 def as_text(messages: Sequence[Message]) -> str:
     """Flattens a chat so that each turn's prompt is a prefix of the next."""
-    if len(messages) == 1:
-        return messages[0]["content"]
-    turns = "".join(f"{m['role'].capitalize()}: {m['content']}\n" for m in messages)
-    return f"{turns}Assistant: "
+    first, *later = messages
+    if not later:
+        return first["content"]
+    # A lone message goes without its role, so the first one never has it.
+    turns = "".join(f"{message['role'].capitalize()}: {message['content']}\n" for message in later)
+    return f"{first['content']}\n{turns}Assistant: "
 
 
 def _next_dialect(dialect: Dialect, failure: Failure) -> tuple[Dialect, str] | None:

@@ -78,5 +78,6 @@ def test_a_chat_as_text_only_grows():
     first = [{"role": "user", "content": "q1"}]
     turns = [*first, {"role": "assistant", "content": "a1"}, {"role": "user", "content": "q2"}]
     assert as_text(first) == "q1"
+    assert as_text(turns).startswith(as_text(first))
     longer = [*turns, {"role": "assistant", "content": "a2"}, {"role": "user", "content": "q3"}]
     assert as_text(longer).startswith(as_text(turns) + "a2")
