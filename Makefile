@@ -13,7 +13,7 @@ AISBENCH := $(ENGINES_CACHE)/aisbench
 ANSIBLE := $(ENGINES_CACHE)/ansible
 STEP := packaging/step.sh
 SET_UP_VLLM := $(STEP) "Setting up vLLM for the CPU (the first time: minutes, 3.5 GB)" $(BIN)/python plugins/kvtierd-vllm/engine-env/setup.py
-SET_UP_ASCEND := $(STEP) "Setting up vllm-ascend for the CPU (the first time: minutes, 4.2 GB)" $(BIN)/python plugins/kvtierd-vllm/engine-env/setup_ascend.py
+SET_UP_ASCEND := $(STEP) "Setting up vllm-ascend for the CPU (the first time: minutes, 4 to 11 GB)" $(BIN)/python plugins/kvtierd-vllm/engine-env/setup_ascend.py
 SET_UP_SGLANG := $(STEP) "Setting up SGLang for the CPU (the first time: a minute, 0.8 GB)" $(BIN)/python plugins/kvtierd-sglang/engine-env/setup.py
 
 ELECTIONS ?= 100000
@@ -21,7 +21,7 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test test-fast test-slow test-e2e sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-aisbench test-systemd test-host test-packages test-aarch64 packages lint coverage proto docs-checks engine-versions model-classes bench bench-load bench-engines bench-hangs lock lock-python clean
+.PHONY: help setup demo test test-fast test-slow test-e2e sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages lint coverage proto docs-checks engine-versions model-classes bench bench-load bench-engines bench-hangs lock lock-python clean
 .DEFAULT_GOAL := help
 
 ##@ Everyday
@@ -105,6 +105,10 @@ test-engines: setup  ## vLLM and SGLang with upstream's connectors on the CPU, a
 	@$(SET_UP_ASCEND)
 	@$(SET_UP_SGLANG)
 	$(BIN)/pytest -rs tests/engines $(PYTEST_ARGS)
+
+test-guide: setup  ## the practice guide's vllm-ascend 0.13 on the CPU: wrong answers by event, as a table; ROUNDS=20, RELEASE=0.3.0 tests that release (half an hour, GBs)
+	@$(SET_UP_ASCEND) 0.13
+	$(BIN)/pytest -rs tests/guide $(PYTEST_ARGS)
 
 test-observe: setup  ## dashboards, alerts and the status page in the real Prometheus and Chromium (says what is missing)
 	$(BIN)/pytest -rs tests/observe $(PYTEST_ARGS)

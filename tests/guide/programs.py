@@ -1,0 +1,80 @@
+"""The interpreters, libraries and models that the guide's lab runs."""
+
+import os
+import shlex
+import subprocess
+import sys
+import sysconfig
+import venv
+from pathlib import Path
+
+from kvtierd_vllm import tiny_model
+
+from tests.support import releases
+from tests.support.environments import CACHE, VLLM_ASCEND_0_13, VLLM_CPU, environment, python_of
+
+HERE = Path(__file__).parent
+RELEASE = os.environ.get("RELEASE")  # a key of releases.RELEASES; without it, this checkout is tested
+ENVIRONMENT_OF_MEMCACHE = {"1.0.0": VLLM_ASCEND_0_13, "1.3.0": VLLM_CPU}
+
+
+def generated_model(size="tiny"):
+    """Its directory in the cache. vLLM 0.13 cannot read the tokenizer that a newer transformers writes."""
+    directory = CACHE / "models" / f"{size}-for-0.13"
+    command = [python_of(VLLM_ASCEND_0_13), "-P", tiny_model.__file__, directory, "--size", size]
+    subprocess.run(command, check=True, timeout=600, stdout=subprocess.DEVNULL)
+    return directory
+
+
+def daemon_python(directory):
+    if not RELEASE:
+        return sys.executable
+    releases.require_mount_namespace()
+    return releases.install(releases.unpack(RELEASE, directory / "source"), directory / "release")
+
+
+def vllm_python(memcache, directory):
+    if ENVIRONMENT_OF_MEMCACHE[memcache] == VLLM_ASCEND_0_13:
+        return python_of(VLLM_ASCEND_0_13)
+    return _with_memcache(memcache, _packages_of(environment(VLLM_ASCEND_0_13)), directory / "vllm")
+
+
+def own_python(memcache, directory):
+    """For the MetaService and the reference engine."""
+    return _with_memcache(memcache, sysconfig.get_path("purelib"), directory / "own")
+
+
+def stalling_python(python, stall_file):
+    """Runs ``python`` so that it stalls while that file exists."""
+    library = _compile(HERE / "stall.c", stall_file.parent, f'-DSTALL_FILE="{stall_file}"')
+    script = python.with_name("stalling-python")
+    preload = f'LD_PRELOAD="$LD_PRELOAD":{shlex.quote(str(library))}'
+    script.write_text(f'#!/bin/sh\n{preload} exec {shlex.quote(str(python))} "$@"\n')
+    script.chmod(0o755)
+    return script
+
+
+def ordinary_pages(directory):
+    """The library that lets MemCache 1.0.0 run without hugepages."""
+    return _compile(HERE.parent / "versions" / "ordinary_pages.c", directory)
+
+
+def _with_memcache(version, other_packages, directory):
+    """An interpreter that finds this MemCache before the other packages."""
+    venv.create(directory, symlinks=True)
+    packages = _packages_of(directory)
+    for entry in _packages_of(environment(ENVIRONMENT_OF_MEMCACHE[version])).glob("mem*_hybrid*"):
+        (packages / entry.name).symlink_to(entry)
+    (packages / "others.pth").write_text(f"import site; site.addsitedir({str(other_packages)!r})\n")
+    return directory / "bin" / "python"
+
+
+def _packages_of(directory):
+    (packages,) = directory.glob("lib/python*/site-packages")
+    return packages
+
+
+def _compile(source, directory, *options):
+    library = directory / f"{source.stem}.so"
+    subprocess.run(["cc", "-shared", "-fPIC", *options, "-o", library, source], check=True, timeout=120)
+    return library

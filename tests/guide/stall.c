@@ -1,0 +1,28 @@
+/* Preloaded into the MetaService: it takes up no call and sends nothing while the file STALL_FILE exists.
+ * SIGSTOP is not used because it interrupts system calls, after which the MetaService can drop a connection. */
+#define _GNU_SOURCE
+#include <errno.h>
+#include <sys/epoll.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+static void wait_while_stalled(void)
+{
+    int saved_errno = errno;
+    while (access(STALL_FILE, F_OK) == 0)
+        usleep(5000);
+    errno = saved_errno;
+}
+
+int epoll_wait(int fd, struct epoll_event *events, int max_events, int timeout_ms)
+{
+    int count = epoll_pwait(fd, events, max_events, timeout_ms, NULL);
+    wait_while_stalled();
+    return count;
+}
+
+ssize_t send(int fd, const void *data, size_t size, int flags)
+{
+    wait_while_stalled();
+    return sendto(fd, data, size, flags, NULL, 0);
+}

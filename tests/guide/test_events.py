@@ -1,0 +1,183 @@
+"""Nothing that kvtierd does makes an answer of vllm-ascend 0.13 wrong, and it heals what a crash does.
+
+The tests of a class share one lab, because its start takes longer than most of them.
+"""
+
+import os
+from typing import ClassVar
+
+import pytest
+
+from tests.guide import events
+from tests.guide.guide_lab import GuideLab
+from tests.guide.outcomes import ROWS, Outcome
+from tests.guide.traffic import EVICTING_POOL, RACING_ENGINE, Traffic
+from tests.support.waiting import wait_until
+
+ROUNDS = int(os.environ.get("ROUNDS") or 20)
+FEW_ROUNDS = min(ROUNDS, 3)
+MAX_CONTROL_ROUNDS = 10
+LOADS_IGNORED = "engine.loads-ignored"
+# As in a set-up by hand, nothing heals.
+WITHOUT_ENDPOINT = {"meta": {"endpoint": "direct"}, "extra": "[policy]\ndry_run = true\n"}
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1800)]
+
+
+class Trial:
+    """Makes events happen to a lab under load, and adds their outcomes to the table."""
+
+    def __init__(self, set_up, lab, reference):
+        self.set_up = set_up
+        self.lab = lab
+        self.reference = reference
+
+    def traffic(self):
+        self.lab.wait_ready()
+        return Traffic(self.lab, self.reference)
+
+    def repeat(self, event, rounds, *, until=lambda _traffic: True):
+        """Engines load from the pool before and after each round. More rounds follow until the harm has shown."""
+        done = 0
+        with self.traffic() as traffic:
+            traffic.wait_for_hits()
+            while done < rounds or (done < MAX_CONTROL_ROUNDS and not until(traffic)):
+                event(self.lab)
+                self.lab.wait_ready()
+                traffic.wait_for_hits()
+                done += 1
+        return self.record(event.__name__, done, traffic)
+
+    def evict(self):
+        """Also the documents that are about to be evicted are asked for."""
+        used_bytes = []
+
+        def has_evicted():
+            used_bytes.append(self.lab.pool().used_bytes)
+            return 0 < used_bytes[-1] < 0.9 * max(used_bytes)
+
+        with self.traffic() as traffic:
+            traffic.new_share = 0.5
+            traffic.reach = 120
+            self.lab.wait_until(has_evicted, "the pool evicts")
+            traffic.wait_for_hits(20)
+        return self.record("eviction alone", 1, traffic)
+
+    def record(self, event, rounds, traffic):
+        later = traffic.ask_again()
+        errors = [reply.error for reply in traffic.replies + later if reply.error]
+        outcome = Outcome(
+            event=event.replace("_", " "),
+            set_up=self.set_up,
+            memcache=self.lab.memcache,
+            rounds=rounds,
+            requests=len(traffic.replies) + len(later),
+            pool_hits=traffic.pool_hits(),
+            a_load_failed=traffic.had_failed_load(),
+            wrong=len(traffic.wrong(traffic.replies)),
+            failed=len(errors),
+            wrong_later=len(traffic.wrong(later)),
+        )
+        ROWS.append(outcome)
+        print(outcome, *errors[:5], self.lab.cluster.told(), sep="\n")  # shown with a failure
+        return outcome
+
+
+@pytest.fixture(scope="class")
+def trial(request, reference):
+    options = {"neighbour": True, "engine": RACING_ENGINE, "pool": EVICTING_POOL, **request.cls.lab_options}
+    with GuideLab(**options) as lab:
+        yield Trial(request.cls.set_up, lab, reference)
+
+
+def assert_harmless(outcome):
+    assert (outcome.wrong, outcome.failed, outcome.wrong_later) == (0, 0, 0)
+
+
+def assert_no_load_fails(trial, event, rounds):
+    """Nor may kvtierd believe that one did: it would restart the engines."""
+    reported = trial.lab.events(LOADS_IGNORED)
+    outcome = trial.repeat(event, rounds)
+    assert_harmless(outcome)
+    assert not outcome.a_load_failed
+    assert trial.lab.events(LOADS_IGNORED) == reported
+
+
+class TestEndpoint:
+    set_up = "endpoint"
+    lab_options: ClassVar = {}
+
+    def test_eviction_is_harmless(self, trial):
+        assert_harmless(trial.evict())
+
+    @pytest.mark.parametrize(
+        "event", [events.stall, events.purge, events.restart_of_neighbour, events.resize_of_neighbour]
+    )
+    def test_no_load_fails(self, trial, event):
+        assert_no_load_fails(trial, event, ROUNDS)
+
+    def test_no_load_fails_while_the_vllms_restart_in_turn(self, trial):
+        assert_no_load_fails(trial, events.resize_of_both_vllms, 1)
+
+    def test_a_crash_gives_wrong_answers_until_it_is_healed(self, trial):
+        lab = trial.lab
+        healed_before = lab.events("tier.healed")
+        rounds = 0
+        with trial.traffic() as traffic:
+            traffic.new_share = 0  # or eviction would remove the wrong blocks
+            traffic.wait_for_hits()
+            while not traffic.had_wrong_answer():
+                assert rounds < MAX_CONTROL_ROUNDS, "no crash did harm"
+                events.kill_of_metaservice(lab)
+                traffic.wait_for_hits()
+                rounds += 1
+            wait_until(lambda: lab.events(LOADS_IGNORED), 60, "kvtierd reports the failed loads")
+            lab.wait_until(lambda: lab.events("tier.healed") != healed_before, "kvtierd has healed the pool")
+            first_healed_reply = len(traffic.replies)
+            lab.wait_ready()
+            traffic.wait_for_hits(20)
+        outcome = trial.record("kill of metaservice", rounds, traffic)
+        assert traffic.wrong(traffic.replies[first_healed_reply:]) == []
+        assert (outcome.failed, outcome.wrong_later) == (0, 0)
+
+
+class TestSwitchover:
+    set_up = "endpoint"
+    lab_options: ClassVar = {"memcache": "1.3.0"}
+
+    def test_no_load_fails(self, trial):
+        assert_no_load_fails(trial, events.switchover, ROUNDS)
+
+
+class TestGuard:
+    set_up = "endpoint, guard"
+    lab_options: ClassVar = {"engine": RACING_ENGINE | {"args.load-guard": True}}
+
+    @pytest.mark.parametrize("event", [events.kill_of_neighbour, events.kill_of_metaservice])
+    def test_a_crash_is_harmless(self, trial, event):
+        outcome = trial.repeat(event, FEW_ROUNDS, until=Traffic.had_failed_load)
+        assert outcome.a_load_failed
+        assert_harmless(outcome)
+
+
+class TestDirect:
+    set_up = "no endpoint"
+    lab_options: ClassVar = WITHOUT_ENDPOINT
+
+    def test_eviction_is_harmless(self, trial):
+        assert_harmless(trial.evict())
+
+    def test_a_stall_is_harmless(self, trial):
+        assert_harmless(trial.repeat(events.stall, FEW_ROUNDS))
+
+    @pytest.mark.parametrize("event", [events.purge, events.restart_of_neighbour, events.resize_of_neighbour])
+    def test_control_answers_go_wrong(self, trial, event):
+        assert trial.repeat(event, 1, until=Traffic.had_wrong_answer).wrong
+
+
+class TestDirectSwitchover:
+    set_up = "no endpoint"
+    lab_options: ClassVar = WITHOUT_ENDPOINT | {"memcache": "1.3.0"}
+
+    def test_control_answers_go_wrong(self, trial):
+        assert trial.repeat(events.switchover, 1, until=Traffic.had_wrong_answer).wrong
