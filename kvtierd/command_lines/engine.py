@@ -15,7 +15,14 @@ from typing import Any, Final
 from kvtierd.command_lines.docker import DockerLine
 
 TRANSFER: Final = "kv-transfer-config"
-STORES: Final = frozenset({"AscendStoreConnector", "MooncakeConnectorStoreV1", "MooncakeStoreConnectorV1"})
+STORES: Final = frozenset(
+    {
+        "AscendStoreConnector",
+        "GuardedAscendStoreConnector",
+        "MooncakeConnectorStoreV1",
+        "MooncakeStoreConnectorV1",
+    }
+)
 """The names that vllm-ascend's pool connector has had in different releases."""
 
 _SHORT: Final = {"tp": "tensor-parallel-size", "pp": "pipeline-parallel-size", "dp": "data-parallel-size"}

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import ast
+import hashlib
 import importlib.util
 import json
 import os
@@ -115,6 +116,18 @@ def files_of(path: str) -> Iterator[str]:
             yield from (os.path.join(directory, name) for name in sorted(names) if name.endswith(".py"))
 
 
+def fingerprints_of(paths: list[str]) -> dict[str, Any]:
+    """The SHA-256 of each file, and under ``modified_ns`` the times by which a cached answer is known to be outdated."""
+    fingerprints = dict.fromkeys(paths, "")
+    modified_ns = {}
+    for path in paths:
+        for file in files_of(path):
+            modified_ns[file] = os.stat(file).st_mtime_ns
+            with open(file, "rb") as stream:
+                fingerprints[path] = hashlib.sha256(stream.read()).hexdigest()
+    return {"fingerprints": fingerprints, "modified_ns": modified_ns}
+
+
 def keys_in(paths: str) -> dict[str, Any]:
     """The keys of a JSON option as the source of its readers has them: fields, names they look up, and those they refuse."""
     keys: set[str] = set()
@@ -185,6 +198,8 @@ def main() -> None:
     answer = os.dup(1)
     os.dup2(2, 1)
     result: dict[str, Any] = {"tables": {n: keys_in(path) for n, path in request.get("tables", {}).items()}}
+    if request.get("files"):
+        result.update(fingerprints_of(request["files"]))
     try:
         result["options"] = options_of(request["start"])
         if not result["options"]:

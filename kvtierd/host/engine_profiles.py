@@ -36,6 +36,7 @@ class Installation:
         run: Runs a command as the engine's unit is started.
         image, image_id: The image that it is in, "" for this host.
         unreachable: Its image cannot be run now, so only an earlier answer can be had.
+        overlays: Its mounts and PYTHONPATH, which can put other code in place of the installed one.
     """
 
     package: str
@@ -46,6 +47,7 @@ class Installation:
     image: str = ""
     image_id: str = ""
     unreachable: bool = False
+    overlays: tuple[str, ...] = ()
 
 
 async def ask_engines(
@@ -62,6 +64,9 @@ async def ask_engines(
     failed = {} if failed is None else failed
     file, cached = earlier_answers(cache, ENGINE_PROFILES)
     keys = [await asyncio.to_thread(_key, installation) for installation in installations]
+    for key, installation in zip(keys, installations, strict=True):
+        if key in cached and not installation.image and await asyncio.to_thread(_was_edited, cached[key]):
+            del cached[key]
     now = time.monotonic()
     # failed maps a key to (monotonic time, answer), and |= below updates the caller's dictionary in place. uncached has
     # the answers that are not in the file: recent failures, and then those of this call.
@@ -87,6 +92,16 @@ async def ask_engines(
     return tuple(profiles)
 
 
+def _was_edited(answer: dict[str, Any]) -> bool:
+    """Whether a fingerprinted file of this host has changed, as it can without pip in an editable installation."""
+    for file, modified_ns in answer.get("modified_ns", {}).items():
+        # The service may not see the files of the engine's user. Then only the cache key tells of a change.
+        with suppressed("looking at an engine's file", OSError):
+            if Path(file).stat().st_mtime_ns != modified_ns:
+                return True
+    return False
+
+
 def _key(installation: Installation) -> str:
     """The cache key. It changes with the image, and whenever pip changes the packages of an interpreter of the host."""
     # PREFIX/bin/python gives PREFIX. Links are not resolved, since that would lead out of a virtual environment.
@@ -99,6 +114,7 @@ def _key(installation: Installation) -> str:
         installation.python,
         installation.image_id,
         installation.source.model_dump_json(exclude={"recorded"}),
+        *installation.overlays,
     )
     return hashlib.sha256("\0".join((*words, *times)).encode()).hexdigest()[:24]
 
@@ -109,7 +125,9 @@ async def _ask(installation: Installation, seconds: float) -> dict[str, Any]:
     if start[0] != "-m":
         start[0] = os.path.join(os.path.dirname(installation.python), start[0])  # noqa: PTH118, PTH120 - of a container too
     program = resources.files("kvtierd.host").joinpath("ask_engine.py").read_text(encoding="utf-8")
-    request = json.dumps({"start": start, "tables": installation.source.tables})
+    request = json.dumps(
+        {"start": start, "tables": installation.source.tables, "files": installation.source.files}
+    )
     # Compiled apart, since its "from __future__" must be a first statement.
     command = [
         installation.python,

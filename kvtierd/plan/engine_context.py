@@ -119,7 +119,9 @@ def _profile(
             f"engine {engine.name}: its options are not checked against the installed engine: {reported.problem}",
         )
     source = getattr(driver, "profile", None)
-    return source(version).recorded if source is not None else EngineProfile()
+    recorded: EngineProfile = source(version).recorded if source is not None else EngineProfile()
+    # An engine that does not get as far as its options, for instance without a card, still tells its fingerprints.
+    return recorded.model_copy(update={"fingerprints": reported.fingerprints if reported else {}})
 
 
 def _engine_python(node: NodeContext, engine: EngineSettings) -> str:

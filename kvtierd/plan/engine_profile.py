@@ -62,6 +62,8 @@ class EngineProfile(Record):
         place: The interpreter, or the image, that it is installed in.
         options: Every option of its command line.
         tables: Option, or ``option.key`` for an object within it, -> the keys that it takes.
+        fingerprints: Each of ``ProfileSource.files`` -> its SHA-256, or "" if it is missing. They are always those of the
+            installed engine, also in a recorded profile, and empty if it could not be asked.
         recorded: It came with the plugin, since the engine itself could not be asked.
         known: All versions that the plugin has profiles of, oldest first.
         problem: Why it could not be asked.
@@ -72,6 +74,7 @@ class EngineProfile(Record):
     place: str = ""
     options: tuple[EngineOption, ...] = ()
     tables: dict[str, OptionKeys] = Field(default_factory=dict)
+    fingerprints: dict[str, str] = Field(default_factory=dict)
     recorded: bool = False
     known: tuple[str, ...] = ()
     problem: str = ""
@@ -103,11 +106,13 @@ class ProfileSource(Record):
             interpreter. It must read its arguments with argparse.
         tables: Option, or ``option.key``, that holds JSON -> the files or directories of an installed package that read it,
             with blanks between. Their source is searched for keys, not run.
+        files: Python files, as ``PACKAGE/FILE.py``, whose exact content matters to the driver.
         recorded: The profile to go by when the engine cannot be asked, from ``recorded_profile``.
     """
 
     start: tuple[str, ...] = ()
     tables: dict[str, str] = Field(default_factory=dict)
+    files: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
     recorded: EngineProfile = EngineProfile()
 
 

@@ -17,6 +17,7 @@ from kvtierd.plugin_api import (
     ProfileSource,
     Remarks,
     Tier,
+    merge_env,
     recorded_profile,
 )
 from kvtierd_vllm.arguments import by_name, command_line, count_of
@@ -28,9 +29,11 @@ from kvtierd_vllm.ascend_env import (
 )
 from kvtierd_vllm.command_rules import RULES
 from kvtierd_vllm.forms import NEWEST, VERSIONS, Form, form_of
+from kvtierd_vllm.guard_plan import GUARD_KEY, guard_directory, guard_files, guarded_transfer, uses_guard
 from kvtierd_vllm.hosts import Placement, follower_readiness, place
 from kvtierd_vllm.importing import import_command
 from kvtierd_vllm.kv_inputs import ascend_kv_inputs, with_identity
+from kvtierd_vllm.load_guard.known_code import KNOWN_CODE
 from kvtierd_vllm.pool_faults import failed_load_outcome, note_faults, own_conf, with_safe_loads
 from kvtierd_vllm.serving import (
     DEV_MODE,
@@ -84,7 +87,9 @@ class VllmAscendDriver(VllmServer):
 
     def profile(self, version: str | None) -> ProfileSource:
         recorded = recorded_profile("kvtierd_vllm.profiles", "vllm-ascend", version)
-        return ProfileSource(start=("vllm", "serve"), tables=TABLES, recorded=recorded)
+        return ProfileSource(
+            start=("vllm", "serve"), tables=TABLES, files=tuple(KNOWN_CODE), recorded=recorded
+        )
 
     def import_command(self, command: EngineCommand) -> ImportedEngine | None:
         """See :func:`kvtierd_vllm.importing.import_command`."""
@@ -112,8 +117,17 @@ class VllmAscendDriver(VllmServer):
         workers = _check_devices(context, placement, remarks)
         if uses_pool_itself:
             _check_pool(context, args_by_name, form, remarks)
-            note_faults(context, args_by_name, options, remarks)
         conf = own_conf(context, options) if uses_pool_itself else None
+        files = [conf] if conf else []
+        env = _env(context, form, placement, conf.path if conf else context.local_conf_path)
+        on_failed_load = failed_load_outcome(context, args_by_name, options)
+        if transfer is not None and uses_pool_itself and uses_guard(context, args_by_name, options, remarks):
+            transfer = guarded_transfer(transfer)
+            files += guard_files(context)
+            env = merge_env(env, {"PYTHONPATH": guard_directory(context)})
+            on_failed_load = "recomputes"
+        elif uses_pool_itself:
+            note_faults(context, args_by_name, options, remarks)
         _check_graphs(args_by_name, options, remarks)
         check_env(context, remarks)
         args = _args_for(context.args, form, context.profile, remarks)
@@ -133,7 +147,7 @@ class VllmAscendDriver(VllmServer):
             *placement.argv,
             *quiet_access_log(context),
             *stop_argv,
-            *command_line(args, remarks, handled={OPTIONS_KEY, L3_KEY, *placement.handled}),
+            *command_line(args, remarks, handled={OPTIONS_KEY, L3_KEY, GUARD_KEY, *placement.handled}),
             *(("--kv-transfer-config", transfer.rendered()) if transfer else ()),
         )
         separates_keys = IDENTITY_MARK in " ".join(argv) or not uses_pool_itself
@@ -142,13 +156,13 @@ class VllmAscendDriver(VllmServer):
             ports["KV transfer between prefill and decode"] = kv_port(context, options)
         return EngineLaunch(
             argv=argv,
-            env=_env(context, form, placement, conf.path if conf else context.local_conf_path),
-            files=(conf,) if conf else (),
+            env=env,
+            files=tuple(files),
             extra_ports=ports,
             handover=handover(context, options),
             serves_http=not placement.headless,
             clients=workers if uses_pool_itself else 0,
-            on_failed_load=failed_load_outcome(context, args_by_name, options),
+            on_failed_load=on_failed_load,
             kv_inputs=ascend_kv_inputs(context, options) if separates_keys else None,
             readiness=follower_readiness(placement, READY_SECONDS)
             if placement.headless

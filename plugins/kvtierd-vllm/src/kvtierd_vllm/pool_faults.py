@@ -7,14 +7,14 @@ A load fails when its blocks go between lookup and load. What follows depends on
   scheduling and with the V2 model runner (vLLM issue 49250). Asynchronous scheduling has also begun the prompt's next
   chunk by then, which the connector saves.
 
-Sources: vllm-ascend 0.23.0, 0.26.0rc1, 0.30.0rc2 and 0.35.0rc1.
+Sources: vllm-ascend 0.13.0 to 0.23.0, 0.26.0rc1, 0.30.0rc2 and 0.35.0rc1.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvtierd.plugin_api import (
     KNOWN_VERSIONS,
@@ -31,6 +31,11 @@ from kvtierd_vllm.transfer import OPTIONS_KEY, TransferOptions
 RECONNECT_KEYS: Final = {"ock.mmc.client.retry_milliseconds": "30000"}
 """Makes a call wait for a restarted endpoint, usually 2 to 4 s. Its error would end the engine, which costs minutes."""
 
+_WORST_FIRST: Final[tuple[FailedLoad, ...]] = ("ignores", "ends-engine", "unknown", "fails-request")
+_LOAD_FAULTS: Final = "engine.load-faults"
+_WHEN: Final = "when blocks go between lookup and load, above all in a crash in the pool"
+
+_UNKNOWN_VERSION: Final = (0, 0)
 _REPORTS_FAILED_LOADS: Final = (0, 23)  # asynchronous ones too
 # From this version on it reports hybrid loads too, saves nothing after a failed load, and survives a failed copy.
 _SURVIVES_MORE: Final = (0, 31)
@@ -62,7 +67,7 @@ def with_safe_loads(
         )
     # A decode engine that recomputed would hide a broken hand-over behind slow answers.
     can_recompute = (
-        _is_hybrid(context, options) is False
+        is_hybrid(context, options) is False
         and _version(context) >= _REPORTS_FAILED_LOADS
         and context.role != "decode"
         and wanted != "fail"
@@ -77,65 +82,126 @@ def with_safe_loads(
     )
 
 
+class _Harm(NamedTuple):
+    """One thing that a failed load can do, with the note that says so."""
+
+    outcome: FailedLoad
+    code: str
+    message: str
+
+
 def failed_load_outcome(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
 ) -> FailedLoad:
-    """The worst that a failed load does to this engine. ``options`` are those from ``with_safe_loads``."""
-    version = _version(context)
-    if version == (0, 0):
+    """The worst that a failed load does to an engine without the guard. ``options`` are from ``with_safe_loads``."""
+    if _version(context) == _UNKNOWN_VERSION:
         return "unknown"
-    if version < _REPORTS_FAILED_LOADS:
-        return "ignores"
-    if _is_hybrid(context, options) and version < _SURVIVES_MORE:
-        return "ends-engine" if options.use_layerwise else "ignores"
-    if options.kv_load_failure_policy != "recompute":
-        return "fails-request"
-    return "recomputes" if _repeats_correctly(context, args_by_name, options) else "ignores"
+    outcomes = {harm.outcome for harm in _harms(context, args_by_name, options)}
+    for outcome in _WORST_FIRST:
+        if outcome in outcomes:
+            return outcome
+    return "recomputes"
 
 
 def note_faults(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks
 ) -> None:
-    """Says what a fault costs this engine beyond a miss. ``options`` are those from ``with_safe_loads``."""
-    who = f"vllm-ascend {context.version}" if context.version else "vllm-ascend"
-    version = _version(context)
-    hybrid = _is_hybrid(context, options)
-    when = "when blocks go between lookup and load (a crash in the pool, an eviction)"
-    if options.use_layerwise and _LAYERWISE_RAISES <= version < _SURVIVES_MORE:
-        remarks.note(
-            "engine.layerwise-faults",
-            f"with use_layerwise, {who} ends the engine when a process with the pool's memory or the endpoint dies"
-            " during a save or load, and in rare cases when the endpoint is restarted; kvtierd then starts it again",
-        )
-    misses_failed_loads = (0, 0) < version < _REPORTS_FAILED_LOADS  # zeros are an unknown version
-    misses_failed_hybrid_loads = hybrid and version < _SURVIVES_MORE
-    if misses_failed_loads or misses_failed_hybrid_loads:
-        what = " of a model with hybrid attention" if hybrid else ""
-        result = "ends the engine" if hybrid and options.use_layerwise else "may give a wrong answer"
-        remarks.note(
-            "engine.load-faults", f"{who} does not recover from a failed load{what}: it {result} {when}"
-        )
-        return
+    """Says what a fault costs an engine without the guard, beyond a miss. ``options`` are from ``with_safe_loads``."""
+    for harm in _harms(context, args_by_name, options):
+        remarks.note(harm.code, harm.message)
+
+
+def _harms(context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions) -> list[_Harm]:
+    harms = (
+        _harm_to_engine(context, options),
+        _harm_to_request(context, args_by_name, options),
+        _harm_to_pool(context, args_by_name, options),
+    )
+    return [harm for harm in harms if harm is not None]
+
+
+def _harm_to_engine(context: EngineContext, options: TransferOptions) -> _Harm | None:
+    if not (options.use_layerwise and _LAYERWISE_RAISES <= _version(context) < _SURVIVES_MORE):
+        return None
+    return _Harm(
+        "ends-engine",
+        "engine.layerwise-faults",
+        f"with use_layerwise, {_who(context)} ends the engine when a process with the pool's memory or the endpoint"
+        " dies during a save or load, and in rare cases when the endpoint is restarted; kvtierd then starts it again",
+    )
+
+
+def _harm_to_request(
+    context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
+) -> _Harm | None:
+    hybrid = is_hybrid(context, options)
+    what = " of a model with hybrid attention" if hybrid else ""
+    no_recovery = f"{_who(context)} does not recover from a failed load{what}"
+    if _overlooks_failed_loads(context, options):
+        return _Harm("ignores", _LOAD_FAULTS, f"{no_recovery}: it may give a wrong answer {_WHEN}")
+    if _ends_at_every_failed_load(context, options):
+        return _Harm("ends-engine", _LOAD_FAULTS, f"{no_recovery}: it ends the engine {_WHEN}")
     if options.kv_load_failure_policy != "recompute":
         remedy = _remedy(context, options)
-        remarks.note(
-            "engine.load-faults", f"a request fails {when}{f'; to recompute it, {remedy}' if remedy else ''}"
-        )
-    elif not _repeats_correctly(context, args_by_name, options):
-        remarks.note(
+        advice = f"; to recompute it, {remedy}" if remedy else ""
+        return _Harm("fails-request", _LOAD_FAULTS, f"a request fails {_WHEN}{advice}")
+    if not _repeats_correctly(context, args_by_name, options):
+        return _Harm(
+            "ignores",
             "engine.recompute-risk",
             "vLLM garbles the text when it recomputes a synchronous load under asynchronous scheduling or with the V2"
             f" model runner (vLLM issue 49250); write {OPTIONS_KEY}.load_async = true or async-scheduling = false",
         )
+    if hybrid is not False:
+        return _Harm(
+            "unknown",
+            _LOAD_FAULTS,
+            "failed loads are recomputed only if all layers of the model have full attention;"
+            f" if they have, write {OPTIONS_KEY}.hybrid = false",
+        )
+    return None
+
+
+def _harm_to_pool(
+    context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
+) -> _Harm | None:
+    decode_saves = options.consumer_is_to_put or getattr(options, "save_decode_cache", False)
+    if context.role == "decode" and not decode_saves:
+        return None
+    code = "engine.saves-after-failed-load"
+    message = (
+        f"after a failed load, {_who(context)} may save wrong blocks, and hits on them are wrong until the pool"
+        " (kvtierctl purge) and the engines' own caches are emptied"
+    )
+    if _overlooks_failed_loads(context, options):
+        return _Harm("ignores", code, message)
+    if _ends_at_every_failed_load(context, options):
+        return None
+    version = _version(context)
     saves_with_load = version < _SAVES_AFTER_LOADS and not _loads_asynchronously(options)
     saves_next_chunk = version < _SURVIVES_MORE and not _repeats_correctly(context, args_by_name, options)
-    if (saves_with_load or saves_next_chunk) and context.role != "decode":
-        remarks.note(
-            "engine.saves-after-failed-load",
-            f"after a failed synchronous load, {who} may save blocks that it has computed from the missing ones, and"
-            " later hits on them are wrong; asynchronous loads avoid that, and so does"
-            " async-scheduling = false from 0.30 on",
-        )
+    if saves_with_load or saves_next_chunk:
+        advice = "asynchronous loads avoid that, and so does async-scheduling = false from 0.30 on"
+        return _Harm("ignores", code, f"{message}; {advice}")
+    return None
+
+
+def _overlooks_failed_loads(context: EngineContext, options: TransferOptions) -> bool:
+    """Whether the connector may only log a failed load, so that vLLM goes on with the blocks."""
+    version = _version(context)
+    if options.use_layerwise:
+        return _UNKNOWN_VERSION < version < _LAYERWISE_RAISES
+    if is_hybrid(context, options):
+        return version < _SURVIVES_MORE
+    return _UNKNOWN_VERSION < version < _REPORTS_FAILED_LOADS
+
+
+def _ends_at_every_failed_load(context: EngineContext, options: TransferOptions) -> bool:
+    return bool(options.use_layerwise and is_hybrid(context, options) and _version(context) < _SURVIVES_MORE)
+
+
+def _who(context: EngineContext) -> str:
+    return f"vllm-ascend {context.version}" if context.version else "vllm-ascend"
 
 
 def own_conf(context: EngineContext, options: TransferOptions) -> FileSpec | None:
@@ -154,7 +220,7 @@ def own_conf(context: EngineContext, options: TransferOptions) -> FileSpec | Non
 
 def _remedy(context: EngineContext, options: TransferOptions) -> str:
     """What the operator can write to have failed loads recomputed; empty if nothing helps."""
-    hybrid = _is_hybrid(context, options)
+    hybrid = is_hybrid(context, options)
     if hybrid or context.role == "decode":
         return ""
     steps = []
@@ -170,15 +236,15 @@ def _remedy(context: EngineContext, options: TransferOptions) -> str:
 
 
 def _version(context: EngineContext) -> tuple[int, int]:
-    """Major and minor; zeros if it is unknown."""
-    return parsed_version(context.version or "") or (0, 0)
+    """Major and minor."""
+    return parsed_version(context.version or "") or _UNKNOWN_VERSION
 
 
 def _is_named_hybrid(context: EngineContext, options: TransferOptions) -> bool:
     return options.hybrid if options.hybrid is not None else bool(_HYBRID_NAMES.search(context.model))
 
 
-def _is_hybrid(context: EngineContext, options: TransferOptions) -> bool | None:
+def is_hybrid(context: EngineContext, options: TransferOptions) -> bool | None:
     """Whether the layers keep different kinds of KV: by the settings, the name or config.json. ``None`` is unknown."""
     if options.hybrid is not None:
         return options.hybrid
@@ -196,5 +262,9 @@ def _repeats_correctly(
     in_order = (
         args_by_name.get("async-scheduling") is False or args_by_name.get("no-async-scheduling") is True
     )
-    has_v1_runner = context.env.get("VLLM_USE_V2_MODEL_RUNNER", "0") == "0"
-    return _loads_asynchronously(options) or (in_order and has_v1_runner)
+    return _loads_asynchronously(options) or (in_order and has_v1_runner(context))
+
+
+def has_v1_runner(context: EngineContext) -> bool:
+    """Whether the engine keeps vLLM's first model runner."""
+    return context.env.get("VLLM_USE_V2_MODEL_RUNNER", "0") == "0"

@@ -269,6 +269,7 @@ def kv_port(context: EngineContext, options: TransferOptions) -> int:
 def wants_l3(args_by_name: Mapping[str, Any], remarks: Remarks, *, has_pool: bool) -> bool:
     """Whether the engine is to use the pool: if the node has one, unless ``args.l3`` is "off"."""
     value = args_by_name.get(L3_KEY, has_pool)
-    if value not in {"on", "off", True, False}:
-        remarks.refuse("engine.bad-argument", f"args.{L3_KEY} is {value!r}", 'write "on" or "off"')
-    return value not in {"off", False}
+    if isinstance(value, str | int | float) and value in {"on", "off", True, False}:
+        return value in {"on", True}
+    remarks.refuse("engine.bad-argument", f"args.{L3_KEY} is {value!r}", 'write "on" or "off"')
+    return has_pool

@@ -1,0 +1,151 @@
+"""Decides whether an engine gets the load guard (``kvtierd_vllm.load_guard``), and brings the guard to it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from importlib import resources
+from typing import Any, Final, NamedTuple
+
+from kvtierd.plugin_api import EngineContext, FileSpec, Remarks
+from kvtierd_vllm.load_guard.known_code import KNOWN_RELEASES, unknown_files
+from kvtierd_vllm.pool_faults import failed_load_outcome, has_v1_runner, is_hybrid
+from kvtierd_vllm.transfer import OPTIONS_KEY, KvTransferConfig, TransferOptions
+
+GUARD_KEY: Final = "load-guard"
+_CONNECTOR: Final = "GuardedAscendStoreConnector"
+_PACKAGE: Final = "kvtierd_vllm.load_guard"
+# Read at import: a daemon whose packages are being upgraded must not plan with the next release's files, since it
+# would take them for a change by the operator.
+_SOURCES: Final = {
+    file.name: file.read_text(encoding="utf-8")
+    for file in resources.files(_PACKAGE).iterdir()
+    if file.name.endswith(".py")
+}
+# Keys of additional-config that replace vLLM's scheduler, each with the value that does not.
+_SCHEDULER_KEYS: Final = {"recompute_scheduler_enable": False, "SLO_limits_for_dynamic_batch": -1}
+_BALANCE_SCHEDULING: Final = "VLLM_ASCEND_BALANCE_SCHEDULING"
+
+
+class _GuardObstacle(NamedTuple):
+    reason: str
+    remedy: str
+
+
+def uses_guard(
+    context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks
+) -> bool:
+    """Whether an engine with the pool gets the guard. Recommends or refuses it. ``options`` are from ``with_safe_loads``."""
+    wanted = args_by_name.get(GUARD_KEY)
+    if wanted is False:
+        return False
+    obstacle = _unknown_code(context) or _uncovered_option(context, args_by_name, options)
+    if wanted is None:
+        if obstacle is None:
+            remarks.note(
+                "engine.load-guard-recommended",
+                f"write args.{GUARD_KEY} = true to have failed loads computed again. The guard changes how the engine"
+                f" loads and has not been tested on an NPU; args.{GUARD_KEY} = false ends this advice",
+            )
+        return False
+    if wanted is not True:
+        remarks.refuse("engine.bad-argument", f"args.{GUARD_KEY} is {wanted!r}", "write true or false")
+        return False
+    if obstacle is None:
+        return True
+    if failed_load_outcome(context, args_by_name, options) == "recomputes":
+        remarks.note(
+            "engine.load-guard-left-out",
+            f"the load guard is left out: vllm-ascend {context.version} computes failed loads again by itself",
+        )
+    else:
+        remarks.refuse(
+            "engine.load-guard",
+            f"the load guard {obstacle.reason}",
+            f"{obstacle.remedy}, or remove args.{GUARD_KEY}",
+        )
+    return False
+
+
+def guarded_transfer(store: KvTransferConfig) -> KvTransferConfig:
+    """The pool's connector with the guard and the options that it needs."""
+    return store.model_copy(
+        update={
+            "kv_connector": _CONNECTOR,
+            "kv_connector_module_path": f"{_PACKAGE}.connector",
+            "kv_load_failure_policy": "recompute",
+            "kv_connector_extra_config": store.kv_connector_extra_config | {"load_async": True},
+        }
+    )
+
+
+def guard_directory(context: EngineContext) -> str:
+    """The entry for PYTHONPATH. The work directory belongs to the engine's user, and is mounted into its container."""
+    return f"{context.work_dir}/{GUARD_KEY}"
+
+
+def guard_files(context: EngineContext) -> tuple[FileSpec, ...]:
+    """A copy of the guard, so that the engine needs no access to kvtierd's installation."""
+    parent = f"{guard_directory(context)}/kvtierd_vllm"
+    modules = [
+        FileSpec(path=f"{parent}/load_guard/{name}", content=text) for name, text in sorted(_SOURCES.items())
+    ]
+    return (FileSpec(path=f"{parent}/__init__.py", content=""), *modules)
+
+
+def _unknown_code(context: EngineContext) -> _GuardObstacle | None:
+    fingerprints = context.profile.fingerprints
+    if not fingerprints:
+        return _GuardObstacle(
+            "needs to know the engine's code, and the engine could not be asked for it",
+            "plan on a host that has the engine's interpreter or image",
+        )
+    unknown = unknown_files(fingerprints)
+    if not unknown:
+        return None
+    others = f" and {len(unknown) - 1} more" if len(unknown) > 1 else ""
+    return _GuardObstacle(
+        f"does not know this engine's code ({unknown[0]}{others})", f"run the published {KNOWN_RELEASES}"
+    )
+
+
+def _uncovered_option(
+    context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
+) -> _GuardObstacle | None:
+    if is_hybrid(context, options):
+        return _GuardObstacle(
+            "does not cover models with hybrid attention",
+            f"write args.{OPTIONS_KEY}.hybrid = false if all layers have full attention",
+        )
+    if context.role != "both":
+        return _GuardObstacle("does not cover prefill and decode engines", "run vllm-ascend 0.23 or later")
+    is_set = {
+        f"args.{OPTIONS_KEY}.use_layerwise": options.use_layerwise,
+        f"args.{OPTIONS_KEY}.load_async = false": options.load_async is False,
+        f"args.{OPTIONS_KEY}.kv_connector": options.kv_connector,
+        f"args.{OPTIONS_KEY}.kv_connector_module_path": options.kv_connector_module_path,
+        f"args.{OPTIONS_KEY}.backend": getattr(options, "backend", "memcache") != "memcache",
+        "args.kv-offloading-size": args_by_name.get("kv-offloading-size"),  # vLLM then replaces the connector
+        "args.scheduler-cls": args_by_name.get("scheduler-cls"),
+        f"env.{_BALANCE_SCHEDULING}": context.env.get(_BALANCE_SCHEDULING, "0") != "0",
+        "env.VLLM_USE_V2_MODEL_RUNNER": not has_v1_runner(context),
+    }
+    # Ray starts workers where the guard's files are not.
+    for name in ("distributed-executor-backend", "data-parallel-backend"):
+        is_set[f'args.{name} = "ray"'] = args_by_name.get(name) == "ray"
+    for key, default in _SCHEDULER_KEYS.items():
+        is_set[f"args.additional-config.{key}"] = _additional(args_by_name, key) not in (None, default)
+    uncovered = [setting for setting, value in is_set.items() if value]
+    return _GuardObstacle(f"does not cover {', '.join(uncovered)}", "leave that out") if uncovered else None
+
+
+def _additional(args_by_name: Mapping[str, Any], key: str) -> object:
+    """A key of additional-config, which may be written as a table, as JSON or with a dot."""
+    table = args_by_name.get("additional-config")
+    if isinstance(table, str):
+        try:
+            table = json.loads(table)
+        except ValueError:
+            table = None  # the planner checks the option's value
+    value = table.get(key) if isinstance(table, Mapping) else None
+    return args_by_name.get(f"additional-config.{key}", value)
