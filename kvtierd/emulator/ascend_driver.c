@@ -11,6 +11,7 @@
  *
  * KVTIERD_EMULATOR_TRACE=1 in the environment prints the name of every call to stderr.
  * KVTIERD_EMULATOR_SOC sets the chip name; the default is an 800I A2's, and device_sdma needs an A3's.
+ * KVTIERD_EMULATOR_CARDS=2,3 stands for a container that has only these cards, in ascending order.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -34,6 +35,7 @@
 /* Error numbers as the real libraries use them: ACL's own and the driver's. */
 enum {
     ACL_INVALID_PARAM = 107000,
+    ACL_INVALID_DEVICE = 107001,
     ACL_OUT_OF_MEMORY = 207001,
     DRV_INVALID_VALUE = 3,
     DRV_OUT_OF_MEMORY = 6,
@@ -44,18 +46,79 @@ enum {
 #define DEVICE_MEMORY_END ((uint64_t)24 << 40)
 
 /*
+ * ---- The three numbers of a card ----------------------------------------------------------------
+ * The physical number is the N of /dev/davinciN. The logical number counts a container's cards from 0.
+ * The user's number counts the logical ones in ASCEND_RT_VISIBLE_DEVICES from 0.
+ */
+enum { NO_CARD = -1 };
+
+/* The entry at `index` of the list in an environment variable. Without a list, every number is its own entry. */
+static int32_t entry_of(const char *variable, int32_t index)
+{
+    const char *list = getenv(variable);
+    if (index < 0)
+        return NO_CARD;
+    if (!list || !*list)
+        return index;
+    for (; index > 0; index--) {
+        const char *comma = strchr(list, ',');
+        if (!comma)
+            return NO_CARD;
+        list = comma + 1;
+    }
+    return *list >= '0' && *list <= '9' ? atoi(list) : NO_CARD;
+}
+
+static int32_t logical_number(int32_t user) { return entry_of("ASCEND_RT_VISIBLE_DEVICES", user); }
+static int32_t physical_number(int32_t logical) { return entry_of("KVTIERD_EMULATOR_CARDS", logical); }
+static bool is_visible(int32_t user) { return physical_number(logical_number(user)) != NO_CARD; }
+
+bool has_card(int32_t physical)
+{
+    /* A logical number is never above the physical one. */
+    for (int32_t logical = physical; logical >= 0; logical--)
+        if (physical_number(logical) == physical)
+            return true;
+    return false;
+}
+
+API int32_t rtGetLogicDevIdByUserDevId(int32_t user, int32_t *logical)
+{
+    TRACE();
+    if (!is_visible(user))
+        return ACL_INVALID_DEVICE;
+    *logical = logical_number(user);
+    return OK;
+}
+
+/* Despite its name, CANN's function takes the user's number, and MemFabric passes that. */
+API int32_t aclrtGetPhyDevIdByLogicDevId(int32_t user, int32_t *physical)
+{
+    TRACE();
+    if (!is_visible(user))
+        return ACL_INVALID_DEVICE;
+    *physical = physical_number(logical_number(user));
+    return OK;
+}
+
+/*
  * ---- Devices, versions, contexts ----------------------------------------------------------------
- * A device is remembered per thread, as the real runtime does. Logical, user and physical device
- * numbers are all the same here.
+ * A device is remembered per thread, by the user's number, as the real runtime does.
  */
 static __thread int32_t current_device;
 static int the_context;
 
-API int32_t aclrtSetDevice(int32_t device) { TRACE(); current_device = device; return OK; }
+API int32_t aclrtSetDevice(int32_t device)
+{
+    TRACE();
+    if (!is_visible(device))
+        return ACL_INVALID_DEVICE;
+    current_device = device;
+    return OK;
+}
+
 API int32_t aclrtGetDevice(int32_t *device) { TRACE(); *device = current_device; return OK; }
 API int32_t aclrtGetCurrentContext(void **context) { TRACE(); *context = &the_context; return OK; }
-API int32_t aclrtGetPhyDevIdByLogicDevId(int32_t logic, int32_t *physical) { TRACE(); *physical = logic; return OK; }
-API int32_t rtGetLogicDevIdByUserDevId(int32_t user, int32_t *logic) { TRACE(); *logic = user; return OK; }
 API int32_t rtDeviceGetBareTgid(uint32_t *tgid) { TRACE(); *tgid = (uint32_t)getpid(); return OK; }
 
 API int32_t rtGetDeviceInfo(uint32_t device, int32_t module, int32_t info, int64_t *value)

@@ -1,5 +1,7 @@
 /* What the files of the emulated Ascend driver have in common. */
 #pragma once
+#include <stdbool.h>
+#include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 
@@ -9,6 +11,9 @@
 #endif
 
 enum { OK = 0 };
+
+/* Whether this process's container has the card with this physical number. */
+bool has_card(int32_t physical);
 
 static inline void trace(const char *name)
 {

@@ -226,6 +226,8 @@ static void *accept_peers(void *listener)
  * ---- The card -----------------------------------------------------------------------------------
  * MemFabric tells peers apart by address, and emulated hosts have the same device numbers. So the
  * address is a random one of 10.0.0.0/8 that no process of this emulation has had.
+ *
+ * This library takes physical numbers, and knows only the cards of the caller's container.
  */
 static struct in_addr card_address; /* zero if the card could not be opened */
 
@@ -261,6 +263,8 @@ API int RaGetIfaddrs(const uint32_t *device, struct interface *first, uint32_t *
 {
     TRACE();
     static pthread_once_t opened = PTHREAD_ONCE_INIT;
+    if (!has_card(*device))
+        return -ENODEV;
     pthread_once(&opened, open_card);
     if (!card_address.s_addr)
         return -ENODEV;
@@ -271,7 +275,14 @@ API int RaGetIfaddrs(const uint32_t *device, struct interface *first, uint32_t *
 }
 ALSO_NAMED(RaGetIfaddrs, ra_get_ifaddrs)
 
-API int RaRdevGetHandle(uint32_t device, void **card) { TRACE(); (void)device; *card = &card_address; return OK; }
+API int RaRdevGetHandle(uint32_t device, void **card)
+{
+    TRACE();
+    if (!has_card(device))
+        return -ENODEV;
+    *card = &card_address;
+    return OK;
+}
 ALSO_NAMED(RaRdevGetHandle, ra_rdev_get_handle)
 
 /*

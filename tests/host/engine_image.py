@@ -49,7 +49,7 @@ _LEFT_OUT = ("./usr/share/doc", "./usr/share/locale", "./usr/share/man", "./var/
 def built() -> Path:
     """A directory with ``image.tar``, the libraries, and in ``added`` what the image has beyond Debian."""
     libraries = sorted(closure(["memcache-hybrid", "prometheus-client", "numpy", "aiohttp", "pydantic"]))
-    sources = [Path(__file__), _PROFILE, *_EMULATOR.glob("*.[ch]"), _QUANTITIES, *_REFENGINE.glob("*.py")]
+    sources = [Path(__file__), _PROFILE, *_EMULATOR.glob("ascend_*"), _QUANTITIES, *_REFENGINE.glob("*.py")]
     sources += [*STAND_INS.glob("driver/*.c"), *STAND_INS.glob("cann/*"), *STAND_INS.glob("engine/*.py")]
     digest = hashlib.sha256(b"".join(source.read_bytes() for source in sorted(sources)))
     digest.update(repr([importlib.metadata.version(name) for name in libraries]).encode())
@@ -102,7 +102,8 @@ def _add_cann(root: Path) -> None:
     home = root / CANN.lstrip("/")
     first, *others = (home / "lib64" / name for name in LIBRARY_NAMES)
     renamed = ("-DWITH_CANN", "-DaclrtSetDevice=emulatedSetDevice", "-Wl,-Bsymbolic")
-    _compile(first, *renamed, *_EMULATOR.glob("*.c"), STAND_INS / "driver/hal.c")
+    # Without redirect.c, whose open() would pass by the stand-in for the kernel.
+    _compile(first, *renamed, *_EMULATOR.glob("ascend_*.c"), STAND_INS / "driver/hal.c")
     for other in others:
         other.hardlink_to(first)
     (home / "opp").mkdir()

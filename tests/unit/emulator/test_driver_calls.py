@@ -16,6 +16,7 @@ from kvtierd.emulator.build import EmulatedDriver, ensure_driver
 from tests.support.waiting import LONGEST_SECONDS
 
 INVALID_PARAM = 107000
+INVALID_DEVICE = 107001
 DRV_INVALID_VALUE = 3
 DRV_OUT_OF_MEMORY = 6
 PAGES = 2 * 1024**2
@@ -42,6 +43,32 @@ def test_a_device_is_a_number(acl: ctypes.CDLL) -> None:
     assert device.value == 3
     acl.aclrtGetSocName.restype = c_char_p
     assert acl.aclrtGetSocName() == b"Ascend910B3"
+
+
+@pytest.mark.parametrize(
+    ("cards", "visible", "logical", "physical"),
+    [
+        ("", "", 1, 1),
+        ("", "2,3", 3, 3),
+        ("2,3", "", 1, 3),
+        ("0,1,2,3", "2,3", 3, 3),
+        ("4,6,12", "1,2", 2, 12),
+    ],
+)
+def test_the_three_numbers_of_the_second_card(acl, monkeypatch, cards, visible, logical, physical):
+    monkeypatch.setenv("KVTIERD_EMULATOR_CARDS", cards)
+    monkeypatch.setenv("ASCEND_RT_VISIBLE_DEVICES", visible)
+    number = c_int32(-1)
+    assert (acl.rtGetLogicDevIdByUserDevId(1, byref(number)), number.value) == (0, logical)
+    assert (acl.aclrtGetPhyDevIdByLogicDevId(1, byref(number)), number.value) == (0, physical)
+
+
+def test_a_container_has_only_its_own_cards(acl, monkeypatch):
+    monkeypatch.setenv("KVTIERD_EMULATOR_CARDS", "2,3")
+    assert [card for card in range(8) if acl.RaRdevGetHandle(card, byref(c_void_p())) == 0] == [2, 3]
+    assert [device for device in range(-1, 8) if acl.aclrtSetDevice(device) == 0] == [0, 1]
+    monkeypatch.setenv("ASCEND_RT_VISIBLE_DEVICES", "2,3")  # the host's numbers mean nothing in it
+    assert acl.aclrtSetDevice(0) == INVALID_DEVICE
 
 
 def test_device_memory_is_aligned_host_memory(acl: ctypes.CDLL) -> None:
