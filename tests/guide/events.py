@@ -2,15 +2,14 @@
 
 import contextlib
 import os
-import re
 import signal
 import time
 
-from tests.guide.guide_lab import NEIGHBOUR, RANKS
+from tests.guide.guide_lab import NEIGHBOUR, RANKS, dram_gib_of
+from tests.support.gateway_lab import edit_settings
 
 STALL_SECONDS = 1.5
 SWITCHOVER_SECONDS = 120
-DRAM = re.compile(r'\ndram = "(\d+)GiB"')
 
 
 def stall(lab):
@@ -22,14 +21,14 @@ def stall(lab):
 
 
 def purge(lab):
-    _master(lab).client.purge()
+    lab.master().client.purge()
 
 
 def switchover(lab):
-    master = _master(lab)
+    master = lab.master()
     (successor,) = lab.cluster.others(master.name)
     master.client.switchover(successor.name, SWITCHOVER_SECONDS)
-    assert _master(lab) is successor
+    assert lab.master() is successor
 
 
 def restart_of_neighbour(lab):
@@ -48,27 +47,22 @@ def resize_of_both_vllms(lab):
 
 
 def kill_of_metaservice(lab):
-    _kill(lab, _master(lab), "meta-main")
+    _kill(lab, lab.master(), "meta-main")
 
 
 def kill_of_neighbour(lab):
     _kill(lab, lab.cluster["b"], f"engine-{NEIGHBOUR}")
 
 
-def _master(lab):
-    return lab.cluster[lab.cluster.master()]
-
-
 def _resize(lab, node, engines, ranks):
     """From 1 GiB a rank to 2 GiB, or back."""
-    text = node.settings.read_text()
-    size_gib = 2 * ranks if int(DRAM.search(text)[1]) == ranks else ranks
-    node.settings.write_text(DRAM.sub(f'\ndram = "{size_gib}GiB"', text))
+    old_gib = dram_gib_of(node)
+    new_gib = 2 * ranks if old_gib == ranks else ranks
+    edit_settings(node, f'\ndram = "{old_gib}GiB"', f'\ndram = "{new_gib}GiB"')
     with _until_replaced(lab, node, *(f"engine-{name}" for name in engines)):
-        node.client.reload(restart_changed=True)
-    sizes = [DRAM.search(each.settings.read_text())[1] for each in lab.cluster.nodes.values()]
-    pool_bytes = sum(map(int, sizes)) * 2**30
-    lab.wait_until(lambda: lab.pool().capacity_bytes == pool_bytes, "the pool has its new size")
+        reply = node.client.reload(restart_changed=True)
+        assert reply.stale_units, reply
+    lab.wait_for_all_memory()
 
 
 def _kill(lab, node, unit):

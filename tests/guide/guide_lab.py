@@ -10,6 +10,7 @@ the pool in the engines' memory over device_rdma. The gateway stands in front of
 import contextlib
 import json
 import sys
+import tomllib
 from unittest import mock
 
 from kvtierd.base.events import NO_PLAN_EVENT
@@ -73,6 +74,9 @@ class GuideLab:
         for node in self.cluster.nodes.values():
             text, _, rest = node.settings.read_text().partition("[[engine]]")
             text = text.replace("[meta]\n", f"[meta]\n{_lines(meta)}")
+            if meta.get("endpoint") == "direct":  # clients then expect the same ports on every node
+                text = text.replace(f"port = {node.port}\n", f"port = {self.node.port}\n")
+                text = text.replace(f"port = {node.store_port}\n", f"port = {self.node.store_port}\n")
             if node is self.node:
                 dram_gib = RANKS * len(self.ports)
                 text += self._vllm_tables(preload | engine) + self._gateway_table()
@@ -129,6 +133,7 @@ class GuideLab:
             with mock.patch.object(sys, "executable", python), contextlib.chdir("/"):
                 self.cluster.__enter__()
             self.wait_ready()
+            self.wait_for_all_memory()
         except BaseException:
             self.cluster.close()
             raise
@@ -143,8 +148,12 @@ class GuideLab:
         )
 
     def wait_ready(self):
-        """Until the pool is whole, all engines serve, and the gateway routes to those of node a."""
+        """Until the pool accepts clients, all engines serve, and the gateway routes to those of node a."""
         self.wait_until(self._is_ready, "the lab is ready")
+
+    def wait_for_all_memory(self):
+        planned_bytes = sum(map(dram_gib_of, self.cluster.nodes.values())) * 2**30
+        self.wait_until(lambda: self.pool().capacity_bytes == planned_bytes, "the pool has all its memory")
 
     def _is_ready(self):
         for node in self.cluster.nodes.values():
@@ -162,9 +171,12 @@ class GuideLab:
         nodes = self.cluster.nodes.values()
         return [event for node in nodes for event in node.client.events(last=1000) if event.kind == kind]
 
+    def master(self):
+        return self.cluster[self.cluster.master()] if len(self.cluster.nodes) > 1 else self.node
+
     def pool(self):
         """Its row of the status."""
-        return next(tier for tier in self.node.status().tiers if tier.name == "L3")
+        return next(tier for tier in self.master().status().tiers if tier.name == "L3")
 
     def log_file(self, engine):
         return self.node.directory / "logs" / "units" / f"kvtier-engine-{engine}.log"
@@ -174,6 +186,10 @@ class GuideLab:
         logs = [self.log_file(engine) for engine in self.ports]
         tails = [log.read_text(errors="replace")[-3000:] for log in logs if log.exists()]
         return "\n".join([self.cluster.told(), *tails])
+
+
+def dram_gib_of(node):
+    return int(tomllib.loads(node.settings.read_text())["pool"]["dram"].removesuffix("GiB"))
 
 
 def _lines(keys):

@@ -110,14 +110,9 @@ class TestEndpoint:
     def test_eviction_is_harmless(self, trial):
         assert_harmless(trial.evict())
 
-    @pytest.mark.parametrize(
-        "event", [events.stall, events.purge, events.restart_of_neighbour, events.resize_of_neighbour]
-    )
+    @pytest.mark.parametrize("event", [events.stall, events.purge, events.restart_of_neighbour])
     def test_no_load_fails(self, trial, event):
         assert_no_load_fails(trial, event, ROUNDS)
-
-    def test_no_load_fails_while_the_vllms_restart_in_turn(self, trial):
-        assert_no_load_fails(trial, events.resize_of_both_vllms, 1)
 
     def test_a_crash_gives_wrong_answers_until_it_is_healed(self, trial):
         lab = trial.lab
@@ -141,12 +136,18 @@ class TestEndpoint:
         assert (outcome.failed, outcome.wrong_later) == (0, 0)
 
 
-class TestSwitchover:
+class TestEndpointOnMemcache13:
+    """With 1.0.0, a switchover empties the pool and a resize needs a full restart."""
+
     set_up = "endpoint"
     lab_options: ClassVar = {"memcache": "1.3.0"}
 
-    def test_no_load_fails(self, trial):
-        assert_no_load_fails(trial, events.switchover, ROUNDS)
+    @pytest.mark.parametrize("event", [events.resize_of_neighbour, events.switchover])
+    def test_no_load_fails(self, trial, event):
+        assert_no_load_fails(trial, event, ROUNDS)
+
+    def test_no_load_fails_while_the_vllms_restart_in_turn(self, trial):
+        assert_no_load_fails(trial, events.resize_of_both_vllms, 1)
 
 
 class TestGuard:
@@ -170,14 +171,18 @@ class TestDirect:
     def test_a_stall_is_harmless(self, trial):
         assert_harmless(trial.repeat(events.stall, FEW_ROUNDS))
 
-    @pytest.mark.parametrize("event", [events.purge, events.restart_of_neighbour, events.resize_of_neighbour])
+    @pytest.mark.parametrize("event", [events.purge, events.restart_of_neighbour])
     def test_control_answers_go_wrong(self, trial, event):
         assert trial.repeat(event, 1, until=Traffic.had_wrong_answer).wrong
 
 
-class TestDirectSwitchover:
+class TestDirectOnMemcache13:
     set_up = "no endpoint"
-    lab_options: ClassVar = WITHOUT_ENDPOINT | {"memcache": "1.3.0"}
+    lab_options: ClassVar = WITHOUT_ENDPOINT | {
+        "memcache": "1.3.0",
+        "pool": EVICTING_POOL | {"max_rank_dram": "2GiB"},
+    }
 
-    def test_control_answers_go_wrong(self, trial):
-        assert trial.repeat(events.switchover, 1, until=Traffic.had_wrong_answer).wrong
+    @pytest.mark.parametrize("event", [events.resize_of_neighbour, events.switchover])
+    def test_control_answers_go_wrong(self, trial, event):
+        assert trial.repeat(event, 1, until=Traffic.had_wrong_answer).wrong
