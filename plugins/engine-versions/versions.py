@@ -36,9 +36,10 @@ MARK: Final = "KVTIERD-ENGINE "
 MAX_STAND_INS: Final = 60
 # pip builds a source's metadata before it keeps the file, which takes compilers. The source has them written down.
 BUILD_BACKEND: Final = """
-import pathlib, shutil
+import email, pathlib, shutil
 def prepare_metadata_for_build_wheel(directory, *_):
-    info = pathlib.Path(directory, "source.dist-info")
+    name = email.message_from_bytes(pathlib.Path("PKG-INFO").read_bytes())["Name"]
+    info = pathlib.Path(directory, name.replace("-", "_") + ".dist-info")  # some versions of pip go by this name
     info.mkdir()
     shutil.copy("PKG-INFO", info / "METADATA")
     return info.name

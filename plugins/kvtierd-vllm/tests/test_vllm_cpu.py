@@ -113,8 +113,8 @@ def test_refusals_and_notes() -> None:
     assert refused(DRIVER.launch(cpu_context(args={"port": 1}))) == ["engine.owned-argument"]
     assert refused(DRIVER.launch(cpu_context(env={"PYTHONHASHSEED": "random"}))) == ["engine.hash-seed"]
     assert noted(DRIVER.launch(cpu_context(version=None))) == ["engine.version-unknown"]
-    assert noted(DRIVER.launch(cpu_context(version="0.36.0"))) == ["engine.version-unknown"]
-    assert noted(DRIVER.launch(cpu_context(version="0.35.0+cpu"))) == []
+    assert noted(DRIVER.launch(cpu_context(version="0.37.0"))) == ["engine.version-unknown"]
+    assert noted(DRIVER.launch(cpu_context(version="0.36.0+cpu"))) == []
     assert noted(DRIVER.launch(cpu_context(devices=(0,)))) == ["engine.devices-unused"]
 
 
@@ -246,7 +246,7 @@ def test_l3_stays_as_it_was_started(on: bool) -> None:
         DRIVER.l3_switch(cpu_context(l3_switch=True), on=on)
 
 
-@pytest.mark.parametrize("version", ["0.32.0", "0.35.0"])
+@pytest.mark.parametrize("version", ["0.32.0", "0.35.0", "0.36.0"])
 def test_each_known_version_takes_what_is_passed(version: str) -> None:
     profile = DRIVER.profile(version).recorded
     assert profile.version == version

@@ -52,7 +52,7 @@ class VllmCpuDriver(VllmServer):
 
     name = "vllm-cpu"
     package: str | None = "vllm"
-    versions = ">=0.32,<0.36"
+    versions = ">=0.32,<0.37"
     ready_seconds = 300.0
     joins_in_background = True
 
