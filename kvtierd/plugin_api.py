@@ -66,6 +66,7 @@ from kvtierd.plan.gateway import (
     WorkerState,
 )
 from kvtierd.plan.hardware import uses_hcom
+from kvtierd.plan.interfaces import interface_env
 from kvtierd.plan.inventory import Inventory, Record
 from kvtierd.plan.model import (
     SECRET_MARK,
@@ -147,6 +148,7 @@ __all__ = [
     "detect_series",
     "fail",
     "hookimpl",
+    "interface_env",
     "is_hash_seed",
     "merge_env",
     "note",

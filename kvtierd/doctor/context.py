@@ -18,6 +18,7 @@ from kvtierd.errors import KvtierError
 from kvtierd.host.inventory import take_inventory
 from kvtierd.host.view import HostView
 from kvtierd.node.assembly import inventory_of_this_host, plan_for
+from kvtierd.node.carry_out import last_plan
 from kvtierd.node.host_plan import beside_last_plan, owned_pids_and_pages, without_ended_listeners
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
@@ -78,13 +79,21 @@ def build_context(
         assert settings is not None
         owned_pids = frozenset[int]()
         owned_pages = 0
+        earlier = None
         if is_this_host:
             # Only root can read the ledger. Without it, kvtierd's hugepages count as another program's.
             with suppressed("reading which processes and hugepages are kvtierd's", KvtierError):
                 owned_pids, owned_pages = await owned_pids_and_pages(settings, inventory)
             inventory = await without_ended_listeners(inventory)
+            earlier = await asyncio.to_thread(last_plan, settings, lambda _: None)
         plan = await asyncio.to_thread(
-            plan_for, settings, inventory, plugins, owned_pids=owned_pids, owned_pages=owned_pages
+            plan_for,
+            settings,
+            inventory,
+            plugins,
+            owned_pids=owned_pids,
+            owned_pages=owned_pages,
+            earlier=earlier,
         )
         if is_this_host:
             return beside_last_plan(plan, settings, inventory)

@@ -358,6 +358,7 @@ class SettingsApplier:
             running=self._running_pool(),
             ceilings=running_ceilings(node),
             resize=restart_changed,
+            earlier=node.plan,
         )
         # Docker's faults refuse only a change: at boot it may be late, and each unit reports what it lacks.
         if not self.accepted or (settings == node.settings and not restart_changed):

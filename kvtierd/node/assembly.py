@@ -297,6 +297,7 @@ def plan_for(
     running: PoolPlan | None = None,
     ceilings: Ceilings | None = None,
     resize: bool = False,
+    earlier: NodePlan | None = None,
 ) -> NodePlan:
     """The plan of one node with this installation's programs and plugins."""
     return make_plan(
@@ -312,5 +313,6 @@ def plan_for(
         running=running,
         ceilings=ceilings,
         resize=resize,
+        earlier=earlier,
         gateways=plugins.gateways,
     )

@@ -28,7 +28,15 @@ async def fitting_last_plan(settings: Settings, inventory: Inventory) -> NodePla
     ):
         return None
     remarks = Remarks()
-    pages = plan_hugepages(pool, last.series, last.pool, inventory, remarks)
+    pages = plan_hugepages(
+        pool,
+        last.series,
+        last.pool,
+        inventory,
+        remarks,
+        version=last.memcache_version,
+        earlier=last.hugepages,
+    )
     owned = await owned_pages(settings, inventory.default_hugepage_size_bytes)
     ssd_bytes = last.ssd.memory_bytes if last.ssd else 0
     check_memory(pool, last.pool, pages, inventory, remarks, owned_pages=owned, ssd_bytes=ssd_bytes)

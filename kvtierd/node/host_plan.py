@@ -30,6 +30,7 @@ async def plan_this_host(
     running: PoolPlan | None = None,
     ceilings: Ceilings | None = None,
     resize: bool = False,
+    earlier: NodePlan | None = None,
 ) -> tuple[NodePlan, Inventory]:
     """Takes this host's inventory and plans for it; returns both. Changes nothing.
 
@@ -38,6 +39,7 @@ async def plan_this_host(
         plugins: With the engines' drivers.
         node, master, running, ceilings, resize: As in ``make_plan``.
         adjustments: Policy changes; default: those stored in the state directory.
+        earlier: The plan in force; default: the stored one.
     """
     adjusted = adjustments or read_adjustments(adjustments_file(Path(settings.paths.state)))
     inventory, of_docker = await asyncio.gather(
@@ -58,6 +60,7 @@ async def plan_this_host(
             running=running,
             ceilings=ceilings,
             resize=resize,
+            earlier=earlier or last_plan(settings, lambda _: None),
         )
     )
     plan = with_container_problems(plan, of_docker)

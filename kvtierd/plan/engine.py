@@ -109,6 +109,8 @@ class EngineContext(Record):
         first_prefill: For what all prefill and decode engines of this plugin must share; ``None``: there is none.
         ready_within_seconds: The operator's ``ready_within``, which replaces the launch's deadline; ``None``: not set.
         gateway_host: Where this node's gateway listens, if it serves this model. It passes some routes on without a key.
+        earlier_ports: The ports in the last plan that this node applied, by engine name and purpose. With them a driver
+            can change a default without moving the engines that exist.
     """
 
     name: str
@@ -145,6 +147,7 @@ class EngineContext(Record):
     first_prefill: PrefillEngine | None = None
     ready_within_seconds: float | None = None
     gateway_host: str | None = None
+    earlier_ports: dict[str, dict[str, int]] = Field(default_factory=dict)
 
     @property
     def url(self) -> str:

@@ -47,8 +47,19 @@ def engine_context(
         first_prefill=_first_prefill(node, engine.plugin),
         ready_within_seconds=engine.ready_within,
         gateway_host=_gateway_host(node, engine),
+        earlier_ports=_earlier_ports(node),
         profile=_profile(node, driver, engine, version),
     )
+
+
+def _earlier_ports(node: NodeContext) -> dict[str, dict[str, int]]:
+    if node.earlier is None:
+        return {}
+    return {
+        unit.name: {use.purpose: use.port for use in node.earlier.ports if use.unit == unit.id}
+        for unit in node.earlier.units
+        if unit.kind == "engine"
+    }
 
 
 def _gateway_host(node: NodeContext, engine: EngineSettings) -> str | None:

@@ -6,9 +6,15 @@ from kvtierd.mmc_conf.keyspec import V1_1, V1_2, V1_3
 from kvtierd.mmc_conf.rules import NO_CLIENT_ONLY_RANKS_UNTIL
 from kvtierd.mmc_conf.versions import MmcVersion, resolve_version
 from kvtierd.plan.hardware import series_defaults
-from kvtierd.plan.model import Series
+from kvtierd.plan.model import PoolPlan, Series
 from kvtierd.plan.remarks import Remarks
+from kvtierd.quantities import GIB, format_size
 from kvtierd.settings.model import MetaSettings, PoolSettings
+
+# MemCache 1.0 gives every possible rank addresses for its memory, and has so many.
+_ADDRESS_SPACE_1_0_BYTES = 16 * 1024 * GIB
+# Above this product of the ceilings, 1.1 and 1.2 use 56-bit addresses. From 1.3 on MemCache always does.
+_WIDE_ADDRESSES_ABOVE_BYTES = 32 * 1024 * GIB
 
 # The first release without each limit.
 _LIMITS = (
@@ -34,6 +40,54 @@ def needs_tight_ceilings(version: str, meta: MetaSettings) -> bool:
     Without an endpoint, each unused rank is released one by one. The constant ceilings were tried only from 1.3 on.
     """
     return meta.endpoint == "direct" or _known(version) < V1_3
+
+
+def maps_only_hugepages(version: str, pool: PoolPlan) -> bool:
+    """Whether a pool on A5 needs hugepages: MemFabric falls back on the driver's memory only with 56-bit addresses."""
+    address_space_bytes = pool.world_size * pool.ceilings.rank_bytes
+    has_wide_addresses = _known(version) >= V1_3 or address_space_bytes > _WIDE_ADDRESSES_ABOVE_BYTES
+    return pool.protocol in {"device_urma", "device_uboe"} and not has_wide_addresses
+
+
+def max_world_size(version: str, pool: PoolPlan) -> int | None:
+    """The most ranks of this size that the release has addresses for; ``None`` if it sets no such limit."""
+    # The other protocols map their memory in another way.
+    is_limited = _known(version) < V1_1 and pool.protocol in {"device_rdma", "host_rdma"}
+    if not is_limited or not pool.dram_bytes_per_provider:
+        return None
+    return _ADDRESS_SPACE_1_0_BYTES // pool.dram_bytes_per_provider
+
+
+def within_address_space(
+    version: str, settings: PoolSettings, pool: PoolPlan, nodes: int, remarks: Remarks
+) -> PoolPlan:
+    """Lowers a default world size to ``max_world_size``. Refuses a written one, or a pool, that is larger."""
+    most_ranks = max_world_size(version, pool)
+    if most_ranks is None or pool.world_size <= most_ranks:
+        return pool
+    needed_ranks = (pool.providers + pool.clients) * nodes
+    if needed_ranks > most_ranks:
+        _refuse_ranks(version, pool, needed_ranks, "lower [pool] dram", remarks)
+    elif settings.world_size is not None:
+        _refuse_ranks(version, pool, pool.world_size, f"write [pool] world_size = {most_ranks}", remarks)
+    return pool.model_copy(update={"world_size": most_ranks})
+
+
+def check_running_world_size(version: str, pool: PoolPlan, remarks: Remarks) -> None:
+    """Refuses ranks that are too large for the world size which a running pool keeps."""
+    most_ranks = max_world_size(version, pool)
+    if most_ranks is not None and pool.world_size > most_ranks:
+        remedy = "run kvtierctl stop --all on every node, then kvtierctl apply and kvtierctl start --all"
+        _refuse_ranks(version, pool, pool.world_size, remedy, remarks)
+
+
+def _refuse_ranks(version: str, pool: PoolPlan, ranks: int, remedy: str, remarks: Remarks) -> None:
+    remarks.refuse(
+        "memcache.address-space",
+        f"MemCache {version} has addresses for {format_size(_ADDRESS_SPACE_1_0_BYTES)}, which is less than {ranks} ranks"
+        f" of {format_size(pool.dram_bytes_per_provider)}",
+        f"{remedy}; or install MemCache {V1_3}",
+    )
 
 
 def pool_settings_for(version: str, pool: PoolSettings, series: Series, remarks: Remarks) -> PoolSettings:

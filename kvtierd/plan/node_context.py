@@ -11,7 +11,7 @@ from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.environment import UnitSettings, find_install, is_same_version, start_environment
 from kvtierd.plan.gateway import GatewayDriver
 from kvtierd.plan.inventory import Inventory, MemcacheInstall, StartEnvironment
-from kvtierd.plan.model import Series
+from kvtierd.plan.model import NodePlan, Series
 from kvtierd.plan.ports import PortPlan
 from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.series import detect_series
@@ -35,12 +35,14 @@ class NodeContext:
         master: str | None,
         *,
         gateways: Mapping[str, GatewayDriver],
+        earlier: NodePlan | None,
     ) -> None:
         self.settings = settings
         self.adjustments = adjustments
         self.inventory = inventory
         self.drivers = drivers
         self.gateways = gateways
+        self.earlier = earlier
         self.owned_pages = owned_pages
         self.owned_pids = owned_pids
         self.remarks = Remarks()

@@ -29,7 +29,12 @@ from kvtierd.plan.homes import homes_directory
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.launcher import memcache_launcher
 from kvtierd.plan.memcache_files import MemcacheConf
-from kvtierd.plan.memcache_limits import needs_tight_ceilings, pool_settings_for
+from kvtierd.plan.memcache_limits import (
+    check_running_world_size,
+    needs_tight_ceilings,
+    pool_settings_for,
+    within_address_space,
+)
 from kvtierd.plan.model import (
     Ceilings,
     HugepagePlan,
@@ -74,6 +79,7 @@ def make_plan(
     ceilings: Ceilings | None = None,
     resize: bool = False,
     gateways: Mapping[str, GatewayDriver] | None = None,
+    earlier: NodePlan | None = None,
 ) -> NodePlan:
     """Plans one node. Reasons not to apply the plan are returned in its ``refusals``, not raised.
 
@@ -92,6 +98,7 @@ def make_plan(
         ceilings: those of the pool that runs here or on other nodes; default: those of ``running``.
         resize: give that pool the configured size, as far as its ceilings allow.
         gateways: gateway drivers by name.
+        earlier: the last plan that this host applied, perhaps under another release; for defaults that must stay.
     """
     # A context collects the remarks and ports of one pass, so every pass needs a new one.
     context = functools.partial(
@@ -105,6 +112,7 @@ def make_plan(
         owned_pages,
         adjustments,
         gateways=gateways or {},
+        earlier=earlier,
     )
     # A driver reports its engine's MemCache ranks only with the launch, and the launch depends on the pool. So the
     # first pass estimates them, and a second follows if the estimate was wrong.
@@ -229,16 +237,18 @@ def _pool(
 ) -> tuple[PoolPlan, Adjustments]:
     """The pool, and the adjustments that fit it. A node without engines is planned with one rank per die."""
     engine_ranks = sum(ranks[e.name] for e in node.engines) if node.engines else len(node.inventory.npus)
+    nodes = max(1, len(node.settings.cluster.nodes))
     configured = plan_pool(
         pool_settings_for(node.version, node.settings.pool, node.series, node.remarks),
         node.series,
         engine_ranks=engine_ranks,
-        nodes=max(1, len(node.settings.cluster.nodes)),
+        nodes=nodes,
         remarks=node.remarks,
         spare_ranks=max(0, sum(map(_default_ranks, node.engines)) - engine_ranks),
         growth=node.settings.policy.grow_holders,
         tight=needs_tight_ceilings(node.version, node.settings.meta),
     )
+    configured = within_address_space(node.version, node.settings.pool, configured, nodes, node.remarks)
     # fixed is the result of fit_to_running. The configured pool is planned even then, for its notes and refusals.
     pool = fixed or configured
     keeps_running_world_size = pool.world_size != configured.world_size
@@ -248,6 +258,7 @@ def _pool(
             f"the running pool takes {pool.world_size} ranks, and this node alone has {pool.providers + pool.clients}",
             "kvtierctl stop --all on every node, then kvtierctl apply and kvtierctl start --all",
         )
+    check_running_world_size(node.version, pool, node.remarks)
     added = check_holders(node.adjustments.holders, pool, node.max_holders, node.remarks)
     adjustments = node.adjustments.model_copy(update={"holders": added})
     by_unit = {engine_id(e.name): ranks[e.name] for e in node.engines}
@@ -265,7 +276,15 @@ def _ssd(node: NodeContext, pool: PoolPlan, adjustments: Adjustments) -> SsdPlan
 
 
 def _hugepages(node: NodeContext, pool: PoolPlan, ssd: SsdPlan | None) -> HugepagePlan:
-    pages = plan_hugepages(node.settings.pool, node.series, pool, node.inventory, node.remarks)
+    pages = plan_hugepages(
+        node.settings.pool,
+        node.series,
+        pool,
+        node.inventory,
+        node.remarks,
+        version=node.version,
+        earlier=node.earlier.hugepages if node.earlier else None,
+    )
     ssd_bytes = ssd.memory_bytes if ssd else 0
     check_memory(
         node.settings.pool,

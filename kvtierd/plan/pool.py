@@ -12,6 +12,7 @@ from kvtierd.mmc_conf.sizes import MAX_SIZE_BYTES, alignment_bytes
 from kvtierd.plan.adjustments import Adjustments, added_die
 from kvtierd.plan.hardware import needs_hugepages, series_defaults
 from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.memcache_limits import maps_only_hugepages
 from kvtierd.plan.model import HugepagePlan, PoolPlan, Series, SsdPlan
 from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.units import pool_id
@@ -191,12 +192,27 @@ def _world_size(
 
 
 def plan_hugepages(
-    pool: PoolSettings, series: Series, planned: PoolPlan, inventory: Inventory, remarks: Remarks
+    pool: PoolSettings,
+    series: Series,
+    planned: PoolPlan,
+    inventory: Inventory,
+    remarks: Remarks,
+    *,
+    version: str = "",
+    earlier: HugepagePlan | None = None,
 ) -> HugepagePlan:
-    """Pages to reserve for this node's part of the pool, headroom included."""
+    """Pages to reserve for this node's part of the pool, headroom included.
+
+    ``version`` is MemCache's, by default the newest. ``earlier`` are the pages of the last plan that was applied here.
+    """
     kernel_sizes = {p.page_size_bytes for p in inventory.hugepages}
     page_bytes = pool.hugepage_size or inventory.default_hugepage_size_bytes or 2 * MIB
     needed = needs_hugepages(series, planned.protocol)
+    if maps_only_hugepages(version, planned):
+        # Releases before 0.4 reserved none here, so a pool that worked under them has the operator's pages.
+        leaves_pages_alone = pool.hugepages == "off" or (earlier is not None and not earlier.pages)
+        host_bytes = sum(p.total_pages * p.page_size_bytes for p in inventory.hugepages)
+        needed = not leaves_pages_alone or host_bytes < total_bytes(planned)
     if pool.hugepages == "off":
         if needed:
             remarks.refuse(

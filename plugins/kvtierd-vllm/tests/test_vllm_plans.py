@@ -19,6 +19,7 @@ CASES = cases()
 SINGLE_HOST: dict[str, Any] = {
     "--model": f"/var/lib/kvtierd/engines/qwen3/link-to/root/.cache/DeepSeek-R1-Distill-Qwen-32B-w8a8/{IDENTITY_MARK}",
     "--served-model-name": "qwen3",
+    "--tokenizer": "/root/.cache/DeepSeek-R1-Distill-Qwen-32B-w8a8",
     "--trust-remote-code": None,
     "--async-scheduling": None,
     "--quantization": "ascend",
@@ -54,6 +55,7 @@ HEAD: dict[str, Any] = {
     "--tensor-parallel-size": "8",
     "--seed": "1024",
     "--served-model-name": "deepseek",
+    "--tokenizer": "/weights/DeepSeek-V3.1-w8a8-mtp-QuaRot",
     "--max-model-len": "65536",
     "--max-num-batched-tokens": "16384",
     "--trust-remote-code": None,
@@ -169,8 +171,8 @@ def test_prefill_and_decode_have_the_policy_outside_and_ports_of_their_own() -> 
     names = ["MooncakeConnectorV1", "AscendStoreConnector"]
     assert [[c["kv_connector"] for c in pair] for pair in children] == [names, names]
     assert not any("kv_load_failure_policy" in c for pair in children for c in pair)
-    assert [pair[0]["kv_port"] for pair in children] == ["20001", "20101"]
-    assert {20001, 20101} <= {p.port for p in plan.ports}
+    assert [pair[0]["kv_port"] for pair in children] == ["28000", "28100"]
+    assert {28000, 28100} <= {p.port for p in plan.ports}
 
 
 def test_no_example_is_refused() -> None:

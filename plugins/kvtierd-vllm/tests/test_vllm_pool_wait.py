@@ -42,7 +42,7 @@ def test_prefill_and_decode_keep_their_transfer_connector(role, kv_role):
     assert json.loads(off.argv[-1]) == {
         "kv_connector": "MooncakeConnectorV1",
         "kv_role": kv_role,
-        "kv_port": "20001",
+        "kv_port": "28000",
         "kv_load_failure_policy": "fail",
         "kv_connector_extra_config": sides,
     }

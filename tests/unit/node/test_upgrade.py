@@ -6,6 +6,7 @@ import pytest
 
 from kvtierd.errors import PlanError
 from kvtierd.node.carry_out import last_plan, save_plan
+from kvtierd.node.host_plan import plan_this_host
 from kvtierd.plan.upgrade import upgrade_notes
 from tests.support.node_lab import make_applier, node_from_file
 from tests.unit.node.apply_lab import emulated_node, lower, write_settings
@@ -79,3 +80,17 @@ async def test_back_on_the_version_that_started_the_units_nothing_needs_a_restar
     reply = await make_applier(node).reload(False)
     assert list(reply.stale_units) == []
     assert queued(node) == []
+
+
+async def test_the_daemon_and_kvtierctl_plan_keep_a_port_of_the_stored_plan(tmp_path, monkeypatch):
+    emulated_node(tmp_path, monkeypatch)
+    prefill = (
+        '[[engine]]\nname = "a"\nplugin = "vllm-ascend"\nmodel = "/m"\ndevices = [0]\nport = 28113\nrole = "prefill"\n'
+        "[engine.args.kv-transfer]\nprefill.tp_size = 1\ndecode.tp_size = 1\n"
+    )
+    node = node_from_file(write_settings(tmp_path / "s.toml", more=f"{prefill}kv_port = 19001\n"))
+    await make_applier(node).reload(False)
+    write_settings(node.settings_file, more=prefill)
+    await make_applier(node).reload(True)
+    shown, _ = await plan_this_host(node.settings, node.plugins)
+    assert node.plan.unit(A).ports == shown.unit(A).ports == (28113, 19001)

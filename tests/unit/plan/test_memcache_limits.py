@@ -3,7 +3,8 @@
 import pytest
 
 from kvtierd.mmc_conf.versions import KNOWN_VERSIONS
-from tests.support.plan_lab import GIB, configured, engine, host, plan
+from kvtierd.plan.model import Ceilings, HugepagePlan
+from tests.support.plan_lab import GIB, MIB, configured, engine, host, plan
 
 
 def planned(version, name="a2-8cards", **pool):
@@ -52,3 +53,78 @@ def test_the_hint_for_a_newer_release_says_what_is_untested():
     assert refusal.code == "conf.version"
     assert "1.3.0" in refusal.hint
     assert "endpoint's protocol is untested" in refusal.hint
+
+
+def test_1_3_1_is_planned_as_1_3_0():
+    later = planned("1.3.1")
+    assert (later.refusals, later.memcache_version) == ((), "1.3.1")
+    assert (later.files, later.pool) == (planned("1.3.0").files, planned("1.3.0").pool)
+
+
+def on_a5(version, host_pages=0, pool=None, **options):
+    inventory = host("a5-8")
+    pages = tuple(
+        size.model_copy(update={"total_pages": host_pages if size.page_size_bytes == 2 * MIB else 0})
+        for size in inventory.hugepages
+    )
+    settings = configured(
+        meta={"version": version}, pool={"dram": 64 * GIB, **(pool or {})}, engine=[engine()]
+    )
+    return plan(settings, inventory.model_copy(update={"hugepages": pages}), **options)
+
+
+def test_a5_with_1_2_gets_hugepages_and_keeps_its_ceilings():
+    made = on_a5("1.2.1")
+    assert made.refusals == ()
+    assert made.hugepages.pages * made.hugepages.page_size_bytes >= 64 * GIB
+    assert made.pool.ceilings == Ceilings(world_size=16, rank_bytes=32 * GIB)
+    assert on_a5("1.2.1", made.hugepages.pages, earlier=made).hugepages == made.hugepages
+
+
+def test_a5_needs_no_hugepages_with_56_bit_addresses():
+    assert on_a5("1.3.0").hugepages.pages == 0
+    assert on_a5("1.2.1", pool={"world_size": 33, "max_rank_dram": "1TiB"}).hugepages.pages == 0
+    assert on_a5("1.2.1", pool={"world_size": 32, "max_rank_dram": "1TiB"}).hugepages.pages > 0
+
+
+def test_pages_that_the_operator_has_reserved_on_a5_are_not_reserved_again():
+    earlier = on_a5("1.2.1").model_copy(update={"hugepages": HugepagePlan()})
+    assert on_a5("1.2.1", 32768, earlier=earlier).hugepages.pages == 0
+    assert on_a5("1.2.1", 0, earlier=earlier).hugepages.pages > 0
+    assert on_a5("1.2.1", 32768, {"hugepages": "off"}).refusals == ()
+    assert [r.code for r in on_a5("1.2.1", 0, {"hugepages": "off"}).refusals] == ["hugepages.needed"]
+
+
+def on_hosts(count, rank_gib, version="1.0.0", ceilings=None, **pool):
+    peers = [{"name": f"n{number}", "address": f"10.0.0.{number + 1}"} for number in range(count)]
+    settings = configured(
+        meta={"version": version},
+        pool={"dram": 8 * rank_gib * GIB, **pool},
+        engine=[engine(devices=list(range(8)))],
+        cluster={"mode": "static", "master": "n0", "peers": peers},
+    )
+    inventory = host("a2-8cards", memory_total_bytes=4096 * GIB, memory_available_bytes=4000 * GIB)
+    made = plan(settings, inventory, node="n0", ceilings=ceilings)
+    return made.pool.world_size, [r.hint for r in made.refusals if r.code == "memcache.address-space"]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "rank_gib", "world_size"), [(2, 128, 32), (8, 128, 128), (9, 128, 128), (5, 160, 102)]
+)
+def test_the_default_world_size_of_1_0_stays_within_16_tib(hosts, rank_gib, world_size):
+    assert on_hosts(hosts, rank_gib) == (world_size, [])
+
+
+def test_more_than_16_tib_is_refused_for_1_0_only():
+    _, (hint,) = on_hosts(2, 128, world_size=256)
+    assert "world_size = 128" in hint
+    assert on_hosts(2, 128, world_size=128) == (128, [])
+    _, (hint,) = on_hosts(9, 256)
+    assert "lower [pool] dram" in hint
+    assert on_hosts(2, 128, "1.1.6", world_size=256) == (256, [])
+
+
+def test_1_0_follows_the_world_size_of_a_running_pool_if_that_can_work():
+    assert on_hosts(9, 128, ceilings=Ceilings(world_size=96, rank_bytes=128 * GIB)) == (96, [])
+    _, (hint,) = on_hosts(9, 128, ceilings=Ceilings(world_size=256, rank_bytes=128 * GIB))
+    assert "stop --all" in hint

@@ -30,6 +30,7 @@ from kvtierd.plugin_api import (
     StopPolicy,
     Tier,
     TierTokens,
+    interface_env,
     is_hash_seed,
     recorded_profile,
     version_of,
@@ -122,6 +123,7 @@ class SglangDriver:
         if not context.model:
             remarks.refuse("engine.no-model", "the engine has no model", 'write model = "/path/to/weights"')
         argv += self._hosts(context, options, ports, remarks)
+        hosts_env = interface_env(context, remarks) if hosts_spanned(options) > 1 else {}
         argv += self._role(context, options, ports)
         store_env = transfer_env(context, options, ports, remarks)
         argv += _unless_given(self.defaults, options)
@@ -140,7 +142,7 @@ class SglangDriver:
         self._add_notes(context, options, tiers, remarks)
         return EngineLaunch(
             argv=tuple(argv),
-            env=store_env | self._env(context, tiers, remarks),
+            env=hosts_env | store_env | self._env(context, tiers, remarks),
             files=tuple(files),
             extra_ports=ports,
             bootstrap_port=ports.get(_BOOTSTRAP_PURPOSE),

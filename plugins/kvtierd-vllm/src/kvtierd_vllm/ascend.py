@@ -33,7 +33,9 @@ from kvtierd_vllm.guard_plan import GUARD_KEY, guard_directory, guard_files, gua
 from kvtierd_vllm.hosts import Placement, follower_readiness, place
 from kvtierd_vllm.importing import import_command
 from kvtierd_vllm.kv_inputs import ascend_kv_inputs, with_identity
+from kvtierd_vllm.kv_port import KV_PORT_PURPOSE
 from kvtierd_vllm.load_guard.known_code import KNOWN_CODE
+from kvtierd_vllm.model_path import KEEP_PATH_KEY, args_beside_link, note_kept_path, why_not_linked
 from kvtierd_vllm.pool_faults import failed_load_outcome, note_faults, own_conf, with_safe_loads
 from kvtierd_vllm.serving import (
     DEV_MODE,
@@ -69,7 +71,6 @@ TABLES: Final = {
     _ADDITIONAL_CONFIG: "vllm_ascend/ascend_config.py vllm_ascend/platform.py vllm_ascend/observability",
     STORE_OPTIONS: "vllm_ascend/distributed",
 }
-_SERVED_NAME: Final = "served-model-name"
 _PIPELINE: Final = "pipeline-parallel-size"
 _TENSOR: Final = "tensor-parallel-size"
 _LAYERWISE: Final = re.compile(r'"use_layerwise":\s*true')
@@ -134,10 +135,11 @@ class VllmAscendDriver(VllmServer):
         if uses_pool_itself and _wants_hybrid_cache(context, args_by_name, form):
             args[_HYBRID_CACHE] = False
         stop_argv, stop = graceful_stop(context, remarks, default_seconds=_STOP_SECONDS)
-        # The connector's keys have the last part of the model's path and nothing else that could name the weights.
-        linked = uses_pool_itself and context.model.startswith("/")
-        if linked and _SERVED_NAME not in args_by_name:
-            args[_SERVED_NAME] = context.model
+        has_path_in_keys = uses_pool_itself and context.model.startswith("/")
+        why_path_is_kept = why_not_linked(context, args_by_name, remarks)
+        linked = has_path_in_keys and why_path_is_kept is None
+        if linked:
+            args = args_beside_link(context, args)
         argv = (
             *_program(context, context.model_link if linked else context.model, form, placement),
             "--host",
@@ -147,13 +149,17 @@ class VllmAscendDriver(VllmServer):
             *placement.argv,
             *quiet_access_log(context),
             *stop_argv,
-            *command_line(args, remarks, handled={OPTIONS_KEY, L3_KEY, GUARD_KEY, *placement.handled}),
+            *command_line(
+                args, remarks, handled={OPTIONS_KEY, L3_KEY, GUARD_KEY, KEEP_PATH_KEY, *placement.handled}
+            ),
             *(("--kv-transfer-config", transfer.rendered()) if transfer else ()),
         )
         separates_keys = IDENTITY_MARK in " ".join(argv) or not uses_pool_itself
+        if has_path_in_keys and why_path_is_kept and not separates_keys:
+            note_kept_path(context, why_path_is_kept, remarks)
         ports = dict(placement.ports)
         if context.role != "both":
-            ports["KV transfer between prefill and decode"] = kv_port(context, options)
+            ports[KV_PORT_PURPOSE] = kv_port(context, options)
         return EngineLaunch(
             argv=argv,
             env=env,

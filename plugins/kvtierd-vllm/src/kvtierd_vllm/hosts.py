@@ -11,7 +11,7 @@ import math
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvtierd.plugin_api import EngineContext, LogProbe, Readiness, Remarks
+from kvtierd.plugin_api import EngineContext, LogProbe, Readiness, Remarks, interface_env
 from kvtierd_vllm.arguments import count_of
 
 DEFAULT_RPC_PORT: Final = 13389  # of the practice guide
@@ -55,14 +55,29 @@ def count_workers(args_by_name: Mapping[str, Any], remarks: Remarks) -> int | No
     in_file = "config" in args_by_name and args_by_name.keys().isdisjoint(
         {*WORKER_OPTIONS, "data-parallel-size"}
     )
-    if in_file or "ray" in (
-        args_by_name.get("distributed-executor-backend"),
-        args_by_name.get("data-parallel-backend"),
-    ):
+    if in_file or _uses_ray(args_by_name):
         return None
     if hosts > 1:
         return max(1, per_rank * size // hosts)
     return per_rank * local_ranks(args_by_name, size, remarks)
+
+
+def ray_spans_hosts(context: EngineContext, args_by_name: Mapping[str, Any]) -> bool:
+    """Whether Ray starts workers on other hosts: there are more than this one has devices for, or ranks elsewhere."""
+    if not _uses_ray(args_by_name):
+        return False
+    per_rank = math.prod(count_of(args_by_name, name, Remarks()) for name in WORKER_OPTIONS)
+    size = count_of(args_by_name, "data-parallel-size", Remarks())
+    local = local_ranks(args_by_name, size, Remarks())
+    starts_remote_ranks = args_by_name.get("data-parallel-backend") == "ray" and local < size
+    return starts_remote_ranks or per_rank * local > len(context.devices)
+
+
+def _uses_ray(args_by_name: Mapping[str, Any]) -> bool:
+    return "ray" in (
+        args_by_name.get("distributed-executor-backend"),
+        args_by_name.get("data-parallel-backend"),
+    )
 
 
 def place(context: EngineContext, args_by_name: Mapping[str, Any], remarks: Remarks) -> Placement:
@@ -198,20 +213,10 @@ def _head_address(context: EngineContext, option: str, remarks: Remarks) -> str:
 
 def _links(context: EngineContext, remarks: Remarks) -> dict[str, str]:
     """Interface and address for traffic between the nodes."""
-    env: dict[str, str] = {}
-    address = context.addresses.get(context.node)
-    if address is not None:
-        env["HCCL_IF_IP"] = address
-    if context.nic is None and "GLOO_SOCKET_IFNAME" in context.env:
-        return env
-    if context.nic is None:
-        remarks.note(
-            "engine.nic-unknown",
-            f"no interface of this host has the address {address}: GLOO_SOCKET_IFNAME, TP_SOCKET_IFNAME and"
-            " HCCL_SOCKET_IFNAME are not set, and the libraries choose one themselves. Write [node] nic",
-        )
-        return env
-    return env | dict.fromkeys(("GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME", "HCCL_SOCKET_IFNAME"), context.nic)
+    env = interface_env(context, remarks)
+    if context.node in context.addresses:
+        env["HCCL_IF_IP"] = context.addresses[context.node]
+    return env
 
 
 def _port(args_by_name: Mapping[str, Any], option: str, default: int, remarks: Remarks) -> int:

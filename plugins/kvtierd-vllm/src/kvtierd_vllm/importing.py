@@ -26,6 +26,10 @@ _OTHER_HOSTS: Final = "kvtierd names it for an engine over several hosts"
 REASONS: Final = {
     "model": "a link to the same weights whose name identifies them, so that other weights never get their blocks",
     "served-model-name": "keeps the name that clients use, although the model's path is a link",
+    "tokenizer": "keeps the real path, by which vLLM chooses some chat templates",
+    **dict.fromkeys(
+        ("speculative-config", "spec-model"), "a draft in the model's own files gets the same link"
+    ),
     "host": "kvtierd always names it; the engine listens where it did",
     "port": "kvtierd always names it; clients reach the engine where they did",
     "shutdown-timeout": "lets running requests finish when the engine is stopped",

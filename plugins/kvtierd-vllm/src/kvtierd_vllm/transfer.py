@@ -16,14 +16,13 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from kvtierd.plugin_api import EngineContext, EngineProfile, Handover, Record, Remarks
 from kvtierd_vllm.arguments import compact_json
 from kvtierd_vllm.forms import Form
+from kvtierd_vllm.kv_port import default_kv_port, note_random_port
 
 OPTIONS_KEY: Final = "kv-transfer"
 L3_KEY: Final = "l3"
 STORE_OPTIONS: Final = "kv-transfer-config.kv_connector_extra_config"  # in an engine's profile
 LAYERWISE_GRAPHS: Final = "PIECEWISE"  # the cudagraph_mode in which transfers can run between layers
 DECODE_HDK: Final = "26.1.0"
-DEFAULT_KV_PORT: Final = 20001  # vllm-ascend's guide; ranks count up from it
-_KV_PORTS_PER_ENGINE: Final = 100
 
 DEFAULT_CONNECTOR: Final = "MooncakeConnectorV1"  # between prefill and decode
 # The decode engine gets the request first and calls the proxy back, which only vllm-ascend's own proxy does.
@@ -237,6 +236,8 @@ def _direct_connector(
             f'role "{context.role}" needs the split of both sides',
             f"[engine.args.{OPTIONS_KEY}] prefill = {{ dp_size = 1, tp_size = 8 }} and decode = {{ ... }}",
         )
+    if context.role != "both" and connector.startswith("Mooncake"):
+        note_random_port(context, kv_port(context, options), remarks)
     sides = options.model_dump(include=set(SIDES), exclude_none=True)
     return KvTransferConfig(
         kv_connector=connector,
@@ -263,7 +264,7 @@ def without_store(rendered: str) -> str | None:
 
 def kv_port(context: EngineContext, options: TransferOptions) -> int:
     """First port of the direct transfer between prefill and decode; apart for several engines on a host."""
-    return options.kv_port or DEFAULT_KV_PORT + _KV_PORTS_PER_ENGINE * context.index
+    return options.kv_port or default_kv_port(context)
 
 
 def wants_l3(args_by_name: Mapping[str, Any], remarks: Remarks, *, has_pool: bool) -> bool:

@@ -1,0 +1,60 @@
+"""Chooses the first port of the direct transfer between prefill and decode. An engine's ranks count up from it.
+
+Mooncake's transport on Ascend takes ports at random among 1,000 for each die of the host, from 20000 on (vllm-ascend's
+guide to disaggregation over several nodes). A rank whose port it has taken fails after the model has loaded.
+"""
+
+from __future__ import annotations
+
+import itertools
+from typing import Final
+
+from kvtierd.plugin_api import EngineContext, Remarks
+from kvtierd_vllm.arguments import by_name, count_of
+
+KV_PORT_PURPOSE: Final = (
+    "KV transfer between prefill and decode"  # stored plans have the port under these words
+)
+_FIRST_RANDOM_PORT: Final = 20000
+_RANDOM_PORTS_PER_DIE: Final = 1000
+_PORTS_PER_ENGINE: Final = 100
+_PORT_BEFORE_0_4: Final = 20001
+
+
+def default_kv_port(context: EngineContext) -> int:
+    """The port that the engine has had, which a firewall may name; for a new engine, one above the random ports."""
+    if count_of(by_name(context.args), "nnodes", Remarks()) > 1:
+        # Its parts need the same port, and this node knows neither the others' release nor their earlier plans.
+        return _PORT_BEFORE_0_4 + _PORTS_PER_ENGINE * context.index
+    earlier = {
+        name: ports[KV_PORT_PURPOSE]
+        for name, ports in context.earlier_ports.items()
+        if KV_PORT_PURPOSE in ports
+    }
+    if context.name in earlier:
+        return earlier[context.name]
+    free_ports = (
+        port
+        for port in itertools.count(_random_ports(context).stop, _PORTS_PER_ENGINE)
+        if all(abs(port - taken) >= _PORTS_PER_ENGINE for taken in earlier.values())
+    )
+    return next(itertools.islice(free_ports, context.index, None))
+
+
+def note_random_port(context: EngineContext, port: int, remarks: Remarks) -> None:
+    """Notes a port that the transport may take."""
+    random_ports = _random_ports(context)
+    if port in random_ports:
+        remarks.note(
+            "engine.kv-port",
+            f"its kv_port {port} is among the ports {random_ports.start} to {random_ports[-1]} that Mooncake takes at"
+            f" random, so a start can fail with 'Address already in use'. Write kv_port = {random_ports.stop} or more"
+            f" under [engine.args.kv-transfer], {_PORTS_PER_ENGINE} apart for the engines of a host",
+        )
+
+
+def _random_ports(context: EngineContext) -> range:
+    # A host with fewer dies than usual may still have the highest numbers.
+    usual_dies = 16 if context.series == "A3" else 8
+    dies = max(usual_dies, len(context.inventory.npus))
+    return range(_FIRST_RANDOM_PORT, _FIRST_RANDOM_PORT + _RANDOM_PORTS_PER_DIE * dies)

@@ -1,0 +1,90 @@
+"""Engines that a release has planned keep running, and keep their ports and ceilings, although defaults have changed."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from kvtierd.node.stored_plan import restore_plan
+from kvtierd.plan.upgrade import accept_earlier_forms
+from tests.compat import plan_as_stored
+from tests.support.releases import BEFORE_0_3, RELEASES, unpack
+
+PEERS = [{"name": "a", "address": "10.0.0.1"}, {"name": "b", "address": "10.0.0.2"}]
+TWO_NODES = {
+    "node": {"name": "a", "nic": "eth0"},
+    "cluster": {"mode": "static", "master": "a", "peers": PEERS},
+}
+SPLIT = {"kv-transfer": {"prefill": {"tp_size": 1}, "decode": {"tp_size": 1}}}
+
+
+def engine(number=0, **fields):
+    usual = {"plugin": "vllm-ascend", "version": "0.23.0", "model": "/m"}
+    return {"name": f"e{number}", "devices": [number], "port": 8113 + number} | usual | fields
+
+
+def case(*engines, host="a2-8cards", **sections):
+    return host, {"pool": {"dram": "16GiB"}, "engine": engines, **sections}
+
+
+CASES = {
+    "prefill and decode": case(engine(0, role="prefill", args=SPLIT), engine(1, role="decode", args=SPLIT)),
+    "draft": case(engine(args={"speculative-config": {"method": "mtp", "model": "/m"}})),
+    "resolver": case(engine(env={"VLLM_LORA_RESOLVER_CACHE_DIR": "/adapters"})),
+    "SGLang on two hosts": case(
+        engine(plugin="sglang", version="0.5.23", args={"nnodes": 2, "tp-size": 2}), **TWO_NODES
+    ),
+    "A5 with MemCache 1.2": case(engine(), host="a5-8", meta={"version": "1.2.1"}),
+    "MemCache 1.0": case(engine(), meta={"version": "1.0.0"}, **TWO_NODES),
+}
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param(version, marks=[pytest.mark.slow] if version in BEFORE_0_3 else [])
+        for version in RELEASES
+    ],
+)
+def stored(request, tmp_path_factory):
+    """The cases as the release's own code plans them."""
+    source = unpack(request.param, tmp_path_factory.mktemp("release") / "source")
+    env = {"PYTHONPATH": ":".join(map(str, [source, *source.glob("plugins/*/src")]))}
+    argv = [sys.executable, "-P", plan_as_stored.__file__]
+    return json.loads(subprocess.check_output(argv, input=json.dumps(CASES), env=env, text=True))
+
+
+def engines_of(plan):
+    return [unit for unit in plan.units if unit.kind == "engine"]
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_neither_the_upgrade_nor_a_later_apply_restarts_or_moves_an_engine(stored, name):
+    released = restore_plan(stored[name]["plan"])
+    running = stored[name]["digests"]
+    assert engines_of(released)
+    before = released
+    for same_settings in (True, False):
+        plan = plan_as_stored.plan(*CASES[name], earlier=before, running=before.pool, resize=True)
+        plan = plan.model_copy(update={"made_by": "today"})
+        plan = accept_earlier_forms(plan, before, running, same_settings=same_settings)
+        assert plan.pool.ceilings == released.pool.ceilings
+        for old in engines_of(released):
+            unit = plan.unit(old.id)
+            assert unit.digest != running[old.id], "the case must be one that has changed"
+            assert unit.accepts(running[old.id])
+            assert unit.ports == old.ports
+        before = restore_plan(plan.as_json_values())
+
+
+def test_ports_stay_after_a_full_restart_and_only_a_new_node_gets_others(stored):
+    name = "prefill and decode"
+    kept = plan_as_stored.plan(*CASES[name], earlier=restore_plan(stored[name]["plan"]))
+    assert [unit.ports[-1] for unit in engines_of(kept)] == [20001, 20101]
+    assert [unit.ports[-1] for unit in engines_of(plan_as_stored.plan(*CASES[name]))] == [28000, 28100]
+
+
+@pytest.mark.parametrize("name", ["A5 with MemCache 1.2", "MemCache 1.0"])
+def test_a_new_node_comes_to_the_ceilings_of_a_released_one(stored, name):
+    assert plan_as_stored.plan(*CASES[name]).pool.ceilings == restore_plan(stored[name]["plan"]).pool.ceilings
