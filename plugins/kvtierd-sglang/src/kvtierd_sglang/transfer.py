@@ -16,7 +16,8 @@ def transfer_env(
 ) -> dict[str, str]:
     """The backend's variables, before the operator's own. Adds the store's port to ``ports`` where it listens.
 
-    All prefill and decode engines meet at one store of MemFabric, which the first prefill engine runs.
+    SGLang wants the address of one store of MemFabric, which the first prefill engine runs. Restarts need no order for
+    it: from MemFabric 1.1.3 on nobody connects to that store, and older ranks go on without it until it is back.
     """
     if context.role == "both" or options.flags.get("disaggregation-transfer-backend", "ascend") != "ascend":
         return {}
