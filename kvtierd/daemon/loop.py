@@ -7,10 +7,11 @@ compares the plan with what runs and starts the work that follows. A fault of th
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import signal
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 
 from kvtierd import __version__
@@ -167,6 +168,7 @@ class NodeDaemon:
             gate=self._why_not_start,
             stop_gate=self._why_not_stop,
             prepare=self._prepare,
+            around_stop=self._around_stop,
             explain_crash=self._explain_crash,
             extra_checks={"meta": self._check_meta, "engine": self._proof.check},
             on_event=self._unit_event,
@@ -324,6 +326,7 @@ class NodeDaemon:
         # Background work is cancelled before the components that it calls are closed.
         self._restarter.cancel()
         self._whole.cancel()
+        self._pool.drains.cancel()
         self._ssd.job.cancel()
         self._fit.job.cancel()
         self._cluster_status.job.cancel()
@@ -457,6 +460,7 @@ class NodeDaemon:
         handlers = RpcHandlers(
             prepare=self._mastership.prepare,
             switchover_step=self._switchover.take,
+            drain_pool=self._pool.drains.take,
             events=node.events.last,
             summary=self._cluster_status.summary,
             change_holders=None if node.witness else self._change_holders,
@@ -503,6 +507,11 @@ class NodeDaemon:
     async def _prepare(self, spec: UnitSpec) -> UnitSpec:
         await asyncio.to_thread(homes.prepare_home, self.node.settings.paths.state, spec)
         return await self._keys.prepare(spec)
+
+    @contextlib.asynccontextmanager
+    async def _around_stop(self, spec: UnitSpec) -> AsyncIterator[None]:
+        async with self._pool.drains.while_leaving(spec, spec.stop.timeout_seconds):
+            yield
 
     def _why_not_stop(self, unit_id: str) -> str | None:
         return self._gateway.why_not_stop(unit_id) or self._whole.why_not_stop(unit_id)

@@ -73,7 +73,7 @@ class UnitOperations:
         return await drain(lambda: self._scraper.observe_now(unit_id), deadline_seconds=deadline_seconds)
 
     async def stop(self, unit_id: str, *, persist: bool = True) -> None:
-        """Lets the pool's clients finish, then requests the unit's stop.
+        """Requests the unit's stop; that of a MetaService once its clients have finished.
 
         With ``persist``, the next daemon leaves it stopped, and its parts on other nodes stop too.
         """

@@ -6,8 +6,9 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvtierd.endpoint.relay.actions import LATE_LOAD_SECONDS, LOAD_SECONDS, LinkState
+from kvtierd.endpoint.relay.actions import HIT_LIFE_SECONDS, LATE_LOAD_SECONDS, LOAD_SECONDS, LinkState
 from kvtierd.endpoint.relay.link import Link
+from kvtierd.memcache.framing import LOOKUP_OPCODES
 
 
 class ActivitySummary(NamedTuple):
@@ -21,6 +22,10 @@ class ActivitySummary(NamedTuple):
     copying_until: float = -math.inf  # see ``Link``
     hit_at: float = -math.inf
     read_at: float = -math.inf
+    looking_up: bool = False  # a lookup is in flight, and may still hit
+    unloaded_hit_at: float = -math.inf  # the last hit of a client with a rank that has not read since
+    loading_since: float = math.inf  # of the oldest load that waits for an answer or copies
+    loaded_at: float = -math.inf
 
     def is_quiet(self, started: float, quiet_seconds: float, settled_seconds: float) -> bool:
         """Whether no request was in flight and no client in the middle of a put or get.
@@ -37,21 +42,43 @@ class ActivitySummary(NamedTuple):
 
 
 def summarize(links: Sequence[Link], now: float) -> ActivitySummary:
+    activities = [link.activity for link in links]
+    of_ranks = [link.activity for link in links if link.client.has_rank]
+    waiting_since = [a.requests.oldest_load_at for a in activities]
+    # A client that never reports the end of a copy must not hold up every later drain.
+    copying_since = [a.read_at for a in activities if a.reading_keys and now < a.loaded_at + HIT_LIFE_SECONDS]
     return ActivitySummary(
-        now,
-        sum(len(link.in_flight) for link in links),
-        any(link.state is LinkState.PLAIN for link in links),
-        max((link.traffic_at for link in links), default=0.0),
-        max((link.traffic_at for link in links if link.unfinished), default=None),
-        max((link.copying_until for link in links), default=-math.inf),
-        max((link.hit_and_read_at[0] for link in links), default=-math.inf),
-        max((link.hit_and_read_at[1] for link in links), default=-math.inf),
+        taken_at=now,
+        in_flight=sum(len(link.in_flight) for link in links),
+        plain=any(link.state is LinkState.PLAIN for link in links),
+        traffic_at=max((link.traffic_at for link in links), default=0.0),
+        unfinished_traffic_at=max((link.traffic_at for link in links if link.unfinished), default=None),
+        copying_until=max((link.copying_until for link in links), default=-math.inf),
+        hit_at=max((a.hit_at for a in activities), default=-math.inf),
+        read_at=max((a.read_at for a in activities), default=-math.inf),
+        looking_up=any(opcode in LOOKUP_OPCODES for link in links for _, opcode in link.in_flight),
+        unloaded_hit_at=max((a.hit_at for a in of_ranks if a.hit_at > a.read_at), default=-math.inf),
+        loading_since=min(waiting_since + copying_since, default=math.inf),
+        loaded_at=max((a.loaded_at for a in activities), default=-math.inf),
     )
 
 
 def is_drained(summaries: Sequence[ActivitySummary]) -> bool:
-    """Whether no layer-wise save or load is open, and no load will follow an earlier lookup."""
+    """Whether the loads of all answered lookups have ended, and no layer-wise save or load is open.
+
+    Counting keys would not tell: any number of ranks may load a key that was found once, or none.
+    """
+    now = min(s.taken_at for s in summaries)
+    if any(s.looking_up or now < s.copying_until for s in summaries):
+        return False
+
     hit_at = max(s.hit_at for s in summaries)
-    read_at = max(s.read_at for s in summaries)
-    loaded_at = hit_at + (LOAD_SECONDS if read_at > hit_at else LATE_LOAD_SECONDS)
-    return all(not s.in_flight and s.taken_at >= max(loaded_at, s.copying_until) for s in summaries)
+    hits_expire_at = hit_at + HIT_LIFE_SECONDS
+    if any(s.loading_since < hits_expire_at for s in summaries):
+        return False
+
+    # A scheduler has no rank, so the load of its hit comes on another link.
+    read_has_followed = any(s.read_at > hit_at for s in summaries)
+    unloaded_hit_at = max(s.unloaded_hit_at for s in summaries) if read_has_followed else hit_at
+    loaded_at = min(max(s.loaded_at for s in summaries), hits_expire_at)
+    return now >= max(unloaded_hit_at + LATE_LOAD_SECONDS, loaded_at + LOAD_SECONDS)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import math
 from collections.abc import Callable, Iterator
 from typing import Any, Literal
 
@@ -59,6 +60,7 @@ class ClientCounters:
     writes: int = 0  # keys that were allocated space
     requests: int = 0
     synthetic_answers: int = 0
+    overdue_loads: int = 0  # calls that got a miss because they had waited for too long
     bytes_from_client: int = 0
     bytes_to_client: int = 0
     timed_lookups: int = 0  # calls that the server answered; of overlapping ones on a link, the last
@@ -155,6 +157,8 @@ class ClientProcess:
     - ``connection_generations``: that of its last connection to each port (see ``peers.hop``).
     - ``fenced``: a provider whose link broke while the others' did not. They have released its memory and never
       accept the same process again, so it must be restarted.
+    - ``recomputes``: the daemon has said that its engine survives a failed load, so its loads need not wait.
+    - ``planned_pause_until``: until then it lacks a MetaService by plan, as in a restart or a switchover.
     """
 
     identity: Identity
@@ -170,6 +174,8 @@ class ClientProcess:
     has_rank: bool | None = None
     rank: int | None = None
     fenced: bool = False
+    recomputes: bool = False
+    planned_pause_until: float = -math.inf
     rank_owners: dict[int, str] = dataclasses.field(default_factory=dict)  # see ``relay.rank_reuse``
     joins: int = 0  # how often it has asked for a rank
     ranks_stale: bool = False  # they may be out of date, so its data requests miss
@@ -300,6 +306,7 @@ class ClientProcess:
             "rank": self.rank,
             "provider": self.provider,
             "layerwise": self.traffic.layerwise,
+            "recomputes": self.recomputes,
             "stranded": self.fenced,
             "connected_since_unix_seconds": self.connected_unix_seconds,
             **self.counters.as_dict(),

@@ -8,6 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from kvtierd.endpoint.control import DRAIN_SECONDS, MAX_DRAIN_SECONDS
 from kvtierd.endpoint.hold import COPY_SECONDS, FAST_POLL_SECONDS, CallHold
 from kvtierd.endpoint.peers.hop import MAX_EPOCH
 from kvtierd.endpoint.relay.actions import Mode
@@ -19,6 +20,8 @@ from kvtierd.errors import EndpointError
 
 _log = logging.getLogger(__name__)
 DRAIN_SHARE = 2 / 3  # of the time for a quiesce; the rest is for the calls in flight
+MAX_DRAINS = 4096
+MAX_NAME_CHARS = 64
 _Command = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 
 
@@ -37,7 +40,10 @@ class Commands:
             "serve": (self._serve, frozenset()),
             "recover": (self._recover, frozenset()),
             "quiesce": (self._quiesce, frozenset({"timeout_seconds", "quiet_seconds", "settled_seconds"})),
-            "drain": (self._drain, frozenset({"pid"})),
+            "begin_drain": (self._begin_drain, frozenset({"name", "seconds"})),
+            "wait_drained": (self._wait_drained, frozenset()),
+            "end_drain": (self._end_drain, frozenset({"name"})),
+            "set_recomputing": (self._set_recomputing, frozenset({"pids"})),
             "start_relays": (self._start_relays, frozenset()),
             "preconnect": (self._preconnect, frozenset({"peer"})),
             "delay_replication": (self._delay_replication, frozenset()),
@@ -144,6 +150,17 @@ class Commands:
     async def _reload(self, arguments: dict[str, Any]) -> dict[str, Any]:
         return {"peers": await self._service.reload()}
 
+    async def _set_recomputing(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        pids = arguments.get("pids")
+        if not isinstance(pids, list) or not all(isinstance(pid, int) and pid > 0 for pid in pids):
+            raise EndpointError(
+                f"pids: expected a list of process ids, got {pids!r}", code="endpoint.request"
+            )
+        # Only present clients are marked, so a later process with one of these ids is unknown.
+        for client in self._service.state.clients:
+            client.recomputes = client.identity.pid in pids
+        return {}
+
     # -- switchover ------------------------------------------------------------------------------
 
     async def _start_relays(self, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -180,13 +197,21 @@ class Commands:
         self._calls.end(serve=arguments.get("serve") is True)
         return {"mode": self._service.state.mode.value}
 
-    # -- quiesce ---------------------------------------------------------------------------------
+    # -- drain and quiesce -----------------------------------------------------------------------
 
-    async def _drain(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        pid = arguments.get("pid")
-        if not isinstance(pid, int):
-            raise EndpointError(f"pid: expected a number, got {pid!r}", code="endpoint.request")
-        await self._service.drain_until_ended(pid)
+    async def _begin_drain(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        if len(self._service.state.drains) >= MAX_DRAINS:
+            raise EndpointError(f"{MAX_DRAINS} drains are under way", code="endpoint.busy")
+        seconds = _seconds(arguments, "seconds", None, MAX_DRAIN_SECONDS)
+        self._service.begin_drain(_drain_name(arguments), seconds)
+        return {}
+
+    async def _wait_drained(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        await self._service.wait_drained(DRAIN_SECONDS)
+        return {}
+
+    async def _end_drain(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        self._service.end_drain(_drain_name(arguments))
         return {}
 
     async def _quiesce(self, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -202,8 +227,8 @@ class Commands:
         self._quiescing = True
         try:
             before = state.mode, state.backend.connection_generation
-            await service.drain(timeout_seconds * DRAIN_SHARE)
-            # No await until ``mode_changed``: the drain no longer counts, so another task could let new loads begin.
+            service.begin_drain("quiesce", timeout_seconds)
+            await service.wait_drained(timeout_seconds * DRAIN_SHARE)
             drained = time.monotonic()
             if (state.mode, state.backend.connection_generation) == before:  # no link broke meanwhile
                 state.quiesce(drained)
@@ -224,6 +249,7 @@ class Commands:
             raise
         finally:
             self._quiescing = False
+            service.end_drain("quiesce")
         in_flight = service.requests_in_flight
         self._end_quiesce()
         raise EndpointError(
@@ -238,6 +264,13 @@ class Commands:
         if state.mode is Mode.QUIESCE and not state.quiesced:
             state.serve()
         self._service.mode_changed()
+
+
+def _drain_name(arguments: dict[str, Any]) -> str:
+    name = arguments.get("name")
+    if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_CHARS:
+        raise EndpointError(f"name: expected 1 to {MAX_NAME_CHARS} characters", code="endpoint.request")
+    return name
 
 
 def _seconds(arguments: dict[str, Any], name: str, default: float | None, limit: float) -> float:

@@ -14,8 +14,9 @@ serve                                                        ``{"mode"}``: data 
 recover                                                      ``{"mode"}``: they are answered as misses
 quiesce        timeout_seconds; quiet_seconds (default 0.5)  ``{"mode", "took_seconds"}`` once quiet; else the error
                                                              ``endpoint.not-quiet`` and the mode is serve again
-drain          pid                                           ``{}`` once loads and saves have ended; no new ones
-                                                             begin until that process has ended too
+begin_drain    name, seconds                                 ``{}``: lookups miss, for at most so long
+wait_drained                                                 ``{}`` once the loads of answered lookups have ended
+end_drain      name                                          ``{}``: lookups pass again, unless another drain lasts
 admit          who: ``"survivors"`` or ``"all"``             ``{"admission", "waiting"}``
 cut                                                          ``{"cut"}``: how many links were told to reconnect
 drop_peer      name                                          ``{"dropped"}``: how many links of that node were ended
@@ -25,6 +26,7 @@ reload                                                       ``{"peers"}``: thei
 A switchover adds ``start_relays``, ``preconnect`` (peer), ``delay_replication``, ``hold`` (seconds, meta_pid),
 ``wait_gone``, ``wait_registered`` and ``release`` (serve), which ``hold.CallHold`` describes, and gives ``quiesce`` a
 shorter ``settled_seconds``. ``open_access_log`` passes a descriptor with its answer; see ``access_log``.
+``set_recomputing`` (pids) names the clients that survive a failed load; the loads of all others wait (see ``relay.link``).
 
 What a daemon does in a cluster:
 
@@ -66,6 +68,7 @@ MAX_ANSWER_BYTES = 4 * 1024 * 1024
 MAX_CONNECTIONS = 32
 IDLE_SECONDS = 3600.0
 DRAIN_SECONDS = 10.0  # the longest wait for loads and saves
+MAX_DRAIN_SECONDS = 3600.0  # the longest that lookups miss for one planned action
 
 Handler = Callable[[str, dict[str, Any]], Awaitable[dict[str, Any]]]
 
@@ -225,8 +228,20 @@ class EndpointControl:
         )
         return float(result["took_seconds"])
 
-    async def drain(self, pid: int) -> None:
-        """Lets loads and saves end before this process, which provides memory, is stopped."""
+    async def begin_drain(self, name: str, seconds: float) -> None:
+        await self._call("begin_drain", name=name, seconds=seconds)
+
+    async def wait_drained(self) -> None:
+        await self._call("wait_drained", _wait_seconds=DRAIN_SECONDS)
+
+    async def end_drain(self, name: str) -> None:
+        await self._call("end_drain", name=name)
+
+    async def set_recomputing(self, pids: list[int]) -> None:
+        await self._call("set_recomputing", pids=pids)
+
+    async def drain_until_ended(self, pid: int) -> None:
+        """The whole drain of an endpoint of 0.3.0. It lasts while this process runs, for 10 s at most."""
         await self._call("drain", _wait_seconds=DRAIN_SECONDS, pid=pid)
 
     async def start_relays(self) -> None:

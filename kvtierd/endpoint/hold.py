@@ -60,7 +60,7 @@ class CallHold:
     async def begin(self, seconds: float) -> None:
         """Holds new calls for at most so long. Returns when those under way are complete."""
         plain = any(link.state is LinkState.PLAIN for _, link in self._service.links())
-        if self._state.link_mode is not Mode.SERVE or plain:
+        if self._state.link_mode not in (Mode.SERVE, Mode.DRAIN) or plain:
             raise _not_held("the endpoint does not serve, or relays a client without parsing")
         started = time.monotonic()
         # The hold outlasts this call, even if it fails. It lasts until ``end``, or until it expires.

@@ -25,7 +25,7 @@ from kvtierd.endpoint.peers import names
 from kvtierd.endpoint.peers.certificates import Certificates, refusal_of
 from kvtierd.endpoint.peers.channel import Message
 from kvtierd.endpoint.peers.hop import ALPN, HELLO_BYTES, Hello, HopVerdict, Port
-from kvtierd.endpoint.relay.actions import LinkTimes, Mode
+from kvtierd.endpoint.relay.actions import LOAD_WAIT_SECONDS, LinkTimes, Mode
 from kvtierd.endpoint.relay.connection import MetaConnection
 from kvtierd.endpoint.relay.link import Link
 from kvtierd.endpoint.relay.pump import ClientConnection, ConnectionEvents, Receiver, ServerConnection
@@ -34,6 +34,8 @@ from kvtierd.memcache import framing
 
 HOLD_TICK_SECONDS = 0.02
 _NEVER_SECONDS = 1e9  # the client's own endpoint applies the timeouts
+# It also counts an overdue load, so its deadline comes first. Without a later answer it would give the link up.
+_LOAD_WAIT_SECONDS = LOAD_WAIT_SECONDS + 1.0
 
 
 class RelayTimes(NamedTuple):
@@ -167,7 +169,10 @@ class PeerRelay:
     ) -> None:
         self._times = times
         self._link_times = LinkTimes(
-            silence=_NEVER_SECONDS, registration_silence=_NEVER_SECONDS, hold=times.hold_seconds
+            silence=_NEVER_SECONDS,
+            registration_silence=_NEVER_SECONDS,
+            hold=times.hold_seconds,
+            load_wait=_LOAD_WAIT_SECONDS,
         )
         self._certificates = certificates
         self._send = send

@@ -17,11 +17,10 @@ from kvtierd.base.tasks import Background, spawn
 from kvtierd.endpoint.access_log import AccessLog
 from kvtierd.endpoint.activity import ActivitySummary, is_drained, summarize
 from kvtierd.endpoint.admission import AdmissionControl, NotAdmitted, Signal
-from kvtierd.endpoint.clients import Identity
 from kvtierd.endpoint.config import EndpointConfig, load_config
 from kvtierd.endpoint.control import DRAIN_SECONDS, CommandServer
 from kvtierd.endpoint.dial import Dialer
-from kvtierd.endpoint.identity import identity_of, is_alive
+from kvtierd.endpoint.identity import is_alive
 from kvtierd.endpoint.inbound import PeerListener
 from kvtierd.endpoint.listeners import BACKLOG
 from kvtierd.endpoint.number_file import NumberFile
@@ -98,6 +97,7 @@ class EndpointService:
         self._wake_ticker = asyncio.Event()  # a deadline of milliseconds has begun
         self.started_unix_seconds = time.time()
         self.refused = 0
+        self.overdue_drains = 0
         self._refusal_logged_at = 0.0
         self._applied_mode = Mode.SERVE
 
@@ -141,8 +141,9 @@ class EndpointService:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()
-            await self.drain(DRAIN_SECONDS)
-            self._drained_for_stop = True  # with no await in between; see ``drain``
+            self.begin_drain("stop", math.inf)
+            await self.wait_drained(DRAIN_SECONDS)
+            self._drained_for_stop = True
             await self._finish_replication()
         finally:
             await self._shut_down(tasks, listening)
@@ -168,40 +169,29 @@ class EndpointService:
     def stop(self) -> None:
         self._stopping.set()
 
-    async def drain(self, timeout_seconds: float) -> None:
-        """Lets the loads and saves under way end while no new ones begin, for at most so long.
+    def begin_drain(self, name: str, seconds: float) -> None:
+        """Lets lookups miss and no layer-wise save begin, until all drains have ended or expired."""
+        self.state.drains[name] = time.monotonic() + seconds
+        self.mode_changed()
 
-        On return the drain no longer counts, but the links have not been told. The caller must set the next mode
-        before it awaits anything, and call ``mode_changed``. Otherwise another task's ``mode_changed`` would let new
-        loads begin just before the action that the drain was for.
-        """
-        deadline = time.monotonic() + timeout_seconds
-        self.state.drains += 1
-        try:
-            self.mode_changed()
-            while self.state.link_mode is Mode.DRAIN and (now := time.monotonic()) < deadline:
-                summaries = self._summaries(now)
-                if summaries and is_drained(summaries):
-                    return
-                await asyncio.sleep(POLL_SECONDS)
-        finally:
-            self.state.drains -= 1
+    async def wait_drained(self, timeout_seconds: float) -> None:
+        """Waits until the loads of answered lookups have ended. One that times out counts in ``overdue_drains``."""
+        began = time.monotonic()
+        # In the other modes no load can go on.
+        while self.state.link_mode is Mode.DRAIN:
+            now = time.monotonic()
+            summaries = self._summaries(now)
+            # An older report of a relay process may be from the previous drain.
+            if summaries and all(s.taken_at >= began for s in summaries) and is_drained(summaries):
+                return
+            if now >= began + timeout_seconds:
+                self.overdue_drains += 1
+                _log.warning("loads or saves have not ended within %g s", timeout_seconds)
+                return
+            await asyncio.sleep(POLL_SECONDS)
 
-    async def drain_until_ended(self, pid: int) -> None:
-        """Drains for the stop of a process that provides memory. New loads and saves begin when it has ended."""
-        await self.drain(DRAIN_SECONDS)
-        # With no await in between, the links stay in the drain. ``_serve_after`` takes this count back.
-        self.state.drains += 1
-        self._background.start("ending a drain", self._serve_after(identity_of(pid)))
-
-    async def _serve_after(self, process: Identity | None) -> None:
-        """Ends the drain that ``drain_until_ended`` has begun."""
-        deadline = time.monotonic() + DRAIN_SECONDS
-        try:
-            while process is not None and is_alive(process) and time.monotonic() < deadline:  # noqa: ASYNC110
-                await asyncio.sleep(POLL_SECONDS)
-        finally:
-            self.state.drains -= 1
+    def end_drain(self, name: str) -> None:
+        self.state.drains.pop(name, None)
         self.mode_changed()
 
     @property

@@ -92,7 +92,7 @@ class EndpointState:
         self.held_until: float | None = None  # see ``hold``; not saved
         self.newcomers_wait_until: float | None = None  # after a planned stop; not saved
         self.cut_unix_seconds = 0.0  # when all clients were last made to reconnect; not saved
-        self.drains = 0  # planned actions that wait for loads and saves; not saved
+        self.drains: dict[str, float] = {}  # by name, when each ends at the latest; not saved
         self.likely_meta_pid: int | None = None  # spares the search of all processes for a new MetaService
         self.revision = 0
         self._purge_on_unclean = purge_on_unclean
@@ -260,9 +260,12 @@ class EndpointState:
             self.backend_silent(f"epoch {epochs.seen} has begun; here epoch {epochs.assigned} is known")
 
     def expire(self, now: float) -> bool:
-        """Ends a hold or quiesce that has reached its time limit, and returns whether it did."""
+        """Ends a drain, hold or quiesce that has reached its time limit, and returns whether it did."""
         if self.newcomers_wait_until is not None and now >= self.newcomers_wait_until:
             self.newcomers_wait_until = None
+        if any(now >= until for until in self.drains.values()):
+            self.drains = {name: until for name, until in self.drains.items() if now < until}
+            return True
         if self.held_until is not None and now >= self.held_until:
             self.held_until = None
             return True

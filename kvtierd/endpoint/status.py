@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import time
 from typing import TYPE_CHECKING, Any
 
 from kvtierd.base.tasks import repeated_failures
@@ -40,6 +41,8 @@ def status(service: EndpointService) -> dict[str, Any]:
       MetaService; and ``totals`` in the same counters.
     - ``access_log_bytes``: all that was written to the ``access_log``, which version 0.1.0 lacks.
     - ``failing_tasks``: [{name, count, error, at_seconds}]: its background work that keeps failing; since 0.4.0.
+    - ``drains``: how many are in force; ``overdue_drains``: how many have passed their deadline; ``waiting_loads``: links
+      on which a load waits for the MetaService. All since 0.4.0.
     """
     state = service.state
     # This changes the state on purpose: the daemon must not wait for survivors that have ended.
@@ -75,6 +78,9 @@ def status(service: EndpointService) -> dict[str, Any]:
             "count": len(plain),
             "reasons": sorted({link.plain_reason for link in plain})[:8],
         },
+        "drains": len(state.drains),
+        "overdue_drains": service.overdue_drains,
+        "waiting_loads": sum(link.has_waiting_load(time.monotonic()) for _, link in links),
         "refused": service.refused,
         "failing_tasks": [dataclasses.asdict(failure) for failure in repeated_failures()],
         "started_unix_seconds": service.started_unix_seconds,

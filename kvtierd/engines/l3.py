@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 
 from kvtierd.base.wording import state_sentence, unit_name
 from kvtierd.control.v1 import control_pb2 as pb
@@ -77,7 +78,12 @@ class L3Control:
         try:
             if on and node.plan is not None and node.detached.is_off(spec.id, instance):
                 await release_before_attach(self._pool, node.plan, spec)
-            done = await switch(spec.id, calls, send, sample, deadline_seconds=wait_seconds)
+            async with contextlib.AsyncExitStack() as drain:
+                if not on:
+                    await drain.enter_async_context(
+                        self._pool.drains.while_leaving(spec, wait_seconds + CALL_SECONDS)
+                    )
+                done = await switch(spec.id, calls, send, sample, deadline_seconds=wait_seconds)
         except UnitError as error:
             why = f" ({error.why})" if error.why else ""
             node.events.add(

@@ -36,9 +36,7 @@ class EngineMonitor:
             on_sample=self.benefits.take,
         )
         self.lines = LineObserver(node.backend.follow)
-        self.hangs = HangWatch(
-            node, self.scraper, lambda: pool.tier.state == "down" or not pool.recovery.meta.open
-        )
+        self.hangs = HangWatch(node, self.scraper, lambda: pool.may_block_calls)
         self._scraping = Job("scrape engines")
         self._next_seconds = 0.0
 

@@ -47,6 +47,7 @@ _CALLER_COPIES = 0x100  # among the flags of an allocation: the caller copies by
 _FIELDS_AT = HEADER_BYTES + 8  # in a frame: behind version, message id and destination
 _ITEMS_AT = _FIELDS_AT + 8  # if the first field is a vector: behind its count
 _LEASE_TAKEN = bytes(4)
+_READ_FINISHED = b"\x04"  # among the actions of BATCH_UPDATE
 
 
 class Opcode(enum.IntEnum):
@@ -86,6 +87,7 @@ class Opcode(enum.IntEnum):
 _IS_EXIST = int(Opcode.IS_EXIST)
 _BATCH_IS_EXIST = int(Opcode.BATCH_IS_EXIST)
 _QUERY = int(Opcode.QUERY)
+_BATCH_QUERY = int(Opcode.BATCH_QUERY)
 _GET = int(Opcode.GET)
 _ALLOC = int(Opcode.ALLOC)
 _LEASE = int(Opcode.BATCH_UPDATE_LEASE)
@@ -302,6 +304,20 @@ def finished_keys(opcode: int, raw: bytes) -> int:
     if opcode != _LEASE or key_count(opcode, raw):
         return 0
     return int.from_bytes(raw[_FIELDS_AT:_ITEMS_AT], "little")
+
+
+def finishes_read(opcode: int, raw: bytes) -> bool:
+    """Whether a request ends the copy of a load, and not that of a save."""
+    if opcode == _BATCH_UPDATE:
+        return raw[_ITEMS_AT : _ITEMS_AT + 1] == _READ_FINISHED
+    return opcode == _LEASE and not key_count(opcode, raw)
+
+
+def is_part_of_load(opcode: int, raw: bytes, *, has_rank: bool) -> bool:
+    """Whether a request may be a round trip of a load. A layer-wise worker asks for addresses with BATCH_QUERY."""
+    if opcode == _BATCH_QUERY:
+        return has_rank
+    return opcode in READ_OPCODES or finishes_read(opcode, raw)
 
 
 def is_failed_finish(answer: bytes) -> bool:

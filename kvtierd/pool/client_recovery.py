@@ -39,6 +39,7 @@ class PoolClient:
     follows: bool = True
     linked: bool | None = None
     fenced: bool = False
+    pids: frozenset[int] = dataclasses.field(default=frozenset(), kw_only=True)  # as the endpoint knows them
     ranks: Mapping[int, bool] = dataclasses.field(default_factory=dict)
 
 

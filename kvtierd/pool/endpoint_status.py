@@ -23,6 +23,7 @@ class EndpointClient(BaseModel, frozen=True, populate_by_name=True):
     rank: int | None = None
     provider: bool = False
     layerwise: bool = False
+    recomputes: bool | None = None
     lookups: int = 0
     lookup_hits: int = 0
     read_hits: int = 0
@@ -37,6 +38,7 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
         epoch: The epoch of that target. ``epoch_seen`` is the highest that any peer has named.
         reachable: Whether the MetaService answers it. ``last_error`` says why not.
         meta_instance: Identifies the MetaService's process, alike on all nodes.
+        drains: How many are in force; ``None`` from an endpoint that does not know ``begin_drain``.
     """
 
     mode: str = "serve"
@@ -57,6 +59,10 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
     relay_processes: tuple[object, ...] = Field((), validation_alias=AliasPath("inbound", "relay_processes"))
     relay_failures: int = Field(0, validation_alias=AliasPath("inbound", "relay_failures"))
     failing_tasks: tuple[TaskFailure, ...] = ()
+    drains: int | None = None
+    overdue_drains: int = 0
+    waiting_loads: int = 0
+    overdue_loads: int = Field(0, validation_alias=AliasPath("totals", "overdue_loads"))
 
     @property
     def is_open(self) -> bool:

@@ -114,6 +114,7 @@ class TierKeeper:
         self._quiesces_begun = 0  # only grows; it tells ``purge`` whether another caller has quiesced too
         self.purged_seconds = 0.0  # monotonic time of the last purge
         self._one_purge = asyncio.Lock()
+        self._one_quiesce = asyncio.Lock()
 
     @property
     def view(self) -> TierView:
@@ -174,10 +175,12 @@ class TierKeeper:
             return False
         self._quiesces_begun += 1
         try:
-            if removals is not None:
-                await self._endpoint.quiesce(QUIESCE_SECONDS, settled_seconds=LAST_WRITES_SECONDS)
-            if removals is None or removals != await self._removals():
-                await self._endpoint.quiesce(QUIESCE_SECONDS)
+            # The endpoint refuses a second quiesce, whose action would then go ahead while loads are under way.
+            async with self._one_quiesce:
+                if removals is not None:
+                    await self._endpoint.quiesce(QUIESCE_SECONDS, settled_seconds=LAST_WRITES_SECONDS)
+                if removals is None or removals != await self._removals():
+                    await self._endpoint.quiesce(QUIESCE_SECONDS)
         except KvtierError as error:
             self._events.add("warning", "tier.quiesce-failed", error.message)
             return False

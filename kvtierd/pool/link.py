@@ -15,9 +15,11 @@ from kvtierd.plan.docker import IMAGE_PYTHON, container_of, exec_argv
 from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.pool.client_recovery import ClientRecovery
+from kvtierd.pool.drain import PoolDrains
 from kvtierd.pool.endpoint_status import EndpointStatus
-from kvtierd.pool.keeper import TierKeeper
+from kvtierd.pool.keeper import PURGE_SECONDS, QUIESCE_SECONDS, TierKeeper
 from kvtierd.pool.machine import NO_POOL, TierMachine, TierView
+from kvtierd.pool.overdue import OverdueWaits
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import PeerSettings
 from kvtierd.units.unit_state import UnitState
@@ -32,6 +34,7 @@ class PoolLink:
         endpoint: Sends commands to the local endpoint; ``None`` if clients connect directly.
         status: The endpoint's answer at the last ``refresh``; ``None`` if it gave none.
         recovery: Which of this node's clients are connected.
+        drains: Lets loads finish before blocks go away.
         clean_stop_instance: The last MetaService that was quiesced before its stop.
     """
 
@@ -43,6 +46,8 @@ class PoolLink:
         self.endpoint: EndpointControl | None = None
         self.status: EndpointStatus | None = None
         self.recovery = ClientRecovery()
+        self.drains = PoolDrains(node, lambda: self.endpoint, lambda: self.keeper)
+        self._overdue = OverdueWaits(node.events)
         self.clean_stop_instance: str | None = None
 
     async def follow_plan(self) -> None:
@@ -101,6 +106,7 @@ class PoolLink:
             status = await self.ask_status()
         self.status = status
         if status is not None:
+            self._overdue.report(status)
             await self._reload_peers()
 
     async def _reload_peers(self) -> None:
@@ -118,19 +124,13 @@ class PoolLink:
             self._endpoint_peers = peers
 
     async def quiesce(self, unit_id: str) -> None:
-        """Lets the pool's clients finish before a MetaService or a pool holder stops, so that no load or save fails."""
+        """Lets the pool's clients finish if this unit is the MetaService, so that its stop is a clean one."""
         view = self._node.view(unit_id)
-        if view is None or not view.pid:
+        if view is None or not view.pid or view.kind != "meta" or self.keeper is None:
             return
-        if view.kind == "meta" and self.keeper is not None:
-            is_quiet = await self.keeper.quiesce()
-            if is_quiet:
-                self.clean_stop_instance = view.instance
-        elif view.kind == "pool" and self.endpoint is not None:
-            endpoint = EndpointControl(self.endpoint.path)  # the shared connection must stay free
-            with suppressed(f"drain {unit_id}", KvtierError):  # it is down, or of an earlier release
-                await endpoint.drain(view.pid)
-            await endpoint.close()
+        is_quiet = await self.keeper.quiesce()
+        if is_quiet:
+            self.clean_stop_instance = view.instance
 
     async def purge(self, by: str) -> float:
         """Removes every block, and returns the seconds that it took. ``by`` names who asked, for the event.
@@ -140,7 +140,9 @@ class PoolLink:
         """
         if self.keeper is None:
             raise UnitError("no MetaService runs on this node", code="unit.missing")
-        seconds = await self.keeper.purge()
+        keeper = self.keeper
+        async with self.drains.at_master(QUIESCE_SECONDS + PURGE_SECONDS):
+            seconds = await keeper.purge()
         self._node.events.add("warning", "tier.purged", f"the pool was emptied by {by} ({seconds:.1f} s)")
         return seconds
 
@@ -155,6 +157,12 @@ class PoolLink:
         if node.plan is not None and node.plan.master not in {"", node.plan.node}:
             return TierView(reasons=(f"managed by {node.plan.master}",))
         return TierView() if node.settings.has_pool else NO_POOL
+
+    @property
+    def may_block_calls(self) -> bool:
+        """Whether an engine may be waiting for the pool now, which is no hang of its own."""
+        loads_wait = self.status is not None and self.status.waiting_loads > 0
+        return loads_wait or self.tier.state == "down" or not self.recovery.meta.open
 
     @property
     def is_unready(self) -> bool:

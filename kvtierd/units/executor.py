@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 
 import structlog
 
@@ -28,6 +29,7 @@ from kvtierd.units.unit_state import (
 )
 
 MAX_CONCURRENT_STARTS = 4
+AroundStop = Callable[[UnitSpec], AbstractAsyncContextManager[None]]
 
 _log = structlog.get_logger(__name__)
 
@@ -53,6 +55,7 @@ class UnitExecutor:
         wanted: Callable[[Managed], bool],
         emit: Callable[[str, LifecycleEvent], None],
         prepare: Callable[[UnitSpec], Awaitable[UnitSpec]] | None,
+        around_stop: AroundStop,
     ) -> None:
         self._backend = backend
         self._problems = problems
@@ -64,6 +67,7 @@ class UnitExecutor:
         self._wanted = wanted
         self._emit = emit
         self._prepare = prepare
+        self._around_stop = around_stop
         self._start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
 
     async def execute(self, managed: Managed, action: Action) -> None:
@@ -82,10 +86,11 @@ class UnitExecutor:
                     managed.in_place_declined = False
                 case StopProcess():
                     stop = managed.run_spec.stop
-                    ended = await self._backend.stop(
-                        spec.id, signal=stop.signal, timeout_seconds=stop.timeout_seconds
-                    )
-                    managed.process = await self._sampler.with_container(managed, ended)
+                    async with self._around_stop(managed.run_spec):
+                        ended = await self._backend.stop(
+                            spec.id, signal=stop.signal, timeout_seconds=stop.timeout_seconds
+                        )
+                        managed.process = await self._sampler.with_container(managed, ended)
                 case KillTree():
                     await self._backend.kill(spec.id)
         except UnitError as error:

@@ -17,7 +17,7 @@ from kvtierd.base.tasks import Job, next_tick, spawn, suppressed, surviving
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitKind, UnitSpec
 from kvtierd.units.backend import UnitBackend, UnitProcess
-from kvtierd.units.executor import UnitExecutor
+from kvtierd.units.executor import AroundStop, UnitExecutor
 from kvtierd.units.intents import StopIntents
 from kvtierd.units.lifecycle import advance, start_ends_at
 from kvtierd.units.managed import Managed
@@ -66,6 +66,7 @@ class Supervisor:
         wall_clock: Unix seconds.
         stop_gate: Why a unit that is no longer wanted should not get its stop signal yet, or ``None``.
         prepare: Called before each start of a unit, and returns what to start; ``None``: there is nothing to prepare.
+        around_stop: Entered before each stop signal, and left when the unit has ended. A kill does not pass it.
         explain_crash: Called with an ended run and its last lines; returns the first error of its crash, or "".
     """
 
@@ -79,6 +80,7 @@ class Supervisor:
         extra_checks: Mapping[UnitKind, ExtraCheck] | None = None,
         stop_gate: Callable[[str], str | None] = lambda _unit_id: None,
         prepare: Callable[[UnitSpec], Awaitable[UnitSpec]] | None = None,
+        around_stop: AroundStop = lambda _spec: contextlib.nullcontext(),
         explain_crash: ExplainCrash | None = None,
         on_event: Callable[[UnitEvent], None] | None = None,
         state_dir: Path | None = None,
@@ -123,6 +125,7 @@ class Supervisor:
             wanted=self._wanted,
             emit=self._emit,
             prepare=prepare,
+            around_stop=around_stop,
         )
         self._views = ViewBuilder(problems=self._problems, intents=self._intents, clock=self._clock)
 

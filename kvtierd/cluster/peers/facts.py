@@ -20,6 +20,15 @@ WRONG_CLOCK_SECONDS = 2.0  # harmless for leases, but confusing when comparing l
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class PoolDrain:
+    """One drain of the pool. It ends by itself after ``seconds``; ``ranks`` are those whose memory leaves."""
+
+    name: str
+    seconds: float
+    ranks: tuple[int, ...] = ()
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class HostMemory:
     """What the master must know of a host to grow the pool there.
 

@@ -16,7 +16,7 @@ from kvtierd.base.events import Event
 from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.events import events_from_wire
-from kvtierd.cluster.peers.facts import ClockOffset, NodeFacts
+from kvtierd.cluster.peers.facts import ClockOffset, NodeFacts, PoolDrain
 from kvtierd.cluster.peers.refusals import Refusals
 from kvtierd.cluster.peers.security import PeerSecurity
 from kvtierd.cluster.peers.wire import (
@@ -175,6 +175,23 @@ class PeerLink:
         older = pb.SwitchoverStepReply(code="cluster.not-fit", problem="it runs an older kvtierd")
         reply = await self._call(
             "SwitchoverStep", request, pb.SwitchoverStepReply, timeout_seconds, if_unimplemented=older
+        )
+        if reply.code:
+            raise _refused(reply)
+
+    async def drain_pool(self, step: str, drain: PoolDrain, timeout_seconds: float) -> None:
+        """Has the peer take one step of a drain; returns when it is complete."""
+        request = pb.DrainPoolRequest(
+            cluster=self._cluster,
+            sender=self._node,
+            step=step,
+            name=drain.name,
+            seconds=drain.seconds,
+            ranks=drain.ranks,
+        )
+        older = pb.DrainPoolReply(code="cluster.not-fit", problem="it runs an older kvtierd")
+        reply = await self._call(
+            "DrainPool", request, pb.DrainPoolReply, timeout_seconds, if_unimplemented=older
         )
         if reply.code:
             raise _refused(reply)
@@ -390,7 +407,11 @@ _SIGNS: Sequence[tuple[str, str, str]] = (
 
 
 def _refused(
-    reply: pb.TakeOverReply | pb.PrepareReply | pb.SwitchoverStepReply | pb.ChangeHoldersReply,
+    reply: pb.TakeOverReply
+    | pb.PrepareReply
+    | pb.SwitchoverStepReply
+    | pb.ChangeHoldersReply
+    | pb.DrainPoolReply,
 ) -> ClusterError:
     """The error in a peer's reply."""
     return ClusterError(

@@ -24,7 +24,7 @@ from kvtierd.base.events import Event
 from kvtierd.base.tasks import run_shielded
 from kvtierd.cluster.election.messages import AnyMessage, LeaseRefusal, Reason
 from kvtierd.cluster.peers.events import events_to_wire
-from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.facts import NodeFacts, PoolDrain
 from kvtierd.cluster.peers.handshakes import Handshakes
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import PeerLink
@@ -60,7 +60,14 @@ BURST_CALLS = 200.0
 UNREAD_SECONDS = 2.0  # a call of which no message has come by then: too large, or cut off
 
 Context = grpc.aio.ServicerContext[Any, Any]
-_Reply = TypeVar("_Reply", pb.TakeOverReply, pb.PrepareReply, pb.SwitchoverStepReply, pb.ChangeHoldersReply)
+_Reply = TypeVar(
+    "_Reply",
+    pb.TakeOverReply,
+    pb.PrepareReply,
+    pb.SwitchoverStepReply,
+    pb.ChangeHoldersReply,
+    pb.DrainPoolReply,
+)
 _log = structlog.get_logger(__name__)
 
 
@@ -101,6 +108,7 @@ class RpcHandlers:
     change_holders: Callable[[HolderChange], Awaitable[tuple[str, int]]] | None = None
     report_workers: Callable[[str, pb.ReportWorkersRequest], Awaitable[pb.ReportWorkersReply]] | None = None
     report_accesses: Callable[[pb.ReportAccessesRequest], int] = lambda request: request.level
+    drain_pool: Callable[[str, PoolDrain], Awaitable[None]] | None = None
 
 
 class _TokenBucket:
@@ -239,6 +247,17 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         except KvtierError as error:
             return _refusal(pb.SwitchoverStepReply, error)
         return pb.SwitchoverStepReply()
+
+    async def DrainPool(self, request: pb.DrainPoolRequest, context: Context) -> pb.DrainPoolReply:  # noqa: N802
+        peer = await self._admit(context, request.sender, request.cluster)
+        if self._handlers.drain_pool is None:
+            await self._refuse(context, peer, "no-drain", "this node has no clients to drain")
+        drain = PoolDrain(request.name, request.seconds, tuple(request.ranks))
+        try:
+            await self._handlers.drain_pool(request.step, drain)
+        except KvtierError as error:
+            return _refusal(pb.DrainPoolReply, error)
+        return pb.DrainPoolReply()
 
     async def Events(self, request: pb.PeerEventsRequest, context: Context) -> pb.PeerEventsReply:  # noqa: N802
         await self._admit(context, request.sender, request.cluster)

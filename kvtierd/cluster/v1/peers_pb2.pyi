@@ -449,6 +449,34 @@ class SwitchoverStepReply(_message.Message):
     hint: str
     def __init__(self, code: _Optional[str] = ..., problem: _Optional[str] = ..., why: _Optional[str] = ..., hint: _Optional[str] = ...) -> None: ...
 
+class DrainPoolRequest(_message.Message):
+    __slots__ = ("cluster", "sender", "step", "name", "seconds", "ranks")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    RANKS_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    sender: str
+    step: str
+    name: str
+    seconds: float
+    ranks: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., step: _Optional[str] = ..., name: _Optional[str] = ..., seconds: _Optional[float] = ..., ranks: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class DrainPoolReply(_message.Message):
+    __slots__ = ("code", "problem", "why", "hint")
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    WHY_FIELD_NUMBER: _ClassVar[int]
+    HINT_FIELD_NUMBER: _ClassVar[int]
+    code: str
+    problem: str
+    why: str
+    hint: str
+    def __init__(self, code: _Optional[str] = ..., problem: _Optional[str] = ..., why: _Optional[str] = ..., hint: _Optional[str] = ...) -> None: ...
+
 class PeerEventsRequest(_message.Message):
     __slots__ = ("cluster", "sender", "last", "after_id")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]

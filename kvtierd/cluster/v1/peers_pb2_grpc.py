@@ -64,6 +64,11 @@ class PeersStub:
                 request_serializer=kvtierd_dot_v1_dot_peers__pb2.SwitchoverStepRequest.SerializeToString,
                 response_deserializer=kvtierd_dot_v1_dot_peers__pb2.SwitchoverStepReply.FromString,
                 _registered_method=True)
+        self.DrainPool = channel.unary_unary(
+                '/kvtierd.v1.Peers/DrainPool',
+                request_serializer=kvtierd_dot_v1_dot_peers__pb2.DrainPoolRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_peers__pb2.DrainPoolReply.FromString,
+                _registered_method=True)
         self.Events = channel.unary_unary(
                 '/kvtierd.v1.Peers/Events',
                 request_serializer=kvtierd_dot_v1_dot_peers__pb2.PeerEventsRequest.SerializeToString,
@@ -131,6 +136,13 @@ class PeersServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DrainPool(self, request, context):
+        """One step of a drain of the pool, before the sender's memory leaves it. The reply comes when the step is complete.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Events(self, request, context):
         """The node's events, for `kvtierctl events --cluster`.
         """
@@ -191,6 +203,11 @@ def add_PeersServicer_to_server(servicer, server):
                     servicer.SwitchoverStep,
                     request_deserializer=kvtierd_dot_v1_dot_peers__pb2.SwitchoverStepRequest.FromString,
                     response_serializer=kvtierd_dot_v1_dot_peers__pb2.SwitchoverStepReply.SerializeToString,
+            ),
+            'DrainPool': grpc.unary_unary_rpc_method_handler(
+                    servicer.DrainPool,
+                    request_deserializer=kvtierd_dot_v1_dot_peers__pb2.DrainPoolRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_peers__pb2.DrainPoolReply.SerializeToString,
             ),
             'Events': grpc.unary_unary_rpc_method_handler(
                     servicer.Events,
@@ -375,6 +392,33 @@ class Peers:
             '/kvtierd.v1.Peers/SwitchoverStep',
             kvtierd_dot_v1_dot_peers__pb2.SwitchoverStepRequest.SerializeToString,
             kvtierd_dot_v1_dot_peers__pb2.SwitchoverStepReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DrainPool(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Peers/DrainPool',
+            kvtierd_dot_v1_dot_peers__pb2.DrainPoolRequest.SerializeToString,
+            kvtierd_dot_v1_dot_peers__pb2.DrainPoolReply.FromString,
             options,
             channel_credentials,
             insecure,

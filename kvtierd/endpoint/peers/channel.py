@@ -29,7 +29,7 @@ from collections.abc import Callable
 from typing import Any
 
 # After an upgrade, an endpoint that still runs starts the new version's relays. Raise this when messages change.
-CHANNEL_VERSION = 1
+CHANNEL_VERSION = 2
 # A longer message ends the channel. ``inbound`` splits the numbers of a "drop" to stay below this.
 MAX_MESSAGE_BYTES = 200 * 1024
 Message = list[Any]  # a socket is the last item, and belongs to the receiver

@@ -45,6 +45,8 @@ class LinkActivity:
     requests: InFlightRequests = dataclasses.field(default_factory=InFlightRequests)
     server_requests: set[Key] = dataclasses.field(default_factory=set)  # that the client has not answered
     begun_keys: int = 0  # of puts, gets and leases that the client has not completed
+    reading_keys: int = 0  # those of them that are loaded
+    loaded_at: float = -math.inf  # when a load was last granted or completed
     layerwise_at: float = -math.inf  # when the last layer-wise save or load began
     hit_at: float = -math.inf  # when a lookup last found a key, which a read may follow
     read_at: float = -math.inf  # when the last read went to the server
@@ -96,6 +98,8 @@ class FrameAccounting:
         activity = self._activity
         traffic = self._client.traffic
         in_flight = activity.requests.in_flight
+        loads = activity.requests.loads
+        has_rank = bool(self._client.has_rank)
         server_requests = activity.server_requests
         read_header = framing.HEADER.unpack_from
         log_accesses = self._client.log_accesses
@@ -108,6 +112,7 @@ class FrameAccounting:
             if event == SERVER_TO_CLIENT:
                 key_count = in_flight.pop(request, None)
                 if key_count is not None:
+                    loads.pop(request, None)
                     _account_answer(activity, traffic, request, frame, key_count, at)
                 elif len(server_requests) < MAX_IN_FLIGHT:
                     server_requests.add(request)
@@ -131,6 +136,8 @@ class FrameAccounting:
                 activity.busy_since = at
             activity.forwarded_at = at
             in_flight[request] = key_count
+            if framing.is_part_of_load(opcode, frame, has_rank=has_rank):
+                loads[request] = at
             if opcode in LOOKUP_OPCODES:
                 activity.last_lookup = request
                 activity.last_lookup_at = at
@@ -156,9 +163,8 @@ class FrameAccounting:
 def _oldest_unanswered(requests: InFlightRequests, traffic: ClientTraffic) -> int:
     """The sequence number from which on requests would be lost if the endpoint were killed now."""
     oldest = traffic.numbers.oldest_unseen
-    # Both collections keep the order of insertion, so the first entry of each is the oldest.
-    if requests.held:
-        first_held, _, _ = requests.held[0]
+    # The collections keep the order of insertion, so the first entry of each is the oldest.
+    for first_held, _, _ in requests.held[:1] + requests.held_loads[:1]:
         oldest = min(oldest, first_held.sequence)
     if requests.in_flight:
         first_sequence, _ = next(iter(requests.in_flight))
@@ -188,6 +194,9 @@ def _account_request(
     finished_keys = framing.finished_keys(opcode, frame)
     # A copy that began on the client's previous link may finish on this one, which has not counted it.
     activity.begun_keys = max(0, activity.begun_keys - finished_keys)
+    if finished_keys and framing.finishes_read(opcode, frame):
+        activity.reading_keys = max(0, activity.reading_keys - finished_keys)
+        activity.loaded_at = at
 
 
 def _account_answer(
@@ -216,6 +225,8 @@ def _account_answer(
     elif opcode in READ_OPCODES:
         granted_keys = framing.granted_keys(opcode, frame, key_count)
         counters.read_hits += granted_keys
+        activity.reading_keys += granted_keys
+        activity.loaded_at = at
 
     if opcode == _LEASE:
         queried_before_lease = min(granted_keys, traffic.last_found_keys)

@@ -5,13 +5,15 @@ from __future__ import annotations
 import dataclasses
 import enum
 
-# An engine loads the keys that a lookup has found in its next step. A drain waits this long after the last hit:
-LOAD_SECONDS = 2.0  # if some read has followed
-LATE_LOAD_SECONDS = 5.0  # if none has
+# An engine loads the keys that a lookup has found in one of its next steps, or never. So a drain waits this long:
+LOAD_SECONDS = 2.0  # after the last load, for those of other ranks and of the next step
+LATE_LOAD_SECONDS = 5.0  # after a hit that no load has followed
+HIT_LIFE_SECONDS = 15.0  # a load that begins so long after the last hit belongs to no lookup
+LOAD_WAIT_SECONDS = 20.0  # the longest wait of a load for the MetaService; MemCache's own limit is 60 s
 
 
 class Mode(enum.StrEnum):
-    """What the whole endpoint does with data requests. Registration traffic always passes."""
+    """What the whole endpoint does with data requests. Registration always passes; for loads see ``link``."""
 
     SERVE = "serve"
     DRAIN = "drain"  # lookups miss and no layer-wise save begins; the loads and saves under way go on
@@ -87,6 +89,7 @@ class LinkTimes:
     silence: float = 0.9
     # After this much silence the connection is given up. A registration may take seconds.
     registration_silence: float = 10.0
+    load_wait: float = LOAD_WAIT_SECONDS
     # A layer-wise save or load lasts one forward pass. One that takes longer counts as abandoned.
     layerwise: float = 10.0
     hold: float = 0.08  # longest time a request is held in quiesce: a miss costs less than a wait

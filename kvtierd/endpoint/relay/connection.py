@@ -118,13 +118,14 @@ class MetaConnection(ClientConnection):
 
     def tick(self, now: float) -> None:
         if self.link is not None:
+            was_relaying = self.link.state is LinkState.RELAY
+            was_silent = self.link.silent
             actions = self.link.tick(now)
-            if actions:
-                self.run(actions)
-                # A link that gives up a silent MetaService drops it before it answers the waiting calls.
-                gave_up_server = isinstance(actions[0], DropServer)
-                if self.link.silent or gave_up_server:
-                    self._events.backend_lost()
+            self.run(actions)
+            gave_up_server = was_relaying and self.link.state is LinkState.ORPHAN
+            fell_silent = self.link.silent and not was_silent
+            if fell_silent or gave_up_server:
+                self._events.backend_lost()
             if not self.reading:
                 self.update_flow_control()
 

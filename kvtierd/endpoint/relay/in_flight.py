@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Frame, Opcode
 
@@ -25,20 +27,25 @@ class InFlightRequests:
     ``in_flight`` maps a request to its number of keys. ``held`` are whole requests that were not sent on: frame, keys,
     since when. An ``abandoned`` request has been answered by us; the server's own answer, should it still come,
     is dropped.
+
+    ``loads`` are those of ``in_flight`` that belong to a load, with the time of each. ``held_loads`` are like ``held``,
+    but wait much longer.
     """
 
-    __slots__ = ("_held_bytes", "abandoned", "held", "in_flight")
+    __slots__ = ("_held_bytes", "abandoned", "held", "held_loads", "in_flight", "loads")
 
     def __init__(self) -> None:
         # ``FrameAccounting`` adds and removes the entries of ``in_flight``. It and ``held`` are kept oldest first.
         self.in_flight: dict[Key, int] = {}
         self.held: list[tuple[Frame, int, float]] = []
+        self.loads: dict[Key, float] = {}
+        self.held_loads: list[tuple[Frame, int, float]] = []
         # Change this set only in place: ``Link`` keeps a reference to it.
         self.abandoned: set[Key] = set()
         self._held_bytes = 0
 
     def __bool__(self) -> bool:
-        return bool(self.in_flight or self.held)
+        return bool(self.in_flight or self.held or self.held_loads)
 
     @property
     def over_limit(self) -> bool:
@@ -60,12 +67,29 @@ class InFlightRequests:
         self.held.append((frame, keys, now))
         self._held_bytes += len(frame.raw)
 
+    def hold_load(self, frame: Frame, keys: int, since: float) -> None:
+        self.held_loads.append((frame, keys, since))
+        self._held_bytes += len(frame.raw)
+
     def release(self) -> list[tuple[Frame, int, float]]:
-        """Everything that was held, once."""
-        held = self.held
-        self.held = []
-        self._held_bytes = 0
-        return held
+        """Empties ``held`` and returns what it had."""
+        return self._take(self.held)
+
+    def release_loads(self) -> list[tuple[Frame, int, float]]:
+        """Empties ``held_loads`` and returns what it had."""
+        return self._take(self.held_loads)
+
+    def _take(self, requests: list[tuple[Frame, int, float]]) -> list[tuple[Frame, int, float]]:
+        taken = requests.copy()
+        requests.clear()
+        self._held_bytes -= sum(len(frame.raw) for frame, _, _ in taken)
+        return taken
+
+    @property
+    def oldest_load_at(self) -> float:
+        """Since when a load has been without an answer; infinite if none is."""
+        held_since = [since for _, _, since in self.held_loads]
+        return min([*self.loads.values(), *held_since], default=math.inf)
 
     def give_up(self, sequence: int, opcode: int) -> bool:
         """Marks a request as abandoned, so that its answer is dropped. False when there are too many."""
@@ -81,26 +105,39 @@ class InFlightRequests:
         self.abandoned.discard((sequence, opcode))
         return True
 
-    def give_up_calls(self) -> list[bytes]:
-        """Abandons all data requests and returns misses for them. Registration requests keep waiting."""
+    def give_up_calls(self, *, keep_loads: bool) -> list[bytes]:
+        """Abandons the data requests and returns misses for them. Registration requests keep waiting."""
+        kept = self.loads if keep_loads else {}
+        urgent = [(sequence, opcode) for sequence, opcode in self.in_flight if opcode in URGENT_OPCODES]
+        return self._abandon([request for request in urgent if request not in kept])
+
+    def give_up_loads(self, sent_before: float) -> list[bytes]:
+        """Abandons the loads that have been in flight since that time, and returns misses for them."""
+        return self._abandon([request for request, at in self.loads.items() if at <= sent_before])
+
+    def _abandon(self, requests: list[Key]) -> list[bytes]:
         answers: list[bytes] = []
-        for (sequence, opcode), keys in list(self.in_flight.items()):
-            if opcode in URGENT_OPCODES and self.give_up(sequence, opcode):
-                del self.in_flight[sequence, opcode]
+        for sequence, opcode in requests:
+            self.loads.pop((sequence, opcode), None)
+            if self.give_up(sequence, opcode):
+                keys = self.in_flight.pop((sequence, opcode))
                 answers.append(framing.miss_answer(opcode, sequence, keys))
         return answers
 
     def take_answers(self) -> list[bytes]:
-        """Returns misses for all pending requests and clears them."""
+        """Returns misses for all pending requests but ``held_loads``, and clears them."""
         answers = [
             framing.miss_answer(opcode, sequence, keys) for (sequence, opcode), keys in self.in_flight.items()
         ]
         answers += [miss(frame, keys) for frame, keys, _ in self.release()]
         self.in_flight.clear()
+        self.loads.clear()
         return answers
 
     def forget(self) -> None:
         """The client is gone: nobody waits."""
         self.in_flight.clear()
+        self.loads.clear()
         self.release()
+        self.release_loads()
         self.abandoned.clear()

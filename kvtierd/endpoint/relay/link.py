@@ -14,6 +14,9 @@ A *held* request waits in the endpoint. A *carried* answer or request moves to t
 When it speaks again, relaying goes on and its late answers are dropped. The connection is given up only after a long
 silence, because the others may not take back a pool holder that has lost it (measured; see ``peers.hop``).
 
+**Loads wait.** An engine that was told of a hit may fail, or compute with wrong KV, if the load misses. So unless the
+client is known to recompute, a load gets no miss while this server or its planned successor may answer, up to a deadline.
+
 **The server is lost.** The link becomes an ORPHAN. It keeps its client and answers with misses, so no caller blocks.
 
 **The link is cut.** A FIN sends the client to the next server: it dials and registers again within milliseconds.
@@ -47,6 +50,7 @@ from kvtierd.endpoint.relay.accounting import (
     RECEIVED,
     SERVER_TO_CLIENT,
     FrameAccounting,
+    LinkActivity,
 )
 from kvtierd.endpoint.relay.actions import (
     LOAD_SECONDS,
@@ -108,6 +112,7 @@ class Link:
         self._settles_at: float | None = now + times.settle
         self._has_server = connected
         self._carried_answers: list[bytes] = []
+        self._unverified_answers: list[Frame] = []  # to loads; they wait while the ranks are stale
         self._shutdown_at: float | None = None
         self._cut_due = False  # as soon as the client's layer-wise copy has ended
         self._replication_replies: list[bytes] | None = None  # a list while they are delayed
@@ -115,6 +120,7 @@ class Link:
         # If the last request before a FIN was lost, no gap shows it, and its number must be guessed once.
         # That needs an earlier link, and numbers that come from a single process.
         self._guess_due = client.identity.is_process and bool(client.numbers.next_ones())
+        self._note_planned_pause(now)
 
     @classmethod
     def plain(cls, client: ClientProcess, now: float, times: LinkTimes, reason: str) -> Link:
@@ -146,7 +152,7 @@ class Link:
     def pending(self) -> bool:
         """Something waits for an answer."""
         has_gaps = self.client.identity.is_process and self.client.numbers.gaps
-        return bool(self._requests) or self.silent or has_gaps
+        return bool(self._requests or self.client.carried_requests) or self.silent or has_gaps
 
     @property
     def unfinished(self) -> bool:
@@ -161,10 +167,13 @@ class Link:
         return activity.layerwise_at + self._times.layerwise if activity.begun_keys else -math.inf
 
     @property
-    def hit_and_read_at(self) -> tuple[float, float]:
-        """When a lookup last found a key, and when the last read began."""
-        activity = self._accounting.activity
-        return activity.hit_at, activity.read_at
+    def activity(self) -> LinkActivity:
+        """What its frames say about the work under way. Up to date until the next frame."""
+        return self._accounting.activity
+
+    def has_waiting_load(self, now: float) -> bool:
+        """Whether a load has waited for longer than other calls may."""
+        return now - self._requests.oldest_load_at > self._times.silence
 
     @property
     def registered(self) -> bool:
@@ -308,7 +317,8 @@ class Link:
         answers = self._send_answers(self._requests.take_answers())
         for request in still_held:
             self._requests.hold(*request)
-        return [DropServer(), *answers]  # ``MetaConnection.tick`` expects the drop to come first
+        answers += self._review_held_loads(now)
+        return [DropServer(), *answers]
 
     def cut(self, now: float, *, shutdown: bool = False) -> list[Action]:
         """Makes the client reconnect, after its in-flight requests are answered if possible.
@@ -335,11 +345,12 @@ class Link:
             return []  # the next link applies the mode
         self._mode = mode
         self._mode_since = now
+        self._note_planned_pause(now)
         if self.state is LinkState.PLAIN and mode in (Mode.RECOVER, Mode.HOLD):
             return self.cut(now)  # what is not understood cannot be filtered
         if mode in (Mode.QUIESCE, Mode.HOLD) or self.state is not LinkState.RELAY:
             return []
-        actions: list[Action] = []
+        actions = self._review_held_loads(now)
         for frame, key_count, _ in self._requests.release():
             actions += self._handle_data_request(frame, key_count, now)
         return actions
@@ -370,8 +381,14 @@ class Link:
         """Does what has become due with time; see ``tick_in_seconds``."""
         actions: list[Action] = []
         if self._settles_at is not None and now >= self._settles_at:
-            actions += self._settle(now)
+            actions += self._settle()
+        if self._settles_at is None:
+            actions += self._adopt_requests(
+                now
+            )  # at every tick, since a load may cross the last link's FIN late
         actions += self._wake_lost_callers(now)
+        actions += self._review_loads_in_flight(now)
+        actions += self._review_held_loads(now)
         seconds_in_state = now - self._state_since
         match self.state:
             case LinkState.RELAY:
@@ -384,7 +401,8 @@ class Link:
             case LinkState.LEAVING:
                 actions += self._leave_if_quiet(now)
             case LinkState.HOLDING if seconds_in_state >= self._times.withhold:
-                actions += self._leave(now)
+                if not self._awaits_load:
+                    actions += self._leave(now)
             case LinkState.LEFT if seconds_in_state >= self._times.linger:
                 self._enter(LinkState.CLOSED, now)
                 actions.append(CloseClient(abort=True))
@@ -426,7 +444,10 @@ class Link:
             return [SendServer(frame.raw)] if self._has_server else []
         key_count = framing.key_count(frame.opcode, frame.raw)
         if self.state is LinkState.LEFT:
-            self.client.carry(miss(frame, key_count), now)
+            if self._carries_loads and self._is_protected_load(frame, now):
+                self._carry_requests([(frame, key_count, now)], now)
+            else:
+                self.client.carry(miss(frame, key_count), now)
             return []
         # A request that finishes a copy passes in every mode, as does all that is not about data.
         if frame.opcode in framing.DATA_OPCODES and not framing.finished_keys(frame.opcode, frame.raw):
@@ -443,12 +464,17 @@ class Link:
         mode_holds = self._mode is Mode.HOLD or (self._mode is Mode.QUIESCE and self._has_server)
         if mode_holds or self.state is LinkState.HOLDING:
             return self._hold(frame, key_count, now)
-        mode_allows = self._mode is Mode.SERVE or (
-            self._mode is Mode.DRAIN and not self._begins_work(frame, now)
-        )
-        if mode_allows and not self.process.ranks_stale:
+        if self._mode is Mode.DRAIN and self._begins_work(frame, now):
+            return [self._send_answer(miss(frame, key_count))]
+        if self._relays_data:
             return self._forward(frame, key_count, now)
+        if self._is_protected_load(frame, now) and self._server_may_answer(now):
+            return self._hold(frame, key_count, now)
         return [self._send_answer(miss(frame, key_count))]
+
+    @property
+    def _relays_data(self) -> bool:
+        return self._has_server and self._mode in (Mode.SERVE, Mode.DRAIN) and not self.process.ranks_stale
 
     def _begins_work(self, frame: Frame, now: float) -> bool:
         """Whether a request leads to a new load or layer-wise save.
@@ -468,7 +494,10 @@ class Link:
         return is_write and framing.begins_layerwise_copy(frame.opcode, frame.raw)
 
     def _hold(self, frame: Frame, key_count: int, now: float) -> list[Action]:
-        self._requests.hold(frame, key_count, now)
+        if self._is_protected_load(frame, now):
+            self._requests.hold_load(frame, key_count, now)
+        else:
+            self._requests.hold(frame, key_count, now)
         return []
 
     def _forward(self, frame: Frame, key_count: int, now: float) -> list[Action]:
@@ -477,7 +506,7 @@ class Link:
             if self.state is LinkState.HOLDING:
                 return self._hold(frame, key_count, now)
             return [self._send_answer(miss(frame, key_count))]
-        if self.silent and frame.opcode in URGENT_OPCODES:
+        if self.silent and frame.opcode in URGENT_OPCODES and not self._waits_out_silence(frame):
             answer = self._send_answer(miss(frame, key_count))
             finishes = frame.opcode == _BATCH_UPDATE or framing.finished_keys(frame.opcode, frame.raw)
             if finishes and self._requests.give_up(frame.sequence, frame.opcode):
@@ -490,6 +519,11 @@ class Link:
         """Passes a frame to the client, unless it answers a request that has had its miss already."""
         if self._abandoned and self._requests.pop_abandoned(frame.sequence, frame.opcode):
             return []
+        # A provider may have been replaced while the load waited. The client would copy from its old memory.
+        unverified = self.process.ranks_stale and self._loads_wait
+        if unverified and (frame.sequence, frame.opcode) in self._requests.loads:
+            self._unverified_answers.append(frame)
+            return []
         self._accounting.record(SERVER_TO_CLIENT, frame.raw, now)
         return [self._to_client(self.client.harmless(frame.raw))] if self.open else []
 
@@ -500,13 +534,87 @@ class Link:
             return self.client_lost()
         self._enter(LinkState.PLAIN, now)
         self.in_flight.clear()
+        self._requests.loads.clear()
         actions = self.resume_replication()
-        actions += [SendServer(frame.raw) for frame, _, _ in self._requests.release()]
+        held = self._requests.release_loads() + self._requests.release()
+        actions += [SendServer(frame.raw) for frame, _, _ in held]
         if self._client_decoder.rest:
             actions.append(SendServer(self._client_decoder.rest))
         if self._server_decoder.rest:
             actions.append(SendClient(self._server_decoder.rest))
         return actions
+
+    # -- loads that wait -------------------------------------------------------------------------
+
+    @property
+    def _loads_wait(self) -> bool:
+        """Whether this client's loads wait for the server. None will ever answer a fenced client."""
+        return not (self.client.recomputes or self.client.fenced) and self._shutdown_at is None
+
+    @property
+    def _awaits_load(self) -> bool:
+        """Whether dropping the server would fail a load that may still succeed."""
+        return self._has_server and self._loads_wait and bool(self._requests.loads)
+
+    @property
+    def _carries_loads(self) -> bool:
+        return self.client.identity.is_process and self._loads_wait
+
+    def _waits_out_silence(self, frame: Frame) -> bool:
+        has_rank = bool(self.client.has_rank)
+        return self._loads_wait and framing.is_part_of_load(frame.opcode, frame.raw, has_rank=has_rank)
+
+    def _is_protected_load(self, frame: Frame, now: float) -> bool:
+        """Whether a request that cannot be forwarded is held as a load."""
+        if frame.opcode == _BATCH_QUERY and now < self.client.planned_pause_until:
+            return False  # the drain has ended between two loads, so this is a lookup; see ``_begins_work``
+        # The end of a copy means something only to the server that has granted it.
+        return self._waits_out_silence(frame) and not framing.finishes_read(frame.opcode, frame.raw)
+
+    def _server_may_answer(self, now: float) -> bool:
+        """Whether a load can still succeed: not after a crash, nor under a master that was deposed."""
+        if self._has_server and self._mode is not Mode.RECOVER:
+            return self._loads_wait
+        return self._carries_loads and now < self.client.planned_pause_until
+
+    def _note_planned_pause(self, now: float) -> None:
+        """The pause outlasts its mode and this link, since a slow switchover ends like a recovery."""
+        if self._mode in (Mode.QUIESCE, Mode.HOLD):
+            self.client.planned_pause_until = now + self._times.load_wait
+        elif self._mode is not Mode.RECOVER and self._has_server:
+            self.client.planned_pause_until = -math.inf
+
+    def _review_held_loads(self, now: float) -> list[Action]:
+        """Forwards each held load, keeps it, or gives it up."""
+        if self.state not in (LinkState.RELAY, LinkState.ORPHAN):
+            return []  # ``_leave`` passes them to the next link
+        actions: list[Action] = []
+        for frame, key_count, since in self._requests.release_loads():
+            overdue = now >= since + self._times.load_wait
+            if self._relays_data:
+                actions += self._forward(frame, key_count, now)
+            elif self._server_may_answer(now) and not overdue:
+                self._requests.hold_load(frame, key_count, since)
+            else:
+                pause_is_overdue = since < self.client.planned_pause_until <= now
+                if overdue or pause_is_overdue:
+                    self.client.counters.overdue_loads += 1
+                actions.append(self._send_answer(miss(frame, key_count)))
+        return actions
+
+    def _review_loads_in_flight(self, now: float) -> list[Action]:
+        """Passes on the answers that have waited for the ranks, and gives up the loads that are overdue."""
+        if not self._has_server:
+            return []
+        actions: list[Action] = []
+        if self._unverified_answers and not self.process.ranks_stale:
+            self.silent = False
+            self._server_spoke_at = now
+            while self._unverified_answers:
+                actions += self._handle_server_frame(self._unverified_answers.pop(0), now)
+        misses = self._requests.give_up_loads(sent_before=now - self._times.load_wait)
+        self.client.counters.overdue_loads += len(misses)
+        return actions + self._send_answers(misses)
 
     # -- sending the client to its next link -------------------------------------------------------
 
@@ -545,13 +653,17 @@ class Link:
     def _leave(self, now: float) -> list[Action]:
         """Sends the FIN. Pending requests get their misses just before it, or on the client's next link."""
         self.client.detach(self)
+        if self._carries_loads:
+            self._carry_requests(self._requests.release_loads(), now)
+        else:
+            for load in self._requests.release_loads():
+                self._requests.hold(*load)  # to be answered with the others
         if not self._carries_answers:
             actions = self._send_answers(self._requests.take_answers())
         else:
             actions = []
-            if self._mode is Mode.HOLD and self._requests.held:
-                self.client.carried_requests += self._requests.release()
-                self.client.carried_since = now
+            if self._mode is Mode.HOLD:
+                self._carry_requests(self._requests.release(), now)
             for answer in self._requests.take_answers():
                 self.client.carry(answer, now)
         actions.append(FinishClient())
@@ -561,16 +673,21 @@ class Link:
         self._enter(LinkState.LEFT, now)
         return actions
 
+    def _carry_requests(self, requests: list[tuple[Frame, int, float]], now: float) -> None:
+        self.client.carried_requests += requests
+        if requests and self.client.deliver is None:
+            self.client.carried_since = now
+
     # -- continuing the client's previous link -----------------------------------------------------
 
-    def _settle(self, now: float) -> list[Action]:
-        """Sends the carried answers and takes over the carried requests, once, just after the handshake."""
+    def _settle(self) -> list[Action]:
+        """Sends the carried answers, once, just after the handshake."""
         self._settles_at = None
         actions: list[Action] = []
         if self._carried_answers and self.open:
             actions.append(self._to_client(b"".join(self._carried_answers)))
         self._carried_answers.clear()
-        return actions + self._adopt_requests(now)
+        return actions
 
     def _adopt_requests(self, now: float) -> list[Action]:
         """Takes over the requests that the client's previous link held; their time runs on."""
@@ -579,7 +696,7 @@ class Link:
         carried = self.client.carried_requests
         self.client.carried_requests = []
         for request in carried + self._requests.release():
-            self._requests.hold(*request)
+            self._hold(*request)
         return self.set_mode(self._mode, now)  # lets them go on, unless the mode still holds them
 
     def _wake_lost_callers(self, now: float) -> list[Action]:
@@ -605,12 +722,12 @@ class Link:
         owes_answers = self.in_flight or self.silent
         if not owes_answers or silent_seconds <= self._times.silence:
             return []
-        if silent_seconds > self._times.registration_silence:
+        if silent_seconds > self._times.registration_silence and not self._awaits_load:
             return self.server_lost(now)
         if not self._requests.urgent:
             return []
         self.silent = True
-        return self._send_answers(self._requests.give_up_calls())
+        return self._send_answers(self._requests.give_up_calls(keep_loads=self._loads_wait))
 
     def _send_answers(self, answers: list[bytes]) -> list[Action]:
         self.client.counters.synthetic_answers += len(answers)

@@ -82,6 +82,7 @@ def _by_endpoint(client: PoolClient, pids: set[int], rows: Sequence[EndpointClie
     return dataclasses.replace(
         client,
         linked=all(row.back for row in unit_rows) if unit_rows else None,
+        pids=frozenset(row.pid for row in unit_rows),
         fenced=any(row.fenced for row in unit_rows),
         ranks={row.rank: row.provider for row in unit_rows if row.rank is not None},
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterable
 
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import RETURNED
@@ -98,6 +99,26 @@ class ClientWatcher:
             ):  # a full disk: tried again with the next sample
                 self._file.write({"epoch": recovery.settled_epoch})
                 self._saved_epoch = recovery.settled_epoch
+        await self._name_recomputing(plan, clients.values())
+
+    async def _name_recomputing(self, plan: NodePlan, clients: Iterable[PoolClient]) -> None:
+        """Tells the endpoint which processes survive a failed load, if it knows otherwise."""
+        supervisor = self._node.supervisor
+        endpoint = self._pool.endpoint
+        status = self._pool.status
+        if endpoint is None or status is None:
+            return
+        pids: set[int] = set()
+        for client in clients:
+            spec = plan.unit(client.unit)
+            if spec is not None and supervisor.running_spec(spec).on_failed_load == "recomputes":
+                pids |= client.pids
+        rows = [row for row in status.clients if row.recomputes is not None]  # none before 0.4.0
+        if any(row.recomputes != (row.pid in pids) for row in rows):
+            with suppressed(
+                "name the engines that recompute", KvtierError
+            ):  # tried again with the next sample
+                await endpoint.set_recomputing(sorted(pids))
 
     def _request_restart(self, unit: str, client: PoolClient | None, why: str | None) -> None:
         node = self._node

@@ -2,7 +2,8 @@
 
 The old master leads every node through these steps, so that no call waits for a round of a daemon's loop:
 
-- ``check``: the node and its endpoint know the steps. The successor starts its relay processes.
+- ``check``: the node and its endpoint know the steps. The successor starts its relay processes. The master
+  then drains the pool.
 - ``preconnect``: its endpoint does the TLS handshakes with the successor's. A failure here changes nothing.
 - ``hold``: its endpoint holds new calls. The master then quiesces, kills its MetaService and hands over.
 - ``follow``: the endpoint turns to the successor, and the node's providers register there.
@@ -33,6 +34,7 @@ from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.failover.mastership import Mastership
+from kvtierd.pool.keeper import QUIESCE_SECONDS
 from kvtierd.pool.link import PoolLink
 
 # The longest hold of calls. It is also the deadline of each step at a peer, and of the wait for the new master.
@@ -70,6 +72,7 @@ class Switchover:
         self._epoch = node.membership.leadership.epoch
         self._peers: list[str] = []
         self._server: psutil.Process | None = None
+        self._drain = contextlib.AsyncExitStack()  # once begun, it lasts until the MetaService has ended
         self._in_step = False  # every node has taken every step so far
 
     async def run(self) -> None:
@@ -77,9 +80,10 @@ class Switchover:
         handover = self._mastership.handover
         moving: asyncio.Task[None] | None = None
         try:
-            clean = await self._prepare_clean_end()
-            handover.begin(self._epoch if clean else 0)  # the heartbeat tells the successor
-            await asyncio.gather(self._kill_meta(), self._network.send_heartbeats([self._successor]))
+            async with self._drain:
+                clean = await self._prepare_clean_end()
+                handover.begin(self._epoch if clean else 0)  # the heartbeat tells the successor
+                await asyncio.gather(self._kill_meta(), self._network.send_heartbeats([self._successor]))
             # Alongside the hand-over, which also waits for voters that the majority does not need.
             moving = asyncio.create_task(self._move_clients(clean=clean))
             await self._node.membership.coordinator.hand_over(self._successor)
@@ -155,6 +159,13 @@ class Switchover:
         # Everything slow comes before the hold, which lasts for HOLD_SECONDS at most.
         self._server = await self._find_server()
         removals = await keeper.wait_for_no_removals()
+        drained = await self._drain.enter_async_context(
+            self._pool.drains.at_master(QUIESCE_SECONDS + KILL_SECONDS)
+        )
+        if not drained:
+            # An endpoint of 0.3.0 drains in a quiesce, but not once it holds calls.
+            self._in_step = False
+            return await keeper.quiesce()
         await self._call(Step.PRECONNECT, [name for name in self._everyone if name != self._successor])
         with suppressed("delay replication for a switchover", KvtierError):
             await endpoint.delay_replication()

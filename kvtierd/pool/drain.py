@@ -1,0 +1,297 @@
+"""Drains the pool before a planned action takes blocks away: lookups miss, and the loads of answered ones finish.
+
+The endpoints do the work. The master's sees the calls of all nodes, so it alone is enough, also for nodes that are out of
+reach or run an earlier release. When memory leaves, the others are asked too, because the master may change meanwhile, or
+its daemon may be down.
+
+Each drain has a name, so that drains may overlap, and outlasts its action even if this daemon dies. It then expires.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import enum
+import os
+import secrets
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+
+from kvtierd.base.tasks import Background, Job, suppressed
+from kvtierd.cluster.peers.facts import PoolDrain
+from kvtierd.endpoint.control import DRAIN_SECONDS, MAX_DRAIN_SECONDS, EndpointControl
+from kvtierd.errors import ClusterError, KvtierError
+from kvtierd.node.state import Node
+from kvtierd.plan.model import UnitSpec
+from kvtierd.plan.units import META_ID
+from kvtierd.pool.endpoint_status import EndpointClient, EndpointStatus
+from kvtierd.pool.keeper import TierKeeper
+from kvtierd.units.processes import root_pid, unit_processes
+from kvtierd.units.procfs import ancestry_table
+
+CALL_SECONDS = 3.0  # of a step at a peer, beyond what the step waits for
+FORGET_SECONDS = 10.0  # the longest wait for the MetaService to forget memory that has left
+UNSEEN_FORGET_SECONDS = 1.0  # what it is given if it cannot be asked
+POLL_SECONDS = 0.05
+
+
+class DrainStep(enum.StrEnum):
+    """What a node is asked for, in this order. The values are sent to peers."""
+
+    BEGIN = "begin"
+    WAIT = "wait"  # for the loads
+    FORGET = "forget"  # the master waits until its MetaService has dropped the ranks
+    END = "end"
+    END_LATER = "end-later"  # the last two in the background, for a sender that will be gone
+
+
+_STEP_SECONDS = {DrainStep.WAIT: DRAIN_SECONDS, DrainStep.FORGET: FORGET_SECONDS}
+
+
+class PoolDrains:
+    """Leads this node's drains and takes part in those of its peers. A drain that fails never prevents its action."""
+
+    def __init__(
+        self,
+        node: Node,
+        endpoint: Callable[[], EndpointControl | None],
+        keeper: Callable[[], TierKeeper | None],
+    ) -> None:
+        self._node = node
+        self._endpoint = endpoint
+        self._keeper = keeper
+        self._endings = Background()
+        self._waiting = Job("wait for the pool's loads")
+
+    def cancel(self) -> None:
+        """Leaves the drains under way to expire."""
+        self._endings.cancel()
+        self._waiting.cancel()
+
+    # -- leading a drain
+
+    @contextlib.asynccontextmanager
+    async def at_master(self, action_seconds: float) -> AsyncIterator[bool]:
+        """Drains around an action on this node's MetaService. Gives false if the endpoint cannot."""
+        status = await self._status()
+        if status is None or status.drains is None:
+            yield False
+            return
+        drain = _new_drain(action_seconds)
+        here = [self._node.name]
+        try:
+            yield bool(await self._begin_and_wait(drain, here))
+        finally:
+            await self._ask(DrainStep.END, drain, here)
+
+    @contextlib.asynccontextmanager
+    async def while_leaving(self, spec: UnitSpec, action_seconds: float) -> AsyncIterator[None]:
+        """Drains around an action that takes this unit out of the pool, if memory leaves with it."""
+        if spec.kind == "endpoint":
+            await self._wait_for_other_drains()
+        ranks = await self._leaving_ranks(spec)
+        if ranks is None:
+            yield
+            return
+        drain = _new_drain(action_seconds, ranks)
+        membership = self._node.membership
+        nodes = [self._node.name, *(membership.network.links if membership.clustered else ())]
+        view = self._node.view(spec.id)
+        drained = await self._begin_and_wait(drain, nodes, view.pid if view else None)
+        try:
+            yield
+        except Exception:
+            await self._end(drain, nodes, drained)
+            raise
+        # A cancelled stop goes on without this daemon, so its drain is left to expire.
+        if drained:
+            await self._wait_until_forgotten(drain)
+        await self._end(drain, nodes, drained)
+
+    async def before_shutdown(self, stop_seconds: float) -> None:
+        """Drains for a shutdown of the host, in which the units stop after this daemon has ended."""
+        status = await self._status()
+        providers = _providers(status.clients) if status is not None else []
+        if not providers and not self._runs_meta:
+            return
+        drain = _new_drain(stop_seconds, _ranks(providers))
+        await self._begin_and_wait(drain, {self._node.name, self._master})
+        if self._master != self._node.name:
+            await self._ask(DrainStep.END_LATER, drain, [self._master])
+
+    async def _begin_and_wait(
+        self, drain: PoolDrain, nodes: Collection[str], pid: int | None = None
+    ) -> list[str]:
+        """Returns the nodes that have drained. All begin first, so one that is out of reach costs little time."""
+        problems = await self._ask(DrainStep.BEGIN, drain, nodes)
+        problems |= await self._ask(DrainStep.WAIT, drain, [n for n in nodes if n not in problems], pid)
+        if self._master in problems:
+            self._node.events.add(
+                "warning",
+                "tier.drain-failed",
+                f"loads from the pool may fail, because {self._master} did not wait for them: {problems[self._master]}",
+            )
+        return [name for name in nodes if name not in problems]
+
+    async def _wait_until_forgotten(self, drain: PoolDrain) -> None:
+        if not drain.ranks or await self._ask(DrainStep.FORGET, drain, [self._master]):
+            await asyncio.sleep(UNSEEN_FORGET_SECONDS)
+
+    async def _end(self, drain: PoolDrain, nodes: Collection[str], drained: Collection[str]) -> None:
+        # A node that has not answered in time may have begun all the same. Nothing waits for it again.
+        if silent := [name for name in nodes if name not in drained]:
+            self._endings.start("end a drain", self._ask(DrainStep.END, drain, silent))
+        await self._ask(DrainStep.END, drain, drained)
+
+    async def _wait_for_other_drains(self) -> None:
+        """The next endpoint would know nothing of them, and answer lookups while memory is leaving."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(DRAIN_SECONDS + FORGET_SECONDS):
+                while (status := await self._status()) is not None and status.drains:  # noqa: ASYNC110
+                    await asyncio.sleep(POLL_SECONDS)
+
+    async def _leaving_ranks(self, spec: UnitSpec) -> tuple[int, ...] | None:
+        """The ranks whose memory leaves with the unit: empty if they are not known, ``None`` if no memory leaves."""
+        if spec.kind in {"meta", "gateway"} or self._endpoint() is None:
+            return None
+        status = await self._status()
+        if status is None:
+            return None  # without the endpoint, no memory of this node is in the pool
+        providers = _providers(status.clients)
+        if spec.kind == "endpoint":
+            # It drains its own links when it stops, which on the master are all.
+            return _ranks(providers) if providers and self._master != self._node.name else None
+        view = self._node.view(spec.id)
+        own = await asyncio.to_thread(_clients_of, spec, view.pid if view else None, status.clients)
+        if own:
+            return _ranks(_providers(own)) or None
+        # Its processes may be hidden from the endpoint, or docker may not have named them.
+        plan = self._node.plan
+        return () if providers and plan is not None and plan.pool.is_provider(spec) else None
+
+    async def _ask(
+        self, step: DrainStep, drain: PoolDrain, nodes: Collection[str], pid: int | None = None
+    ) -> dict[str, str]:
+        """Has these nodes take the step, all at once. Returns the problem of each that has not."""
+        problems = {}
+
+        async def ask(name: str) -> None:
+            try:
+                if name == self._node.name:
+                    await self.take(step, drain, pid)
+                else:
+                    link = self._node.membership.network.link(name)
+                    await link.drain_pool(step, drain, CALL_SECONDS + _STEP_SECONDS.get(step, 0.0))
+            except KvtierError as error:
+                problems[name] = error.why or error.message
+
+        await asyncio.gather(*map(ask, nodes))
+        return problems
+
+    # -- every node's part
+
+    async def take(self, step: str, drain: PoolDrain, pid: int | None = None) -> None:
+        """Takes one step. ``pid`` is the process that leaves, if it is on this node. Raises ``KvtierError``."""
+        endpoint = self._endpoint()
+        if endpoint is None:
+            raise ClusterError("it has no endpoint", code="cluster.not-fit")
+        match step:
+            case DrainStep.BEGIN:
+                if await self._knows_drains(endpoint):
+                    await endpoint.begin_drain(drain.name, drain.seconds)
+            case DrainStep.WAIT if await self._knows_drains(endpoint):
+                # Drains that overlap wait for the same loads, and the endpoint takes few connections.
+                self._waiting.start(_wait_drained, endpoint)
+                await self._waiting.wait()
+            case DrainStep.WAIT:
+                async with _own_connection(endpoint) as control:
+                    await control.drain_until_ended(pid or os.getpid())
+            case DrainStep.FORGET:
+                await self._wait_for_ranks_to_leave(drain.ranks, FORGET_SECONDS)
+            case DrainStep.END:
+                await endpoint.end_drain(drain.name)
+            case DrainStep.END_LATER:
+                self._endings.start("end a drain", self._end_when_forgotten(drain))
+            case _:
+                raise ClusterError("the step is not known", code="cluster.not-fit")
+
+    async def _end_when_forgotten(self, drain: PoolDrain) -> None:
+        await self._wait_for_ranks_to_leave(drain.ranks, min(MAX_DRAIN_SECONDS, drain.seconds))
+        await self._ask(DrainStep.END, drain, [self._node.name])
+
+    async def _wait_for_ranks_to_leave(self, ranks: Collection[int], seconds: float) -> None:
+        try:
+            async with asyncio.timeout(seconds):
+                while await self._may_have_memory_of(ranks):  # noqa: ASYNC110 - the MetaService must be asked
+                    await asyncio.sleep(POLL_SECONDS)
+        except TimeoutError:
+            self._node.events.add(
+                "warning",
+                "tier.drain-overdue",
+                f"the MetaService has not dropped the memory of rank {', '.join(map(str, ranks))} within"
+                f" {seconds:g} s: lookups go on, and loads from that memory may fail",
+            )
+
+    async def _may_have_memory_of(self, ranks: Collection[int]) -> bool:
+        keeper = self._keeper()
+        if keeper is None or not self._runs_meta:
+            return False
+        pool = await keeper.fetch_pool()
+        return pool is None or any(s.rank in ranks and s.total_bytes for s in pool.segments)
+
+    async def _knows_drains(self, endpoint: EndpointControl) -> bool:
+        return EndpointStatus.model_validate(await endpoint.status()).drains is not None
+
+    async def _status(self) -> EndpointStatus | None:
+        endpoint = self._endpoint()
+        with suppressed("ask the endpoint before a drain", KvtierError):
+            if endpoint is not None:
+                return EndpointStatus.model_validate(await endpoint.status())
+        return None
+
+    @property
+    def _master(self) -> str:
+        """The master's name; this node's if it knows of none."""
+        membership = self._node.membership
+        return membership.master if membership.clustered and membership.master else self._node.name
+
+    @property
+    def _runs_meta(self) -> bool:
+        meta = self._node.view(META_ID)
+        return meta is not None and meta.pid is not None
+
+
+def _new_drain(action_seconds: float, ranks: tuple[int, ...] = ()) -> PoolDrain:
+    seconds = 2 * CALL_SECONDS + DRAIN_SECONDS + action_seconds + FORGET_SECONDS
+    return PoolDrain(secrets.token_hex(8), min(seconds, MAX_DRAIN_SECONDS), ranks)
+
+
+@contextlib.asynccontextmanager
+async def _own_connection(endpoint: EndpointControl) -> AsyncIterator[EndpointControl]:
+    """For a command that takes seconds. On the shared connection it would hold up a change of master."""
+    control = EndpointControl(endpoint.path)
+    try:
+        yield control
+    finally:
+        await control.close()
+
+
+async def _wait_drained(endpoint: EndpointControl) -> None:
+    async with _own_connection(endpoint) as control:
+        await control.wait_drained()
+
+
+def _providers(clients: Sequence[EndpointClient]) -> list[EndpointClient]:
+    """Those whose memory is in the pool. That of a fenced one has left already, so its restart does not wait."""
+    return [client for client in clients if client.provider and client.connected and not client.fenced]
+
+
+def _ranks(clients: Sequence[EndpointClient]) -> tuple[int, ...]:
+    return tuple(client.rank for client in clients if client.rank is not None)
+
+
+def _clients_of(spec: UnitSpec, pid: int | None, clients: Sequence[EndpointClient]) -> list[EndpointClient]:
+    """Those that are processes of this unit. Blocking."""
+    root = root_pid(spec.argv, pid)
+    table = ancestry_table(filter(None, [root, *(client.pid for client in clients)]))
+    processes = unit_processes(spec.id, root, table)
+    return [client for client in clients if client.pid in processes]
