@@ -22,8 +22,8 @@ SLOW_CALL_SECONDS = {
     "Reload": 600.0,  # hundreds of GiB of hugepages take minutes
     "PreviewApply": 600.0,
     "ResetPolicy": 300.0,
-    "SwitchL3": 90.0,  # the engine joins or leaves the pool after the wait
-    "Purge": 70.0,
+    "SwitchL3": 120.0,  # the pool is drained, and the engine joins or leaves it after the wait
+    "Purge": 80.0,
     "Promote": 30.0,
     "ClusterStatus": 15.0,
     # These three may first quiesce the MetaService.

@@ -80,6 +80,7 @@ from kvtierd.settings import Settings
 from kvtierd.settings.runtime_dir import record_validated
 from kvtierd.units.backend import UnitProcess
 from kvtierd.units.choice import Choice
+from kvtierd.units.shutdown import is_shutting_down
 from kvtierd.units.supervisor import Supervisor
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitEvent, UnitView
@@ -318,7 +319,12 @@ class NodeDaemon:
     async def _shut_down(self, server: ControlServer) -> None:
         node = self.node
         # Units stop first: that takes rounds, and a round uses the components that are closed below.
-        if node.settings.daemon.stop_units_on_exit and node.planned:
+        if node.backend.name == "systemd" and await is_shutting_down():
+            # systemd stops the units when this daemon has ended, and not before.
+            looping = self._tasks.start("keep the lease while draining", self._loop_while_stopping())
+            await self._pool.drains.before_shutdown()
+            looping.cancel()
+        elif node.settings.daemon.stop_units_on_exit and node.planned:
             looping = self._tasks.start("supervise while stopping", self._loop_while_stopping())
             with suppressed("stop all units", KvtierError):
                 await self._operations.stop_all(STOP_ALL_SECONDS, persist=False)
@@ -510,8 +516,11 @@ class NodeDaemon:
 
     @contextlib.asynccontextmanager
     async def _around_stop(self, spec: UnitSpec) -> AsyncIterator[None]:
-        async with self._pool.drains.while_leaving(spec, spec.stop.timeout_seconds):
+        async with self._pool.drains.while_leaving(spec, spec.stop.timeout_seconds) as drains:
             yield
+            if drains:
+                # An engine's workers on other hosts may end by themselves now, and take their memory along.
+                await self._whole.wait_for_partners_to_end(spec.id)
 
     def _why_not_stop(self, unit_id: str) -> str | None:
         return self._gateway.why_not_stop(unit_id) or self._whole.why_not_stop(unit_id)

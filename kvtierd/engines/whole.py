@@ -16,7 +16,7 @@ from typing import Any
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import ENGINE_PARTS
-from kvtierd.base.tasks import Background, suppressed
+from kvtierd.base.tasks import Background, suppressed, wait_until
 from kvtierd.cluster.peers.facts import PartRun
 from kvtierd.engines.part_runs import Order, Others, Pairing, why_not_start
 from kvtierd.engines.parts import FRESH_SECONDS, POLL_SECONDS
@@ -125,6 +125,16 @@ class MultiHostEngines:
         if head is not None and head.running and self._pairings[unit].order == Order.STOP:
             return f"waits for its head on {head_node} to stop"
         return None
+
+    async def wait_for_partners_to_end(self, unit: str) -> None:
+        """Waits until the parts that ran with this stopped one have ended too, for a limited time."""
+        running = {name: run.instance for name, run in self.others(unit).items() if run and run.running}
+
+        def have_ended() -> bool:
+            others = self.others(unit).items()
+            return not any(run and run.running and run.instance == running.get(name) for name, run in others)
+
+        await wait_until(have_ended, 2 * STOP_SECONDS, POLL_SECONDS)
 
     def why_not_restart(self, restart: Restart) -> str | None:
         """Returns why the restart queue must hold this request back for the other parts."""

@@ -84,13 +84,13 @@ class PoolDrains:
             await self._ask(DrainStep.END, drain, here)
 
     @contextlib.asynccontextmanager
-    async def while_leaving(self, spec: UnitSpec, action_seconds: float) -> AsyncIterator[None]:
-        """Drains around an action that takes this unit out of the pool, if memory leaves with it."""
+    async def while_leaving(self, spec: UnitSpec, action_seconds: float) -> AsyncIterator[bool]:
+        """Drains around an action that takes this unit out of the pool, if memory leaves with it. Gives whether it does."""
         if spec.kind == "endpoint":
             await self._wait_for_other_drains()
         ranks = await self._leaving_ranks(spec)
         if ranks is None:
-            yield
+            yield False
             return
         drain = _new_drain(action_seconds, ranks)
         membership = self._node.membership
@@ -98,7 +98,7 @@ class PoolDrains:
         view = self._node.view(spec.id)
         drained = await self._begin_and_wait(drain, nodes, view.pid if view else None)
         try:
-            yield
+            yield True
         except Exception:
             await self._end(drain, nodes, drained)
             raise
@@ -107,13 +107,16 @@ class PoolDrains:
             await self._wait_until_forgotten(drain)
         await self._end(drain, nodes, drained)
 
-    async def before_shutdown(self, stop_seconds: float) -> None:
+    async def before_shutdown(self) -> None:
         """Drains for a shutdown of the host, in which the units stop after this daemon has ended."""
         status = await self._status()
         providers = _providers(status.clients) if status is not None else []
         if not providers and not self._runs_meta:
             return
-        drain = _new_drain(stop_seconds, _ranks(providers))
+        units = self._node.plan.units if self._node.plan is not None else ()
+        stop_seconds = max((unit.stop.timeout_seconds for unit in units), default=0.0)
+        # The engines stop first, and then the pool.
+        drain = _new_drain(2 * stop_seconds, _ranks(providers))
         await self._begin_and_wait(drain, {self._node.name, self._master})
         if self._master != self._node.name:
             await self._ask(DrainStep.END_LATER, drain, [self._master])
@@ -163,7 +166,7 @@ class PoolDrains:
         view = self._node.view(spec.id)
         own = await asyncio.to_thread(_clients_of, spec, view.pid if view else None, status.clients)
         if own:
-            return _ranks(_providers(own)) or None
+            return _ranks(_providers(own)) if _providers(own) else None
         # Its processes may be hidden from the endpoint, or docker may not have named them.
         plan = self._node.plan
         return () if providers and plan is not None and plan.pool.is_provider(spec) else None

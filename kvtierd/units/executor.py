@@ -112,6 +112,10 @@ class UnitExecutor:
         # During an action ``process`` may still be the previous run, while ``started_spec`` is the next one's.
         changed = spec is not managed.started_spec and managed.action is None
         if changed and process is not None and process.spec_digest == spec.digest:
+            # The plan describes the installed engine, which may have been upgraded since this one started.
+            started_as = managed.started_spec.on_failed_load if managed.started_spec else "unknown"
+            if spec.on_failed_load != started_as:
+                spec = spec.model_copy(update={"on_failed_load": started_as})
             self._set_started_spec(managed, spec)
 
     def begin_restart_in_place(self, managed: Managed) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import EndpointError
 from kvtierd.memcache.rest import MetaClient
-from tests.support.real_tier import RealTier
+from tests.support.real_tier import RawClient, RealTier
 from tests.support.waiting import wait_until
 
 SIZE = 1024
@@ -65,6 +65,10 @@ class Endpoint:
             "waiting": 0,
             "clients": [],
         }
+
+    def give_quick_misses(self, client: RawClient) -> None:
+        """Says that it recomputes, as the daemon does for such an engine. The loads of an unknown client wait."""
+        self.do("set_recomputing", [client.unit.pid])
 
     def await_back(self, survivors: int, timeout_seconds: float = 10.0) -> None:
         def back() -> bool:

@@ -25,11 +25,14 @@ pytestmark = pytest.mark.real
 LONGEST_CALL_SECONDS = 1.0
 
 
-def start_all(tier: RealTier, *, threads: int = 4) -> tuple[Unit, RawClient, RawClient, Lookups]:
-    """MetaService, pool holder, a full client under load, a lookup client under load."""
+def start_all(
+    tier: RealTier, front: Endpoint, *, threads: int = 4
+) -> tuple[Unit, RawClient, RawClient, Lookups]:
+    """MetaService, pool holder, a full client that recomputes under load, a lookup client under load."""
     meta = tier.start_meta()
     tier.start_pool()
     full = tier.client()
+    front.give_quick_misses(full)
     lookup = tier.client(init_bm=False)
     keys = [f"seed-{n}" for n in range(20)]
     assert full.put_many(keys, size=SIZE) == [0] * len(keys)
@@ -57,7 +60,7 @@ def test_kill_and_restart_blocks_nobody(
     real_tier: RealTier, endpoint: Callable[..., Endpoint], attempt: int
 ) -> None:
     front = endpoint(purge_on_unclean=False)
-    meta, full, _, lookups = start_all(real_tier)
+    meta, full, _, lookups = start_all(real_tier, front)
     time.sleep(1.0)
     roles = real_tier.ask(MetaClient.cluster_status).roles()
     assert sorted(roles.values()) == ["provider", "proxy"]
@@ -78,7 +81,7 @@ def test_kill_and_restart_blocks_nobody(
 
 def test_a_frozen_metaservice_blocks_nobody(real_tier: RealTier, endpoint: Callable[..., Endpoint]) -> None:
     front = endpoint()
-    meta, full, _, lookups = start_all(real_tier, threads=2)
+    meta, full, _, lookups = start_all(real_tier, front, threads=2)
     time.sleep(0.5)
     meta.signal(signal.SIGSTOP)
     time.sleep(3.0)
@@ -98,6 +101,7 @@ def test_calls_in_flight_end_as_misses_and_leases_count_as_reads(
     meta = real_tier.start_meta()
     real_tier.start_pool()
     client, keys = real_tier.client(), ["a", "b", "absent"]
+    front.give_quick_misses(client)
     assert client.put_many(keys[:2], size=SIZE) == [0, 0]
     not_found = client.lease_many(keys)[2]
     assert not_found < 0
@@ -143,7 +147,7 @@ def test_recover_withholds_lookups_until_serve(
 
 def test_a_planned_stop_is_quiet(real_tier: RealTier, endpoint: Callable[..., Endpoint]) -> None:
     front = endpoint()
-    meta, full, _, lookups = start_all(real_tier, threads=2)
+    meta, full, _, lookups = start_all(real_tier, front, threads=2)
     time.sleep(0.5)
     took = front.do("quiesce", 5.0)
     meta.kill()  # everything was answered and replicated: no need to wait 5 s for its own shutdown
@@ -192,7 +196,7 @@ def test_an_early_joiner_waits_and_joins(real_tier: RealTier, endpoint: Callable
 
 def test_a_cut_keeps_keys_and_roles(real_tier: RealTier, endpoint: Callable[..., Endpoint]) -> None:
     front = endpoint()
-    _, full, _, lookups = start_all(real_tier, threads=2)
+    _, full, _, lookups = start_all(real_tier, front, threads=2)
     time.sleep(0.5)
     assert front.do("cut") == 5
     front.await_back(3)
@@ -246,6 +250,7 @@ def test_a_pool_holder_that_hangs_and_is_killed(
     pool = real_tier.start_pool()
     real_tier.start_pool(device=1)
     full = real_tier.client()
+    front.give_quick_misses(full)
     full.start_load("load", size=SIZE, threads=2, pause_seconds=0.002)
     time.sleep(1.0)
     pool.signal(signal.SIGSTOP)

@@ -60,6 +60,7 @@ class Load:
     def __init__(self, node: HopNode, *, threads: int = 2) -> None:
         self.node = node
         self.full = node.client()
+        node.do("set_recomputing", [self.full.unit.pid])  # the loads of an unknown client would wait
         self.lookup = node.client(init_bm=False)
         self.keys = [f"{node.name}-{n}" for n in range(20)]
         assert self.full.put_many(self.keys, size=SIZE) == [0] * len(self.keys)

@@ -13,6 +13,7 @@ import pytest
 from kvtierd_vllm.pool_faults import RECONNECT_KEYS
 
 from kvtierd.endpoint.relay.pump import RECONNECT_SECONDS
+from kvtierd.memcache.rest import MetaClient
 from tests.e2e.real_endpoint import SIZE
 from tests.support.waiting import wait_until
 
@@ -73,14 +74,47 @@ def test_a_quiesce_stops_an_engine_with_one_rank_between_two_loads(real_tier, fr
         quiet.result(20)
 
 
-def test_no_load_begins_between_a_drain_and_the_end_of_its_pool_holder(real_tier, front, meta):
+def test_lookups_miss_until_the_last_drain_has_ended(real_tier, front, meta):
     worker = real_tier.client()
     assert worker.put_many(["a"], size=SIZE) == [0]
-    leaving = real_tier.start_pool(device=1)
-    front.do("drain", leaving.pid)
-    assert worker.exist_many(["a"]) == [0]
-    leaving.stop()
-    wait_until(lambda: worker.exist_many(["a"]) == [1], 5, "lookups hit again")
+    front.do("begin_drain", "first", 60.0)
+    front.do("begin_drain", "second", 60.0)
+    front.do("wait_drained")
+    front.do("end_drain", "first")
+    assert (worker.exist_many(["a"]), worker.get_many(["a"], size=SIZE)) == ([0], ["ok"])
+    front.do("end_drain", "second")
+    assert worker.exist_many(["a"]) == [1]
+
+
+@pytest.mark.cluster
+def test_a_load_outlasts_a_stall_unless_its_engine_recomputes(real_tier, front, meta):
+    unknown = real_tier.client()
+    recomputing = real_tier.client()
+    front.give_quick_misses(recomputing)
+    assert unknown.put_many(["a"], size=SIZE) == [0]
+    meta.signal(signal.SIGSTOP)
+    loads = [unknown.submit("get_many", keys=["a"], size=SIZE)]
+    assert recomputing.get_many(["a"], size=SIZE) == ["miss"]
+    wait_until(lambda: not front.status()["backend"]["reachable"], 8, "the stall is noticed")
+    loads.append(unknown.submit("get_many", keys=["a"], size=SIZE))
+    assert unknown.exist_many(["a"]) == [0]
+    assert front.status()["waiting_loads"] == 1
+    meta.signal(signal.SIGCONT)
+    assert [load.result(15)["result"] for load in loads] == [["ok"], ["ok"]]
+
+
+@pytest.mark.cluster
+def test_a_load_outlasts_a_planned_restart(real_tier, front, meta):
+    worker = real_tier.client()
+    assert worker.put_many(["a"], size=SIZE) == [0]
+    front.do("quiesce", 15.0)
+    load = worker.submit("get_many", keys=["a"], size=SIZE)
+    meta.kill()
+    real_tier.start_meta()
+    front.await_back(2)
+    wait_until(lambda: "a" in real_tier.ask(MetaClient.keys), 10, "the holder has registered")
+    front.do("serve")
+    assert load.result(15)["result"] == ["ok"]
 
 
 def test_a_save_that_a_purge_has_overtaken_ends_as_a_miss(real_tier, front, meta):

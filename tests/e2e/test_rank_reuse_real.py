@@ -132,6 +132,7 @@ def test_a_client_whose_own_rank_was_taken_misses(real_tier: RealTier, tmp_path:
             wait_until(lambda: writer.put("key", size=SIZE) == 0, 15, "the pool is back")
             cut_off.launch()
             wait_until(lambda: any(row["back"] for row in cut_off.status()["clients"]), 30, "it has a link")
+            cut_off.give_quick_misses(survivor)
             for _ in range(60):
                 assert survivor.get_into("key", size=SIZE) == "miss"
                 time.sleep(0.1)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 
 import psutil
 
+from kvtierd.endpoint.control import EndpointControl
 from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.stream import complete
 from tests.support.waiting import LONGEST_SECONDS
@@ -53,3 +55,14 @@ def was_started_with(process: psutil.Process, text: str) -> bool:
         return any(text in value for value in [*process.cmdline(), *process.environ().values()])
     except psutil.Error:
         return False
+
+
+def endpoint_status(node):
+    async def fetch():
+        control = EndpointControl(node.directory / "run" / "endpoint.sock")
+        try:
+            return await control.status()
+        finally:
+            await control.close()
+
+    return asyncio.run(fetch())

@@ -17,7 +17,7 @@ import pytest
 from kvtierd.base.http import http_request
 from kvtierd.pool.machine import LOST_MEMBER_REMEDY
 from kvtierd.workload.demo import REFERENCE_ENGINE, DemoNode
-from tests.support.demo_node import TEXT, ask, kvtierctl, quiet, units
+from tests.support.demo_node import TEXT, ask, endpoint_status, kvtierctl, quiet, units
 from tests.support.waiting import wait_until
 from tests.versions.wheels import RELEASES, directory_of
 
@@ -123,6 +123,21 @@ def test_start_hit_killed_metaservice_and_hit_again(version, placement, tmp_path
         check_hit(node)
         assert ask(node).text == first.text
         kvtierctl(node, "purge", "--yes")
+
+
+@pytest.mark.parametrize("version", RELEASES)
+def test_the_pool_is_drained_for_an_engine_that_holds_memory(version, tmp_path, record_property):
+    record_property("memcache", (version, "engine", "hit, drain, stop"))
+    with running(version, "engine", tmp_path) as node:
+        check_hit(node)
+        kvtierctl(node, "stop", "ref")
+        assert "mode drain" in kvtierctl(node, "logs", "endpoint")
+        status = endpoint_status(node)
+        assert [row["rank"] for row in status["clients"] if row["provider"]] == [0]
+        assert status["totals"]["lookup_hits"]
+        assert status["totals"]["read_hits"]
+        assert (status["drains"], status["overdue_drains"]) == (0, 0)
+        assert not events(node, "tier.drain-overdue")
 
 
 def test_a_holder_that_dies_with_an_old_metaservice_gets_a_remedy_that_works(tmp_path, record_property):

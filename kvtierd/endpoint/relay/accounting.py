@@ -15,6 +15,7 @@ import math
 import struct
 
 from kvtierd.endpoint.clients import ClientProcess, ClientTraffic
+from kvtierd.endpoint.relay.actions import HIT_LIFE_SECONDS
 from kvtierd.endpoint.relay.in_flight import MAX_IN_FLIGHT, InFlightRequests, Key
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import DATA_OPCODES, LOOKUP_OPCODES, READ_OPCODES, WRITE_OPCODES, Opcode
@@ -225,6 +226,8 @@ def _account_answer(
     elif opcode in READ_OPCODES:
         granted_keys = framing.granted_keys(opcode, frame, key_count)
         counters.read_hits += granted_keys
+        if at > activity.loaded_at + HIT_LIFE_SECONDS:
+            activity.reading_keys = 0  # the end of those copies was never reported
         activity.reading_keys += granted_keys
         activity.loaded_at = at
 

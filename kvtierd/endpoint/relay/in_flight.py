@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 
 from kvtierd.memcache import framing
@@ -21,6 +22,7 @@ def miss(frame: Frame, keys: int) -> bytes:
     return framing.miss_answer(frame.opcode, frame.sequence, keys)
 
 
+@dataclasses.dataclass(slots=True)
 class InFlightRequests:
     """The requests of one connection that have no answer yet.
 
@@ -32,17 +34,14 @@ class InFlightRequests:
     but wait much longer.
     """
 
-    __slots__ = ("_held_bytes", "abandoned", "held", "held_loads", "in_flight", "loads")
-
-    def __init__(self) -> None:
-        # ``FrameAccounting`` adds and removes the entries of ``in_flight``. It and ``held`` are kept oldest first.
-        self.in_flight: dict[Key, int] = {}
-        self.held: list[tuple[Frame, int, float]] = []
-        self.loads: dict[Key, float] = {}
-        self.held_loads: list[tuple[Frame, int, float]] = []
-        # Change this set only in place: ``Link`` keeps a reference to it.
-        self.abandoned: set[Key] = set()
-        self._held_bytes = 0
+    # ``FrameAccounting`` adds and removes the entries of the first two. All four are kept oldest first.
+    in_flight: dict[Key, int] = dataclasses.field(default_factory=dict)
+    loads: dict[Key, float] = dataclasses.field(default_factory=dict)
+    held: list[tuple[Frame, int, float]] = dataclasses.field(default_factory=list)
+    held_loads: list[tuple[Frame, int, float]] = dataclasses.field(default_factory=list)
+    # Change this set only in place: ``Link`` keeps a reference to it.
+    abandoned: set[Key] = dataclasses.field(default_factory=set)
+    _held_bytes: int = 0
 
     def __bool__(self) -> bool:
         return bool(self.in_flight or self.held or self.held_loads)

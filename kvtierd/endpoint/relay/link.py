@@ -113,6 +113,7 @@ class Link:
         self._has_server = connected
         self._carried_answers: list[bytes] = []
         self._unverified_answers: list[Frame] = []  # to loads; they wait while the ranks are stale
+        self._gave_up_at = -math.inf  # when a held load was last overdue
         self._shutdown_at: float | None = None
         self._cut_due = False  # as soon as the client's layer-wise copy has ended
         self._replication_replies: list[bytes] | None = None  # a list while they are delayed
@@ -573,6 +574,9 @@ class Link:
 
     def _server_may_answer(self, now: float) -> bool:
         """Whether a load can still succeed: not after a crash, nor under a master that was deposed."""
+        has_waited_in_vain = self._gave_up_at > self._accounting.activity.read_at
+        if has_waited_in_vain:
+            return False  # ranks can stay stale for good, and each load would then wait in full
         if self._has_server and self._mode is not Mode.RECOVER:
             return self._loads_wait
         return self._carries_loads and now < self.client.planned_pause_until
@@ -599,6 +603,7 @@ class Link:
                 pause_is_overdue = since < self.client.planned_pause_until <= now
                 if overdue or pause_is_overdue:
                     self.client.counters.overdue_loads += 1
+                    self._gave_up_at = now
                 actions.append(self._send_answer(miss(frame, key_count)))
         return actions
 

@@ -28,6 +28,8 @@ SLICE = "kvtierd.slice"
 # An empty slice that divides a shutdown of the host: engines stop before it, the pool after it. Units cannot name each
 # other for that, since systemd never unloads a unit that another one names.
 DRAINED_SLICE = "kvtierd-drained.slice"
+# Another, which kvtierd.service names: the daemon drains the pool and ends before it, and all units stop after it.
+SUPERVISED_SLICE = "kvtierd-supervised.slice"
 SUFFIX = ".service"
 WATCHDOG_USEC = 10_000_000
 UNLIMITED = 2**64 - 1  # systemd's "infinity"
@@ -228,8 +230,8 @@ def _stop_order(spec: UnitSpec) -> dict[str, list[str]]:
     """At a shutdown, systemd stops a unit before those that it is ``After``."""
     docker = ["docker.service", "containerd.service"] if container_of(spec.argv) else []
     if spec.kind in {"engine", "gateway"}:
-        return {"Wants": [DRAINED_SLICE], "After": [DRAINED_SLICE, *docker]}
-    return {"Before": [DRAINED_SLICE], "After": docker}
+        return {"Wants": [DRAINED_SLICE], "After": [DRAINED_SLICE, *docker], "Before": [SUPERVISED_SLICE]}
+    return {"Before": [DRAINED_SLICE, SUPERVISED_SLICE], "After": docker}
 
 
 def _kept_for_the_guard(spec: UnitSpec) -> frozenset[str]:

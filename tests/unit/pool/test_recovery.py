@@ -62,7 +62,7 @@ async def test_a_client_is_its_unit_s_process_with_its_children(tmp_path, family
         tmp_path, "engine-e", parent, row(parent), row(child, rank=2, back=False), row(1, rank=9)
     )
     assert await find_clients(node, link, node.plan) == {
-        "engine-e": PoolClient("engine-e", "1", linked=False, ranks={2: False})
+        "engine-e": PoolClient("engine-e", "1", linked=False, ranks={2: False}, pids=frozenset(family))
     }
     link.status = EndpointStatus(clients=[row(parent, joined=False, back=False)])
     assert (await find_clients(node, link, node.plan))["engine-e"].linked is None

@@ -24,7 +24,8 @@ class OldMaster(verbs_lab.FakeCluster):
         super().__init__(directory)
         self.failing = failing
         self.pool.endpoint = AsyncMock()
-        self.pool.endpoint.status.return_value = {"backend": {"reachable": True}}
+        self.pool.endpoint.status.return_value = {"backend": {"reachable": True}, "drains": 0}
+        self.pool.drains.take = self.drain_step
         for name, link in self.node.membership.network.links.items():
             link.switchover_step = functools.partial(self.step, name)
 
@@ -33,6 +34,9 @@ class OldMaster(verbs_lab.FakeCluster):
             self.calls.append(step)
             if step == self.failing:
                 raise ClusterError("no answer")
+
+    async def drain_step(self, step, *_):
+        self.calls.append(step)
 
     async def wait_for_no_removals(self):
         return {"evicted": "0"}
@@ -50,11 +54,11 @@ class OldMaster(verbs_lab.FakeCluster):
 @pytest.mark.parametrize(
     ("failing", "calls"),
     [
-        ("", "check preconnect hold short-quiesce end-meta follow serve"),
+        ("", "check begin wait preconnect hold short-quiesce end-meta end follow serve"),
         ("check", "check quiesce end-meta release"),
-        ("preconnect", "check preconnect hold short-quiesce end-meta follow serve"),
-        ("hold", "check preconnect hold quiesce end-meta release"),
-        ("follow", "check preconnect hold short-quiesce end-meta follow release"),
+        ("preconnect", "check begin wait preconnect hold short-quiesce end-meta end follow serve"),
+        ("hold", "check begin wait preconnect hold quiesce end-meta end release"),
+        ("follow", "check begin wait preconnect hold short-quiesce end-meta end follow release"),
     ],
 )
 async def test_a_failed_step_leaves_the_rest_to_the_loops(tmp_path, failing, calls):
@@ -79,6 +83,18 @@ async def test_a_doubtful_pool_is_neither_served_nor_called_clean(tmp_path, faul
     await cluster.verbs.switchover("b", 5.0)
     assert "serve" not in cluster.calls
     assert cluster.handover.clean_epoch == 0
+
+
+async def test_an_older_endpoint_drains_in_its_quiesce_and_holds_no_calls(tmp_path):
+    cluster = OldMaster(tmp_path)
+    del cluster.pool.endpoint.status.return_value["drains"]
+    await cluster.verbs.switchover("b", 5.0)
+    assert [call for call in cluster.calls if isinstance(call, str)] == [
+        "check",
+        "quiesce",
+        "end-meta",
+        "release",
+    ]
 
 
 async def test_a_failed_hand_over_releases_the_calls(tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import itertools
 import random
@@ -175,6 +176,39 @@ async def make_world() -> AsyncIterator[Callable[..., World]]:
 @pytest.fixture
 def world(make_world: Callable[..., World]) -> World:
     return make_world()
+
+
+@pytest.mark.parametrize("how", ["stop", "restart", "removal"])
+async def test_every_stop_waits_for_its_drain_but_a_kill_does_not(make_world, how):
+    drained = asyncio.Event()
+
+    @contextlib.asynccontextmanager
+    async def drain(unit):
+        await drained.wait()
+        yield
+        world.backend.calls.append(("end drain", unit.id))
+
+    world = make_world(around_stop=drain)
+    world.plan = [spec()]
+    await world.steps()
+    if how == "stop":
+        world.supervisor.request_stop(spec().id)
+    elif how == "restart":
+        world.supervisor.request_restart(spec().id, "asked")
+    else:
+        world.plan = []
+    await world.steps()
+    await world.supervisor.kill_now(spec().id)
+    drained.set()
+    await world.steps()
+    assert [call for call, _ in world.backend.calls[:4]] == ["start", "kill", "stop", "end drain"]
+
+
+async def test_a_running_engine_does_not_learn_to_recompute_from_a_later_plan(world):
+    for on_failed_load in ("ignores", "recomputes"):
+        world.plan = [spec(on_failed_load=on_failed_load)]
+        await world.steps()
+    assert world.supervisor.running_spec(world.plan[0]).on_failed_load == "ignores"
 
 
 async def test_secrets_that_a_unit_prints_are_not_shown(world: World) -> None:

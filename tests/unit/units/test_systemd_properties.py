@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from kvtierd.errors import UnitError
@@ -48,7 +50,15 @@ def test_the_environment_is_the_given_one_and_what_systemd_adds_is_taken_out():
 def test_at_shutdown_engines_stop_before_what_they_need():
     engine = properties(spec(after=("kvtier-meta-main",)))
     assert engine["After"] == [sp.DRAINED_SLICE], "naming the other unit would keep it loaded for ever"
-    assert properties(spec().model_copy(update={"kind": "meta"}))["Before"] == engine["Wants"]
+    assert (
+        properties(spec().model_copy(update={"kind": "meta"}))["Before"] == engine["Wants"] + engine["Before"]
+    )
+
+
+def test_at_shutdown_the_daemon_ends_before_its_units():
+    (divider,) = properties(spec())["Before"]
+    service = (Path(__file__).parents[3] / "systemd" / "kvtierd.service").read_text().splitlines()
+    assert {f"Wants={divider}", f"After={divider}"} <= set(service)
 
 
 @pytest.mark.parametrize("owner", ["/run/kvtierd", "/tmp/a b/(spec x, start 1)/run"])
