@@ -24,8 +24,8 @@ GAP_SECONDS = 0.5  # between a lookup and the first load, and between the loads 
 
 @pytest.fixture(scope="module")
 def lab():
-    with Cluster(2, 'mode = "static"\nmaster = "a"', net=51, relay_processes=2) as cluster:
-        cluster.wait_well(150)
+    with Cluster(2, 'mode = "static"\nmaster = "a"', net=173, relay_processes=2) as cluster:
+        cluster.wait_well()
         yield cluster
 
 
