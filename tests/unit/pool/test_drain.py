@@ -21,7 +21,7 @@ from kvtierd.pool.machine import TierView
 from kvtierd.pool.overdue import OverdueWaits
 from tests.support.node_lab import event_kinds, join_cluster, make_node, make_pool, unit_spec
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = pytest.mark.usefixtures("virtual_time")
 ENGINE = unit_spec("engine-e", on_failed_load="recomputes")
 
 
@@ -156,10 +156,7 @@ async def test_at_a_shutdown_the_master_ends_the_drain(lab):
 @pytest.mark.parametrize(
     ("started_as", "pids"), [("recomputes", [os.getpid()]), ("ignores", []), ("unknown", [])]
 )
-async def test_the_endpoint_learns_what_an_engine_was_started_as(lab, monkeypatch, started_as, pids):
-    monkeypatch.setattr(
-        "kvtierd.pool.clients.watch.FIND_SECONDS", None
-    )  # virtual time does not wait for threads
+async def test_the_endpoint_learns_what_an_engine_was_started_as(lab, started_as, pids):
     lab.node.supervisor.running_spec = lambda spec: spec.model_copy(update={"on_failed_load": started_as})
     lab.row["recomputes"] = not pids
     lab.pool.status = EndpointStatus.model_validate(lab.answer)
