@@ -95,7 +95,10 @@ class Managed:
         if started is None or started is self.spec or process is None:
             return self.spec
         # ``started_spec`` is stored before a start, so it describes ``process`` only if their digests agree.
-        return started if started.digest == process.spec_digest != self.spec.digest else self.spec
+        if started.digest != process.spec_digest:
+            return self.spec
+        differs = started.digest != self.spec.digest or started.on_failed_load != self.spec.on_failed_load
+        return started if differs else self.spec
 
     def spec_to_probe(self) -> UnitSpec:
         """The specification whose probes apply. Without a plan there are none, since the unit could not be restarted."""
