@@ -37,6 +37,8 @@ def test_it_serves_a_hit_adopts_its_units_and_is_removed(host: Host) -> None:
     assert host.run("systemctl", "--version").startswith("systemd 247 ")
     host.pids()
     assert "from L3" in host.run("kvtierctl", "verify", "ref", "--yes")
+    checked = host.run("kvtierctl", "doctor", "--only", "systemd.commands", "--json")
+    assert "gets their output" in checked
     units = host.pids()
     assert host.run("systemctl", "is-active", *units).split() == ["active"] * len(units)
     host.run("systemctl", "restart", "kvtierd")

@@ -146,7 +146,8 @@ async def shm(context: CheckContext) -> Outcome:
     title="SELinux mode",
     why="In enforcing mode SELinux can deny access to hugepages, device files and engine sockets, and reports it only"
     " in the audit log.",
-    fix="ausearch -m avc -ts recent lists denials; audit2allow turns them into a policy module",
+    fix="run doctor as root, so that systemd.commands is tried. ausearch -m avc -ts recent lists denials, some only"
+    " after semodule -DB; audit2allow turns them into a policy module",
 )
 def selinux(context: CheckContext) -> Outcome:
     """SELinux is not enforcing. Its policy is not read."""

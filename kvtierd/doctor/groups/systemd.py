@@ -2,13 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import re
 from typing import Final
 
 from kvtierd.base.wording import counted
-from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
+from kvtierd.checks import (
+    COMMAND_SECONDS,
+    CheckContext,
+    Group,
+    Outcome,
+    absent,
+    fail,
+    note,
+    ok,
+    unknown,
+    warn,
+    worst,
+)
 from kvtierd.doctor.processes import CONF_VARIABLES, read_processes, user_processes
 from kvtierd.doctor.unit_files import Assignment, Unit, is_on, read_unit
+from kvtierd.host.service_runner import COMMANDS_DIRECTORY, ServiceRunner
 from kvtierd.host.view import HostView
 from kvtierd.units.choice import MIN_SYSTEMD_VERSION
 
@@ -152,6 +167,60 @@ def _sandbox_problems(unit: Unit) -> list[Outcome]:
     if denied and not allowed and "hugepages" not in (unit.file or ""):
         outcomes.append(warn(_describe(denied[-1], "cuts it off from engines and other nodes")))
     return outcomes
+
+
+@GROUP.check(
+    "commands",
+    title="Commands of the service",
+    why="The service runs npu-smi and docker through systemd-run, which a shell does not. If SELinux or a missing"
+    " D-Bus prevents that, the plan works in a shell and is refused in the service.",
+    fix=f"systemctl start dbus; under SELinux, restorecon -R {COMMANDS_DIRECTORY.parent}. Its policy hides some denials:"
+    " run semodule -DB, this check, ausearch -m avc -ts recent and semodule -B",
+)
+async def commands(context: CheckContext) -> Outcome:
+    """A service can run npu-smi and the container client through systemd-run, and gets their output."""
+    view = context.view
+    units = [read_unit(view, name) for name in (SERVICE, HUGEPAGES_SERVICE)]
+    if all(unit.file is None for unit in units):
+        return absent("kvtierd.service is not installed")
+    if closed := next((unit for unit in units if not _may_write_output(unit)), None):
+        return fail(
+            f"{closed.file} may not write to {COMMANDS_DIRECTORY}, so it cannot run npu-smi",
+            "give it the RuntimeDirectory lines of the packaged unit, then systemctl daemon-reload",
+        )
+    if not (view.live and view.exists("/run/systemd/system")):
+        return ok("the unit files allow them; without a running systemd none is tried")
+    if os.geteuid() != 0:
+        return unknown("only root can try it")
+    client = context.settings.node.container_client if context.settings else "docker"
+    # SELinux gives each program its own rights. uname stands in on a host that has neither of the others.
+    tried = (("uname",), ("npu-smi", "info", "-l"), (client, "--version"))
+    outcomes = await asyncio.gather(*(_try_from_a_service(context, argv) for argv in tried))
+    return worst(outcomes, "a service runs them and gets their output")
+
+
+def _may_write_output(unit: Unit) -> bool:
+    protection = unit.last("ProtectSystem")
+    if protection is None or protection.value != "strict":
+        return True
+    writable = [f"/run/{name}" for line in unit.all("RuntimeDirectory") for name in line.value.split()]
+    writable += [path.lstrip("-+") for line in unit.all("ReadWritePaths") for path in line.value.split()]
+    return any(COMMANDS_DIRECTORY.is_relative_to(path) for path in writable)
+
+
+async def _try_from_a_service(context: CheckContext, argv: tuple[str, ...]) -> Outcome:
+    # SELinux allows a shell more than a service, so systemd-run is itself run by a sandboxed service.
+    sandboxed = ServiceRunner(context.view.runner, ("NoNewPrivileges=yes", "ProtectSystem=strict"))
+    from_service, from_here = await asyncio.gather(
+        ServiceRunner(sandboxed).run(argv, timeout_seconds=COMMAND_SECONDS), context.run(*argv)
+    )
+    if from_service.ok and from_service.stdout:
+        return ok("")
+    if not (from_here.ok and from_here.stdout):
+        return ok("")  # other checks name a program that is missing or fails everywhere
+    if from_service.timed_out:
+        return unknown(from_service.describe())
+    return fail(from_service.describe() or f"{argv[0]}: its output does not reach a service")
 
 
 @GROUP.check(

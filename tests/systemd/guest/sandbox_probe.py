@@ -153,6 +153,9 @@ def a_command_runs_outside_in_the_host_s_namespace_and_leaves_no_trace() -> None
     assert "kvtierd runs" not in run("journalctl", "--boot").stdout
     assert run("sleep", "4322", seconds=0.5).timed_out
     assert run("sh", "-c", "while pgrep -fx '.*/sleep 4322'; do sleep 0.2; done").ok
+    assert run("head", "-c", "2M", "/dev/zero").truncated
+    assert run("readlink", "/proc/self/fd/0").stdout == "/dev/null\n"
+    assert not list(Path("/run/kvtierd/commands").glob(f"{os.getpid()}-*"))
 
 
 @probe
