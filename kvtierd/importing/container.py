@@ -8,6 +8,7 @@ from pathlib import PurePosixPath
 from typing import Any, Final
 
 from kvtierd.command_lines.docker import DockerLine, mount_fields
+from kvtierd.plan.device_files import dies_given_by
 from kvtierd.plan.docker import A5_NETWORK_FILES, DRIVER_MOUNTS, NETWORK_FILES
 
 _SETTINGS: Final = {"shm-size": "shm_size", "ipc": "ipc", "runtime": "container_runtime"}
@@ -29,7 +30,7 @@ def container_settings(line: DockerLine, remarks: list[str]) -> dict[str, Any]:
         elif name == "privileged":
             settings[name] = value == "true"
         elif name == "device":
-            if _die(value) is None and not _SHARED_DEVICE.match(value):
+            if not dies_given_by([value]) and not _SHARED_DEVICE.match(value):
                 lists["extra_devices"].append(value)
         elif name in {"volume", "mount"}:
             _add_mount(name, value, lists)
@@ -55,11 +56,9 @@ def container_settings(line: DockerLine, remarks: list[str]) -> dict[str, Any]:
 
 
 def container_dies(line: DockerLine, env: dict[str, str]) -> list[int] | None:
-    """The host's numbers of the dies in the container, in the order of their numbers there. ``None``: it has all."""
-    visible_dies = [
-        int(number) for number in re.findall(r"\d+", _expanded(env.get("ASCEND_VISIBLE_DEVICES", "")))
-    ]
-    dies = {die for value in line.values("device") if (die := _die(value)) is not None} | set(visible_dies)
+    """The driver's numbers of the dies in the container, in the order of their numbers there. ``None``: it has all."""
+    for_runtime = f"ASCEND_VISIBLE_DEVICES={env.get('ASCEND_VISIBLE_DEVICES', '')}"
+    dies = dies_given_by([*line.values("device"), for_runtime])
     return None if line.value("privileged") == "true" or not dies else sorted(dies)
 
 
@@ -70,18 +69,6 @@ def published(line: DockerLine, port: int) -> tuple[str, int] | None:
         if match := re.fullmatch(rf"(?:\[?(.*?)\]?:)?(\d{{1,5}}):{port}(?:/tcp)?", value):
             return match[1] or "0.0.0.0", int(match[2])
     return None
-
-
-def _expanded(ranges: str) -> str:
-    # "0-2,5" becomes "0,1,2,5".
-    return re.sub(
-        r"(\d{1,2})-(\d{1,2})", lambda m: ",".join(map(str, range(int(m[1]), int(m[2]) + 1))), ranges
-    )
-
-
-def _die(device: str) -> int | None:
-    match = re.match(r"/dev/davinci(\d{1,3})(:|$)", device)
-    return int(match[1]) if match else None
 
 
 def _add_mount(name: str, value: str, lists: dict[str, list[str]]) -> None:

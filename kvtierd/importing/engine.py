@@ -19,7 +19,7 @@ VISIBLE_DEVICES: Final = "ASCEND_RT_VISIBLE_DEVICES"
 LOCAL_CONF: Final = "MMC_LOCAL_CONFIG_PATH"
 OWN_VARIABLES: Final = {
     VISIBLE_DEVICES: "kvtierd sets it from devices; in a container the driver numbers them from 0",
-    "ASCEND_VISIBLE_DEVICES": "kvtierd gives the container the engine's devices",
+    "ASCEND_VISIBLE_DEVICES": "kvtierd gives the container its devices and extra_devices",
     LOCAL_CONF: "kvtierd writes MemCache's files",
     "MMC_META_CONFIG_PATH": "kvtierd writes MemCache's files",
 }
@@ -33,6 +33,7 @@ class EngineTable:
         table: Its settings.
         secrets: Its ``args`` and ``env`` with secrets, which are not in ``table``.
         secret_files: The content of the files that ``table`` names, by path.
+        dies: The driver's numbers of all dies in its old container; ``None`` if no container limited them.
     """
 
     found: FoundEngine
@@ -41,6 +42,7 @@ class EngineTable:
     secrets: dict[str, dict[str, Any]]
     secret_files: dict[str, str]
     remarks: list[str]
+    dies: list[int] | None
 
 
 def read_engine_file(engine: FoundEngine, mounts: Collection[str], path: str) -> str | None:
@@ -73,7 +75,8 @@ def engine_table(
         imported = drivers[plugin].import_command(command.model_copy(update={"secret_stem": stem})) or first
         settings = {key: value for key, value in imported.settings.items() if value is not None}
         settings |= _address(engine, settings) | {"model": _model(engine, str(settings["model"]))}
-        devices = _devices(engine, imported.workers)
+        dies = container_dies(engine.container, dict(engine.env)) if engine.container else None
+        devices = _devices(engine, dies, imported.workers)
     except ValueError as error:
         raise unknown_error([f"{engine.where}: {error}"]) from None
     python = str(settings.pop("python", ""))
@@ -105,7 +108,7 @@ def engine_table(
     wrappers = [word for word in engine.argv if posixpath.basename(word) in {"numactl", "taskset"}]
     if wrappers:
         remarks.append(f"{wrappers[0]} is left out; write cpus in [[engine]] for the same effect")
-    return EngineTable(engine, imported, table, secrets, secret_files, [*remarks, *imported.remarks])
+    return EngineTable(engine, imported, table, secrets, secret_files, [*remarks, *imported.remarks], dies)
 
 
 def _command_with_files(engine: FoundEngine, mounts: Collection[str]) -> EngineCommand:
@@ -166,10 +169,8 @@ def _model(engine: FoundEngine, model: str) -> str:
     return path
 
 
-def _devices(engine: FoundEngine, workers: int | None) -> list[int]:
+def _devices(engine: FoundEngine, dies: list[int] | None, workers: int | None) -> list[int]:
     """The host's numbers of the dies that the engine uses: the first that it sees, one for each worker."""
-    # None means that no container limits the dies.
-    dies = container_dies(engine.container, dict(engine.env)) if engine.container else None
     visible = engine.env.get(VISIBLE_DEVICES, "")
     if not visible:
         if dies is None and workers is None:

@@ -9,6 +9,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from kvtierd.command_lines.imported import EngineCommand
+from kvtierd.importing.cards import keep_spare_cards, use_logical_numbers
 from kvtierd.importing.differences import Difference, differences, planned_env
 from kvtierd.importing.engine import LOCAL_CONF, EngineTable, engine_table, read_engine_file
 from kvtierd.importing.found import FoundEngine, unknown_error
@@ -66,7 +67,7 @@ def import_engines(
         engines.append(
             engine_table(found_engine, plugins.bounded, [e.table["name"] for e in engines], secret_directory)
         )
-    # The engines' tables are shared, not copied: _keep_own_variables changes them in place before the plan is made.
+    # The engines' tables are shared, not copied: the steps below change them in place.
     tables = {
         "node": dict(node),
         "pool": {},
@@ -76,6 +77,7 @@ def import_engines(
     remarks: list[str] = []
     # The pool's size may depend on the inventory, so 0 stands in for it here.
     host = take_inventory(_settings(tables | {"pool": {"dram": 0}}, engines))
+    use_logical_numbers(engines, host.npus)
     _add_pool(tables, engines, conf_values(meta_conf), host, remarks)
     # The old engines hold their ports, cards and hugepages until they are stopped.
     npus = tuple(npu.model_copy(update={"hbm_used_bytes": None, "owner": None}) for npu in host.npus)
@@ -87,6 +89,8 @@ def import_engines(
         bare = tables | {"engine": [engine.table | {"env": {}} for engine in engines]}
         _keep_own_variables(engines, _settings(bare, engines), host, plugins)
     plan = plan_for(_settings(tables, engines), host, plugins)
+    if keep_spare_cards(engines, plan, host.npus):
+        plan = plan_for(_settings(tables, engines), host, plugins)
     compared = {engine.table["name"]: _compare(engine, plan, plugins) for engine in engines}
     return ImportResult(tables, engines, compared, remarks, plan, bool(host.npus))
 

@@ -12,7 +12,7 @@ from kvtierd.node.assembly import inventory_of_this_host, plan_for
 from kvtierd.node.carry_out import last_plan, owned_pages
 from kvtierd.node.container_check import container_problems, with_container_problems
 from kvtierd.plan.adjustments import Adjustments
-from kvtierd.plan.devices import accept_known_collisions
+from kvtierd.plan.devices import accept_what_is_in_force
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import Ceilings, NodePlan, PoolPlan
 from kvtierd.plugins import PluginSet
@@ -71,7 +71,7 @@ def beside_last_plan(plan: NodePlan, settings: Settings, inventory: Inventory) -
     """Withdraws the refusals that are about something which this host already runs under its last plan."""
     if not plan.refusals:
         return plan
-    return accept_known_collisions(plan, last_plan(settings, lambda _: None), inventory.npus)
+    return accept_what_is_in_force(plan, last_plan(settings, lambda _: None), inventory.npus)
 
 
 async def owned_pids_and_pages(settings: Settings, inventory: Inventory) -> tuple[frozenset[int], int]:

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final
 
+from kvtierd.plan.card_numbers import NEWER_MEMCACHE, claimed_dies, needs_physical_numbers, renumbered_cards
 from kvtierd.plan.device_files import driver_number
-from kvtierd.plan.docker import container_of
 from kvtierd.plan.inventory import Inventory, Npu, NpuOwner, NpuProcess
 from kvtierd.plan.model import NodePlan, Note, Refusal, UnitSpec
 from kvtierd.plan.remarks import Remarks
@@ -50,7 +50,7 @@ def check_devices(
 def with_card_remarks(
     plan: NodePlan, settings: Settings, inventory: Inventory, owned_pids: AbstractSet[int]
 ) -> NodePlan:
-    """Adds what is wrong with the cards now, and refuses containers that would collide on a die."""
+    """Adds what is wrong with the cards now, and refuses units that would collide on a die or not find it."""
     if plan.emulated:
         return plan
     npus = inventory.npus
@@ -66,7 +66,8 @@ def with_card_remarks(
         for fault in (health_fault(npu), owner_fault(npu, owned_pids)):
             if fault and not any(fault in note.message for note in notes):
                 notes.append(Note(code="card.unfit", message=fault))
-    refusals = [] if settings.node.device_share else _collisions(plan.units, npus)
+    refusals = [] if settings.node.device_share else _collisions(plan, npus)
+    refusals += renumbered_cards(plan, npus)
     return plan.model_copy(
         update={
             "units": tuple(units),
@@ -76,18 +77,18 @@ def with_card_remarks(
     )
 
 
-def accept_known_collisions(plan: NodePlan, in_force: NodePlan | None, npus: Sequence[Npu]) -> NodePlan:
-    """Only notes a collision that the plan in force has too: a refusal would keep that node from every other change."""
-    # Refusals are compared whole, so those of _collisions must hold nothing that varies between plans, such as a pid.
-    old_collisions = [
-        refusal
-        for refusal in _collisions(in_force.units if in_force else (), npus)
-        if refusal in plan.refusals
-    ]
-    notes = (
-        Note(code=refusal.code, message=f"{refusal.message}; {refusal.hint}") for refusal in old_collisions
-    )
-    refusals = tuple(refusal for refusal in plan.refusals if refusal not in old_collisions)
+def accept_what_is_in_force(plan: NodePlan, in_force: NodePlan | None, npus: Sequence[Npu]) -> NodePlan:
+    """Only notes a collision or renumbered card that the plan in force has too.
+
+    A refusal would keep that node from every other change.
+    """
+    if in_force is None or in_force.emulated:
+        return plan
+    # The messages must hold nothing that varies between plans, such as a pid. The hints depend on the other units.
+    known = {refusal.message for refusal in (*_collisions(in_force, npus), *renumbered_cards(in_force, npus))}
+    accepted = [refusal for refusal in plan.refusals if refusal.message in known]
+    notes = (Note(code=refusal.code, message=f"{refusal.message}; {refusal.hint}") for refusal in accepted)
+    refusals = tuple(refusal for refusal in plan.refusals if refusal not in accepted)
     return plan.model_copy(update={"notes": (*plan.notes, *notes), "refusals": refusals})
 
 
@@ -181,18 +182,15 @@ def _memory_fault(npu: Npu, processes: Sequence[NpuProcess], owned_pids: Abstrac
 
 def _claims(unit: UnitSpec, npu: Npu) -> bool:
     """Whether the unit runs in an unprivileged container that has this die, by ``devices`` or ``extra_devices``."""
-    if container_of(unit.argv) is None or "--privileged" in unit.argv:
-        return False
-    sources = {word.removeprefix("--device=").partition(":")[0] for word in unit.argv}
-    return f"/dev/davinci{driver_number(npu)}" in sources
+    return driver_number(npu) in claimed_dies(unit)
 
 
-def _collisions(units: Sequence[UnitSpec], npus: Iterable[Npu]) -> list[Refusal]:
+def _collisions(plan: NodePlan, npus: Iterable[Npu]) -> list[Refusal]:
     """One for each pair of containers that would open the same die."""
     pairs: dict[tuple[str, str], Npu] = {}
     for npu in npus:
         users = [_DAEMON] if npu.owner is not None and npu.owner.is_caller else []
-        users += [unit.id for unit in units if _claims(unit, npu)]
+        users += [unit.id for unit in plan.units if _claims(unit, npu)]
         if npu.shared:
             continue
         # The first user counts as the owner: the daemon, if it has the die already. A pair is named with its first die.
@@ -203,17 +201,22 @@ def _collisions(units: Sequence[UnitSpec], npus: Iterable[Npu]) -> list[Refusal]
             code="card.two-containers",
             message=f"the containers of {first} and {second} would both open device {npu.device}, and the driver lets"
             " only the first one have it",
-            hint=_ways_out(first, npu),
+            hint=_ways_out(plan, first, second, npu),
         )
         for (first, second), npu in pairs.items()
     ]
 
 
-def _ways_out(first: str, npu: Npu) -> str:
+def _ways_out(plan: NodePlan, first: str, second: str, npu: Npu) -> str:
+    not_using_it = [u.id for u in plan.units if u.id in {first, second} and npu.device not in u.devices]
     if first == _DAEMON:
         move = "run kvtierd on the host or in a privileged container"
     elif first.startswith("kvtier-pool-"):
         move = 'run the holder on the host ([meta] runner = "host")'
+    elif not_using_it:
+        move = f"take the unused cards out of the extra_devices of {' and '.join(not_using_it)}"
+        if needs_physical_numbers(plan):
+            move += f", and {NEWER_MEMCACHE}"
     else:
         move = "give the device to one of them"
     chip = "" if chip_family(npu.name) == "A3" else f" -c {npu.chip}"

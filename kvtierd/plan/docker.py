@@ -13,7 +13,7 @@ from itertools import pairwise
 from pathlib import PurePosixPath
 from typing import Final
 
-from kvtierd.plan.device_files import die_devices, shared_devices
+from kvtierd.plan.device_files import die_devices, dies_given_by, driver_numbers, shared_devices
 from kvtierd.plan.inventory import AscendInstall, Npu
 from kvtierd.plan.model import NO_RESOURCES, Resources
 from kvtierd.plan.toolchain import UNIT_PATH, Toolchain
@@ -244,9 +244,22 @@ def operator_options(settings: RunnerSettings) -> tuple[str, ...]:
     )
 
 
-def renumbers_dies(settings: RunnerSettings) -> bool:
-    """Whether the driver numbers the unit's dies from 0. A privileged container has the host's numbers."""
-    return settings.runner == "docker" and not settings.privileged
+def numbers_inside(settings: RunnerSettings, devices: Sequence[int], npus: Sequence[Npu]) -> list[int]:
+    """The numbers by which a unit knows these devices of the host.
+
+    The driver counts all dies of an unprivileged container from 0, also those that the unit does not use.
+    """
+    if settings.runner == "host" or settings.privileged:
+        return list(devices)
+    used = driver_numbers(devices, npus)
+    in_container = sorted({*used, *_spare_dies(settings, devices, npus)})
+    return [in_container.index(number) for number in used]
+
+
+def _spare_dies(settings: RunnerSettings, devices: Sequence[int], npus: Sequence[Npu]) -> set[int]:
+    """The driver's numbers of the dies that the container has beside ``devices``."""
+    given = dies_given_by((*settings.extra_devices, *settings.docker_args))
+    return given.difference(driver_numbers(devices, npus))
 
 
 def _target(mapping: str) -> PurePosixPath:
@@ -269,20 +282,23 @@ def _model_paths(model: str) -> tuple[str, ...]:
     return (str(path.parents[1] if path.match("models--*/snapshots/*") else path),)
 
 
-def container_env(env: Mapping[str, str], devices: Sequence[int]) -> dict[str, str]:
-    """An engine's environment for a container, in which the driver numbers the dies from 0.
+def container_env(
+    env: Mapping[str, str], engine: EngineSettings, npus: Sequence[Npu], series: str
+) -> dict[str, str]:
+    """An engine's environment, with its devices under the numbers that they have in its container.
 
-    The host's numbers would name other dies there, or none. The variable is left out unless it gives an order:
-    vllm-ascend on a 950 takes its values for physical ids.
+    The host's numbers would name other dies there, or none. The variable is left out where the engine has all dies in
+    their order. On a 950 it is enough that they come first, since vllm-ascend takes its values for physical ids there.
     """
     result = dict(env)
-    ordered = sorted(devices)
-    inside = [ordered.index(device) for device in devices]
-    numbers_change = inside != list(devices)
-    has_host_numbers = env.get(_VISIBLE_DEVICES) == ",".join(map(str, devices))
+    inside = numbers_inside(engine, engine.devices, npus)
+    numbers_change = inside != list(engine.devices)
+    has_host_numbers = env.get(_VISIBLE_DEVICES) == ",".join(map(str, engine.devices))
     if numbers_change and has_host_numbers:
         del result[_VISIBLE_DEVICES]
-        if ordered != list(devices):
+        come_first = inside == list(range(len(inside)))
+        hides_spare_dies = series != "A5" and bool(_spare_dies(engine, engine.devices, npus))
+        if hides_spare_dies or not come_first:
             result[_VISIBLE_DEVICES] = ",".join(map(str, inside))
     return result
 

@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Mapping
 
 from kvtierd.base.foreign import describe_exception
-from kvtierd.plan.docker import client_env, container_env, docker_argv, renumbers_dies
+from kvtierd.plan.docker import client_env, container_env, docker_argv
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch
 from kvtierd.plan.engine_profile import EngineProfile, argument_problems
 from kvtierd.plan.environment import merge_env
@@ -138,7 +138,7 @@ def plan_engine(
         f.model_copy(update={"user": engine.user}) if f.private or f.path.startswith(work_dir_prefix) else f
         for f in launch.files
     )
-    env = container_env(launch.env, engine.devices) if renumbers_dies(engine) else launch.env
+    env = container_env(launch.env, engine, context.inventory.npus, context.series)
     launch = launch.model_copy(update={"files": files, "env": env})
     keys = plan_keys(engine, context.model_link, launch, remarks)
     return PlannedEngine(engine, context, launch, metrics_url, talk, keys)

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Mapping
 from pathlib import PurePosixPath
 
-from kvtierd.plan.docker import client_env, docker_argv, renumbers_dies
+from kvtierd.plan.docker import client_env, docker_argv, numbers_inside
 from kvtierd.plan.environment import ascend_env, memcache_env, merge_env
 from kvtierd.plan.homes import Home
 from kvtierd.plan.inventory import Inventory, MemcacheInstall, StartEnvironment
@@ -63,10 +63,12 @@ class MemcacheLauncher:
     container: Container | None = None
     user: str | None = None
 
-    @property
-    def renumbers_dies(self) -> bool:
-        """Whether a pool holder knows its die as number 0."""
-        return self.container is not None and renumbers_dies(self.container.settings)
+    def number_of(self, device: int) -> int:
+        """The number by which a pool holder knows its device of the host."""
+        if self.container is None:
+            return device
+        (number,) = numbers_inside(self.container.settings, [device], self.container.inventory.npus)
+        return number
 
     def cwd(self, name: str) -> str:
         """The working directory of the unit's own process, which for a container is docker's client."""

@@ -168,8 +168,7 @@ def pool_unit(
     """A pool holder: a LocalService in a process of its own that contributes DRAM and disks. ``index``: its die."""
     name = name or str(index)
     devices = () if emulated else (index,)
-    # In an unprivileged container the driver numbers the dies from 0, and a holder has only its own.
-    device = 0 if devices and launcher.renumbers_dies else index
+    device = index if emulated else launcher.number_of(index)
     disks = ssd.owned_by(pool_id(name)) if ssd else ()
     paths = tuple(disk.path for disk in disks)
     ssd_seconds = ssd.start_seconds if ssd and disks else 0

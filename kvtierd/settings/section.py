@@ -78,7 +78,8 @@ class RunnerSettings(Section):
     )
     extra_devices: tuple[str, ...] = Field(
         (),
-        description="further device files, /dev/source[:/target][:rwm] (runner = docker)",
+        description="further device files, /dev/source[:/target][:rwm]; a card among them is in the container, but the"
+        " unit does not use it (runner = docker)",
         examples=[["/dev/infiniband"]],
     )
     privileged: bool = Field(

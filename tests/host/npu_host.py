@@ -100,6 +100,10 @@ class Cards:
         """For each owned die, the first process of each namespace that owns it."""
         return {n: die["owners"] for n, die in enumerate(self._ask("state")["dies"]) if die["owners"]}
 
+    def in_use(self) -> list[int]:
+        """The dies on which an engine has taken memory."""
+        return [n for n, die in enumerate(self._ask("state")["dies"]) if die["processes"]]
+
     def claims(self) -> list[dict[str, Any]]:
         """Every attempt to claim a die since the boot: ``die``, ``command``, ``cgroup``, ``refused``."""
         return self._ask("state")["claims"]

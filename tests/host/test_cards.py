@@ -103,3 +103,16 @@ def test_two_containers_on_one_die_are_refused_and_the_ways_out_work(host):
     host.start(HOLDER + "privileged = true\n" + engine())
     host.until_ready(90)
     assert host.cards.owners() == {0: [host.containers()[ENGINE]["State"]["Pid"]]}
+
+
+def test_an_old_memcache_is_refused_on_a_renumbered_card_until_the_lower_ones_are_added(host):
+    def card_refusals(more):
+        old_pool = POOL.replace("host_shm", "device_rdma") + META.replace("1.3.0", "1.0.0")
+        host.write("/etc/kvtierd/kvtierd.toml", old_pool + engine(device=2, more=more))
+        return [refusal for refusal in host.json("plan")["refusals"] if refusal["code"].startswith("card.")]
+
+    lower_cards = '["/dev/davinci0", "/dev/davinci1"]'
+    (refusal,) = card_refusals("")
+    assert refusal["code"] == "card.renumbered"
+    assert lower_cards in refusal["hint"]
+    assert card_refusals(f"extra_devices = {lower_cards}") == []

@@ -96,10 +96,11 @@ def test_an_engine_that_was_started_by_hand_moves_in(boot):
     driver = " ".join(
         f"-v {path}:{path}" for path in ("/usr/local/Ascend/driver/lib64", "/etc/ascend_install.info")
     )
-    cards = " ".join(
-        f"--device /dev/{name}" for name in ("davinci1", "davinci_manager", "devmm_svm", "hisi_hdc")
-    )
-    serve = f"export OWN=1; vllm serve {MODEL} --served-model-name qwen3 --host 0.0.0.0 --port 8113 --max-model-len 8192"
+    # As in the practice guide, the container has all cards, and a variable selects the engine's.
+    devices = (*(f"davinci{number}" for number in range(8)), "davinci_manager", "devmm_svm", "hisi_hdc")
+    cards = " ".join(f"--device /dev/{name}" for name in devices)
+    serve = "export OWN=1 ASCEND_RT_VISIBLE_DEVICES=2;"
+    serve += f" vllm serve {MODEL} --served-model-name qwen3 --host 0.0.0.0 --port 8113 --max-model-len 8192"
     host.shell(
         f"docker run -d --name old --net=host --shm-size=1g {cards} {driver} -v /data:/data {IMAGE} bash -c '{serve}'"
     )
@@ -127,5 +128,7 @@ def test_an_engine_that_was_started_by_hand_moves_in(boot):
     prompt, from_pool = (int(number.replace(",", "")) for number in row.groups())
     assert from_pool > 0.9 * prompt
     (engine,) = (unit for unit in host.json("plan")["units"] if unit["kind"] == "engine")
-    assert (engine["devices"], engine["env"]["OWN"]) == ([1], "1")
+    assert (engine["devices"], engine["env"]["OWN"]) == ([2], "1")
+    assert (host.cards.in_use(), list(host.cards.owners())) == ([2], list(range(8)))
+    host.run("systemctl", "is-active", "kvtierd-hugepages")  # which has asked npu-smi from its own sandbox
     assert host.json("status")["problems"] == []

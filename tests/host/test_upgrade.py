@@ -33,18 +33,21 @@ def test_an_upgrade_restarts_no_container(boot, dist, release):
     host = boot(dist=released(RELEASES[release]))
     before_0_3 = release in BEFORE_0_3
     share_cards(host, before_0_3)  # those daemons claim every card, and no engine would get one
-    host.start(SETTINGS)
+    # 0.3.0 takes this card, the first of the container, for the engine's own. Only the next start may correct that.
+    with_spare_card = SETTINGS.replace("devices = [0]", 'devices = [1]\nextra_devices = ["/dev/davinci0"]')
+    host.start(SETTINGS if before_0_3 else with_spare_card)
+    cards = [0] if before_0_3 else [0, 1]
     before = _, containers = processes(host)
     assert containers.keys() == {ENGINE, METASERVICE}
     old_daemon = host.run("systemctl", "show", "-P", "MainPID", "kvtierd")
 
     host.install(dist)
     host.until(lambda: f"kvtierd {__version__} in" in host.run("cat", "/var/lib/kvtierd/plan.json"))
-    if before_0_3:
-        host.until(lambda: "started before the last upgrade" in host.call("kvtierctl", "status").stdout)
+    host.until(lambda: "started before the last upgrade" in host.call("kvtierctl", "status").stdout)
     assert host.run("systemctl", "show", "-P", "MainPID", "kvtierd") != old_daemon
     share_cards(host, False)
-    assert host.cards.owners() == {0: [containers[ENGINE]]}
+    assert host.cards.owners() == {card: [containers[ENGINE]] for card in cards}
+    assert 0 in host.cards.in_use()
     assert processes(host) == before
 
     host.run("kvtierctl", "apply")
@@ -63,6 +66,7 @@ def test_an_upgrade_restarts_no_container(boot, dist, release):
     host.run("kvtierctl", "start", "qwen3")
     units, now = processes(host)
     assert host.containers()[ENGINE]["HostConfig"]["Init"], "the next start has today's form"
+    assert host.cards.in_use() == cards[-1:]
     assert now[METASERVICE] == containers[METASERVICE]
     assert "emptied: from L3" in host.run("kvtierctl", "verify", "qwen3", "--yes")
 

@@ -28,12 +28,12 @@ CARDS = "--device /dev/davinci4 --device /dev/davinci6 --device /dev/davinci_man
 
 @pytest.fixture
 def run(tmp_path, capsys):
-    def run(*scripts, options=()):
+    def run(*scripts, options=(), inventory=HOST):
         files = [tmp_path / f"{number}.sh" for number in range(len(scripts))]
         for file, script in zip(files, scripts, strict=True):
             file.write_text(script)
         with pytest.raises(SystemExit):
-            main(["import", *map(str, files), "--inventory", str(HOST), "--json", *options])
+            main(["import", *map(str, files), "--inventory", str(inventory), "--json", *options])
         return json.loads(capsys.readouterr().out)
 
     return run
@@ -236,3 +236,42 @@ def test_a_running_engine_without_what_its_shell_has_set(run, tmp_path):
     engine = next(e for e in tomllib.loads(result["settings"])["engine"] if e["name"] == "running-now")
     assert (engine["python"], engine["port"], engine["devices"]) == (sys.executable, 8123, [5])
     assert engine["env"] == {"OWN": "1", "PATH": "/own/bin:$PATH"}
+
+
+def in_container_with_all_cards(*selections):
+    cards = " ".join(f"--device /dev/davinci{number}" for number in range(8))
+    scripts = [
+        f"export ASCEND_RT_VISIBLE_DEVICES={selection}\nvllm serve /m -tp 2 --port {8113 + number} {POOL}"
+        for number, selection in enumerate(selections)
+    ]
+    return f"docker run -dit --net=host {cards} engine:1 bash", *scripts
+
+
+def with_memcache_1_0(result):
+    return {"settings": result["settings"].replace("[meta]\n", '[meta]\nversion = "1.0.0"\n')}
+
+
+def test_a_container_keeps_the_cards_that_its_engine_does_not_use(run, tmp_path):
+    result = run(*in_container_with_all_cards("2,3"))
+    assert engine_of(result)["extra_devices"] == [f"/dev/davinci{number}" for number in (0, 1, 4, 5, 6, 7)]
+    unit, refusals = planned(with_memcache_1_0(result), tmp_path)
+    assert (unit.devices, unit.env["ASCEND_RT_VISIBLE_DEVICES"], refusals) == ((2, 3), "2,3", ())
+    assert "--privileged" not in unit.argv
+
+
+def test_two_engines_of_one_container_get_neither_the_same_card_nor_privileges(run, tmp_path):
+    result = run(*in_container_with_all_cards("4,5", "2,3"))
+    higher, lower = tomllib.loads(result["settings"])["engine"]
+    assert lower["extra_devices"] == [f"/dev/davinci{number}" for number in (0, 1, 6, 7)]
+    assert {"extra_devices", "privileged"}.isdisjoint(higher)
+    _, refusals = planned(with_memcache_1_0(result), tmp_path)
+    assert [refusal.code for refusal in refusals if refusal.code.startswith("card.")] == ["card.renumbered"]
+
+
+def test_device_files_become_logical_numbers_on_a_host_that_lacks_a_card(run, tmp_path):
+    inventory = json.loads(HOST.read_text())
+    for npu in inventory["npus"]:
+        npu["physical_id"] = npu["device"] + 1
+    (tmp_path / "host.json").write_text(json.dumps(inventory))
+    engine = engine_of(run(f"docker run {CARDS} engine:1 vllm serve /m", inventory=tmp_path / "host.json"))
+    assert (engine["devices"], engine["extra_devices"]) == ([3], ["/dev/davinci6"])

@@ -7,7 +7,7 @@ import pytest
 
 from kvtierd.host.inventory import read_npus
 from kvtierd.host.view import CommandResult, HostView
-from kvtierd.plan.docker import IMAGE_CANN_HOME, container_of, query_argv
+from kvtierd.plan.docker import IMAGE_CANN_HOME, container_env, container_of, query_argv
 from kvtierd.plan.inventory import AscendInstall
 from kvtierd.settings.section import RunnerSettings
 from tests.support.plan_lab import TOOLS, FakeDriver, configured, engine, host, plan
@@ -75,6 +75,31 @@ def test_the_model_is_mounted_and_the_operators_mounts_win(model, mounted):
         path for path in values(argv, "--if-present") if not path.startswith(("/usr", "/etc", "/var"))
     ] == mounted
     assert {v for v in values(argv, "-v") if "hccn.conf" in v or "dcmi" in v} == set(mounts[1:])
+
+
+@pytest.mark.parametrize(
+    ("more", "inside"),
+    [
+        ({"extra_devices": [f"/dev/davinci{number}" for number in range(8)]}, "2,3"),
+        ({"extra_devices": ["/dev/davinci0", "/dev/davinci1:/dev/davinci1:rwm"]}, "2,3"),
+        ({"extra_devices": ["/dev/davinci1"]}, "1,2"),
+        ({"extra_devices": ["/dev/davinci7"]}, "0,1"),
+        ({"extra_devices": ["/dev/davinci2", "/dev/davinci_manager"]}, None),
+        ({"docker_args": ["--device", "/dev/davinci0", "--device=/dev/davinci1"]}, "2,3"),
+        ({"docker_args": ["-e", "ASCEND_VISIBLE_DEVICES=1-3,6"]}, "1,2"),
+    ],
+)
+def test_further_cards_in_the_container_do_not_move_the_engine(more, inside):
+    drivers = {"fake": FakeDriver(env={"ASCEND_RT_VISIBLE_DEVICES": "2,3"})}
+    made = unit(drivers=drivers, devices=[2, 3], **more)
+    assert made.env.get("ASCEND_RT_VISIBLE_DEVICES") == inside
+    assert values(made.argv, "--device").count("/dev/davinci2") == 1
+
+
+def test_a_950_gets_no_numbers_that_it_can_do_without():
+    more = {"runner": "docker", "image": "img:1", "extra_devices": ["/dev/davinci7"]}
+    (settings,) = configured(engine=[engine(devices=[2, 3], **more)]).engine
+    assert container_env({"ASCEND_RT_VISIBLE_DEVICES": "2,3"}, settings, (), "A5") == {}
 
 
 def test_a_privileged_container_keeps_the_hosts_numbers():

@@ -1,0 +1,45 @@
+"""Gives imported engines the cards of their old containers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvtierd.importing.engine import EngineTable
+from kvtierd.plan.card_numbers import claimed_dies
+from kvtierd.plan.device_files import die_paths, driver_number, driver_numbers
+from kvtierd.plan.inventory import Npu
+from kvtierd.plan.model import NodePlan
+
+
+def use_logical_numbers(engines: Sequence[EngineTable], npus: Sequence[Npu]) -> None:
+    """Corrects the ``devices`` that came from device files, whose numbers are higher on a host that lacks a card."""
+    logical = {driver_number(npu): npu.device for npu in npus}
+    for engine in engines:
+        if engine.dies is not None:
+            engine.table["devices"] = [logical.get(number, number) for number in engine.table["devices"]]
+
+
+def keep_spare_cards(engines: Sequence[EngineTable], plan: NodePlan, npus: Sequence[Npu]) -> bool:
+    """Adds the unused cards of each old container to ``extra_devices``, so that the used ones keep their numbers.
+
+    Only one container can have a card, so those that ``plan`` gives to another are left out. Returns whether any was added.
+    """
+    taken = {number for unit in plan.units for number in claimed_dies(unit)}
+    has_added = False
+    # The engine with the lowest cards comes first, since only that one can keep its numbers.
+    for engine in sorted(engines, key=lambda engine: max(engine.table["devices"], default=0)):
+        spare = set(engine.dies or ()).difference(driver_numbers(engine.table["devices"], npus))
+        if lost := spare & taken:
+            engine.remarks.append(
+                f"its container does not get {', '.join(die_paths(lost))}: each unit has its own container,"
+                " and only one can open a card"
+            )
+        if kept := spare - taken:
+            engine.table["extra_devices"] = [*die_paths(kept), *engine.table.get("extra_devices", ())]
+            engine.remarks.append(
+                "its container keeps cards that the engine does not use (extra_devices); no other unprivileged"
+                " container can open them"
+            )
+            taken |= kept
+            has_added = True
+    return has_added
