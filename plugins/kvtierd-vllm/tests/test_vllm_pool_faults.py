@@ -93,3 +93,44 @@ def test_only_a_layerwise_engine_behind_the_endpoint_waits_for_its_connection(wr
 @pytest.mark.parametrize(("options", "seconds"), [({}, 0), ({"use_layerwise": False}, 0), (LAYERWISE, 30)])
 def test_only_the_layerwise_connector_remembers_misses(options, seconds):
     assert VllmAscendDriver.miss_memory_seconds(launch(options).argv) == seconds
+
+
+VERSIONS = ("0.13.0", "0.22.1rc1", "0.23.0rc1", "0.23.0", "0.25.1rc1", "0.26.0rc1", "0.30.0rc2", "0.35.0rc1")
+OUTCOMES = {"i": "ignores", "r": "recomputes", "f": "fails-request", "e": "ends-engine", "u": "unknown"}
+
+
+@pytest.mark.parametrize(
+    ("options", "more", "by_version"),
+    [
+        ({}, {}, "iiirrrrr"),
+        ({"load_async": True}, {}, "iiirrrrr"),
+        ({"load_async": True, "kv_load_failure_policy": "fail"}, {}, "iiifffff"),
+        ({"load_async": False}, {}, "iiiiiiif"),
+        ({"load_async": False}, {"args": IN_ORDER}, "iiiiiirr"),
+        ({"load_async": False, "kv_load_failure_policy": "recompute"}, {}, "iiiiiiii"),
+        (LAYERWISE, {}, "iiiiiiif"),
+        (LAYERWISE, {"args": IN_ORDER}, "iiiiiier"),
+        ({}, {"hybrid": True}, "iiiiiiif"),
+        (LAYERWISE, {"hybrid": True}, "iiiiieef"),
+        ({}, {"hybrid": None}, "iiiiiiif"),
+        ({"load_async": True, "kv_load_failure_policy": "recompute"}, {"hybrid": None}, "iiiuuuuu"),
+        ({}, {"role": "decode"}, "iiffffff"),
+        ({"consumer_is_to_put": True}, {"role": "decode"}, "iiiiiiif"),
+    ],
+)
+def test_the_outcome_of_a_failed_load_and_the_notes_agree(options, more, by_version):
+    for version, letter in zip(VERSIONS, by_version, strict=True):
+        made = launch(options, version=version, **more)
+        harms = {note.code for note in made.notes} & {FAILS, POISONS, ENDS, "engine.recompute-risk"}
+        assert made.on_failed_load == OUTCOMES[letter], version
+        assert bool(harms) == (letter != "r"), version
+
+
+def test_nothing_is_promised_for_an_unknown_version():
+    assert launch(version=None).on_failed_load == "unknown"
+
+
+def test_the_plan_of_0_13_says_that_the_pool_must_be_emptied():
+    notes = {note.code: note.message for note in launch(version="0.13.0").notes}
+    assert "wrong answer" in notes[FAILS]
+    assert "kvtierctl purge" in notes[POISONS]

@@ -30,9 +30,10 @@ def settings_of(example: str, **engine: Any) -> Settings:
     return settings.model_copy(update={"engine": tuple(e.model_copy(update=engine) for e in settings.engine)})
 
 
-def planned(settings: Settings, inventory: str, *, node: str | None = None) -> NodePlan:
+def planned(settings: Settings, inventory: str, *, node: str | None = None, profiles: tuple = ()) -> NodePlan:
     """The plan on a recorded host."""
     host = Inventory.model_validate_json((ROOT / f"tests/fixtures/inventory/{inventory}.json").read_bytes())
+    host = host.model_copy(update={"engines": (*host.engines, *profiles)})
     tools = Toolchain(
         python="/opt/kvtierd/bin/python",
         run_meta_script="/opt/kvtierd/run_meta.py",

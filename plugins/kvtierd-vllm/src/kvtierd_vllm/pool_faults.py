@@ -7,7 +7,7 @@ A load fails when its blocks go between lookup and load. What follows depends on
   scheduling and with the V2 model runner (vLLM issue 49250). Asynchronous scheduling has also begun the prompt's next
   chunk by then, which the connector saves.
 
-Sources: vllm-ascend 0.13.0 to 0.23.0, 0.26.0rc1, 0.30.0rc2 and 0.35.0rc1.
+Sources: vllm-ascend 0.13.0 to 0.26.0rc1, 0.30.0rc2 and 0.35.0rc1.
 """
 
 from __future__ import annotations
@@ -36,11 +36,12 @@ _LOAD_FAULTS: Final = "engine.load-faults"
 _WHEN: Final = "when blocks go between lookup and load, above all in a crash in the pool"
 
 _UNKNOWN_VERSION: Final = (0, 0)
-_REPORTS_FAILED_LOADS: Final = (0, 23)  # asynchronous ones too
+_REPORTS_FAILED_LOADS: Final = (0, 23)  # 0.21 and 0.22 report them too, but save the blocks while they load
+_LOSES_ASYNCHRONOUS_FAILURES: Final = "0.23.0rc1"  # its loading thread collects them where nobody looks
 # From this version on it reports hybrid loads too, saves nothing after a failed load, and survives a failed copy.
 _SURVIVES_MORE: Final = (0, 31)
 _SAVES_AFTER_LOADS: Final = (0, 30)  # and no longer in the step that loads
-_LAYERWISE_RAISES: Final = (0, 24)
+_LAYERWISE_RAISES: Final = (0, 26)  # at a failed copy, which earlier versions only log
 # vllm-ascend's guide names the first two, and Qwen3-Next mixes linear and full attention as well.
 _HYBRID_NAMES: Final = re.compile(r"deepseek[-_]?v4|qwen[-_]?3[._]5|qwen[-_]?3[-_]next", re.IGNORECASE)
 
@@ -193,6 +194,8 @@ def _overlooks_failed_loads(context: EngineContext, options: TransferOptions) ->
         return _UNKNOWN_VERSION < version < _LAYERWISE_RAISES
     if is_hybrid(context, options):
         return version < _SURVIVES_MORE
+    if options.load_async and (context.version or "").startswith(_LOSES_ASYNCHRONOUS_FAILURES):
+        return True
     return _UNKNOWN_VERSION < version < _REPORTS_FAILED_LOADS
 
 
