@@ -11,8 +11,9 @@ from typing import Any, TypeVar
 
 from packaging.version import InvalidVersion, Version
 
-from kvtierd.base.foreign import DeadlineCalls
+from kvtierd.base.foreign import DeadlineCalls, describe_exception
 from kvtierd.command_lines.imported import EngineCommand, ImportedEngine
+from kvtierd.errors import PluginError
 from kvtierd.plan.engine import (
     EngineContext,
     EngineDriver,
@@ -96,10 +97,18 @@ class BoundedDriver:
         )
 
     def profile(self, version: str | None) -> ProfileSource:
-        """Empty for a driver without this optional method."""
+        """Empty for a driver without this optional method. Any fault of the driver is raised as a ``PluginError``."""
         if not hasattr(self._driver, "profile"):
             return ProfileSource()
-        return self._call("profile", version)  # type: ignore[no-any-return]
+        try:
+            source = self._call("profile", version)
+        except PluginError:
+            raise
+        except Exception as error:
+            raise PluginError(f"{self.name}'s profile() raised {describe_exception(error)}") from error
+        if not isinstance(source, ProfileSource):
+            raise PluginError(f"{self.name}'s profile() returned {type(source).__name__}, not ProfileSource")
+        return source
 
     def import_command(self, command: EngineCommand) -> ImportedEngine | None:
         """``None`` for a driver without this optional method."""

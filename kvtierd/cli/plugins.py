@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import typer
 
 from kvtierd.cli.common import JsonOption, print_json, print_text
+from kvtierd.errors import PluginError
 
 if TYPE_CHECKING:
     from kvtierd.drivers import BoundedDriver
@@ -51,14 +52,20 @@ def _row(plugin: PluginInfo, installed: PluginSet) -> dict[str, Any]:
 
 
 def _details(driver: EngineDriver, bounded: BoundedDriver) -> dict[str, Any]:
+    problems = _shape(driver)
+    try:
+        known_versions = list(bounded.profile(None).recorded.known)
+    except PluginError as error:
+        known_versions = []
+        problems.append(error.message)
     return {
         "name": driver.name,
         "package": driver.package,
         "versions": driver.versions,
-        "knows": list(bounded.profile(None).recorded.known),
+        "knows": known_versions,
         "default_port": driver.default_port,
         "api_version": driver.api_version,
-        "problems": _shape(driver),
+        "problems": problems,
     }
 
 

@@ -174,7 +174,9 @@ def evaluate_conditions(settings: Settings | None) -> dict[str, bool]:
 
 
 def _uses_pool(args: dict[str, Any], role: str) -> bool:
-    return role != "decode" and args.get("l3", True) is not False
+    switch = args.get("l3")
+    is_off = switch is False or switch == "off"
+    return role != "decode" and not is_off
 
 
 def _parallel(args: dict[str, Any], *names: str) -> int:

@@ -20,7 +20,7 @@ from kvtierd.base.text_files import TextFileError, read_json
 from kvtierd.emulator.build import ensure_driver, locate_driver
 from kvtierd.emulator.launch import prepare
 from kvtierd.emulator.memory import room_outside_shm_bytes, share_memory, shm_dir_for
-from kvtierd.errors import HostError, KvtierError
+from kvtierd.errors import HostError, KvtierError, PluginError
 from kvtierd.models.layers import is_hybrid
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.environment import (
@@ -243,7 +243,12 @@ def installed_engines(
         # Of the operator's variables only the search paths: the others may be secrets, or ask for a card.
         paths = {name: value for name, value in engine.env.items() if name in SEARCH_PATHS}
         env, _ = expand_references(with_npu_env({}, ascend_env(start, inventory), python), paths, start)
-        if (source := driver.profile(version)).start:
+        try:
+            source = driver.profile(version)
+        except PluginError:
+            continue  # the planner meets the same fault, and leaves this engine out with a note
+        if source.start:
+            overlays = (*start.mounts, paths.get("PYTHONPATH", ""))
             installations[driver.package, start.image or python] = Installation(
                 driver.package,
                 version,
@@ -253,6 +258,7 @@ def installed_engines(
                 start.image,
                 start.image_id,
                 unreachable=bool(start.image and start.problem),
+                overlays=overlays if source.files else (),
             )
     return list(installations.values())
 

@@ -6,6 +6,7 @@ from typing import Any
 
 from kvtierd.plan.addresses import reachable_address
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineProfile, PrefillEngine
+from kvtierd.plan.engines import note_driver_fault
 from kvtierd.plan.environment import ascend_env, memcache_env, merge_env, split_references
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.memcache_files import MemcacheConf
@@ -15,10 +16,16 @@ from kvtierd.settings import EngineSettings
 
 def engine_context(
     node: NodeContext, engine: EngineSettings, driver: EngineDriver, memcache: MemcacheConf | None
-) -> EngineContext:
+) -> EngineContext | None:
+    """``None``, with a note, if the driver fails to give its profile."""
     peers = node.settings.cluster.peers
     nodes = engine.nodes or tuple(p.name for p in peers) or (node.name,)
     version = engine.version or installed_version(node, driver, engine)
+    try:
+        profile = _profile(node, driver, engine, version)
+    except Exception as error:  # noqa: BLE001 - a plugin may raise anything
+        note_driver_fault(engine, error, node.remarks)
+        return None
     return EngineContext(
         name=engine.name,
         node=node.name,
@@ -48,7 +55,7 @@ def engine_context(
         ready_within_seconds=engine.ready_within,
         gateway_host=_gateway_host(node, engine),
         earlier_ports=_earlier_ports(node),
-        profile=_profile(node, driver, engine, version),
+        profile=profile,
     )
 
 

@@ -114,11 +114,7 @@ def plan_engine(
         if engine.api_key_file:
             talk = _with_key(talk, engine.api_key_file)
     except Exception as error:  # noqa: BLE001 - a plugin may raise anything
-        # This must be the last note before the return: planner._engines takes it as the reason.
-        remarks.note(
-            PLUGIN_FAILED,
-            f"engine {engine.name!r} is left out: a fault of the driver {engine.plugin!r}: {describe_exception(error)}",
-        )
+        note_driver_fault(engine, error, remarks)
         return None
     _check_arguments(engine.name, launch.argv, context.profile, context.version, remarks)
     for note in launch.notes:
@@ -142,6 +138,14 @@ def plan_engine(
     launch = launch.model_copy(update={"files": files, "env": env})
     keys = plan_keys(engine, context.model_link, launch, remarks)
     return PlannedEngine(engine, context, launch, metrics_url, talk, keys)
+
+
+def note_driver_fault(engine: EngineSettings, error: Exception, remarks: Remarks) -> None:
+    """Says why the engine is left out. It must be the engine's last note: planner._engines takes it as the reason."""
+    remarks.note(
+        PLUGIN_FAILED,
+        f"engine {engine.name!r} is left out: a fault of the driver {engine.plugin!r}: {describe_exception(error)}",
+    )
 
 
 def _check_arguments(

@@ -427,11 +427,10 @@ def _engines(
         planned = None
         if (driver := find_driver(engine, node.drivers, node.remarks)) is not None:
             own_conf = memcache and memcache.for_engine(engine_id(engine.name))
-            planned = plan_engine(
-                driver, engine, engine_context(node, engine, driver, own_conf), node.remarks
-            )
+            if (context := engine_context(node, engine, driver, own_conf)) is not None:
+                planned = plan_engine(driver, engine, context, node.remarks)
         if planned is None:
-            # find_driver and plan_engine note the reason just before they return None.
+            # find_driver, engine_context and plan_engine note the reason just before they return None.
             left_out[engine.name] = node.remarks.notes[-1].message
             continue
         if memcache is None and planned.launch.clients != 0:

@@ -25,6 +25,7 @@ from kvtierd.checks import (
 from kvtierd.command_lines.engine import EngineLine, version_of
 from kvtierd.command_lines.words import PASTE_MARK
 from kvtierd.doctor.engine_lines import engine_lines, running_lines
+from kvtierd.errors import PluginError
 from kvtierd.host.view import READ_LIMIT_BYTES
 from kvtierd.mmc_conf.parse import parse_conf
 from kvtierd.plan.engine_profile import EngineProfile, argument_problems
@@ -120,9 +121,11 @@ async def options(context: CheckContext) -> Outcome:
     profile = (await context.inventory()).profile_in(line.python or "", package)
     if profile is None or not profile.options:
         drivers = (await _plugins(context)).bounded.values()
-        profile = next(
-            (d.profile(version).recorded for d in drivers if d.package == package), EngineProfile()
-        )
+        recorded = (driver.profile(version).recorded for driver in drivers if driver.package == package)
+        try:
+            profile = next(recorded, EngineProfile())
+        except PluginError as error:
+            return unknown(error.message)
     if not profile.options:
         return unknown(f"no option list is available for {package} {version or ''}".strip())
     outcomes = []

@@ -125,3 +125,12 @@ def test_what_upstream_has_fixed_is_said_of_older_versions_only(issue, with_it, 
     found = next(one for one in known_issues() if one.id == issue)
     assert found.concerns(with_it)
     assert not found.concerns(without)
+
+
+@pytest.mark.parametrize(
+    ("l3", "uses_pool"), [("off", False), (False, False), ("on", True), (True, True), ([], True)]
+)
+def test_an_engine_with_l3_off_does_not_use_the_pool(l3, uses_pool):
+    engine = {"name": "e", "plugin": "refengine", "args": {"l3": l3}}
+    settings = Settings.model_validate({"pool": {"dram": "1GiB"}, "engine": [engine]})
+    assert evaluate_conditions(settings)["pool"] is uses_pool

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import os
 import sys
 
 from kvtierd.host.engine_profiles import Installation, ask_engines
@@ -79,3 +81,28 @@ async def test_without_docker_the_daemon_s_answer_stands_in(tmp_path, monkeypatc
     of_daemon = await ask_engines([installed(image="engine:1", image_id="a")], tmp_path)
     assert await ask_engines([away], tmp_path / "own") == of_daemon
     assert away.run.calls == 0
+
+
+async def test_fingerprints_follow_an_edit_and_new_overlays(tmp_path):
+    code = tmp_path / "engine" / "server.py"
+    code.parent.mkdir()
+    code.write_text("import argparse; argparse.ArgumentParser().parse_args()")
+    source = ProfileSource(start=("-m", "engine.server"), files=("engine/server.py", "engine/gone.py"))
+    counting = Counting()
+
+    async def run(command, seconds):
+        return await counting(["env", f"PYTHONPATH={tmp_path}", *command], seconds)
+
+    async def queries_after_asking(**fields):
+        (profile,) = await ask_engines(
+            [Installation("engine", "1", sys.executable, source, run, **fields)], tmp_path
+        )
+        digest = hashlib.sha256(code.read_bytes()).hexdigest()
+        assert profile.fingerprints == {"engine/server.py": digest, "engine/gone.py": ""}
+        return counting.calls
+
+    assert [await queries_after_asking(), await queries_after_asking()] == [1, 1]
+    code.write_text(code.read_text() + "  # patched")
+    os.utime(code, (1, 1))
+    assert await queries_after_asking() == 2
+    assert await queries_after_asking(overlays=("/patch:/engine",)) == 3

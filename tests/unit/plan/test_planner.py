@@ -340,6 +340,8 @@ def test_a_file_that_would_give_its_secret_away_is_a_fault_of_the_plugin(fields,
         FakeDriver(argv=()),
         type("Raises", (FakeDriver,), {"launch": lambda self, context: 1 / 0})(),
         type("Lies", (FakeDriver,), {"launch": lambda self, context: {"argv": ["x"]}})(),
+        type("RaisesForProfile", (FakeDriver,), {"profile": lambda self, version: 1 / 0})(),
+        type("LiesOfProfile", (FakeDriver,), {"profile": lambda self, version: None})(),
         type("LiesOfHttp", (FakeDriver,), {"generation": lambda self, context: 1 / 0})(),
     ],
 )

@@ -71,7 +71,7 @@ def _choice(*choices: str) -> Parser:
 def _switch(value: object) -> bool:
     if isinstance(value, bool):
         return value
-    if value in {"on", "off"}:
+    if isinstance(value, str) and value in {"on", "off"}:
         return value == "on"
     raise ValueError(f'expected "on" or "off", got {value!r}')
 

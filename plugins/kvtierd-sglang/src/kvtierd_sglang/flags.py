@@ -206,7 +206,7 @@ class _Reader:
                 self.refuse("engine.arg-value", f"args: {name}: {error}", f'write for example {name} = "10m"')
             else:
                 self.durations[name] = seconds
-        elif isinstance(value, bool) or value in {"on", "off"}:
+        elif isinstance(value, bool) or (isinstance(value, str) and value in {"on", "off"}):
             self.switches[name] = value is True or value == "on"
         else:
             self.refuse(
