@@ -12,7 +12,7 @@ from kvtierd_vllm.load_guard.known_code import KNOWN_CODE
 from vllm_contexts import context, refused, transfer
 from vllm_plans import SPLIT, planned, settings_of
 
-from kvtierd.node.carry_out import write_files
+from kvtierd.node.carry_out import sync_files
 from kvtierd.plan.engine_profile import EngineProfile
 from kvtierd.plan.upgrade import accept_earlier_forms
 
@@ -106,7 +106,7 @@ def test_what_it_cannot_cover_is_refused_and_not_recommended(args, changes, reas
 
 def test_the_copy_needs_nothing_of_kvtierd(tmp_path):
     made = launch(ON, work_dir=str(tmp_path))
-    write_files(made.files)
+    sync_files(made.files)
     for file in made.files:
         ast.parse(file.content, feature_version=(3, 10))
     program = "from kvtierd_vllm.load_guard import admission, known_code, loader"
