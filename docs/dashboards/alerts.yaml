@@ -243,6 +243,17 @@ groups:
           description: >-
             An engine has not reconnected to the MetaService and gets no L3 hits. Run `kvtierctl restart ENGINE`.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdengineunregistered'
+      - alert: KvtierdWrongBlocks
+        # It looks back, so that a quick healing is reported too: answers were wrong before it.
+        expr: max_over_time(kvtierd_tier_wrong_blocks[5m]) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: caches may hold wrong blocks on {{ $labels.instance }}
+          description: >-
+            An engine has ignored a failed load, so its answers and those of engines with the same weights may be wrong. The
+            policy empties their caches and the pool. If the alert lasts, `kvtierctl status` says what holds that up and
+            names the commands that finish it.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdwrongblocks'
       - alert: KvtierdLoadsFail
         # The second half is for the first failure of all: the counter of some engines is born with it.
         # It looks back a day, so that a counter that returns after missed scrapes is not taken for a new one.
@@ -254,8 +265,8 @@ groups:
         annotations:
           summary: loads of KV from the pool fail in {{ $labels.engine }} on {{ $labels.instance }}
           description: >-
-            An engine could not load blocks that it had found. It recomputed them or, with the load policy `fail`, failed the
-            requests. See `kvtierctl logs ENGINE`. If it continues, run `kvtierctl l3 detach ENGINE` (needs `l3_switch = true`)
+            An engine could not load blocks that it had found. It recomputed them, failed the requests, or ignored it
+            (see KvtierdWrongBlocks). See `kvtierctl logs ENGINE`. If it continues, run `kvtierctl l3 detach ENGINE` (needs `l3_switch = true`)
             or restart the engine.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdloadsfail'
       - alert: KvtierdNoHits

@@ -278,6 +278,21 @@ tests:
               summary: 'kvtier-engine-e on a:9476 has lost its links with the MetaService'
               description: "An engine has not reconnected to the MetaService and gets no L3 hits. Run `kvtierctl restart ENGINE`."
               runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdengineunregistered
+  - name: 'KvtierdWrongBlocks, also after a quick healing'
+    interval: 15s
+    input_series:
+      - { series: 'kvtierd_tier_wrong_blocks{instance="a:9476"}', values: '0x40 1 0x40' }
+    alert_rule_test:
+      - { eval_time: 9m, alertname: KvtierdWrongBlocks, exp_alerts: [] }
+      - eval_time: 12m
+        alertname: KvtierdWrongBlocks
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', severity: 'critical' }
+            exp_annotations:
+              summary: 'caches may hold wrong blocks on a:9476'
+              description: "An engine has ignored a failed load, so its answers and those of engines with the same weights may be wrong. The policy empties their caches and the pool. If the alert lasts, `kvtierctl status` says what holds that up and names the commands that finish it."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdwrongblocks
+      - { eval_time: 18m, alertname: KvtierdWrongBlocks, exp_alerts: [] }
   - name: 'KvtierdLoadsFail, one more than before'
     interval: 15s
     input_series:
@@ -290,7 +305,7 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'critical' }
             exp_annotations:
               summary: 'loads of KV from the pool fail in kvtier-engine-e on a:9476'
-              description: "An engine could not load blocks that it had found. It recomputed them or, with the load policy `fail`, failed the requests. See `kvtierctl logs ENGINE`. If it continues, run `kvtierctl l3 detach ENGINE` (needs `l3_switch = true`) or restart the engine."
+              description: "An engine could not load blocks that it had found. It recomputed them, failed the requests, or ignored it (see KvtierdWrongBlocks). See `kvtierctl logs ENGINE`. If it continues, run `kvtierctl l3 detach ENGINE` (needs `l3_switch = true`) or restart the engine."
               runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdloadsfail
   - name: 'KvtierdLoadsFail, the first of all'
     interval: 15s
@@ -304,7 +319,7 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'critical' }
             exp_annotations:
               summary: 'loads of KV from the pool fail in kvtier-engine-e on a:9476'
-              description: "An engine could not load blocks that it had found. It recomputed them or, with the load policy `fail`, failed the requests. See `kvtierctl logs ENGINE`. If it continues, run `kvtierctl l3 detach ENGINE` (needs `l3_switch = true`) or restart the engine."
+              description: "An engine could not load blocks that it had found. It recomputed them, failed the requests, or ignored it (see KvtierdWrongBlocks). See `kvtierctl logs ENGINE`. If it continues, run `kvtierctl l3 detach ENGINE` (needs `l3_switch = true`) or restart the engine."
               runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdloadsfail
   - name: 'KvtierdLoadsFail, not after one missed scrape'
     interval: 15s
@@ -329,7 +344,7 @@ tests:
           - exp_labels: { instance: 'a:9476', engine: 'kvtier-engine-e', severity: 'critical' }
             exp_annotations:
               summary: 'loads of KV from the pool fail in kvtier-engine-e on a:9476'
-              description: "An engine could not load blocks that it had found. It recomputed them or, with the load policy `fail`, failed the requests. See `kvtierctl logs ENGINE`. If it continues, run `kvtierctl l3 detach ENGINE` (needs `l3_switch = true`) or restart the engine."
+              description: "An engine could not load blocks that it had found. It recomputed them, failed the requests, or ignored it (see KvtierdWrongBlocks). See `kvtierctl logs ENGINE`. If it continues, run `kvtierctl l3 detach ENGINE` (needs `l3_switch = true`) or restart the engine."
               runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdloadsfail
   - name: 'KvtierdNoHits'
     interval: 15s

@@ -48,6 +48,11 @@ L3_DETACHED = StateFormat(
     when_lost="all engines count as having their L3",
     numbered=False,
 )
+HEALING = StateFormat(
+    "healing.json",
+    holds="which engines may hold wrong blocks, and which of their failed loads were counted",
+    when_lost="only the peers and the ends of the engines' logs tell of wrong blocks",
+)
 LOG_POSITIONS = StateFormat(
     "log-positions.json",
     holds="how far MemCache's logs were read",

@@ -276,7 +276,7 @@ def _clients(reply: pb.StatusReply) -> FittedTable:
     )
     for client in reply.clients:
         table.add_row(
-            client.process or "?",
+            _client_name(client),
             str(client.pid) if client.HasField("pid") else "-",
             str(client.lookups),
             str(client.lookup_hits),
@@ -285,3 +285,11 @@ def _clients(reply: pb.StatusReply) -> FittedTable:
             "yes" if client.connected else "no",
         )
     return table
+
+
+def _client_name(client: pb.EndpointClient) -> str:
+    """An engine's workers all have one name, so their unit and rank tell them apart."""
+    if client.unit in {"", client.process}:
+        return client.process or "?"
+    part = f"pool rank {client.rank}" if client.HasField("rank") else client.process
+    return f"{client.unit} ({part})"

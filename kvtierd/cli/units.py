@@ -99,7 +99,9 @@ def restart(
         try:
             while remaining:
                 # Taken off before the call, so that the warning below names only units that were never tried.
-                units.append(client.control_unit(remaining.pop(0), "ACTION_RESTART", wait, force=force).unit)
+                reply = client.control_unit(remaining.pop(0), "ACTION_RESTART", wait, force=force)
+                units.append(reply.unit)
+                final_warnings.update(filter(None, [reply.note]))
                 if wait > 0 and units[-1].state != "ready":
                     break
         finally:

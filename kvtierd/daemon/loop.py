@@ -69,6 +69,8 @@ from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.plugins import load_plugins
 from kvtierd.policy.actions import NodeActions
 from kvtierd.policy.controller import PolicyController
+from kvtierd.policy.healing.healer import Healer
+from kvtierd.policy.proposals import WRONG_BLOCKS
 from kvtierd.pool.clients.watch import ClientWatcher
 from kvtierd.pool.curve.feed import CurveFeed
 from kvtierd.pool.failover.mastership import Mastership
@@ -127,8 +129,10 @@ class NodeDaemon:
         self._gateway = gateway = GatewayMembership(node, self._why_unfit, engines.hangs.suspicion)
         self._gates = Gates(node, pool, mastership, gateway.local, make_start_checks(node), self._fit)
 
+        self._healer = Healer(node, pool, self._keys, engines.lines.failed_loads, self._why_healing_waits)
         self._sources = NodeSources(node, pool, engines, self._curve, gateway.local)
-        self._observer = observer = Observer(self._sources.sources(), state_dir=node.state)
+        sources = dataclasses.replace(self._sources.sources(), healing=self._healer.snapshot)
+        self._observer = observer = Observer(sources, state_dir=node.state)
         self._ssd = SsdMonitor(node, self._applier, pool, observer.current)
         self._actions = NodeActions(node, self._applier, pool, l3, lambda: observer.snapshot)
         # Built after the first plan, because its journal needs the node's name.
@@ -152,6 +156,7 @@ class NodeDaemon:
             self._exporter_problem,
             self._whole,
             policy.decisions,
+            self._healer.problems,
         )
         cluster = ClusterVerbs(node, pool, mastership, self._switchover)
         self._cluster_status = ClusterStatusVerbs(status, cluster.peers)
@@ -335,6 +340,7 @@ class NodeDaemon:
         self._pool.drains.cancel()
         self._ssd.job.cancel()
         self._fit.job.cancel()
+        self._healer.quarantine.job.cancel()
         self._cluster_status.job.cancel()
         self._tasks.cancel()
         await self._metrics_server.close()
@@ -390,10 +396,12 @@ class NodeDaemon:
         # Mastership suspends or resumes the MetaService, and the supervisor's step acts on that. The
         # components after the step see the units as it has left them.
         await self._mastership.round()
+        self._healer.round()  # an engine that starts after a healing must not count as having missed it
         await self.node.supervisor.step_if_needed(self._gates.pool_wait.units(plan))
         self._fit.round()
         self._gates.cards.observe(self._observer.npus)
         self._keys.round(plan)
+        self._healer.round()
         self._whole.round(plan)
         self._ssd.round()
         self._gateway.round()
@@ -420,6 +428,9 @@ class NodeDaemon:
         snapshot = await self._observer.step()
         self._curve.poll(snapshot.pool)
         return snapshot
+
+    def _why_healing_waits(self) -> str:
+        return self._controller.decider.why_held_back(WRONG_BLOCKS) if self._controller is not None else ""
 
     def _action_counts(self) -> Mapping[tuple[str, str], int]:
         return self._controller.counts if self._controller is not None else {}
@@ -491,6 +502,7 @@ class NodeDaemon:
             engine_parts=self._gates.pool_wait.parts.own,
             engine_keys=self._keys.own,
             part_runs=self._whole.own,
+            incidents=self._healer.incidents.all,
         )
         if self._controller is None:
             return facts

@@ -10,8 +10,10 @@ import structlog
 from kvtierd.base.tasks import wait_until
 from kvtierd.emulator.memory import cleanup as cleanup_emulation
 from kvtierd.engines.drain import Drained, drain
+from kvtierd.engines.flush import flush_caches
 from kvtierd.engines.part_runs import Order
 from kvtierd.engines.scraper import EngineScraper
+from kvtierd.engines.talk import ask
 from kvtierd.engines.whole import MultiHostEngines
 from kvtierd.errors import UnitError
 from kvtierd.gateway.membership import GatewayMembership
@@ -25,6 +27,7 @@ from kvtierd.units.unit_state import UnitState
 log = structlog.get_logger(__name__)
 
 POLL_SECONDS = 0.05
+FLUSH_SECONDS = 30.0
 
 
 class UnitOperations:
@@ -71,6 +74,18 @@ class UnitOperations:
         if self._gateway.is_listed(unit_id):
             return await self._gateway.drain(unit_id, deadline_seconds)
         return await drain(lambda: self._scraper.observe_now(unit_id), deadline_seconds=deadline_seconds)
+
+    async def flush(self, unit_id: str) -> None:
+        """Empties the L1 and L2 of a drained engine. Raises ``UnitError`` unless they are surely empty."""
+        planned = self._node.plan.unit(unit_id) if self._node.plan else None
+        spec = self._node.supervisor.running_spec(planned) if planned else None
+        if spec is None or spec.talk is None:
+            raise UnitError(f"{unit_id} serves no HTTP", code="engine.no-http")
+        await flush_caches(
+            spec.talk,
+            lambda call: ask(spec, call, timeout_seconds=FLUSH_SECONDS),
+            lambda: self._scraper.observe_now(unit_id),
+        )
 
     async def stop(self, unit_id: str, *, persist: bool = True) -> None:
         """Requests the unit's stop; that of a MetaService once its clients have finished.

@@ -58,6 +58,7 @@ class NodeState:
     suspended_units: Collection[str] = ()
     other_parts: Mapping[str, Mapping[str, PartRun | None]] = dataclasses.field(default_factory=dict)
     pending_restarts: Collection[str] = ()
+    units_by_client_pid: Mapping[int, str] = dataclasses.field(default_factory=dict)
     planned: bool = True  # the first attempt to plan is over
     decisions: Decisions = Decisions()
     gateway: pb.Gateway | None = None
@@ -264,7 +265,7 @@ def status_message(state: NodeState) -> pb.StatusReply:
         units=[_unit_in_status(view, state) for view in views],
         planning=expects_units and not views,
         pending_restarts=sorted(state.pending_restarts),
-        clients=_clients(state.endpoint, views),
+        clients=_clients(state.endpoint, views, state.units_by_client_pid),
         hugepages=_hugepages(plan, state.hugepages),
         problems=map(_valid_utf8, state.problems),
         notes=map(_valid_utf8, state.notes),
@@ -292,7 +293,9 @@ def _hugepages(plan: NodePlan | None, state: HugepageState) -> pb.Hugepages | No
     )
 
 
-def _clients(endpoint: EndpointStatus | None, views: Sequence[UnitView]) -> list[pb.EndpointClient]:
+def _clients(
+    endpoint: EndpointStatus | None, views: Sequence[UnitView], units_by_pid: Mapping[int, str]
+) -> list[pb.EndpointClient]:
     """The endpoint's clients that joined the pool, by the unit they belong to where that is known."""
     if endpoint is None:
         return []
@@ -301,6 +304,8 @@ def _clients(endpoint: EndpointStatus | None, views: Sequence[UnitView]) -> list
         pb.EndpointClient(
             pid=client.pid or None,
             process=units.get(client.pid, client.name),
+            unit=units_by_pid.get(client.pid) or units.get(client.pid),
+            rank=client.rank,
             kind=client.kind,
             lookups=client.lookups,
             lookup_hits=client.lookup_hits,

@@ -85,7 +85,8 @@ class Restarter:
                 controller.restart_began(restart)
             if kind := EVENT_KINDS.get(restart.requester):
                 cause = "" if restart.requester == "policy" else f": {restart.reason}"  # policy.acts has it
-                node.events.add("warning", kind, f"its restart begins{cause}", unit=restart.unit)
+                what = "flush or restart" if restart.flush_first else "restart"
+                node.events.add("warning", kind, f"its {what} begins{cause}", unit=restart.unit)
             log.debug("restart.begins", unit=restart.unit, requester=restart.requester, reason=restart.reason)
             self._tasks.start(f"restart {restart.unit}", self._restart(restart))
         self._queue_log.update(node.restarts.requests)
@@ -108,6 +109,10 @@ class Restarter:
                 log.debug("restart.draining", unit=unit, deadline_seconds=DRAIN_SECONDS)
                 outcome = await self._operations.drain(unit, DRAIN_SECONDS)
                 node.events.add("info", "engine.drained", f"rolling restart: {outcome.describe()}", unit=unit)
+                if restart.flush_first:
+                    await self._try_flush(restart)
+                if restart.flushed:
+                    return
                 # The drain takes time, in which another engine of its group can fail.
                 # ``may_stop`` then also puts the request back to waiting.
                 may_stop = node.restarts.may_stop(restart)
@@ -127,6 +132,17 @@ class Restarter:
         except KvtierError as error:
             restart.end("failed", error.message)
             node.events.add("warning", "engine.restart-failed", error.message, unit=unit)
+
+    async def _try_flush(self, restart: Restart) -> None:
+        node = self._node
+        try:
+            await self._operations.flush(restart.unit)
+        except KvtierError as error:
+            node.events.add("info", "engine.not-flushed", error.message_with_reason(), unit=restart.unit)
+            return
+        if restart.state == "running":  # a stop during the flush has dropped it
+            node.restarts.end_by_flush(restart)
+            node.supervisor.wake()
 
     def _warn_if_last(self, unit: str) -> None:
         units = self._node.units()

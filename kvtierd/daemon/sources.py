@@ -111,6 +111,13 @@ class NodeSources:
             # The log fills gaps in the metrics.
             if observation is not None and unit.id in self._monitor.lines.readings:
                 observation = merged(self._monitor.lines.readings[unit.id], observation)
+            # A count must begin at zero, or the first failures would be taken for its starting point.
+            if (
+                observation is not None
+                and observation.failed_loads is None
+                and unit.on_failed_load != "unknown"
+            ):
+                observation = observation.model_copy(update={"failed_loads": 0})
             engine = EngineSnapshot(
                 unit.id,
                 instance=view.instance if view.pid is not None else None,
@@ -127,6 +134,7 @@ class NodeSources:
                 hung=self._monitor.hangs.reason(unit.id),
                 benefit=self._monitor.benefits.of(unit),
                 has_metrics=bool(unit.metrics_url),
+                ignores_failed_loads=unit.on_failed_load == "ignores",
             )
             samples.append(EngineSample(engine, observation))
         return samples

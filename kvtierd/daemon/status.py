@@ -38,6 +38,7 @@ class StatusCollector:
     Attributes:
         backend_note: Why the units' backend is not the one that the settings ask for, or "".
         exporter_problem: Returns why the metrics server does not listen, or "".
+        wrong_blocks: Returns the problems about caches that may hold wrong blocks.
     """
 
     node: Node
@@ -54,6 +55,7 @@ class StatusCollector:
     exporter_problem: Callable[[], str]
     multi_host: MultiHostEngines
     decisions: Callable[[], Decisions]
+    wrong_blocks: Callable[[], list[str]]
     started_unix_seconds: float = dataclasses.field(default_factory=time.time)
 
     def read(self) -> NodeState:
@@ -82,6 +84,7 @@ class StatusCollector:
             suspended_units={view.id for view in views if node.supervisor.is_suspended(view.id)},
             other_parts={view.id: self.multi_host.others(view.id) for view in views},
             pending_restarts={restart.unit for restart in node.restarts.requests if restart.pending},
+            units_by_client_pid={pid: c.unit for c in self.pool.recovery.clients.values() for pid in c.pids},
             planned=node.planned,
             decisions=self.decisions(),
             gateway=self.gateway.status(),
@@ -100,7 +103,7 @@ class StatusCollector:
         """All problems of the node, worst first."""
         node = self.node
         plan = self.node.plan
-        problems = [node.plan_problem]
+        problems = [*self.wrong_blocks(), node.plan_problem]
         if plan is None and not node.plan_problem and not node.witness:
             problems.append("no plan is in force yet: the first one is being made")
         problems.append(self.backend_note)

@@ -51,6 +51,7 @@ class Commands:
             "wait_gone": (self._wait_gone, frozenset()),
             "wait_registered": (self._wait_registered, frozenset()),
             "release": (self._release, frozenset({"serve"})),
+            "quarantine": (self._quarantine, frozenset({"on"})),
             "admit": (self._admit, frozenset({"who"})),
             "cut": (self._cut, frozenset()),
             "drop_peer": (self._drop_peer, frozenset({"name"})),
@@ -91,6 +92,20 @@ class Commands:
         self._service.state.recover()
         self._service.mode_changed()
         return {"mode": self._service.state.mode.value}
+
+    async def _quarantine(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        on = arguments.get("on")
+        if not isinstance(on, bool):
+            raise EndpointError(f"on: expected true or false, got {on!r}", code="endpoint.request")
+        try:
+            if on:
+                # Without a drain, the loads of answered lookups would fail.
+                self._service.begin_drain("quarantine", MAX_DRAIN_SECONDS)
+                await self._service.wait_drained(DRAIN_SECONDS)
+            self._service.state.set_quarantine(on=on)
+        finally:
+            self._service.end_drain("quarantine")  # which also tells the links their new mode
+        return {}
 
     async def _set_target(self, arguments: dict[str, Any]) -> dict[str, Any]:
         # Taken out first: ``_target_of`` may parse all remaining arguments as the target.

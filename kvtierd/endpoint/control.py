@@ -17,6 +17,7 @@ quiesce        timeout_seconds; quiet_seconds (default 0.5)  ``{"mode", "took_se
 begin_drain    name, seconds                                 ``{}``: lookups miss, for at most so long
 wait_drained                                                 ``{}`` once the loads of answered lookups have ended
 end_drain      name                                          ``{}``: lookups pass again, unless another drain lasts
+quarantine     on                                            ``{}``: after a drain, all requests miss until it is off
 admit          who: ``"survivors"`` or ``"all"``             ``{"admission", "waiting"}``
 cut                                                          ``{"cut"}``: how many links were told to reconnect
 drop_peer      name                                          ``{"dropped"}``: how many links of that node were ended
@@ -243,6 +244,10 @@ class EndpointControl:
     async def drain_until_ended(self, pid: int) -> None:
         """The whole drain of an endpoint of 0.3.0. It lasts while this process runs, for 10 s at most."""
         await self._call("drain", _wait_seconds=DRAIN_SECONDS, pid=pid)
+
+    async def quarantine(self, *, on: bool) -> None:
+        """Makes the pool unreadable when the loads under way have ended, or readable again."""
+        await self._call("quarantine", _wait_seconds=DRAIN_SECONDS, on=on)
 
     async def start_relays(self) -> None:
         await self._call("start_relays")

@@ -317,7 +317,8 @@ class EndpointService:
         mode = Mode.RECOVER if stopping else self.state.link_mode
         if mode is not self._applied_mode:
             self._applied_mode = mode
-            override = "stopping" if stopping else _OVERRIDES.get(mode, "no master")
+            why_misses = "quarantine" if self.state.quarantined else "no master"
+            override = "stopping" if stopping else _OVERRIDES.get(mode, why_misses)
             _log.warning("mode %s: %s", mode, self.state.mode_reason if mode is self.state.mode else override)
             now = time.monotonic()
             self.peer_listener.relays.set_mode(mode)

@@ -87,6 +87,7 @@ class EndpointState:
         self.mode_reason = "start"
         self.admission = Admission.ALL
         self.backend = Backend()
+        self.quarantined = False  # the pool may hold wrong blocks, so mode ``serve`` gives misses too
         self.clients = ClientTable()
         self.quiesced = False
         self.held_until: float | None = None  # see ``hold``; not saved
@@ -114,7 +115,7 @@ class EndpointState:
         """What links do: the mode, ``hold`` in a switchover, ``recover`` while they may not relay, or ``drain``."""
         if self.held_until is not None:
             return Mode.HOLD
-        if not self.may_relay:
+        if not self.may_relay or (self.quarantined and self.mode is Mode.SERVE):
             return Mode.RECOVER
         return Mode.DRAIN if self.drains and self.mode is Mode.SERVE else self.mode
 
@@ -203,6 +204,11 @@ class EndpointState:
     def recover(self) -> None:
         """Data requests are answered as misses until ``serve``."""
         self._set_mode(Mode.RECOVER, "command")
+
+    def set_quarantine(self, *, on: bool) -> None:
+        """Unlike ``recover``, a quarantine outlasts every change of the mode."""
+        self.quarantined = on
+        self.revision += 1
 
     def quiesce(self, now: float) -> None:
         """Data requests are held from now on. Ends by itself after the limit, should the daemon be gone."""
@@ -316,6 +322,7 @@ class EndpointState:
             "mode": self.mode.value,
             "mode_reason": self.mode_reason,
             "quiesced": self.quiesced,
+            "quarantined": self.quarantined,
             "admission": self.admission.value,
             "target": target_dict(self.target),
             "configured_target": target_dict(self.configured_target),
@@ -354,6 +361,7 @@ class EndpointState:
             self._set_mode(mode, str(saved["mode_reason"])[:200])
         self.quiesced = bool(saved["quiesced"]) and mode is Mode.QUIESCE
         self.admission = admission
+        self.quarantined = bool(saved.get("quarantined"))
         if same_configuration:
             self.target = saved_target
             self.suspended = bool(saved.get("suspended")) and saved_target is not None

@@ -21,7 +21,7 @@ def status(service: EndpointService) -> dict[str, Any]:
     """What a daemon or an operator may want to know.
 
     - ``protocol``: 2.
-    - ``mode``, ``mode_reason``, ``quiesced``, ``admission``.
+    - ``mode``, ``mode_reason``, ``quiesced``, ``admission``; since 0.4.0 ``quarantined``.
     - ``target``: as in the configuration, null without a master; ``epoch``: the assigned one, 0 before the first;
       ``epoch_seen``: the highest known; ``deposed``: this host's MetaService was master and a higher epoch has begun;
       ``suspended``: there is no master, and existing links are kept.
@@ -58,6 +58,7 @@ def status(service: EndpointService) -> dict[str, Any]:
         "mode": state.mode.value,
         "mode_reason": state.mode_reason,
         "quiesced": state.quiesced,
+        "quarantined": state.quarantined,
         "admission": state.admission.value,
         "target": None if state.suspended else target_dict(state.target),
         "epoch": state.epochs.assigned,

@@ -16,6 +16,7 @@ from typing import Protocol
 
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
 from kvtierd.base.tasks import spawn, suppressed, wait_until
+from kvtierd.engines.failed_loads import FailedLoads
 from kvtierd.errors import KvtierError, PluginError
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.plan.model import UnitSpec
@@ -53,13 +54,6 @@ def merged(older: EngineObservation, newer: EngineObservation) -> EngineObservat
     return older.model_copy(update={name: value for name, value in vars(newer).items() if value is not None})
 
 
-def _accumulated(older: EngineObservation, newer: EngineObservation) -> EngineObservation:
-    """Like ``merged``, but adds up failed loads, which are logged one at a time."""
-    joined = merged(older, newer)
-    counts = [o.failed_loads for o in (older, newer) if o.failed_loads is not None]
-    return joined.model_copy(update={"failed_loads": sum(counts)}) if len(counts) > 1 else joined
-
-
 class LineObserver:
     """Follows the output of running engines; ``readings`` holds the values parsed from each current instance."""
 
@@ -71,6 +65,7 @@ class LineObserver:
         self._stats: dict[tuple[str, str], _DriverStats] = {}  # by unit and instance
         self.readings: dict[str, EngineObservation] = {}
         self.problems: dict[str, str] = {}
+        self.failed_loads = FailedLoads(LINES_BEFORE)
 
     def watch(self, engines: Mapping[str, tuple[str, EngineDriver]]) -> None:
         """Follows exactly these engines: unit id -> (instance id, driver). Returns at once."""
@@ -155,15 +150,21 @@ class LineObserver:
                 except PluginError as error:
                     stats.fault = f"its driver is not asked any more to read its output: {error.message}"
                 else:
-                    if parsed is not None:
-                        self.readings[unit_id] = _accumulated(
-                            self.readings.get(unit_id, EngineObservation()), parsed
-                        )
+                    self._take(unit_id, instance, parsed)
                 problem = stats.fault or stats.error
                 if problem is not None:
                     self.problems[unit_id] = problem
         finally:
             follower.cancel()
+
+    def _take(self, unit_id: str, instance: str, batch: _ParsedBatch) -> None:
+        if batch.values is None:
+            return
+        earlier = self.readings.get(unit_id, EngineObservation())
+        total = earlier.failed_loads
+        for line, report in batch.failures:
+            total = (total or 0) + self.failed_loads.count(unit_id, instance, line, report, time.monotonic())
+        self.readings[unit_id] = merged(earlier, batch.values).model_copy(update={"failed_loads": total})
 
     async def _follow_into(self, lines: asyncio.Queue[str], unit_id: str, instance: str) -> None:
         with suppressed(f"follow the output of {unit_id}", KvtierError):
@@ -205,6 +206,19 @@ class _DriverStats:
     last_line: str = ""
 
 
+@dataclasses.dataclass(slots=True)
+class _ParsedBatch:
+    """The newest value of each kind in some lines, and those of them that tell of failed loads."""
+
+    values: EngineObservation | None = None
+    failures: list[tuple[str, EngineObservation]] = dataclasses.field(default_factory=list)
+
+    def add(self, line: str, parsed: EngineObservation) -> None:
+        self.values = parsed if self.values is None else merged(self.values, parsed)
+        if parsed.failed_loads:
+            self.failures.append((line, parsed))
+
+
 async def _next_batch(lines: asyncio.Queue[str], follower: asyncio.Task[None]) -> list[str]:
     """Waits for at least one line; returns an empty list at the end of the output."""
     if lines.empty() and not follower.done():
@@ -222,9 +236,9 @@ async def _next_batch(lines: asyncio.Queue[str], follower: asyncio.Task[None]) -
     return batch
 
 
-def _read_batch(driver: EngineDriver, batch: Sequence[str], stats: _DriverStats) -> EngineObservation | None:
-    """Parses the lines into one observation. Runs in its own thread."""
-    combined: EngineObservation | None = None
+def _read_batch(driver: EngineDriver, batch: Sequence[str], stats: _DriverStats) -> _ParsedBatch:
+    """Parses the lines. Runs in its own thread."""
+    combined = _ParsedBatch()
     for line in batch:
         started = time.thread_time()  # CPU time: a busy machine is not the driver's fault
         try:
@@ -237,7 +251,7 @@ def _read_batch(driver: EngineDriver, batch: Sequence[str], stats: _DriverStats)
         else:
             stats.first_error.read(line[:MAX_LINE_CHARS], parsed.fatal if parsed else None)
             if parsed is not None:
-                combined = parsed if combined is None else _accumulated(combined, parsed)
+                combined.add(line, parsed)
         stats.slow += time.thread_time() - started > SLOW_SECONDS
         if stats.errors >= MAX_ERRORS or stats.slow >= MAX_SLOW:
             fault = "fails" if stats.errors >= MAX_ERRORS else "is too slow"

@@ -34,6 +34,7 @@ class Restart:
         detail: Why it waits, or how it ended.
         needs_turn: It waits only for its turn among the nodes behind the gateway.
         before: The unit when this was asked for.
+        flush_first, flushed: A flush of the drained engine may take the place of the restart, and whether it has.
     """
 
     unit: str
@@ -48,6 +49,8 @@ class Restart:
     before: UnitView | None = None
     began_seconds: float = 0.0
     needs_turn: bool = False
+    flush_first: bool = False
+    flushed: bool = False
 
     @property
     def pending(self) -> bool:
@@ -149,6 +152,15 @@ class RestartQueue:
         for restart in self.requests:
             if restart.unit == unit and restart.pending:
                 restart.end("dropped", why)
+
+    def end_by_flush(self, restart: Restart) -> None:
+        """Ends a request whose engine was flushed. Others that had counted on its stop wait again."""
+        restart.flushed = True
+        restart.end("done", "it was flushed and needs no restart")
+        for other in self.requests:
+            if other.unit == restart.unit and other.state == "running" and not other.force:
+                other.state = "waiting"
+        self._unproven = [r for r in self._unproven if r is not restart and r.state != "waiting"]
 
     def forget(self, cause: str) -> None:
         """Clears the unsuccessful restarts for a cause, because the fault is a new one."""

@@ -25,6 +25,7 @@ from kvtierd.observe.snapshot import (
     EngineIdentity,
     EngineSnapshot,
     GatewaySnapshot,
+    HealingSnapshot,
     HostSnapshot,
     PoolSnapshot,
     PoolWindow,
@@ -103,6 +104,7 @@ class NodeSample:
     gateway: GatewaySnapshot | None = None
     disks: tuple[DiskSnapshot, ...] = ()
     curve: PoolCurve | None = None
+    healing: HealingSnapshot | None = None
 
 
 class SnapshotBuilder:
@@ -145,6 +147,7 @@ class SnapshotBuilder:
             gateway=sample.gateway,
             disks=sample.disks,
             curve=sample.curve,
+            healing=sample.healing,
             tiers=_sum_windows(engines),
             saved_tokens=self._saved_tokens,
             problems=tuple(problems[-MAX_PROBLEMS:]),

@@ -30,7 +30,14 @@ from kvtierd.observe.host import NpuWatch, read_host
 from kvtierd.observe.logs.follow import LogFollower, PositionStore
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import MetaMetrics, read_meta_metrics
-from kvtierd.observe.snapshot import DiskSnapshot, EngineIdentity, GatewaySnapshot, HostSnapshot, Snapshot
+from kvtierd.observe.snapshot import (
+    DiskSnapshot,
+    EngineIdentity,
+    GatewaySnapshot,
+    HealingSnapshot,
+    HostSnapshot,
+    Snapshot,
+)
 from kvtierd.plan.shares import EngineShare
 
 log = structlog.get_logger(__name__)
@@ -63,7 +70,7 @@ class Sources:
         engines: The engines with their latest observations.
         pool: The MetaService; ``None`` if another node runs it.
         headroom_bytes, holders, shares, room_bytes: See ``HostSnapshot``.
-        peers, engines_elsewhere, curve: See ``Snapshot``.
+        peers, engines_elsewhere, curve, healing: See ``Snapshot``.
         shm_directory: The directory that the units see as /dev/shm.
         meta_tls: Client certificate for an ``https://`` metrics URL.
         gateway: ``None`` unless this node runs one.
@@ -86,6 +93,7 @@ class Sources:
     gateway: Callable[[], GatewaySnapshot | None] = lambda: None
     disks: Callable[[], Sequence[DiskSnapshot]] = tuple
     curve: Callable[[], PoolCurve | None] = lambda: None
+    healing: Callable[[], HealingSnapshot | None] = lambda: None
     polls: Mapping[str, Poll] = dataclasses.field(default_factory=dict)
 
 
@@ -175,6 +183,7 @@ class Observer:
                 host=self._host_now(),
                 disks=tuple(self._read_source("disks", self._sources.disks, ())),
                 curve=self._read_source("curve", self._sources.curve, None),
+                healing=self._read_source("healing", self._sources.healing, None),
                 gateway=self._read_source("gateway", self._sources.gateway, None),
                 peers=tuple(self._read_source("peers", self._sources.peers, ())),
                 engines_elsewhere=tuple(

@@ -204,6 +204,7 @@ class EngineSnapshot:
         since_start: Token counts since this instance started, which may be before kvtierd did.
         benefit: Whether the pool shortens its TTFT; ``None`` without recent requests.
         has_metrics: It has an address to scrape. The followers of a multi-host engine have none.
+        ignores_failed_loads: It computes on with blocks that it could not load.
     """
 
     unit: str
@@ -241,6 +242,7 @@ class EngineSnapshot:
     since_start: Mapping[Tier, TierWindow] = dataclasses.field(default_factory=dict)
     benefit: Benefit | None = None
     has_metrics: bool = True
+    ignores_failed_loads: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -342,6 +344,21 @@ class GatewaySnapshot:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class HealingSnapshot:
+    """What is left to do against wrong blocks.
+
+    Attributes:
+        cause: The engine that has ignored a failed load, and its node.
+        suspects: This node's engines that may hold wrong blocks, each with why it cannot be emptied yet, or "".
+        purge_waits: Why a purge would not remove the last of them now, or "".
+    """
+
+    cause: str
+    suspects: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    purge_waits: str = ""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class Snapshot:
     """The state of a node at one moment.
 
@@ -356,6 +373,7 @@ class Snapshot:
         problems: The latest implausible values, as ``source: description``.
         gateway: ``None`` unless this node runs one.
         curve: Predicted hit rates by pool size; ``None`` without a pool.
+        healing: ``None`` unless caches may hold wrong blocks.
     """
 
     now_seconds: float
@@ -373,6 +391,7 @@ class Snapshot:
     gateway: GatewaySnapshot | None = None
     curve: PoolCurve | None = None
     disks: tuple[DiskSnapshot, ...] = ()
+    healing: HealingSnapshot | None = None
 
     @property
     def has_ssd(self) -> bool:

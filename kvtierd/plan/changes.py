@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Literal
 
+from kvtierd.plan.memcache_limits import why_meta_restart_empties
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 
@@ -60,9 +61,12 @@ def compare_plans(
         stale += [unit for unit in holding if unit not in stopping]
         blocks = "lost"
         why = f"the other nodes drop the memory of {', '.join(holding)} when this node's endpoint restarts"
-    if blocks != "lost" and META_ID in stale and purge_on_unclean and not quiesced:
+    why_emptied = why_meta_restart_empties(
+        current.memcache_version, is_purged=purge_on_unclean and not quiesced
+    )
+    if blocks != "lost" and META_ID in stale and why_emptied:
         blocks = "lost"
-        why = "the MetaService restarts with no endpoint holding requests back meanwhile"
+        why = why_emptied
     return Changes(
         new_units=[unit for unit in new if unit not in old],
         removed_units=removed,

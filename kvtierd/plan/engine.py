@@ -231,6 +231,10 @@ class EngineObservation(Record):
         kv_memory_bytes: The memory of the KV cache by the log: of one card, or of one of its pools.
         kv_pool_tokens: The room of that pool, for an engine with several (hybrid models).
         failed_loads: Loads from L2 or L3 that failed. From ``read_line``: those that the line tells of; kvtierd sums them.
+        failed_load_source: From ``read_line``: which rank or scheduler tells of them, if several report the same loads. The
+            source that has reported most counts.
+        failed_load_id, failed_load_lines: From ``read_line``: what is equal in the successive lines that a source writes for
+            one load, and their number if it is known.
         ttft_buckets, l3_load_buckets: Histograms of the time to the first token and of one load from L3: upper bound in
             seconds (infinity last) to how many took at most that. ``read_buckets`` makes them.
         ttft_count, ttft_sum_seconds: The first histogram's count and sum. With ``prefill_*`` they show if the pool pays.
@@ -284,6 +288,9 @@ class EngineObservation(Record):
     unfinished: int | None = None
     queued: int | None = None
     rank_progress: dict[str, int] | None = None
+    failed_load_source: str | None = None
+    failed_load_id: str | None = None
+    failed_load_lines: int | None = None
 
 
 class TierTokens(Record):

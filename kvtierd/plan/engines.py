@@ -73,7 +73,7 @@ PLUGIN_FAILED = "engine.plugin-failed"
 ARGUMENTS = "engine.arguments"
 PLUGIN_MISSING = "engine.plugin-missing"
 
-# These names become the keys of EngineTalk.flush and no_flush. kvtierd.workload.verify.subject looks them up by name.
+# These names become the keys of EngineTalk.flush and no_flush. UPPER_TIERS has two of them.
 FLUSHES: dict[str, frozenset[Tier]] = {
     "L1": frozenset({"L1"}),
     "L1+L2": frozenset({"L1", "L2"}),

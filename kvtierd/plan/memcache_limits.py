@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvtierd.mmc_conf.keyspec import V1_1, V1_2, V1_3
+from kvtierd.mmc_conf.keyspec import V1_1, V1_2, V1_2_1, V1_3
 from kvtierd.mmc_conf.rules import NO_CLIENT_ONLY_RANKS_UNTIL
 from kvtierd.mmc_conf.versions import MmcVersion, resolve_version
 from kvtierd.plan.hardware import series_defaults
@@ -16,9 +16,13 @@ _ADDRESS_SPACE_1_0_BYTES = 16 * 1024 * GIB
 # Above this product of the ceilings, 1.1 and 1.2 use 56-bit addresses. From 1.3 on MemCache always does.
 _WIDE_ADDRESSES_ABOVE_BYTES = 32 * 1024 * GIB
 
+# From this release on, the ranks always have a copy of their keys to give to a new MetaService.
+_KEEPS_BLOCKS_FROM = V1_2_1
+
 # The first release without each limit.
 _LIMITS = (
     (V1_1, "its metrics count no keys, evictions, lookups or failures"),
+    (_KEEPS_BLOCKS_FROM, "every restart of the MetaService empties the pool"),
     (V1_2, "it has no SSD tier and no TLS for its HTTP service"),
     (V1_3, "new eviction thresholds need a restart of the MetaService"),
     (V1_3, "it does not list its ranks, so kvtierd sees only those that bring memory"),
@@ -32,6 +36,16 @@ _LIMITS = (
 def allows_ranks_without_memory(version: str) -> bool:
     """Whether a client's file may have no memory in it, as that of an engine beside pool holders."""
     return _known(version) > NO_CLIENT_ONLY_RANKS_UNTIL
+
+
+def why_meta_restart_empties(version: str, *, is_purged: bool) -> str:
+    """Why a planned restart of the MetaService loses the pool's blocks, or "".
+
+    ``is_purged``: no endpoint quiesces it, and the settings have the pool purged after such a stop.
+    """
+    if _known(version) < _KEEPS_BLOCKS_FROM:
+        return f"MemCache {version} forgets them when its MetaService restarts"
+    return "the MetaService restarts with no endpoint holding requests back meanwhile" if is_purged else ""
 
 
 def needs_tight_ceilings(version: str, meta: MetaSettings) -> bool:

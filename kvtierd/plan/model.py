@@ -186,6 +186,10 @@ class HttpCall(Record):
     needs_idle: bool = False
 
 
+UPPER_TIERS = ("L1+L2", "L1")
+"""The flush targets for the tiers above L3, for engines with and without an L2."""
+
+
 class EngineTalk(Record):
     """The HTTP calls that the daemon makes to an engine: generation check, cache flushes and the L3 switch.
 

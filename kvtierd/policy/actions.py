@@ -33,7 +33,10 @@ def restart_of(proposal: Proposal) -> Restart:
     """The request for a rule's restart; its cause is the rule."""
     # ``Limits.why_not``, the executor and ``PoolSizer`` pass on only proposals of this kind.
     assert isinstance(proposal.action, RestartUnit)
-    return Restart(proposal.action.unit, "policy", proposal.reason, proposal.rule, proposal.action.drained)
+    action = proposal.action
+    return Restart(
+        action.unit, "policy", proposal.reason, proposal.rule, action.drained, flush_first=action.flush_first
+    )
 
 
 class NodeActions:

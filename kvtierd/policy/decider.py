@@ -135,6 +135,13 @@ class Decider:
         """The verdicts of the last step, the most urgent rule first."""
         return self._explained
 
+    def why_held_back(self, rule: str) -> str:
+        """The limit that keeps a rule from acting; "" if there is none, or while the rule acts."""
+        if any(pending.proposal.rule == rule for pending in self.limits.pending.values()):
+            return ""
+        due = [e for e in self._explained if e.rule == rule and e.proposal is not None]
+        return "" if not due or any(e.fires for e in due) else due[0].verdict
+
     def next_possible(self) -> Explanation | None:
         """The waiting finding that would fire first if nothing changed."""
         waiting = [

@@ -22,6 +22,7 @@ from kvtierd.plan.adjustments import Adjustments
 from kvtierd.policy.holders import RESIZE_SECONDS, PoolSizer
 from kvtierd.policy.interface import ActionInterface, PartiallyAppliedError, UndoneError, describe_error
 from kvtierd.policy.proposals import (
+    WRONG_BLOCKS,
     ActionState,
     AddHolder,
     AttachL3,
@@ -148,7 +149,8 @@ class Executor:
             case AttachL3():
                 return await self._actions.switch_l3(action.engine, on=True)
             case Purge():
-                return await self._purge()
+                # The end of a quarantine refills the pool at once, so its number of keys proves nothing.
+                return await self._purge(count_keys=proposal.rule != WRONG_BLOCKS)
             case _:
                 raise ActionError(f"{action!r} is nothing to carry out", code="act.advice")
 
@@ -322,10 +324,10 @@ class Executor:
 
     # -- purging
 
-    async def _purge(self) -> str:
+    async def _purge(self, *, count_keys: bool) -> str:
         before = self._pool()
         seconds = await self._actions.purge()
-        if before is None or before.stored_keys is None:
+        if not count_keys or before is None or before.stored_keys is None:
             return f"the pool was emptied ({seconds:.1f} s)"
         max_keys = int(before.stored_keys * MAX_KEYS_SHARE)
         empty = await self._wait_for(

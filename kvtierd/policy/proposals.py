@@ -19,6 +19,9 @@ from kvtierd.quantities import format_size
 POOL = "pool"
 """The target of everything that changes the pool or its MetaService: one thing at a time there."""
 
+WRONG_BLOCKS = "wrong-blocks"
+"""The name of the rule that empties the caches after an ignored failed load."""
+
 EVERYTHING = "*"
 """The group of an action that touches every engine's tier: it excludes all other disruptive actions."""
 
@@ -90,16 +93,21 @@ class ResizeEngine:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RestartUnit:
-    """Restart a unit in place. ``drained``: first it gets no requests; ``rolling``: one of its group at a time."""
+    """Restart a unit in place. ``drained``: first it gets no requests; ``rolling``: one of its group at a time.
+
+    ``flush_first``: it is only to lose its cached blocks, so a flush that succeeds replaces the restart.
+    """
 
     unit: str
     drained: bool = False
     rolling: bool = False
+    flush_first: bool = False
 
     @property
     def text(self) -> str:
         how = [word for word, on in (("drained", self.drained), ("rolling", self.rolling)) if on]
-        return f"restart {self.unit}" + (f" ({', '.join(how)})" if how else " in place")
+        verb = "flush or restart" if self.flush_first else "restart"
+        return f"{verb} {self.unit}" + (f" ({', '.join(how)})" if how else " in place")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -30,6 +30,13 @@ class EndpointClient(BaseModel, frozen=True, populate_by_name=True):
     writes: int = 0
 
 
+class InboundPeer(BaseModel, frozen=True):
+    """Another node, and how many links its clients have to this one."""
+
+    name: str
+    links: int = 0
+
+
 class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
     """The endpoint's state at one moment.
 
@@ -39,11 +46,15 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
         reachable: Whether the MetaService answers it. ``last_error`` says why not.
         meta_instance: Identifies the MetaService's process, alike on all nodes.
         drains: How many are in force; ``None`` from an endpoint that does not know ``begin_drain``.
+        quarantined: Every request is answered as a miss; ``None`` if its release cannot do that.
     """
 
     mode: str = "serve"
     admission: str = "all"
     target: dict[str, str] | None = None
+    quarantined: bool | None = None
+    plain_links: int = Field(0, validation_alias=AliasPath("plain_relay", "count"))
+    peers: tuple[InboundPeer, ...] = Field((), validation_alias=AliasPath("inbound", "peers"))
     epoch: int = 0
     epoch_seen: int = 0
     reachable: bool = Field(True, validation_alias=AliasPath("backend", "reachable"))

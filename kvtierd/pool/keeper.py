@@ -113,6 +113,7 @@ class TierKeeper:
         self._steady_seconds = 0.0  # the time of the last step outside such a join
         self._quiesces_begun = 0  # only grows; it tells ``purge`` whether another caller has quiesced too
         self.purged_seconds = 0.0  # monotonic time of the last purge
+        self.purge_began_seconds = 0.0  # when that one began to remove keys
         self._one_purge = asyncio.Lock()
         self._one_quiesce = asyncio.Lock()
 
@@ -252,6 +253,7 @@ class TierKeeper:
                 else "",
                 code="memcache.purge",
             )
+        self.purge_began_seconds = started
         self.purged_seconds = time.monotonic()
         return self.purged_seconds - started
 

@@ -11,6 +11,7 @@ from kvtierd.settings.section import Duration, Section, Size
 RuleName = Literal[
     "meta-hung",
     "engine-hung",
+    "wrong-blocks",
     "failed-loads",
     "failed-loads-everywhere",
     "host-short",
@@ -155,7 +156,9 @@ class PolicySettings(Section):
         60.0, description="engine-unregistered: time that an engine gets to register again by itself"
     )
     failed_loads: Literal["detach", "restart", "advise"] = Field(
-        "detach", description="failed-loads: what to do with an engine whose KV loads keep failing"
+        "detach",
+        description="failed-loads: what to do with an engine whose KV loads keep failing;"
+        " advise also leaves wrong-blocks to the operator",
     )
     failed_loads_most: int = Field(
         10,

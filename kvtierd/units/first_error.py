@@ -23,7 +23,8 @@ LOG_PREFIX: Final = re.compile(
     r"^(?P<process>\(\w+ pid=\d+\) +|\[rank\d+\]: )?([A-Z]+ [\d-]+ [\d:]+ \[[^\]]*\] )?"
 )
 REFERS_BACK: Final = re.compile(
-    r"\b[Ss]ee .{0,30}(above|root cause)|in the lines above|most recent call last|^RuntimeError: cancelled$"
+    r"\b[Ss]ee .{0,30}(above|root cause)|in the lines above|most recent call last"
+    r"|^RuntimeError: (cancelled|Executor failed\.)$"
 )
 _EXCEPTION: Final = re.compile(r"[\w.]*(Error|Exception): \S")
 _CHAINED: Final = ("During handling of the above exception", "The above exception was the direct cause")

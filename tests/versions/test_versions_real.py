@@ -140,6 +140,27 @@ def test_the_pool_is_drained_for_an_engine_that_holds_memory(version, tmp_path, 
         assert not events(node, "tier.drain-overdue")
 
 
+@pytest.mark.parametrize("version", RELEASES)
+def test_a_planned_restart_of_the_metaservice_says_whether_blocks_are_kept(
+    version, tmp_path, record_property
+):
+    record_property(
+        "memcache", (version, "engine", "planned restart of the MetaService, blocks as announced")
+    )
+    with running(version, "engine", tmp_path) as node:
+
+        def hits(prompt):
+            flush = f"http://127.0.0.1:{node.engine_port}/reset_prefix_cache"
+            asyncio.run(http_request(flush, method="POST", timeout_seconds=30))
+            return ask(node, prompt).usage["kvtier"]["l3_tokens"] > 0
+
+        wait_until(lambda: hits(TEXT[:200]), 30)
+        note = node.client.control_unit("meta-main", "ACTION_RESTART", 60).note
+        node.wait_ready()
+        wait_until(lambda: hits("Afterwards: " + TEXT[:200]), 30)  # the engine uses the pool again
+        assert hits(TEXT[:200]) == ("blocks are lost" not in note)
+
+
 def test_a_holder_that_dies_with_an_old_metaservice_gets_a_remedy_that_works(tmp_path, record_property):
     record_property(
         "memcache", ("1.2.1", "standalone", "holder and MetaService killed together, remedy, hit")

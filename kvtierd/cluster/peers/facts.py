@@ -14,6 +14,7 @@ OLD_KEYS = "old"
 DIGEST_MARK = "#"  # begins a shared setting that goes as a digest
 # The pool's limits, by the names that they have in the table of ``differences``.
 CEILINGS = ("world_size", "max_rank_bytes")
+MAX_INCIDENTS = 32
 MAX_SAMPLES = 8
 STEP_SECONDS = 0.5  # two samples that differ by more indicate a clock step
 WRONG_CLOCK_SECONDS = 2.0  # harmless for leases, but confusing when comparing logs
@@ -86,6 +87,29 @@ class EngineKeys(NamedTuple):
     problem: str = ""
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class Incident:
+    """Wrong blocks under some keys, as one node knows of them; peers.proto explains the fields, which are also stored."""
+
+    plugin: str
+    weights: str
+    cause: str = ""
+    number: int = 0
+    opened_by: str = ""
+    healed: bool = False
+    suspects: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    hands_over: bool = False
+
+    @property
+    def keys(self) -> tuple[str, str]:
+        return (self.plugin, self.weights)
+
+    @property
+    def id(self) -> tuple[int, str]:
+        """Is unique in the cluster. Of two incidents with the same keys, that with the higher id counts."""
+        return (self.number, self.opened_by)
+
+
 class OwnRank(NamedTuple):
     """A pool rank and the local unit that owns it."""
 
@@ -151,6 +175,7 @@ class NodeFacts:
     max_rank_bytes: int = 0
     members_run: bool = False
     meta_runs: bool = False
+    incidents: tuple[Incident, ...] = ()
 
 
 def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:

@@ -23,10 +23,12 @@ from kvtierd.cluster.election.messages import (
 )
 from kvtierd.cluster.leadership import ClusterView, PoolRank
 from kvtierd.cluster.peers.facts import (
+    MAX_INCIDENTS,
     EngineFacts,
     EngineKeys,
     EnginePart,
     HostMemory,
+    Incident,
     NodeFacts,
     OwnRank,
     PartRun,
@@ -299,6 +301,7 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         max_rank_bytes=facts.max_rank_bytes,
         members_run=facts.members_run,
         meta_runs=facts.meta_runs,
+        incidents=[_incident_to_wire(incident) for incident in facts.incidents],
     )
 
 
@@ -329,6 +332,19 @@ def _run_to_wire(run: PartRun) -> pb.PartRun:
         asks=run.asks,
         order=run.order,
         order_number=run.order_number,
+    )
+
+
+def _incident_to_wire(incident: Incident) -> pb.Incident:
+    return pb.Incident(
+        plugin=incident.plugin,
+        weights=incident.weights,
+        cause=incident.cause,
+        number=incident.number,
+        opened_by=incident.opened_by,
+        healed=incident.healed,
+        suspects=dict(list(incident.suspects.items())[:MAX_ENGINES]),
+        hands_over=incident.hands_over,
     )
 
 
@@ -409,6 +425,21 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
         max_rank_bytes=wire.max_rank_bytes,
         members_run=wire.members_run,
         meta_runs=wire.meta_runs,
+        incidents=tuple(map(_incident_from_wire, bounded("incidents", wire.incidents, MAX_INCIDENTS))),
+    )
+
+
+def _incident_from_wire(wire: pb.Incident) -> Incident:
+    suspects = bounded("suspects", list(wire.suspects.items()), MAX_ENGINES)
+    return Incident(
+        plugin=text("plugin", wire.plugin),
+        weights=text("weights", wire.weights),
+        cause=text("cause", wire.cause),
+        number=epoch("number", wire.number),
+        opened_by=text("opened_by", wire.opened_by),
+        healed=wire.healed,
+        suspects={text("unit", unit): text("instance", instance) for unit, instance in suspects},
+        hands_over=wire.hands_over,
     )
 
 

@@ -408,7 +408,7 @@ class OtherPart(_message.Message):
     def __init__(self, node: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class EndpointClient(_message.Message):
-    __slots__ = ("pid", "process", "kind", "lookups", "lookup_hits", "writes", "connected", "loads")
+    __slots__ = ("pid", "process", "kind", "lookups", "lookup_hits", "writes", "connected", "loads", "unit", "rank")
     PID_FIELD_NUMBER: _ClassVar[int]
     PROCESS_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
@@ -417,6 +417,8 @@ class EndpointClient(_message.Message):
     WRITES_FIELD_NUMBER: _ClassVar[int]
     CONNECTED_FIELD_NUMBER: _ClassVar[int]
     LOADS_FIELD_NUMBER: _ClassVar[int]
+    UNIT_FIELD_NUMBER: _ClassVar[int]
+    RANK_FIELD_NUMBER: _ClassVar[int]
     pid: int
     process: str
     kind: str
@@ -425,7 +427,9 @@ class EndpointClient(_message.Message):
     writes: int
     connected: bool
     loads: int
-    def __init__(self, pid: _Optional[int] = ..., process: _Optional[str] = ..., kind: _Optional[str] = ..., lookups: _Optional[int] = ..., lookup_hits: _Optional[int] = ..., writes: _Optional[int] = ..., connected: _Optional[bool] = ..., loads: _Optional[int] = ...) -> None: ...
+    unit: str
+    rank: int
+    def __init__(self, pid: _Optional[int] = ..., process: _Optional[str] = ..., kind: _Optional[str] = ..., lookups: _Optional[int] = ..., lookup_hits: _Optional[int] = ..., writes: _Optional[int] = ..., connected: _Optional[bool] = ..., loads: _Optional[int] = ..., unit: _Optional[str] = ..., rank: _Optional[int] = ...) -> None: ...
 
 class Hugepages(_message.Message):
     __slots__ = ("page_size_bytes", "asked_pages", "got_pages", "problem")

@@ -25,6 +25,8 @@ from kvtierd.node.apply import STOP_ORDER
 from kvtierd.node.detached import OPERATOR
 from kvtierd.node.state import Node
 from kvtierd.plan.engine import API_VERSION
+from kvtierd.plan.memcache_limits import why_meta_restart_empties
+from kvtierd.plan.units import META_ID
 from kvtierd.pool.link import PoolLink
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
@@ -116,7 +118,19 @@ class NodeVerbs:
         if action == pb.ControlUnitRequest.ACTION_STOP:
             return pb.ControlUnitReply(unit=answer)
         await self._status.settings_watch.refresh()  # an operator may believe that a start reads them
-        return pb.ControlUnitReply(unit=answer, note=self._status.settings_watch.note)
+        notes = [self._status.settings_watch.note]
+        if action == pb.ControlUnitRequest.ACTION_RESTART and answer.id == META_ID:
+            notes.append(self._note_on_lost_blocks())
+        return pb.ControlUnitReply(unit=answer, note="; ".join(filter(None, notes)))
+
+    def _note_on_lost_blocks(self) -> str:
+        """Says so if a restart of the MetaService empties the pool."""
+        node = self._node
+        if node.plan is None or self._is_standby(META_ID):
+            return ""
+        is_purged = self._pool.endpoint is None and node.settings.pool.purge_on_unclean
+        why = why_meta_restart_empties(node.plan.memcache_version, is_purged=is_purged)
+        return f"the pool's cached blocks are lost: {why}" if why else ""
 
     async def _control(
         self, unit: str, action: _Action, wait_seconds: float, *, force: bool = False

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvtierd.base.events import Severity
+from kvtierd.base.wording import counted
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.policy.finding import Finding, FindingState
 from kvtierd.policy.history import ActionHistory
@@ -23,6 +24,7 @@ from kvtierd.policy.proposals import (
     Purge,
     RestartUnit,
 )
+from kvtierd.policy.rules.healing import why_not_heal
 from kvtierd.policy.rules.readings import engine_problem, known, pool_of, unit_group
 from kvtierd.quantities import format_duration
 from kvtierd.settings.policy import PolicySettings
@@ -98,12 +100,42 @@ def _remedy(engine: EngineSnapshot, how: str, advice: str) -> Action:
     return RestartUnit(engine.unit, drained=True, rolling=True)
 
 
+def _exemption(engine: EngineSnapshot, policy: PolicySettings) -> str:
+    """Why these rules leave an engine's failed loads alone, or ""."""
+    if not engine.uses_pool or engine.l3_detached:
+        return "it does not use L3 now"
+    if engine.ignores_failed_loads and why_not_heal(policy) is None:
+        return "it ignores failed loads: see wrong-blocks"
+    return ""
+
+
+def _outlook(engine: EngineSnapshot, policy: PolicySettings) -> str:
+    """What the rule does if the engine's loads go on failing."""
+    most = policy.failed_loads_most
+    if policy.failed_loads == "advise":
+        return f"kvtierctl logs {engine.unit} may say why"
+    if _awaits_lasting_failures(engine, policy):
+        return f"it is restarted only if that goes on: at {most} in the last minute and {most} before it"
+    remedy = (
+        "its L3 is detached"
+        if policy.failed_loads == "detach" and engine.can_switch_l3
+        else "it is restarted"
+    )
+    return f"{remedy} at {most} or more"
+
+
+def _awaits_lasting_failures(engine: EngineSnapshot, policy: PolicySettings) -> bool:
+    return (
+        policy.failed_loads == "detach"
+        and not engine.can_switch_l3
+        and policy.window_seconds > RECENT_SECONDS
+    )
+
+
 def _failing(snapshot: Snapshot, policy: PolicySettings) -> tuple[list[EngineSnapshot], int]:
     """Engines whose loads keep failing, and the number of pool users with usable metrics."""
     observed = [
-        e
-        for e in snapshot.engines
-        if e.uses_pool and not e.l3_detached and not engine_problem(e, snapshot, policy)
+        e for e in snapshot.engines if not _exemption(e, policy) and not engine_problem(e, snapshot, policy)
     ]
     failing = [
         e
@@ -118,7 +150,7 @@ def _spares_restart(engine: EngineSnapshot, policy: PolicySettings, failed: floa
 
     Such a fault fails all open loads at once. Loads keep failing if many did so both in the last minute and before.
     """
-    if policy.failed_loads != "detach" or engine.can_switch_l3 or policy.window_seconds <= RECENT_SECONDS:
+    if not _awaits_lasting_failures(engine, policy):
         return False
     recent = known(engine.failed_loads_windows.get(RECENT_SECONDS)) or 0
     return min(recent, failed - recent) < policy.failed_loads_most
@@ -134,11 +166,9 @@ def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
         first_failure_key = f"{engine.unit} first"
         why = engine_problem(engine, snapshot, policy)
         failed = known(engine.failed_loads_windows.get(policy.window_seconds))
-        if not engine.uses_pool or engine.l3_detached:
-            yield Finding(rule, engine.unit, FindingState.CLEAR, "it does not use L3 now")
-            yield Finding(
-                rule, engine.unit, FindingState.CLEAR, "it does not use L3 now", key=first_failure_key
-            )
+        if exemption := _exemption(engine, policy):
+            yield Finding(rule, engine.unit, FindingState.CLEAR, exemption)
+            yield Finding(rule, engine.unit, FindingState.CLEAR, exemption, key=first_failure_key)
             continue
         if why or failed is None:
             yield Finding(rule, engine.unit, FindingState.UNKNOWN, why or "its failed loads are not known")
@@ -150,17 +180,12 @@ def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
                 key=first_failure_key,
             )
             continue
-        text = (
-            f"{failed:.0f} KV loads of {engine.unit} failed within {format_duration(policy.window_seconds)}"
-        )
+        text = f"{counted(int(failed), 'KV load')} of {engine.unit} failed within {format_duration(policy.window_seconds)}"
         numbers: dict[str, float | int | str] = {"failed_loads": int(failed)}
         if failed == 0:
             yield Finding(rule, engine.unit, FindingState.CLEAR, text, key=first_failure_key)
         else:
-            advice = Advise(
-                f"{engine.unit} is degraded: a KV load failed. At {policy.failed_loads_most} within the window:"
-                f" {policy.failed_loads}"
-            )
+            advice = Advise(_outlook(engine, policy))
             yield _finding(rule, engine, advice, text, numbers, key=first_failure_key)
         # The finding clears only at a quarter of the level at which it fires, so that it does not flap.
         if failed <= policy.failed_loads_most / 4:

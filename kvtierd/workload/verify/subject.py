@@ -14,13 +14,11 @@ from kvtierd.engines.talk import ask
 from kvtierd.errors import UsageError, WorkloadError
 from kvtierd.plan.engine import EngineContext, EngineDriver
 from kvtierd.plan.inventory import Inventory
-from kvtierd.plan.model import EngineTalk, HttpCall, NodePlan, UnitSpec
+from kvtierd.plan.model import UPPER_TIERS, EngineTalk, HttpCall, NodePlan, UnitSpec
 from kvtierd.plan.units import resolve_unit
 from kvtierd.plugins import PluginSet
 
 Unit = TypeVar("Unit", UnitSpec, pb.Unit)
-UPPER_TIERS = ("L1+L2", "L1")
-"""The flush targets for the tiers above L3, for engines with and without an L2."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

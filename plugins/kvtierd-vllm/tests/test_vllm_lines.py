@@ -76,11 +76,11 @@ SHAPES: dict[str, tuple[str, dict[str, Any]]] = {
     "statistics": (STATS, STATS_SAID),
     "failed get": (
         "Failed to get 2 keys out of 7. error_codes=[-1, -1]. Check key existence and memory state.",
-        {"failed_loads": 1},
+        {"failed_loads": 1, "failed_load_source": ""},
     ),
     "recomputed": (
         "Recovered from KV load failure: 3 request(s) rescheduled (2432 tokens affected).",
-        {"failed_loads": 3},
+        {"failed_loads": 3, "failed_load_source": "scheduler"},
     ),
     "died": (
         "ERROR 11-29 16:26:11 [multiproc_executor.py:315] Worker proc VllmWorker-0 died unexpectedly (exit code: 1)",
@@ -220,7 +220,8 @@ PREFIXES = [
 noise = st.text(st.characters(exclude_characters="\n", exclude_categories=["Cs"]), max_size=60).filter(
     lambda text: (
         not any(
-            piece in text for piece in ("%", "#", ":", "Engine", "died", "front-end", "Received", "Failed")
+            piece in text
+            for piece in ("%", "#", ":", "Engine", "died", "front-end", "Received", "Failed", "Generated")
         )
     )
 )
@@ -240,6 +241,8 @@ def test_what_stands_around_a_record_changes_nothing(name: str, prefix: str, end
     line, said = SHAPES[name]
     assume(not prefix.endswith(tuple("0123456789,.-")))
     assume(not OPEN_ESCAPE.search(prefix))
+    if said.get("failed_load_source") == "" and "_TP1_" in prefix:
+        said = said | {"failed_load_source": "TP1"}
     if name == "died":
         prefix, said = f"{prefix} ", {"fatal": said["fatal"]}
     assert read(f"{prefix}{line}{end}") == said

@@ -72,7 +72,9 @@ class ServerDriver:
             quiet,
             SettingsWatch(self.node),
         )
-        self.status = StatusCollector(self.node, make_pool(self.node), *parts, "", str, quiet, Decisions)
+        self.status = StatusCollector(
+            self.node, make_pool(self.node), *parts, "", str, quiet, Decisions, list
+        )
         self.metrics_server = MetricsServer(
             self.node, self.status.read, lambda: None, lambda: {("pool-small", "done"): 2}
         )

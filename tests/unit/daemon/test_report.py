@@ -6,12 +6,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtierd.cli.console import Console
-from kvtierd.cli.status_text import render
+from kvtierd.cli.status_text import _client_name, render
 from kvtierd.control.messages import message_dict
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.status import History, status_json
-from kvtierd.daemon.report import tier_messages
+from kvtierd.daemon.report import _clients, tier_messages
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage
 from kvtierd.memcache.health import PoolState
 from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
@@ -20,6 +20,7 @@ from kvtierd.observe.snapshot import EngineSnapshot
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.rules.hits import zero_hits
+from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.machine import TierView
 from kvtierd.settings import Settings
 from tests.support.mentions import InOrder
@@ -168,3 +169,12 @@ def test_only_an_older_daemons_state_is_read_from_its_words():
     assert "stopped" not in shown(state="stopped", reason="standby: b is the master")
     assert "no further try" not in shown(state="failed", reason="other words", advised=True)
     assert "no further try" in shown(state="failed", reason="other words")
+
+
+def test_workers_of_one_name_are_shown_with_their_engine_and_rank():
+    workers = [
+        {"pid": 10 + rank, "name": "VLLM::Worker_TP", "rank": rank, "joined": True} for rank in range(3)
+    ]
+    clients = _clients(EndpointStatus(clients=workers), [], {10: "engine-a", 11: "engine-a"})
+    names = ["engine-a (pool rank 0)", "engine-a (pool rank 1)", "VLLM::Worker_TP"]
+    assert list(map(_client_name, clients)) == names

@@ -235,3 +235,12 @@ async def test_a_host_opens_only_its_share_and_closes_what_it_does_not_use(three
     with pytest.raises(EndpointError) as refused:
         await three["c"].control.preconnect("node-z")
     assert refused.value.stable_code == "endpoint.request"
+
+
+async def test_the_master_s_quarantine_makes_lookups_miss_on_all_nodes(three):
+    await three.start()
+    clients = [await three[name].client() for name in "ac"]
+    for sequence, on in enumerate((True, False), start=1):
+        await three["a"].control.quarantine(on=on)
+        assert (await three["a"].control.status())["quarantined"] is on
+        assert [answer_of(await client.ask(exist(sequence))) != 0 for client in clients] == [on, on]

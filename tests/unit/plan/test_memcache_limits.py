@@ -3,6 +3,7 @@
 import pytest
 
 from kvtierd.mmc_conf.versions import KNOWN_VERSIONS
+from kvtierd.plan.changes import compare_plans
 from kvtierd.plan.model import Ceilings, HugepagePlan
 from tests.support.plan_lab import GIB, MIB, configured, engine, host, plan
 
@@ -36,6 +37,13 @@ def test_an_a3_gets_pool_holders_only_where_engines_may_bring_no_memory(version,
     made = planned(version, "a3-16dies")
     assert made.pool.placement == placement
     assert ("memcache.placement" in notes(made)) == (placement == "engine")
+
+
+@pytest.mark.parametrize(("version", "blocks"), [("1.0.0", "lost"), ("1.1.6", "lost"), ("1.2.1", "kept")])
+def test_apply_knows_which_releases_lose_their_blocks_with_the_metaservice(version, blocks):
+    made = planned(version)
+    running = {unit.id: "older" if unit.kind == "meta" else unit.digest for unit in made.units}
+    assert compare_plans(made, made, running, purge_on_unclean=True).cached_blocks == blocks
 
 
 def test_pool_holders_that_cannot_work_are_refused_with_one_reason():

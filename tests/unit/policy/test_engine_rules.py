@@ -91,6 +91,22 @@ def test_failed_loads_are_said_at_the_first_and_acted_on_at_many(failed, first, 
         assert isinstance(of("failed-loads", scene, key=f"{ONE} first").proposal.action, Advise)
 
 
+@pytest.mark.parametrize(
+    ("switch", "outlook"), [(True, "L3 is detached at 10 or more"), (False, "restarted only if that goes on")]
+)
+def test_the_advice_on_failed_loads_says_what_will_happen_to_this_engine(switch, outlook):
+    scene = with_one(failed_loads_windows={60: 11, 300: 11}, can_switch_l3=switch)
+    advice = of("failed-loads", scene, key=f"{ONE} first").proposal.action.text
+    assert outlook in advice
+    assert "degraded" not in advice
+
+
+def test_an_engine_that_is_healed_is_not_restarted_again_for_the_same_loads():
+    scene = with_one(failed_loads_windows={60: 20, 300: 50}, ignores_failed_loads=True)
+    assert of("failed-loads", scene).state == "clear"
+    assert of("failed-loads", scene, policy(off=["wrong-blocks"])).state == "holds"
+
+
 def test_failed_loads_that_are_not_counted_are_unknown():
     scene = with_one(failed_loads_windows={})
     assert of("failed-loads", scene).state == "unknown"

@@ -50,6 +50,11 @@ def test_canns_own_words_stand_for_an_exception_that_says_nothing():
     assert "cancelled" not in found.cause
 
 
+def test_a_killed_worker_is_the_cause_and_not_the_executor_that_misses_it():
+    died = "Worker proc VllmWorker-1 died unexpectedly (exit code: -9), shutting down executor"
+    assert crash(f"{CORE}{died}.", FATAL, f"{CORE}RuntimeError: Executor failed.", *REQUEST).cause == died
+
+
 def test_a_warning_of_long_ago_is_forgotten():
     old = "Warning: NPU warning, error code is 507011"
     assert crash(old, *[SERVED] * 300, FATAL, f"{CORE}KeyError: 'a'") == ("KeyError: 'a'", False)

@@ -1,4 +1,4 @@
-r"""Parses SGLang's log: KV cache sizes, batch statistics and fatal errors.
+r"""Parses SGLang's log: KV cache sizes, batch statistics, failed loads and fatal errors.
 
 Formats, from 0.5.23's source and logs: a prefix ``[2026-07-01 15:19:55 TP10]`` (also ``DP0 TP0``), colour codes, a
 trailing CR, two records on one line, a line cut in the middle. A number counts only when what follows it in SGLang's
@@ -31,6 +31,13 @@ _HOST_POOL: Final = re.compile(
     r"Allocating (?P<name>[\w -]+?) ?hierarchical KV host pool: (?P<tokens>\d{1,18}) tokens, "
     r"(?P<size>\d+(?:\.\d+)?) GB host memory"
 )
+
+_FAILED_LOAD: Final = re.compile(
+    r"Prefetch operation (\S+) failed to retrieve page"
+    r"|(?:Sharded storage read|HiCache prefetch transfer|HiCache sidecar prefetch) failed for request ([^\s.;]+)"
+)
+# Without DP: its replicas have requests of their own, so their failures add up.
+_RANK: Final = re.compile(r"(?:PP|CP|TP)\d+")
 
 PORT_TAKEN: Final = "[Errno 98] error while attempting to bind on address"
 NO_MODEL: Final = "OSError: We couldn't connect to 'https://huggingface.co' to load the files"
@@ -119,6 +126,8 @@ def read_line(line: str) -> EngineObservation | None:
         if len(pools) != 1:
             return None
         return EngineObservation(kv_memory_bytes=pools[0].size_bytes, kv_pool_tokens=pools[0].tokens)
+    if " failed to retrieve page" in line or " failed for request " in line:
+        return _failed_load(plain(line))
     # Each text of FATAL must contain one of these. They are written out for speed: this runs on every log line.
     names_error = "rror" in line or "Errno 98" in line or "hit an exception" in line
     if names_error or "nough host mem" in line or "MemCache " in line or "sigquit" in line:
@@ -169,6 +178,14 @@ def _usage(record: str) -> float | None:
             if comma and point and whole.isdecimal() and cents.isdecimal() and number.isascii():
                 return float(number)
     return None
+
+
+def _failed_load(text: str) -> EngineObservation | None:
+    match = _FAILED_LOAD.search(text)
+    if match is None or _CLIENT_TEXT.search(text, 0, match.start()):
+        return None
+    rank = " ".join(_RANK.findall(text, 0, match.start()))
+    return EngineObservation(failed_loads=1, failed_load_source=rank, failed_load_id=match[1] or match[2])
 
 
 def _fatal(text: str) -> EngineObservation | None:

@@ -1,4 +1,4 @@
-"""Parses vLLM's log: KV cache capacity and memory, hit rates, failed loads and fatal errors. No I/O.
+"""Parses vLLM's log: KV cache capacity and memory, hit rates and fatal errors. No I/O.
 
 The engine's own line may have anything in front of it: process names, a container's or journald's prefix, colour
 codes, an unfinished line of another process. So nothing is anchored at a line's start, and a number counts only
@@ -52,10 +52,6 @@ _WAITING: Final = re.compile(r"Waiting-?: (\d+) reqs\b")
 _USAGE: Final = re.compile(r"KV cache usage-?: (\d+(?:\.\d+)?)%")
 _PREFIX_RATE: Final = re.compile(r"Prefix cache hit rate-?: (\d+(?:\.\d+)?)%")
 _EXTERNAL_RATE: Final = re.compile(r"External prefix cache hit rate-?: (\d+(?:\.\d+)?)%")
-_FAILED_LOADS: Final = re.compile(
-    r"Failed to get \d+ keys out of|Recovered from KV load failure: (\d+) request"
-    r"|Failing (\d+) request\(s\) due to KV load failure"
-)
 _FATAL: Final = (
     "EngineCore encountered a fatal error",
     "EngineCore failed to start",
@@ -116,7 +112,7 @@ def may_match(line: str) -> bool:
     """
     if "%" in line or "K" in line or "#" in line:
         return True
-    if "ERROR" in line or "Error: " in line or "Failed to get " in line:
+    if "ERROR" in line or "Error: " in line or "Failed to get " in line or "load failed" in line:
         return True
     return "oncurrency for " in line or "vailable memory" in line or "kv_cache_size=" in line
 
@@ -162,12 +158,6 @@ def stats(text: str) -> Stats | None:
             return record
         end = start.start()
     return None
-
-
-def failed_loads(text: str) -> int | None:
-    """How many loads from the pool this line says have failed. A rank's line is one load, however many keys it has."""
-    match = _FAILED_LOADS.search(text)
-    return None if match is None else int(match[1] or match[2] or 1)
 
 
 def fatal_message(text: str) -> str | None:

@@ -24,6 +24,7 @@ from kvtierd.plugin_api import (
 from kvtierd_vllm import lines, start_lines
 from kvtierd_vllm.arguments import by_name, count_of
 from kvtierd_vllm.hosts import place
+from kvtierd_vllm.load_lines import read_failed_load
 from kvtierd_vllm.metrics import read_metrics
 
 DEV_MODE: Final = "VLLM_SERVER_DEV_MODE"
@@ -169,15 +170,15 @@ def read_text(text: str) -> EngineObservation | None:
 
     Substring checks guard the regular expressions, which would dominate the cost of a long log.
     """
-    size = memory_bytes = record = failed = fatal = None
+    if failed := read_failed_load(text):
+        return failed
+    size = memory_bytes = record = fatal = None
     if "KV cache size: " in text or "Maximum concurrency for " in text or " blocks: " in text:
         size = lines.kv_size(text)
     if "vailable " in text or "for KV " in text or "kv_cache_size=" in text:
         memory_bytes = lines.kv_memory_bytes(text)
     if "cache hit rate" in text or "KV cache usage: " in text:
         record = lines.stats(text)
-    if "KV load failure" in text or "Failed to get " in text:
-        failed = lines.failed_loads(text)
     if "ERROR" in text or "Error: " in text:
         fatal = lines.fatal_message(text)
     if fatal is None and memory_bytes is not None and memory_bytes <= 0:
@@ -185,7 +186,7 @@ def read_text(text: str) -> EngineObservation | None:
             f"no memory for the KV cache ({memory_bytes} bytes):"
             " another process holds the card, or gpu-memory-utilization is too low"
         )
-    if size is None and memory_bytes is None and record is None and failed is None and fatal is None:
+    if size is None and memory_bytes is None and record is None and fatal is None:
         return None
     return EngineObservation(
         kv_tokens=size.tokens if size else None,
@@ -197,7 +198,6 @@ def read_text(text: str) -> EngineObservation | None:
         l3_window_rate=record.external_rate if record else None,
         running=record.running if record else None,
         waiting=record.waiting if record else None,
-        failed_loads=failed,
         fatal=fatal,
     )
 

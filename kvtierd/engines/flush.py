@@ -1,0 +1,51 @@
+"""Empties the L1 and L2 of a running engine, and makes sure that it has happened."""
+
+from __future__ import annotations
+
+import json
+
+from kvtierd.engines.drain import Observe, drain
+from kvtierd.engines.l3_switch import Ask
+from kvtierd.errors import UnitError
+from kvtierd.plan.model import UPPER_TIERS, EngineTalk
+
+IDLE_SECONDS = 3.0  # for the metrics to show a request that has arrived just before the flush
+
+
+async def flush_caches(talk: EngineTalk, ask: Ask, observe: Observe) -> None:
+    """Flushes a drained engine.
+
+    A running request keeps its blocks, and vLLM then flushes nothing but still answers with status 200. So a flush
+    counts only if the engine was idle from before it until after it.
+
+    Raises:
+        UnitError: the caches may not be empty.
+    """
+    calls = next((talk.flush[tiers] for tiers in UPPER_TIERS if tiers in talk.flush), ())
+    if not calls:
+        raise _not_flushed(talk.no_flush.get("L1", "it has no request for that"))
+    before = await observe()
+    if before is None or before.progress is None:
+        raise _not_flushed("its metrics do not show whether it is idle")
+    if before.running or before.waiting or before.unfinished or before.l1_used_ratio:
+        raise _not_flushed("requests still use its blocks")
+    for call in calls:
+        answer = await ask(call)
+        if _reports_failure(answer):
+            raise _not_flushed("it has refused")
+    drained = await drain(observe, deadline_seconds=IDLE_SECONDS)
+    after = await observe()
+    if not drained.complete or after is None or after.progress != before.progress:
+        raise _not_flushed("it got requests meanwhile")
+
+
+def _reports_failure(answer: bytes) -> bool:
+    try:
+        content = json.loads(answer)
+    except ValueError:
+        return False
+    return isinstance(content, dict) and content.get("success") is False
+
+
+def _not_flushed(why: str) -> UnitError:
+    return UnitError("it cannot be flushed", why=why, code="engine.not-flushed")

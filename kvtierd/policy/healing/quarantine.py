@@ -1,0 +1,69 @@
+"""Keeps the endpoint's quarantine as the healing wants it. The endpoint saves it, so it outlasts both processes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvtierd.base.tasks import Job, suppressed
+from kvtierd.endpoint.control import EndpointControl
+from kvtierd.errors import KvtierError
+from kvtierd.pool.endpoint_status import EndpointStatus
+from kvtierd.pool.link import PoolLink
+
+
+class Quarantine:
+    """Call ``round`` in each round of the daemon.
+
+    Args:
+        take_suspects: Is called when the pool has become unreadable, just before ``in_force`` says so.
+
+    Attributes:
+        in_force: Whether the pool is unreadable; ``None`` while the endpoint has not said.
+        obstacle: Why there can be no quarantine, or "".
+    """
+
+    def __init__(self, pool: PoolLink, take_suspects: Callable[[], None]) -> None:
+        self._pool = pool
+        self._take_suspects = take_suspects
+        self.in_force: bool | None = None
+        self.obstacle = ""
+        self.job = Job("set the pool's quarantine")
+
+    def round(self, *, wanted: bool) -> None:
+        endpoint = self._pool.endpoint
+        status = self._pool.status
+        if endpoint is None:
+            self.in_force = False
+            self.obstacle = "the engines reach the MetaService without an endpoint"
+        elif wanted or self.in_force or (status is not None and status.quarantined):
+            # A connection of its own, since the command waits for loads and the shared one must stay free.
+            self.job.start(self._set, EndpointControl(endpoint.path), wanted=wanted)
+        else:
+            self.in_force = False
+
+    async def _set(self, endpoint: EndpointControl, *, wanted: bool) -> None:
+        try:
+            with suppressed("set the endpoint's quarantine", KvtierError):  # tried again in the next round
+                await self._command(endpoint, wanted=wanted)
+                return
+            self.in_force = None
+        finally:
+            await endpoint.close()
+
+    async def _command(self, endpoint: EndpointControl, *, wanted: bool) -> None:
+        status = EndpointStatus.model_validate(await endpoint.status())
+        self.in_force = wanted and bool(status.quarantined)
+        self.obstacle = _obstacle(status)
+        if status.quarantined == wanted or (wanted and self.obstacle):
+            return
+        await endpoint.quarantine(on=wanted)
+        self._take_suspects()  # an engine that has started meanwhile could still read the pool
+        self.in_force = wanted
+
+
+def _obstacle(status: EndpointStatus) -> str:
+    if status.quarantined is None:
+        return "the endpoint is of an earlier release"
+    if status.plain_links:
+        return "the endpoint cannot read the calls of a client"
+    return ""

@@ -1,0 +1,63 @@
+"""The rule that removes wrong blocks. ``policy.healing.incidents`` explains its order."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvtierd.observe.snapshot import Snapshot
+from kvtierd.policy.finding import Finding, FindingState
+from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.proposals import POOL, WRONG_BLOCKS, Proposal, Purge, RestartUnit
+from kvtierd.policy.rules.readings import unit_group
+from kvtierd.settings.policy import PolicySettings
+
+
+def why_not_heal(policy: PolicySettings) -> str | None:
+    """The setting that leaves the healing to an operator."""
+    if WRONG_BLOCKS in policy.off:
+        return f"[policy] off has {WRONG_BLOCKS}"
+    if policy.failed_loads == "advise":
+        return '[policy] failed_loads is "advise"'
+    if policy.dry_run:
+        return "[policy] dry_run is on"
+    return None
+
+
+def wrong_blocks(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
+    """Empties the engines that may hold wrong blocks, and then the pool."""
+    healing = snapshot.healing
+    if healing is None:
+        yield Finding(WRONG_BLOCKS, POOL, FindingState.CLEAR, "no ignored failed load has left wrong blocks")
+        return
+    text = f"{healing.cause} has ignored a failed load"
+    forbidden = why_not_heal(policy)
+    for engine in snapshot.engines:
+        if engine.unit in healing.suspects:
+            emptying = Proposal(
+                WRONG_BLOCKS,
+                engine.unit,
+                RestartUnit(engine.unit, drained=True, rolling=True, flush_first=True),
+                text,
+                severity="error",
+                group=unit_group(engine),
+                urgent=True,
+                expected="it holds no wrong blocks",
+                verified_by="a flush while it is idle, or its new run",
+            )
+            yield _finding(emptying, forbidden or healing.suspects[engine.unit])
+    purge = Proposal(
+        WRONG_BLOCKS,
+        POOL,
+        Purge(),
+        text,
+        severity="error",
+        urgent=True,
+        expected="no wrong block is left, and the pool gives hits again",
+        verified_by="the event tier.healed",
+    )
+    yield _finding(purge, forbidden or healing.purge_waits)
+
+
+def _finding(proposal: Proposal, waiting: str) -> Finding:
+    due = None if waiting else proposal
+    return Finding(WRONG_BLOCKS, proposal.target, FindingState.HOLDS, proposal.reason, due, waiting=waiting)

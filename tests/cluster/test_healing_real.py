@@ -1,0 +1,131 @@
+"""Real daemons heal after an ignored failed load. The engines are reference engines that log it as vllm-ascend 0.13 does."""
+
+import re
+import signal
+import time
+from pathlib import Path
+
+import pytest
+
+from kvtierd.workload.demo import DemoNode
+from tests.support.cluster_lab import Cluster
+from tests.support.demo_node import TEXT, ask, kvtierctl, quiet, units
+from tests.support.real_tier import install_plugin
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
+
+MODULE = """
+from kvtierd_refengine.plugin import RefengineDriver
+from kvtierd_vllm.load_lines import read_failed_load
+
+from kvtierd.hookspecs import hookimpl
+
+
+class Careless(RefengineDriver):
+    name = "careless"
+
+    def launch(self, context):
+        return super().launch(context).model_copy(update={"on_failed_load": "ignores"})
+
+    def read_line(self, line):
+        return read_failed_load(line)
+
+    def flush(self, context, tiers):
+        if "NO_FLUSH" in context.env:
+            raise ValueError("it has no flush")
+        return super().flush(context, tiers)
+
+
+@hookimpl
+def kvtierd_engine_drivers():
+    return [Careless()]
+"""
+ENGINE = 'plugin = "careless"\nmodel = "refengine"\n'
+PROMPT = TEXT[:300]
+
+
+@pytest.fixture(autouse=True)
+def plugin(tmp_path, monkeypatch):
+    install_plugin(tmp_path, "careless", MODULE)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+
+
+def log_failed_load(node):
+    with Path(f"/proc/{units(node)['engine-ref'].pid}/fd/1").open("a") as output:
+        output.write("ERROR 01-02 03:04:05 [memcache_backend.py:82] Failed to get key ['k'],res:[-1]\n")
+
+
+def events(node, kind):
+    return [event for event in node.client.events() if event.kind == kind]
+
+
+def problem(node):
+    return "".join(text for text in node.status().problems if "ignored a failed load" in text)
+
+
+def cached_tokens(node, prompt=PROMPT):
+    tiers = ask(node, prompt).usage["kvtier"]
+    return tiers["l1_tokens"] + tiers["l3_tokens"]
+
+
+def share_a_prompt(writer, reader):
+    """A new prompt that both engines and the pool hold."""
+    prompt = f"{time.monotonic()} {PROMPT}"
+    ask(writer, prompt)
+    time.sleep(0.5)
+    return prompt if cached_tokens(reader, prompt) else None
+
+
+def test_one_engine_is_flushed_and_that_of_another_node_restarted_before_the_purge():
+    lab = Cluster(2, 'mode = "static"\nmaster = "a"', net=93)
+    for name, engine in (("a", ENGINE), ("b", ENGINE + 'env.NO_FLUSH = "1"\n')):
+        lab[name].settings.write_text(
+            lab[name].settings.read_text().replace('plugin = "refengine"\n', engine)
+        )
+    with lab:
+        lab.wait_well(60)
+        prompts = {
+            name: wait_until(lambda: share_a_prompt(lab["a"], lab["b"]), 60, lab.told) for name in "ab"
+        }
+        pids = {name: lab[name].pid("engine-ref") for name in "ab"}
+        log_failed_load(lab["b"])
+        wait_until(lambda: all(events(lab[name], "tier.healed") for name in "ab"), 60, lab.told)
+        lab.wait_well()
+        wait_until(lambda: share_a_prompt(lab["a"], lab["b"]), 60, lab.told)
+        print(lab.told())
+        assert [cached_tokens(lab[name], prompts[name]) for name in "ab"] == [0, 0]
+        assert [name for name in "ab" if lab[name].pid("engine-ref") != pids[name]] == ["b"]
+        assert len(events(lab["b"], "engine.loads-ignored")) == len(events(lab["a"], "tier.purged")) == 1
+
+
+@pytest.mark.parametrize(
+    ("policy", "why"), [("disruptive_per_hour = 0", "budget"), ('failed_loads = "advise"', "advise")]
+)
+def test_a_blocked_healing_outlasts_the_daemon_and_its_commands_end_it(policy, why):
+    engine = ENGINE + 'args.preset = "tiny"\n'
+    node = DemoNode(quiet, pool="64MiB", engine=engine, extra=f"[policy]\n{policy}\n", orderly=False)
+    node.settings.write_text(node.settings.read_text().replace("[pool]\n", '[pool]\nplacement = "engine"\n'))
+
+    def state():
+        return f"{node.status().problems} {[event.message for event in node.client.events()]}"
+
+    with node:
+        ask(node, PROMPT)
+        log_failed_load(node)
+        wait_until(lambda: why in problem(node), 30, state)
+        kvtierctl(node, "purge", "--yes")  # too early: the engine still has the blocks
+        node.stop_daemon(signal.SIGKILL)
+        node.start_daemon()
+        wait_until(lambda: why in problem(node), 30, state)
+        assert cached_tokens(node) > 0
+        print(problem(node))
+        for command, condition in re.findall(
+            r"kvtierctl (.+?)(,| when this problem has gone|$)", problem(node)
+        ):
+            if "gone" in condition:
+                wait_until(lambda: not problem(node), 30, state)
+            kvtierctl(node, *command.split())
+        wait_until(lambda: not node.status().problems, 30, state)
+        assert cached_tokens(node) == 0
+        assert len(events(node, "engine.loads-ignored")) == len(events(node, "tier.healed")) == 1

@@ -1,0 +1,193 @@
+"""The healer, its rule and the restart queue together, on a node with two engines."""
+
+import dataclasses
+import time
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from kvtierd.cluster.peers.facts import EngineKeys
+from kvtierd.endpoint.relay.actions import Mode
+from kvtierd.endpoint.state import EndpointState
+from kvtierd.engines.failed_loads import FailedLoads
+from kvtierd.node.restart_queue import Restart
+from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
+from kvtierd.plan.engine import EngineObservation
+from kvtierd.policy.actions import restart_of
+from kvtierd.policy.decider import Decider
+from kvtierd.policy.healing.healer import Healer
+from kvtierd.policy.limits import DecisionContext
+from kvtierd.policy.proposals import WRONG_BLOCKS, Purge
+from kvtierd.pool.endpoint_status import EndpointStatus
+from kvtierd.pool.machine import TierView
+from tests.support.node_lab import event_kinds, make_node, make_pool, set_settings, unit_spec
+
+A = "engine-a"
+B = "engine-b"
+
+
+class HealingNode:
+    def __init__(self, directory, monkeypatch):
+        specs = [unit_spec(A, uses_pool=True, on_failed_load="ignores")]
+        specs.append(unit_spec(B, uses_pool=True, on_failed_load="recomputes"))
+        self.node = make_node(directory, *specs, group="g")
+        self.status = {"quarantined": False}
+        endpoint = mock.AsyncMock()
+        endpoint.status.side_effect = lambda: self.status
+        endpoint.quarantine.side_effect = lambda on: self.status.update(quarantined=on)
+        monkeypatch.setattr("kvtierd.policy.healing.quarantine.EndpointControl", lambda _: endpoint)
+        keeper = SimpleNamespace(view=TierView("joinable", (), "serving"), purge_began_seconds=0.0)
+        self.pool = make_pool(self.node, keeper, endpoint)
+        self.start_daemon()
+
+    def start_daemon(self):
+        self.loads = FailedLoads(400)
+        self.decider = Decider(self.node.settings.policy)
+        keys = SimpleNamespace(own=(EngineKeys(A, "w"), EngineKeys(B, "w")))
+        self.healer = Healer(
+            self.node, self.pool, keys, self.loads, lambda: self.decider.why_held_back(WRONG_BLOCKS)
+        )
+
+    async def rounds(self):
+        for _ in range(2):
+            self.healer.round()
+            await self.healer.quarantine.job.wait()
+
+    async def fail(self, unit=A):
+        await self.rounds()
+        self.loads.count(unit, "1", "a line", EngineObservation(failed_loads=1), 0.0)
+        await self.rounds()
+
+    async def purge(self):
+        await self.rounds()
+        self.pool.keeper.purge_began_seconds = time.monotonic()
+        await self.rounds()
+
+    def decide(self):
+        engines = (EngineSnapshot(A, "g"), EngineSnapshot(B, "g"))
+        snapshot = Snapshot(1000.0, "a", "a", True, engines=engines, healing=self.healer.snapshot())
+        context = DecisionContext(
+            paused=self.node.paused is not None,
+            restart_waits=lambda proposal: self.node.restarts.why_wait(restart_of(proposal)),
+        )
+        proposals = self.decider.step(snapshot, context)
+        for proposal in proposals:
+            self.decider.outcome(proposal.id, ok=True, text="", now_seconds=1000.0)
+        return proposals
+
+    def restart_both(self):
+        for unit in (A, B):
+            self.node.supervisor.show(unit, run="2")
+
+
+@pytest.fixture
+def lab(tmp_path, monkeypatch):
+    return HealingNode(tmp_path, monkeypatch)
+
+
+async def test_quarantine_then_each_engine_then_the_pool(lab):
+    await lab.fail()
+    assert lab.status["quarantined"]
+    for unit in (A, B):
+        await lab.purge()  # too early
+        (proposal,) = lab.decide()
+        assert proposal.target == unit
+        lab.node.queue_restart(restart_of(proposal))
+        await lab.rounds()
+        (request,) = lab.node.restarts.step(0.0)
+        lab.node.restarts.end_by_flush(request)
+    await lab.rounds()
+    assert [proposal.action for proposal in lab.decide()] == [Purge()]
+    await lab.purge()
+    lab.start_daemon()
+    await lab.fail()  # the same line, read again
+    assert (lab.healer.problems(), lab.status["quarantined"]) == ([], False)
+    assert event_kinds(lab.node) == ["engine.loads-ignored", "tier.healed"]
+
+
+async def test_engines_that_were_just_adopted_are_left_alone_until_they_are_ready(lab):
+    await lab.fail()
+    for unit in (A, B):
+        lab.node.supervisor.show(unit, "starting")
+    assert lab.decide() == ()
+
+
+async def test_an_engine_that_recomputes_needs_no_healing(lab):
+    await lab.fail(B)
+    assert (lab.healer.snapshot(), event_kinds(lab.node)) == (None, [])
+
+
+@pytest.mark.parametrize("why", ["budget", "paused", "last ready engine"])
+async def test_a_limit_leaves_the_problem_and_its_commands_to_the_next_daemon(lab, why):
+    if why == "budget":
+        set_settings(lab.node, policy={"disruptive_per_hour": 0})
+    elif why == "paused":
+        lab.node.set_paused("")
+    else:
+        lab.node.supervisor.show(B, "stopped", pid=None)
+    await lab.fail()
+    lab.start_daemon()
+    await lab.rounds()
+    assert lab.decide() == ()
+    (problem,) = lab.healer.problems()
+    assert why in problem
+    assert "kvtierctl restart --force engine-a, then " in problem
+    lab.restart_both()
+    await lab.purge()
+    assert lab.healer.problems() == []
+
+
+@pytest.mark.parametrize(
+    "policy", [{}, {"dry_run": True}, {"off": [WRONG_BLOCKS]}, {"failed_loads": "advise"}]
+)
+async def test_without_a_quarantine_only_stopping_all_engines_heals(lab, policy):
+    set_settings(lab.node, policy=policy)
+    if not policy:
+        lab.status.clear()  # an endpoint of 0.3.0
+    lab.start_daemon()
+    await lab.fail()
+    assert lab.decide() == ()
+    lab.restart_both()
+    await lab.purge()
+    assert "stop engine-a, then kvtierctl stop engine-b, then kvtierctl purge" in lab.healer.problems()[0]
+    for unit in (A, B):
+        lab.node.supervisor.show(unit, "stopped", pid=None)
+    await lab.purge()
+    assert lab.healer.problems() == []
+
+
+async def test_no_purge_counts_during_a_recovery_or_while_a_silent_node_has_clients(lab):
+    await lab.fail()
+    lab.restart_both()
+    serving = lab.pool.keeper.view
+    lab.pool.keeper.view = dataclasses.replace(serving, phase="recovering")
+    await lab.purge()
+    lab.pool.keeper.view = serving
+    lab.pool.status = EndpointStatus(peers=[{"name": "b", "links": 2}])
+    await lab.purge()
+    assert "start kvtierd on b" in lab.healer.problems()[0]
+    lab.pool.status = EndpointStatus(peers=[{"name": "b", "links": 0}])
+    await lab.purge()
+    assert lab.healer.problems() == []
+
+
+def test_a_restart_that_counted_on_the_stop_of_a_flushed_engine_still_happens(lab):
+    queue = lab.node.restarts
+    flush = queue.ask(Restart(A, "policy", "", WRONG_BLOCKS, flush_first=True))
+    other = queue.ask(Restart(A, "settings", "", "settings"))
+    assert list(queue.step(0.0)) == [flush]
+    queue.end_by_flush(flush)
+    assert list(queue.step(1.0)) == [other]
+
+
+def test_a_quarantine_outlasts_a_recovery_and_the_endpoint():
+    first = EndpointState(None, purge_on_unclean=True)
+    first.set_quarantine(on=True)
+    second = EndpointState(None, purge_on_unclean=True)
+    second.restore(first.to_save(), 0.0, 0.0)
+    second.recover()
+    second.serve()
+    assert second.link_mode is Mode.RECOVER
+    second.set_quarantine(on=False)
+    assert second.link_mode is Mode.SERVE
