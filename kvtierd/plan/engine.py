@@ -231,6 +231,7 @@ class EngineObservation(Record):
         kv_memory_bytes: The memory of the KV cache by the log: of one card, or of one of its pools.
         kv_pool_tokens: The room of that pool, for an engine with several (hybrid models).
         failed_loads: Loads from L2 or L3 that failed. From ``read_line``: those that the line tells of; kvtierd sums them.
+            Only those from ``read_line`` begin the healing of an engine that ``ignores`` them.
         failed_load_source: From ``read_line``: which rank or scheduler tells of them, if several report the same loads. The
             source that has reported most counts.
         failed_load_id, failed_load_lines: From ``read_line``: what is equal in the successive lines that a source writes for

@@ -42,13 +42,14 @@ class Quarantine:
             self.in_force = False
 
     async def _set(self, endpoint: EndpointControl, *, wanted: bool) -> None:
-        try:
-            with suppressed("set the endpoint's quarantine", KvtierError):  # tried again in the next round
+        with suppressed("set the endpoint's quarantine", KvtierError):  # tried again in the next round
+            try:
                 await self._command(endpoint, wanted=wanted)
-                return
-            self.in_force = None
-        finally:
-            await endpoint.close()
+            except KvtierError:
+                self.in_force = None
+                raise
+            finally:
+                await endpoint.close()
 
     async def _command(self, endpoint: EndpointControl, *, wanted: bool) -> None:
         status = EndpointStatus.model_validate(await endpoint.status())
