@@ -540,7 +540,7 @@ _NEW_FIELDS: Final[dict[str, Any]] = {
     "made_by": True,
     "pool": {"pending_restart", "max_rank_bytes", "next_ceilings", "shares"},
     "gateway": {"models": True, "workers": {"__all__": {"served_name", "handover"}}},
-    "units": {"__all__": {"earlier_digest", "kv_keys"}},
+    "units": {"__all__": {"earlier_digest", "kv_keys", "on_failed_load"}},
 }
 
 

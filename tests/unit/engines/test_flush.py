@@ -1,10 +1,10 @@
 """A flush counts only if nothing can have outlasted it."""
 
 import functools
-import time
 
 import pytest
 
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.engines.drain import drain
 from kvtierd.engines.flush import flush_caches
 from kvtierd.errors import UnitError
@@ -16,7 +16,7 @@ TALK = EngineTalk(flush={"L1": (HttpCall(path="/l1"),), "L1+L2": (HttpCall(path=
 
 @pytest.fixture(autouse=True)
 def drain_in_virtual_time(virtual_time, monkeypatch):
-    monkeypatch.setattr("kvtierd.engines.flush.drain", functools.partial(drain, clock=time.monotonic))
+    monkeypatch.setattr("kvtierd.engines.flush.drain", functools.partial(drain, clock=boottime_seconds))
 
 
 async def flush(talk=TALK, before=(), after=(), answer=b""):
