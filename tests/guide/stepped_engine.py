@@ -38,6 +38,10 @@ BLOCKS = 12
 Guarded = guard.GuardedAscendStoreConnector
 
 
+class HarmError(Exception):
+    """Ends a scenario at the first thing that goes wrong."""
+
+
 class DictionaryStore:
     """One rank's client of the pool. It finds the keys in ``unreadable``, but cannot load them."""
 
@@ -95,7 +99,6 @@ def work_off(thread):
 class SteppedEngine:
     def __init__(self, config):
         self.pool = {}
-        self.faults = set()
         self.computed_tokens = 0
         self.ranks = [SteppedRank(config, number, self.pool) for number in range(2)]
         layers = KVCacheGroupSpec(["layer"], FullAttentionSpec(BLOCK_TOKENS, 1, 1, torch.float32))
@@ -132,7 +135,7 @@ class SteppedEngine:
         after_lookups()
         self.computed_tokens += scheduled.total_num_scheduled_tokens
         if any(self.scheduler.requests[new.req_id].num_output_tokens for new in scheduled.scheduled_new_reqs):
-            self.faults.add("generated tokens lost")
+            raise HarmError("generated tokens lost")
         outputs = [self._execute(rank, scheduled) for rank in self.ranks]
         self.scheduler.update_from_output(scheduled, self.aggregator.aggregate(outputs))
 
@@ -166,7 +169,7 @@ class SteppedEngine:
             by_slot = cache.flatten(0, 2)
             by_slot[slots[-new_tokens:]] = tokens[-new_tokens:]
             if (by_slot[slots] != tokens).any():
-                self.faults.add("wrong KV")
+                raise HarmError("wrong KV")
         return [7] if len(tokens) == request.num_tokens else []
 
     def finish(self):
@@ -174,9 +177,9 @@ class SteppedEngine:
             for rank in self.ranks:
                 rank.load()
             self.step()
-            if self.faults or not self.scheduler.requests:
+            if not self.scheduler.requests:
                 return
-        self.faults.add("stuck" if self.scheduler.has_unfinished_requests() else "blocks never freed")
+        raise HarmError("stuck" if self.scheduler.has_unfinished_requests() else "blocks never freed")
 
 
 def load_succeeds(engine):
@@ -184,7 +187,7 @@ def load_succeeds(engine):
     engine.ask("a", 1, 4)
     engine.finish()
     if engine.computed_tokens != 3:
-        engine.faults.add("hit not used")
+        raise HarmError("hit not used")
 
 
 def ranks_fail_differently(engine):
@@ -198,7 +201,7 @@ def ranks_fail_differently(engine):
     engine.step()
     engine.finish()
     if engine.computed_tokens > 3 * BLOCK_TOKENS + 3:
-        engine.faults.add("hit not used")
+        raise HarmError("hit not used")
 
 
 def load_fails_beside_a_forward_pass(engine):
@@ -269,7 +272,7 @@ SCENARIOS = {
 }
 
 
-def faults_of(config, scenario, change):
+def harm_of(config, scenario, change):
     with (
         change,
         mock.patch.object(KVConnectorOutput, "__init__", KVConnectorOutput.__init__),  # restored afterwards
@@ -278,15 +281,17 @@ def faults_of(config, scenario, change):
         mock.patch.object(pool_scheduler, "LookupKeyClient"),
         mock.patch.object(kv_transfer.KVTransferThread, "start", lambda thread: thread.ready_event.set()),
     ):
-        engine = SteppedEngine(config)
-        scenario(engine)
-    return sorted(engine.faults)
+        try:
+            scenario(SteppedEngine(config))
+        except HarmError as error:
+            return str(error)
+    return None
 
 
 def start_with_other_code(config):
     edited = guard.installed_fingerprints() | {"vllm/v1/outputs.py": "0"}
     try:
-        faults_of(
+        harm_of(
             config, load_succeeds, mock.patch.object(guard, "installed_fingerprints", return_value=edited)
         )
     except RuntimeError as error:
@@ -313,8 +318,8 @@ def main():
     results = {"other code": start_with_other_code(config)}
     for scenario, control in SCENARIOS.items():
         results[scenario.__name__] = {
-            "guard": faults_of(config, scenario, contextlib.nullcontext()),
-            "control": faults_of(config, scenario, control),
+            "guard": harm_of(config, scenario, contextlib.nullcontext()),
+            "control": harm_of(config, scenario, control),
         }
     print(json.dumps(results))
 

@@ -42,7 +42,7 @@ def results():
     ],
 )
 def test_each_part_of_the_guard_prevents_its_harm(results, scenario, harm):
-    assert results[scenario] == {"guard": [], "control": [harm]}
+    assert results[scenario] == {"guard": None, "control": harm}
 
 
 def test_code_that_was_replaced_after_the_plan_does_not_start(results):
