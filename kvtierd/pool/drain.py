@@ -25,6 +25,7 @@ from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.endpoint_status import EndpointClient, EndpointStatus
 from kvtierd.pool.keeper import TierKeeper
+from kvtierd.pool.machine import SURVIVORS_SECONDS
 from kvtierd.units.processes import root_pid, unit_processes
 from kvtierd.units.procfs import ancestry_table
 
@@ -85,9 +86,12 @@ class PoolDrains:
 
     @contextlib.asynccontextmanager
     async def while_leaving(self, spec: UnitSpec, action_seconds: float) -> AsyncIterator[bool]:
-        """Drains around an action that takes this unit out of the pool, if memory leaves with it. Gives whether it does."""
+        """Drains around an action that takes this unit out of the pool, if a load could fail. Gives whether it drains."""
         if spec.kind == "endpoint":
-            await self._wait_for_other_drains()
+            # The next endpoint would know nothing of other drains, and answer lookups while memory is leaving.
+            await self._wait_for_endpoint(
+                lambda status: status is None or not status.drains, DRAIN_SECONDS + FORGET_SECONDS
+            )
         ranks = await self._leaving_ranks(spec)
         if ranks is None:
             yield False
@@ -103,6 +107,10 @@ class PoolDrains:
             await self._end(drain, nodes, drained)
             raise
         # A cancelled stop goes on without this daemon, so its drain is left to expire.
+        if spec.kind == "endpoint":
+            # In the background, because the next endpoint starts only when this block has ended.
+            self._endings.start("end a drain", self._end_when_clients_are_back(drain, nodes, drained))
+            return
         if drained:
             await self._wait_until_forgotten(drain)
         await self._end(drain, nodes, drained)
@@ -145,15 +153,26 @@ class PoolDrains:
             self._endings.start("end a drain", self._ask(DrainStep.END, drain, silent))
         await self._ask(DrainStep.END, drain, drained)
 
-    async def _wait_for_other_drains(self) -> None:
-        """The next endpoint would know nothing of them, and answer lookups while memory is leaving."""
+    async def _end_when_clients_are_back(
+        self, drain: PoolDrain, nodes: Collection[str], drained: Collection[str]
+    ) -> None:
+        """A lookup on another node may lead to a load on this one, which fails while its client has no link."""
+        await self._wait_until_forgotten(drain)
+        await self._wait_for_endpoint(
+            lambda status: status is not None and not status.survivors_missing, SURVIVORS_SECONDS
+        )
+        await self._end(drain, nodes, drained)
+
+    async def _wait_for_endpoint(
+        self, condition: Callable[[EndpointStatus | None], bool], seconds: float
+    ) -> None:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(DRAIN_SECONDS + FORGET_SECONDS):
-                while (status := await self._status()) is not None and status.drains:  # noqa: ASYNC110
+            async with asyncio.timeout(seconds):
+                while not condition(await self._status()):  # noqa: ASYNC110 - the endpoint must be asked
                     await asyncio.sleep(POLL_SECONDS)
 
     async def _leaving_ranks(self, spec: UnitSpec) -> tuple[int, ...] | None:
-        """The ranks whose memory leaves with the unit: empty if they are not known, ``None`` if no memory leaves."""
+        """The ranks whose memory leaves with the unit: empty if they are not known, ``None`` if it needs no drain."""
         if spec.kind in {"meta", "gateway"} or self._endpoint() is None:
             return None
         status = await self._status()
@@ -162,7 +181,8 @@ class PoolDrains:
         providers = _providers(status.clients)
         if spec.kind == "endpoint":
             # It drains its own links when it stops, which on the master are all.
-            return _ranks(providers) if providers and self._master != self._node.name else None
+            has_clients = any(client.joined and client.connected for client in status.clients)
+            return _ranks(providers) if has_clients and self._master != self._node.name else None
         view = self._node.view(spec.id)
         own = await asyncio.to_thread(_clients_of, spec, view.pid if view else None, status.clients)
         if own:

@@ -120,6 +120,16 @@ async def test_only_a_master_that_does_not_drain_is_reported(lab, unreachable, e
     assert event_kinds(lab.node) == events
 
 
+async def test_the_drain_for_an_endpoint_lasts_until_its_clients_are_back(lab):
+    lab.follow_b()
+    lab.answer["survivors"] = {"expected": 1, "back": 0}
+    await lab.stop(unit_spec("endpoint-main"))
+    assert "end" not in lab.steps["b"]
+    lab.answer["survivors"]["back"] = 1
+    await asyncio.sleep(1)
+    assert lab.steps["b"][-1] == "end"
+
+
 async def test_an_older_endpoint_gets_the_command_that_it_knows(lab):
     del lab.answer["drains"]
     assert (await lab.stop())[0] == f"drain {os.getpid()} STOP"
