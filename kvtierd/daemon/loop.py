@@ -43,6 +43,7 @@ from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.daemon.verbs.service import NodeVerbs
 from kvtierd.engines.keys import KeyKeeper
 from kvtierd.engines.l3 import L3Control
+from kvtierd.engines.load_check import LoadCheck
 from kvtierd.engines.monitor import EngineMonitor
 from kvtierd.engines.proof import GenerationProof
 from kvtierd.engines.whole import MultiHostEngines
@@ -122,7 +123,8 @@ class NodeDaemon:
         self._curve = CurveFeed(node, pool)
 
         identities = Identities(node.state, node.events.damaged)
-        self._keys = KeyKeeper(node, identities)
+        self._loads = LoadCheck(node, identities, self._report_wrong_blocks)
+        self._keys = KeyKeeper(node, identities, self._loads)
         self._engines = engines = EngineMonitor(node, pool)
         l3 = L3Control(node, pool, engines.scraper, identities)
         self._whole = MultiHostEngines(node)
@@ -176,7 +178,7 @@ class NodeDaemon:
             prepare=self._prepare,
             around_stop=self._around_stop,
             explain_crash=self._explain_crash,
-            extra_checks={"meta": self._check_meta, "engine": self._proof.check},
+            extra_checks={"meta": self._check_meta, "engine": self._check_engine},
             on_event=self._unit_event,
             state_dir=Path(settings.paths.runtime),
         )
@@ -338,6 +340,7 @@ class NodeDaemon:
         self._restarter.cancel()
         self._whole.cancel()
         self._pool.drains.cancel()
+        self._loads.cancel()
         self._ssd.job.cancel()
         self._fit.job.cancel()
         self._healer.quarantine.job.cancel()
@@ -400,6 +403,7 @@ class NodeDaemon:
         await self.node.supervisor.step_if_needed(self._gates.pool_wait.units(plan))
         self._fit.round()
         self._gates.cards.observe(self._observer.npus)
+        self._loads.round()
         self._keys.round(plan)
         self._healer.round()
         self._whole.round(plan)
@@ -545,6 +549,15 @@ class NodeDaemon:
 
     async def _check_meta(self, spec: UnitSpec, process: UnitProcess) -> str | None:
         return await self._gates.check_meta(spec, process)
+
+    async def _check_engine(self, spec: UnitSpec, process: UnitProcess) -> str | None:
+        # In this order: only a generated token shows that the weights have been loaded.
+        why = await self._proof.check(spec, process)
+        return why or self._loads.why_not_ready(spec, process.instance, self._whole.others(spec.id))
+
+    def _report_wrong_blocks(self, unit_id: str, why: str) -> None:
+        text = f"it may have stored wrong blocks: {why}; kvtierctl purge removes them"
+        self.node.events.add("error", "engine.weights-changed", text, unit=unit_id)
 
     def _driver(self, name: str) -> EngineDriver | None:
         return self.node.plugins.drivers.get(name)

@@ -11,7 +11,9 @@ from kvtierd.checks import CannotTellError, CheckContext
 from kvtierd.command_lines.docker import read_docker_line
 from kvtierd.command_lines.engine import EngineLine, read_line
 from kvtierd.doctor.processes import host_processes
+from kvtierd.errors import HostError
 from kvtierd.host.interpreters import probe_interpreter
+from kvtierd.host.mounted_paths import look_at
 from kvtierd.models.layers import is_hybrid
 from kvtierd.plan.inventory import MemcacheInstall
 from kvtierd.plan.model import UnitSpec
@@ -68,7 +70,14 @@ async def _with_model_kind(context: CheckContext, line: EngineLine) -> EngineLin
     """Adds whether the model is hybrid, if it is a directory with a readable config.json."""
     if not line.model.startswith("/"):
         return line
-    config = await context.look(line.model, lambda: context.view.text(f"{line.model}/config.json"))
+    path = f"{line.model}/config.json"
+    if not context.view.live:
+        config = context.view.text(path)
+    else:
+        try:
+            config = (await look_at(path, with_text=True, seconds=_PROBE_SECONDS)).text
+        except HostError:
+            return line  # the inventory names the path, and the other engines are still checked
     return dataclasses.replace(line, hybrid_by_config=is_hybrid(config) if config else None)
 
 

@@ -1,24 +1,31 @@
 """Gives each engine the identity of its weights at its start, and keeps partners on the same one.
 
 Partners are the parts of a multi-host engine, and the prefill and decode engines of one model. An engine reads its
-weights again while it starts, and while a partner runs with others. It is restarted if it would then get other keys.
+weights again while a partner runs with others. It is restarted if it would then get other keys.
 
-Two ids in ``EngineKeys`` decide that. Both are hashes:
-
-- ``on_disk`` identifies the engine's own weights when they were last read. It is "" if that is not known.
-- ``running`` identifies the weights of the engine and its partners at its start, and is part of its keys. It is "" if
-  the engine does not run or its weights are not known, and ``OLD_KEYS`` if an earlier release started it without one.
+``WeightIds`` decide that. Each version of identities has its own, and two engines are compared in the newest version
+that both have. An engine with partners has them in version 1 too, which is all that kvtierd 0.3 knows. While a partner's
+node has that release, its keys are also of version 1.
 """
 
 from __future__ import annotations
 
 import math
 import time
+from collections.abc import Iterator
 
 from kvtierd.base.tasks import Job
 from kvtierd.cluster.peers.facts import OLD_KEYS, EngineKeys, key_notes
+from kvtierd.engines.load_check import LoadCheck
 from kvtierd.engines.parts import FRESH_SECONDS, POLL_SECONDS
-from kvtierd.node.identities import Identities
+from kvtierd.node.identities import (
+    VERSION,
+    Identities,
+    SampledWeights,
+    UnprovenLoad,
+    WeightsIdentity,
+    paths_of,
+)
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.plan.keys import short_hash
@@ -27,8 +34,7 @@ from kvtierd.plan.pool_wait import spanned_nodes
 from kvtierd.plan.units import engine_id
 from kvtierd.units.unit_state import UnitState
 
-LOADING_SECONDS = 10.0  # between two reads during a start
-CHANGED_WHILE_LOADING = "its weights changed during its start"
+OTHER_VERSION = "another of its parts has the keys of kvtierd 0.3"
 PARTNER_DIFFERS = (
     "another of its parts, or a prefill or decode engine of its model, has started with other keys"
 )
@@ -40,77 +46,112 @@ class KeyKeeper:
     Attributes:
         own: The keys of this node's engines, for its heartbeats.
         notes: Which engines share no blocks, and whose keys may clash.
+        problems: Which partners run with different weights.
     """
 
-    def __init__(self, node: Node, identities: Identities) -> None:
+    def __init__(self, node: Node, identities: Identities, loads: LoadCheck) -> None:
         self.own: tuple[EngineKeys, ...] = ()
         self.notes: list[str] = []
+        self.problems: list[str] = []
         self._identities = identities
+        self._loads = loads
         self._node = node
-        self._here = ""
         self._check_at_seconds = 0.0
-        self._on_disk: dict[str, str] = {}  # unit -> the id of its weights when they were last read
-        self._loading: dict[str, float] = {}  # unit that is not ready yet -> when it is read again
+        self._on_disk: dict[
+            tuple[str, int], str
+        ] = {}  # unit and version -> the id of its weights at the last read
         self._restarted: dict[str, str | None] = {}  # unit -> the last instance that was asked to restart
         self._checks: dict[str, Job] = {}
 
     async def prepare(self, spec: UnitSpec) -> UnitSpec:
         """Returns the unit's specification with the identity of its weights filled in."""
-        if spec.kv_keys is None or not spec.kv_keys.weights:
+        key_plan = spec.kv_keys
+        if key_plan is None or not key_plan.weights:
+            await self._loads.finish_last_run(spec.id)
             return spec
-        identity = await self._identities.read(spec.kv_keys, spec.user)
-        self._on_disk[spec.id] = identity.weights
-        self._loading[spec.id] = time.monotonic() + LOADING_SECONDS
-        return self._identities.fill(spec, spec.kv_keys, identity, self._shared_id(spec))
+        supervisor = self._node.supervisor
+        reason = f"reads {paths_of(key_plan)} before its start; if that does not end, check the mount"
+        supervisor.set_problem(spec.id, "prepare", reason)
+        try:
+            await self._loads.finish_last_run(spec.id)
+            sampled = await self._read(spec, key_plan)
+        finally:
+            supervisor.set_problem(spec.id, "prepare", None)
+        self._on_disk |= {(spec.id, version): sampled[version].weights for version in sampled}
+        await self._ask_partners(spec)
+        version = self._version_for(spec)
+        started = WeightsIdentity(
+            weights=sampled[1].weights,
+            shared=self._shared_id(spec, 1),
+            weights_v2=sampled[2].weights,
+            shared_v2=self._shared_id(spec, 2),
+            version=version,
+            problem=sampled[version].problem,
+            by_name=sampled[version].by_name,
+        )
+        # Before ``fill``, which saves both records at once.
+        self._watch_load(spec, key_plan, sampled[VERSION])
+        return self._identities.fill(spec, key_plan, started, sampled[version].options)
 
     def round(self, plan: NodePlan) -> None:
-        """Updates ``own`` and ``notes``, and starts the checks of weights that are due, in the background."""
+        """Updates the attributes, and starts the checks of weights that are due, in the background."""
         engines = [unit for unit in plan.units if unit.kind == "engine"]
-        self._here = plan.node
         previous_keys = self.own
         self.own = tuple(self._keys_of(spec) for spec in engines)
-        for unit in list(self._loading):
-            view = self._node.view(unit)
-            if view is None or view.serving:
-                del self._loading[unit]
         if previous_keys == self.own and time.monotonic() < self._check_at_seconds:
             return
         self._check_at_seconds = time.monotonic() + POLL_SECONDS
         self.notes = key_notes(self._keys_in_cluster())
+        self.problems = sorted({problem for spec in engines for problem in self._different_weights(spec)})
         for spec, keys in zip(engines, self.own, strict=True):
-            self._check_if_due(spec, keys.running)
+            # An engine with old keys is read once, to tell later whether its weights have been replaced.
+            needs_first_read = keys.running == OLD_KEYS and spec.id not in self._checks
+            if spec.kv_keys and (needs_first_read or self._differing_versions(spec) or self._is_ahead(spec)):
+                job = self._checks.setdefault(spec.id, Job(f"keys of {spec.id}"))
+                job.start(self._check, spec, spec.kv_keys)
 
-    def _check_if_due(self, spec: UnitSpec, running_id: str) -> None:
-        due_while_loading = self._loading.get(spec.id, math.inf) <= time.monotonic()
-        if due_while_loading:
-            self._loading[spec.id] = time.monotonic() + LOADING_SECONDS
-        if spec.kv_keys is None or not running_id:
+    async def _read(self, spec: UnitSpec, key_plan: KeyPlan) -> dict[int, SampledWeights]:
+        """The engine's weights by version. Only partners have a use for version 1."""
+        newest = await self._identities.read(key_plan, spec.user)
+        first = SampledWeights(problem=newest.problem)
+        if newest.weights and self._partner_units(spec):
+            first = await self._identities.read(key_plan, spec.user, 1)
+        return {1: first, 2: newest}
+
+    def _watch_load(self, spec: UnitSpec, key_plan: KeyPlan, sampled: SampledWeights) -> None:
+        if not sampled.files:
             return
-        # An engine with old keys is read once, to tell later whether its weights have been replaced.
-        needs_first_read = running_id == OLD_KEYS and spec.id not in self._checks
-        if due_while_loading or needs_first_read or self._differs_from_a_partner(spec):
-            job = self._checks.setdefault(spec.id, Job(f"keys of {spec.id}"))
-            job.start(self._check, spec, spec.kv_keys)
+        # Partners store what this engine computes, and a part also computes for the clients of other parts.
+        stores_itself = spec.uses_pool and not spec.awaits_pool
+        partners_store = self._node.settings.has_pool and bool(self._partner_units(spec))
+        load = UnprovenLoad(
+            keys=key_plan, user=spec.user, files=sampled.files, uses_pool=stores_itself or partners_store
+        )
+        url = spec.talk.base_url if spec.talk and not self._hosts(spec) else None
+        self._loads.begin(spec.id, load, url)
+
+    async def _ask_partners(self, spec: UnitSpec) -> None:
+        """The answers to heartbeats bring the partners' current keys, so that no decision rests on an old report."""
+        partner_nodes = {name for name, _ in self._partner_units(spec)}
+        if partner_nodes and self._node.membership.clustered:
+            await self._node.membership.network.send_heartbeats(partner_nodes)
 
     async def _check(self, spec: UnitSpec, key_plan: KeyPlan) -> None:
         """Reads the engine's weights again, and queues its restart if its keys no longer fit them."""
         node = self._node
         instance = node.supervisor.instance(spec.id)
-        identity = await self._identities.read(key_plan, spec.user)
+        sampled = await self._read(spec, key_plan)
         # Reading can take minutes. If the engine has restarted meanwhile, prepare() has stored the id for the
         # new run, and this older result must not replace it.
         if node.supervisor.instance(spec.id) != instance:
             return
-        if not identity.weights:
+        if not sampled[VERSION].weights:
             return  # weights that cannot be read prove no change
-        previous_id = self._on_disk.get(spec.id, "")
-        weights_changed = bool(previous_id) and previous_id != identity.weights
-        self._on_disk[spec.id] = identity.weights
+        previous_id = self._on_disk.get((spec.id, VERSION), "")
+        weights_changed = bool(previous_id) and previous_id != sampled[VERSION].weights
+        self._on_disk |= {(spec.id, version): sampled[version].weights for version in sampled}
 
-        if node.membership.clustered:
-            # The answers bring the partners' current keys, so that no restart rests on an old report.
-            partner_nodes = {name for name, _ in self._partner_units(spec)}
-            await node.membership.network.send_heartbeats(partner_nodes)
+        await self._ask_partners(spec)
         # The engine may also have restarted during the heartbeats. A request would then hit the new run,
         # for a change that was seen in the old one.
         if node.supervisor.instance(spec.id) != instance:
@@ -125,41 +166,74 @@ class KeyKeeper:
 
     def _needed_restart(self, spec: UnitSpec, *, weights_changed: bool) -> Restart | None:
         """Returns the restart that gives the engine the right keys, or ``None`` if it needs none."""
-        running_id = self._keys_of(spec).running
-        if not running_id:
-            return None
-        if weights_changed and spec.id in self._loading:
-            # Its keys name the old files, but it may have loaded the new ones, or some of each.
-            reason = CHANGED_WHILE_LOADING
-        elif self._differs_from_a_partner(spec) and running_id != self._shared_id(spec):
-            # Of partners that differ, only those restart that would get another id by it.
+        keys = self._keys_of(spec)
+        # Of partners that differ, only those restart that would get another id by it.
+        if any(keys.ids(v).running != self._shared_id(spec, v) for v in self._differing_versions(spec)):
             reason = PARTNER_DIFFERS
+        elif self._is_ahead(spec):
+            reason = OTHER_VERSION
         else:
             return None
-        only_upgraded = running_id == OLD_KEYS and not weights_changed
+        only_upgraded = keys.running == OLD_KEYS and not weights_changed
         if only_upgraded and not self._hosts(spec):
             # No KV is wrong meanwhile, so it can wait for its turn and finish its requests.
             return Restart(spec.id, "recovery", reason, cause="keys")
         # It may store KV under the keys of other weights, so no constraint holds this restart back.
         return Restart(spec.id, "recovery", reason, drain=False, force=True)
 
-    def _differs_from_a_partner(self, spec: UnitSpec) -> bool:
-        """Whether a partner runs with another id. Partners without an id do not count."""
-        running_id = self._keys_of(spec).running
-        if not running_id:
-            return False
-        partner_ids = {partner.running for partner in self._partner_keys(spec)} - {"", OLD_KEYS}
-        return any(partner_id != running_id for partner_id in partner_ids)
+    def _version_for(self, spec: UnitSpec) -> int:
+        """The version of the keys that the engine gets if it starts now."""
+        # However old the report is: a partner's daemon may be down while its engine runs.
+        versions = {partner.version for _, partner in self._partner_keys(spec, math.inf)}
+        has_older_node = "" in versions
+        # Prefill and decode engines restart one by one, so following each other would keep them at version 1 for ever.
+        joins_older_part = "1" in versions and bool(self._hosts(spec))
+        return 1 if has_older_node or joins_older_part else VERSION
 
-    def _shared_id(self, spec: UnitSpec) -> str:
+    def _is_ahead(self, spec: UnitSpec) -> bool:
+        """Whether this part has started with keys of version 2, because it did not know of a part with version 1."""
+        keys = self._keys_of(spec)
+        if not keys.running_v2 or keys.version == "1":
+            return False
+        return any(
+            name in self._hosts(spec) and partner.unit == spec.id and partner.runs_with_version_1
+            for name, partner in self._partner_keys(spec)
+        )
+
+    def _differing_versions(self, spec: UnitSpec) -> set[int]:
+        """The versions in which a partner runs with another id. Partners without an id do not count."""
+        keys = self._keys_of(spec)
+        versions = set()
+        for _, partner in self._partner_keys(spec):
+            version = keys.common_version(partner)
+            running_id = keys.ids(version).running
+            if running_id and partner.ids(version).running not in {"", OLD_KEYS, running_id}:
+                versions.add(version)
+        return versions
+
+    def _different_weights(self, spec: UnitSpec) -> Iterator[str]:
+        """Describes each partner that has loaded other weights than this engine."""
+        keys = self._keys_of(spec)
+        for name, partner in self._partner_keys(spec):
+            version = keys.common_version(partner)
+            loaded_ids = {keys.ids(version).loaded, partner.ids(version).loaded} - {""}
+            if len(loaded_ids) > 1:
+                both = " and ".join(sorted([f"{spec.id} on {self._node.name}", f"{partner.unit} on {name}"]))
+                yield (
+                    f"{both} work together but have loaded different weights, so their answers may be wrong;"
+                    " make the copies equal and restart the engine whose copy has changed,"
+                    " or give both one weights_id if they differ on purpose"
+                )
+
+    def _shared_id(self, spec: UnitSpec, version: int) -> str:
         """Returns the id of the weights that would compute the engine's KV if it started now.
 
         If its partners have unequal copies, that mixture gets an id of its own.
         """
-        local_id = self._on_disk[spec.id]
+        local_id = self._on_disk[spec.id, version]
         if not local_id:
             return ""
-        ids = {partner.on_disk for partner in self._partner_keys(spec) if partner.on_disk}
+        ids = {partner.ids(version).on_disk for _, partner in self._partner_keys(spec)} - {""}
         ids.add(local_id)
         return short_hash(sorted(ids)) if len(ids) > 1 else local_id
 
@@ -167,28 +241,33 @@ class KeyKeeper:
         """What this node reports of one of its engines."""
         view = self._node.view(planned.id)
         spec = self._node.supervisor.running_spec(planned)
+        stopped = EngineKeys(spec.id, version=str(VERSION))
         if planned.kv_keys is None or view is None or view.state in {UnitState.STOPPED, UnitState.FAILED}:
-            return EngineKeys(spec.id)
+            return stopped
         at_start = self._identities.started(spec)
-        on_disk = self._on_disk.get(spec.id, at_start.weights)
-        between_runs = view.pid is None or view.state is UnitState.STOPPING
-        if between_runs:
+        between_runs = stopped._replace(
+            on_disk=self._on_disk.get((spec.id, 1), at_start.weights),
+            on_disk_v2=self._on_disk.get((spec.id, 2), at_start.weights_v2),
+        )
+        if view.pid is None or view.state is UnitState.STOPPING:
             # Partners that restart at the same time need each other's weights to arrive at the same id.
-            return EngineKeys(spec.id, on_disk=on_disk)
+            return between_runs
         if not planned.kv_keys.weights:
-            return EngineKeys(spec.id, unchecked=spec.plugin or "", stated=planned.kv_keys.stated)
-        return EngineKeys(
-            spec.id,
+            return stopped._replace(unchecked=spec.plugin or "", stated=planned.kv_keys.stated)
+        return between_runs._replace(
+            version=str(at_start.version if at_start.in_keys else VERSION),
             running=at_start.shared if spec.kv_keys else OLD_KEYS,
-            on_disk=on_disk,
+            running_v2=at_start.shared_v2,
+            loaded=at_start.weights,
+            loaded_v2=at_start.weights_v2,
             unchecked=at_start.in_keys if at_start.by_name else "",
             problem=at_start.problem,
         )
 
-    def _keys_in_cluster(self) -> list[tuple[str, EngineKeys]]:
+    def _keys_in_cluster(self, max_age_seconds: float = FRESH_SECONDS) -> list[tuple[str, EngineKeys]]:
         """The engines of this node and of those that were heard from lately, each with its node."""
-        engines = [(self._here, keys) for keys in self.own]
-        for name, facts in self._node.membership.peer_facts(FRESH_SECONDS).items():
+        engines = [(self._node.name, keys) for keys in self.own]
+        for name, facts in self._node.membership.peer_facts(max_age_seconds).items():
             if facts.engine_keys:
                 engines += [(name, keys) for keys in facts.engine_keys]
             else:  # an earlier release reports engines, but no keys
@@ -203,16 +282,23 @@ class KeyKeeper:
         """The node and unit of each partner."""
         partners = {(name, spec.id) for name in self._hosts(spec)}
         settings = self._node.settings
-        all_nodes = [peer.name for peer in settings.cluster.nodes] or [self._here]
+        all_nodes = [peer.name for peer in settings.cluster.nodes] or [self._node.name]
         prefill_and_decode = [engine for engine in settings.engine if engine.role != "both"]
         models = {engine.name: (engine.plugin, engine.model) for engine in prefill_and_decode}
         for engine in prefill_and_decode:
             if models[engine.name] == models.get(spec.name):
                 partners |= {(name, engine_id(engine.name)) for name in engine.nodes or all_nodes}
-        return partners - {(self._here, spec.id)}
+        return partners - {(self._node.name, spec.id)}
 
-    def _partner_keys(self, spec: UnitSpec) -> list[EngineKeys]:
+    def _partner_keys(
+        self, spec: UnitSpec, max_age_seconds: float = FRESH_SECONDS
+    ) -> list[tuple[str, EngineKeys]]:
+        """The node and the keys of each partner."""
         units = self._partner_units(spec)
         if not units:
             return []
-        return [keys for name, keys in self._keys_in_cluster() if (name, keys.unit) in units]
+        return [
+            (name, keys)
+            for name, keys in self._keys_in_cluster(max_age_seconds)
+            if (name, keys.unit) in units
+        ]

@@ -32,9 +32,10 @@ class Pairing:
     """What a node remembers of its part.
 
     Attributes:
-        instance: The run that the next three fields are about.
+        instance: The run that the next four fields are about.
         partners: The run of each other node's part that it is paired with.
         options: A hash of the options that were planned when it began.
+        weights: Likewise of the model, the image and ``weights_id``.
         broken: Why it must end; "" while it need not.
         order, order_number: The last "start" or "stop" of an operator on any node; the highest number is the last.
     """
@@ -42,6 +43,7 @@ class Pairing:
     instance: str = ""
     partners: dict[str, str] = dataclasses.field(default_factory=dict)
     options: str = ""
+    weights: str = ""
     broken: str = ""
     order: str = ""
     order_number: int = 0
@@ -57,7 +59,9 @@ class Pairing:
             self.instance = local_run.instance if local_run.running else ""
             self.partners = {}
             self.options = local_run.options
+            self.weights = ""
             self.broken = ""
+        self.weights = self.weights or local_run.weights  # kvtierd 0.3 has stored none for its runs
         for name, other in others.items():
             if other is None or not local_run.running:
                 continue
@@ -100,6 +104,9 @@ class Pairing:
             has_old_options = other is not None and other.options == self.options
             if for_settings and has_old_options and local_run.options != self.options:
                 return f"its part on {name} still has the old options; run kvtierctl apply there too"
+            has_old_weights = other is not None and other.weights == self.weights
+            if for_settings and has_old_weights and local_run.weights != self.weights:
+                return f"its part on {name} still has the old model, image or weights_id; run kvtierctl apply there too"
         return f"its head on {head} drains the engine and restarts all parts" if paired.get(head) else None
 
 

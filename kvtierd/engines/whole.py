@@ -34,7 +34,7 @@ STOP_SECONDS = 5.0  # for a part whose partner is gone: it would wait for reques
 QUIET_POLL_SECONDS = 5.0
 MAX_REASON_CHARS = 300
 # The fields of ``Pairing`` that the next daemon gets. ``_read_pairings`` must read the same ones.
-_STORED = ("instance", "partners", "options", "order", "order_number")
+_STORED = ("instance", "partners", "options", "weights", "order", "order_number")
 
 
 class MultiHostEngines:
@@ -176,13 +176,15 @@ class MultiHostEngines:
         view = node.units()[spec.id]
         head_node = self._remote_head_node(spec.id)
         is_head = not head_node
+        engines = [engine for engine in node.settings.engine if engine.name == spec.name]
         run = PartRun(
             spec.id,
             view.instance or "",
             running=view.pid is not None,
             state=view.state,
             reason="".join(filter(str.isprintable, view.reason[:MAX_REASON_CHARS])),
-            options=short_hash([engine.args for engine in node.settings.engine if engine.name == spec.name]),
+            options=short_hash([engine.args for engine in engines]),
+            weights=short_hash([(engine.model, engine.image, engine.weights_id) for engine in engines]),
             asks="" if is_head else self._waiting_requester(spec.id),
         )
         pairing.update(node.name, run, others, head_node, boottime_seconds())
@@ -267,6 +269,7 @@ def _read_pairings(stored: dict[str, Any]) -> dict[str, Pairing]:
             instance=str(fields["instance"]),
             partners=dict(fields["partners"]),
             options=str(fields["options"]),
+            weights=str(fields.get("weights", "")),
             order=str(fields["order"]),
             order_number=int(fields["order_number"]),
         )

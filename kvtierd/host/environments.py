@@ -23,6 +23,7 @@ from kvtierd.base.tasks import suppressed
 from kvtierd.errors import HostError, KvtierError
 from kvtierd.host.containers import image_id
 from kvtierd.host.interpreters import PROBE, parse_probe
+from kvtierd.host.mounted_paths import look_at
 from kvtierd.host.outside import run_outside
 from kvtierd.host.view import CommandResult, HostView
 from kvtierd.plan.docker import IMAGE_CANN_HOME, client_env, query_argv
@@ -113,7 +114,7 @@ class Asker:
                     current_image_id = await asyncio.to_thread(image_id, start.image, docker, unit.user)
                     start = start.model_copy(update={"image_id": current_image_id})
                     cached_stamp = stamp
-                    stamp = await asyncio.to_thread(_stamp, start, packages)
+                    stamp = await _stamp(start, packages)
                     if last is not None and cached_stamp == stamp:
                         return last
                     start = await self._in_image(start, unit, packages, seconds)
@@ -238,10 +239,10 @@ def failure_of(result: CommandResult) -> str:
     return result.describe().removeprefix(f"{' '.join(result.argv[:3])}: ") or "it printed something else"
 
 
-def _stamp(start: StartEnvironment, packages: Sequence[str]) -> str:
-    """Changes when an image may answer differently."""
-    sources = [Path(mount.partition(":")[0]) for mount in start.mounts]
-    times = [source.stat().st_mtime_ns for source in sources if os.path.exists(source)]  # noqa: PTH110 - never raises
+async def _stamp(start: StartEnvironment, packages: Sequence[str]) -> str:
+    """Changes when an image may answer differently. Raises ``HostError`` if the source of a mount hangs."""
+    sources = await asyncio.gather(*(look_at(mount.partition(":")[0]) for mount in start.mounts))
+    times = [source.modified_ns for source in sources if not source.error_number]
     return hashlib.sha256(json.dumps([start.image_id, packages, times, PROBE]).encode()).hexdigest()[:24]
 
 

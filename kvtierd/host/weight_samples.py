@@ -1,9 +1,10 @@
 """A program that fingerprints a model's files from samples.
 
-It reads one JSON list from stdin: the models' paths, earlier fingerprints by stamp, and ``[uid, gid, *groups]`` of the
-user to read as (empty for the current one). For each file it prints a JSON line: path, name, stamp and fingerprint.
+It reads one JSON list from stdin: the models' paths, earlier fingerprints by stamp, ``[uid, gid, *groups]`` of the
+user to read as (empty for the current one), and the version of the identity. For each file it prints a JSON line: path,
+name, stamp and fingerprint.
 
-Fingerprints go into the keys of KV blocks. If the sampling changes, engines no longer find the blocks stored before.
+Fingerprints go into the keys of KV blocks, and hosts compare them. Another sampling or choice of files needs a new version.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import os
 import re
 import sys
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -22,21 +24,113 @@ LENGTH_BYTES = 8  # a safetensors file has the length of its JSON header, then t
 MAX_HEADER_BYTES = 100_000_000  # the limit of the safetensors format
 LARGE_BYTES = 64 * 1024**2  # such a file may hold weights, whatever its name
 SETTLED_SECONDS = 2.0  # a younger file can change again without getting another ctime
+MAX_DEPTH = 6  # of directories below a model's
 # Tokenizers, chat templates and sampling defaults change which tokens there are, not the KV of given tokens.
 # So config.json and adapter_config.json match, and tokenizer_config.json and generation_config.json do not.
-_MODEL_FILE = re.compile(
+_CONFIGURATION = re.compile(r".*\.index\.json|(?!generation|tokenizer).*config\.json|(quant|params).*\.json")
+_WEIGHTS = re.compile(r".*\.(safetensors|bin|pth?|gguf|ckpt|tensors|np[yz])")
+_TRAINING_STATE = re.compile(r"(training_args|optimizer|scheduler|scaler|rng_state)(_\d+)?\.(bin|pth?)")
+_LOG_OR_DOWNLOAD = re.compile(r".*\.(log|out|err|txt|jsonl|part|tmp|incomplete)(\.\d+)?")
+_UNLOADED_DIRECTORY = re.compile(r"checkpoint-\d+|global_step\d+|original|runs|wandb|logs?|kernel_meta.*")
+_GGUF_PART = re.compile(r"(.*)-(\d{5})-of-(\d{5})\.gguf")
+_AUTO_MAP = re.compile(r'"auto_map"\s*:\s*\{([^}]*)')  # at any depth, such as in vision_config
+_IMPORT = re.compile(r"^[ \t]*(?:from +\S+ +)?import +(?:\([^)]*\)|.*)", re.MULTILINE)
+_VERSION_1_FILE = re.compile(
     r".*\.(safetensors|bin|pth?|gguf|py|index\.json)|(?!generation|tokenizer).*config\.json|(quant|params).*\.json"
 )
 
 
-def model_files(path: Path) -> list[Path]:
-    """The files that decide what a model computes; none if the path does not exist."""
+def model_files(path: Path) -> dict[str, Path]:
+    """The files that an engine may load, by a name that is equal in every copy; none if the path does not exist."""
     if not path.is_dir():
-        return [path] if path.is_file() else []
+        return _single_file_model(path) if path.is_file() else {}
+    files = [file for file in _walk(path, ()) if not _TRAINING_STATE.fullmatch(file.name)]
+    configurations = [file for file in files if _CONFIGURATION.fullmatch(file.name)]
+    weights = [file for file in files if _WEIGHTS.fullmatch(file.name)]
+    weights += _indexed(configurations)
+    if not weights:  # a format that is not known here
+        weights = [file for file in files if _is_large(file) and not _LOG_OR_DOWNLOAD.fullmatch(file.name)]
+    loaded = (*configurations, *weights, *_own_code(configurations, files))
+    return {os.path.relpath(file, path): file for file in loaded}
+
+
+def _single_file_model(path: Path) -> dict[str, Path]:
+    """A GGUF file comes with the other parts of its split, and with the configuration and projector beside it."""
+    files = {".": path}
+    if path.suffix != ".gguf":
+        return files
+    if split := _GGUF_PART.fullmatch(path.name):
+        stem, _, count = split.groups()
+        for number in range(1, int(count) + 1):
+            files[f"part {number}"] = path.with_name(f"{stem}-{number:05}-of-{count}.gguf")
+    beside = (*path.parent.glob("config.json"), *path.parent.glob("mmproj*.gguf"))
+    return files | {file.name: file for file in beside}
+
+
+def _walk(directory: Path, above: tuple[Path, ...]) -> Iterator[Path]:
+    """The files in and below a directory. ``above`` has the real paths that lead to it, since links may form a loop."""
+    real = directory.resolve()
+    if real in above or len(above) > MAX_DEPTH:
+        return
+    for entry in directory.iterdir():
+        if entry.name.startswith("."):
+            continue
+        if not os.path.isdir(entry):  # noqa: PTH112 - never raises
+            yield entry
+        elif not _UNLOADED_DIRECTORY.fullmatch(entry.name) and os.access(entry, os.R_OK | os.X_OK):
+            yield from _walk(entry, (*above, real))
+
+
+def _indexed(configurations: list[Path]) -> list[Path]:
+    """The files that an index names. A download may have the index of a format without its files."""
+    named: set[Path] = set()
+    for index in configurations:
+        if index.name.endswith(".index.json"):
+            names = set(map(str, _weight_map(index).values()))
+            named |= {index.parent / name for name in names}
+    return [file for file in named if file.is_file()]
+
+
+def _own_code(configurations: list[Path], files: list[Path]) -> list[Path]:
+    """The Python files that an ``auto_map`` names, and those that they import."""
+    unused = {file for file in files if file.suffix == ".py"}
+    used: list[Path] = []
+    references = [text for file in configurations for text in _AUTO_MAP.findall(_text_of(file))]
+    while references:
+        words = set(re.findall(r"\w+(?:-\w+)*", references.pop()))
+        for file in list(unused):
+            module = file.parent.name if file.stem == "__init__" else file.stem
+            if module in words:
+                unused.remove(file)
+                used.append(file)
+                references += _IMPORT.findall(_text_of(file))
+    return used
+
+
+def _weight_map(index: Path) -> dict[str, object]:
+    try:
+        return dict(json.loads(_text_of(index))["weight_map"])
+    except (ValueError, LookupError, TypeError):
+        return {}
+
+
+def _text_of(file: Path) -> str:
+    if not file.is_file():  # a pipe would never open
+        return ""
+    with file.open(encoding="utf-8", errors="replace") as opened:
+        return opened.read(MAX_HEADER_BYTES)
+
+
+def _is_large(file: Path) -> bool:
+    return file.is_file() and file.stat().st_size >= LARGE_BYTES
+
+
+def version_1_files(path: Path) -> dict[str, Path]:
+    """The files that kvtierd 0.3 counts. This must not change: partners on such a node compute the same."""
+    if not path.is_dir():
+        return {".": path} if path.is_file() else {}
     files = [f for f in (*path.iterdir(), *path.glob("[!.]*/*.safetensors")) if not f.name.startswith(".")]
-    return [
-        f for f in files if _MODEL_FILE.fullmatch(f.name) or (f.is_file() and f.stat().st_size >= LARGE_BYTES)
-    ]
+    return {str(f.relative_to(path)): f for f in files if _VERSION_1_FILE.fullmatch(f.name) or _is_large(f)}
 
 
 def fingerprint(file: int, size_bytes: int) -> str:
@@ -77,7 +171,9 @@ def read(path: Path, fingerprints_by_stamp: dict[str, str]) -> tuple[str, str]:
 
 
 def main() -> None:
-    paths, fingerprints_by_stamp, ids = json.load(sys.stdin)
+    paths, fingerprints_by_stamp, ids, *version = json.load(sys.stdin)
+    # A daemon of 0.3 names no version, and runs this program between an upgrade and its own restart.
+    files_of = model_files if version == [2] else version_1_files
     # The user changes only after the imports, so that the engine's user needs no access to kvtierd's code.
     if ids:
         uid, gid, *groups = ids
@@ -86,10 +182,10 @@ def main() -> None:
         os.setresuid(uid, uid, uid)  # last, because it gives up the right to change groups
     with ThreadPoolExecutor(16) as readers:  # parallel reads hide the latency of a network file system
         for path in paths:
-            files = model_files(Path(path))
-            results = readers.map(lambda file: read(file, fingerprints_by_stamp), files)
-            for file, (stamp, digest) in zip(files, results, strict=True):
-                print(json.dumps([path, str(file.relative_to(path)), stamp, digest]), flush=True)
+            files = files_of(Path(path))
+            results = readers.map(lambda file: read(file, fingerprints_by_stamp), files.values())
+            for name, (stamp, digest) in zip(files, results, strict=True):
+                print(json.dumps([path, name, stamp, digest]), flush=True)
 
 
 if __name__ == "__main__":

@@ -49,6 +49,8 @@ EMULATION_VARIABLE = "EMULATED_ASCEND_ROOT"
 MAX_INVENTORY_BYTES = 4 * 1024 * 1024
 # Engines that could not be asked are remembered, since the daemon plans often.
 _FAILED_QUERIES: dict[str, tuple[float, dict[str, Any]]] = {}
+# The last answer for each model stands in while its mount hangs, so that the plan of a running engine stays the same.
+_LAST_HYBRID: dict[str, bool | None] = {}
 
 
 def cache_directory() -> Path:
@@ -203,8 +205,8 @@ async def inventory_of_this_host(
     else:
         # A copy: what fails within a short limit may still answer the planner.
         profiles = await ask_engines(engines, cache, seconds=command_seconds, failed=dict(_FAILED_QUERIES))
-    hybrid = await asyncio.to_thread(_hybrid_models, settings, host)
-    return inventory.model_copy(update={"engines": profiles, "hybrid_models": hybrid})
+    inventory = inventory.model_copy(update={"engines": profiles})
+    return await _with_hybrid_models(inventory, settings, host, command_seconds)
 
 
 def _with_emulated_shm(inventory: Inventory, settings: Settings) -> Inventory:
@@ -215,14 +217,32 @@ def _with_emulated_shm(inventory: Inventory, settings: Settings) -> Inventory:
     return inventory.model_copy(update={"shm_total_bytes": room_bytes})
 
 
-def _hybrid_models(settings: Settings, host: HostView) -> dict[str, bool]:
-    """Whether each model directory of the settings has hybrid attention, where its config.json tells."""
-    hybrid_by_model = {}
-    for model in {engine.model for engine in settings.engine if engine.model.startswith("/")}:
-        text = host.text(f"{model}/config.json")
-        if text and (hybrid := is_hybrid(text)) is not None:
-            hybrid_by_model[model] = hybrid
-    return hybrid_by_model
+async def _with_hybrid_models(
+    inventory: Inventory, settings: Settings, host: HostView, seconds: float | None
+) -> Inventory:
+    """Adds whether each model directory of the settings has hybrid attention, where its config.json tells."""
+    from kvtierd.host.mounted_paths import look_at
+
+    problems = []
+
+    async def read(model: str) -> bool | None:
+        path = f"{model}/config.json"
+        if not host.live:
+            return is_hybrid(host.text(path) or "")
+        try:
+            answer = await look_at(path, with_text=True, seconds=seconds)
+        except HostError as error:
+            problems.append(error.message)
+        else:
+            _LAST_HYBRID[model] = is_hybrid(answer.text)
+        return _LAST_HYBRID.get(model)
+
+    models = sorted({engine.model for engine in settings.engine if engine.model.startswith("/")})
+    answers = zip(models, await asyncio.gather(*map(read, models)), strict=True)
+    hybrid_by_model = {model: hybrid for model, hybrid in answers if hybrid is not None}
+    return inventory.model_copy(
+        update={"hybrid_models": hybrid_by_model, "problems": (*inventory.problems, *sorted(problems))}
+    )
 
 
 def installed_engines(

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from kvtierd.errors import HostError
 from kvtierd.host.containers import docker_client
+from kvtierd.host.mounted_paths import look_at
 from kvtierd.host.view import HostView
 from kvtierd.plan.model import NodePlan, Note, Refusal
 from kvtierd.plan.units import META_ID, engine_id
@@ -32,12 +33,19 @@ async def container_problems(settings: Settings, view: HostView) -> dict[str, Ho
     """The first problem of each unit that has one. It takes as long as one question to a hung docker."""
     sections = container_sections(settings)
     program = settings.node.container_client
-    checks = (asyncio.to_thread(_problem, section, program, view) for section in sections.values())
+    checks = (_problem(section, program, view) for section in sections.values())
     problems = await asyncio.gather(*checks)
     return {unit: problem for unit, problem in zip(sections, problems, strict=True) if problem is not None}
 
 
-def _problem(section: MetaSettings | EngineSettings, program: str, view: HostView) -> HostError | None:
+async def _problem(section: MetaSettings | EngineSettings, program: str, view: HostView) -> HostError | None:
+    missing_source = await _missing_source(section, view)
+    return await asyncio.to_thread(_first_problem, section, program, view, missing_source)
+
+
+def _first_problem(
+    section: MetaSettings | EngineSettings, program: str, view: HostView, missing_source: HostError | None
+) -> HostError | None:
     is_root = os.geteuid() == 0
     docker = docker_client(program, section.user if is_root else None, view)
     own_id = _OWN_CONTAINER.search(view.text("/proc/self/mountinfo") or "")
@@ -51,7 +59,7 @@ def _problem(section: MetaSettings | EngineSettings, program: str, view: HostVie
             )
         return error
     if daemon_container is None:
-        return _missing_source(section, view)
+        return missing_source
     if daemon_container.host_config.get("PidMode") == "host":
         return None  # the sources of mounts are the host's, and docker checks them at the start
     return HostError(
@@ -61,19 +69,17 @@ def _problem(section: MetaSettings | EngineSettings, program: str, view: HostVie
     )
 
 
-def _missing_source(section: MetaSettings | EngineSettings, view: HostView) -> HostError | None:
+async def _missing_source(section: MetaSettings | EngineSettings, view: HostView) -> HostError | None:
     for key in ("mounts", "extra_devices"):
         for source in (entry.partition(":")[0] for entry in getattr(section, key)):
             try:
-                view.path(source).stat()
-            except (FileNotFoundError, NotADirectoryError):
-                if not source.startswith(_PRIVATE_DIRECTORIES):
-                    hint = f"Create it, or correct {key} in the settings."
-                    return HostError(
-                        f"{source} of {key} is not on this host", hint=hint, code="docker.no-mount"
-                    )
-            except OSError:
-                continue  # docker's daemon may see what this user may not
+                answer = await look_at(str(view.path(source)))
+            except (HostError, OSError):
+                return None  # a mount that hangs holds up its own unit's start, and refuses no plan
+            # No other error counts: docker's daemon may see what this user may not.
+            if answer.missing and not source.startswith(_PRIVATE_DIRECTORIES):
+                hint = f"Create it, or correct {key} in the settings."
+                return HostError(f"{source} of {key} is not on this host", hint=hint, code="docker.no-mount")
     return None
 
 

@@ -167,10 +167,21 @@ class KvInputs(Record):
     ``weights`` are the model and its adapters, as the engine is given them. Absolute paths are sampled, and anything else
     counts as a name; leave it empty if the engine's own keys name its weights. ``options`` are those that change KV, as JSON
     values, without what differs between hosts or copies.
+
+    Attributes:
+        long_rope_options: Options that count unless the model's config.json shows that it has no LongRoPE.
+        option_file: The absolute path of a YAML file with further options. It is read at each start.
+        file_options: The names of the options that count in that file. NAME.KEY is one key of a table.
+        version_1: ``weights`` and ``options`` as the driver gave them to kvtierd 0.3, for partners on such a node.
+            ``None``: they are the same.
     """
 
     weights: tuple[str, ...] = ()
     options: dict[str, Any] = Field(default_factory=dict)
+    long_rope_options: dict[str, Any] = Field(default_factory=dict)
+    option_file: str = ""
+    file_options: tuple[str, ...] = ()
+    version_1: tuple[tuple[str, ...], dict[str, Any]] | None = None
 
 
 class EngineLaunch(Record):

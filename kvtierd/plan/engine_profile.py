@@ -84,6 +84,15 @@ class EngineProfile(Record):
         wanted = name if name.startswith("-") else f"--{name}"
         return next((o for o in self.options if wanted in o.names), None)
 
+    def meanings(self, written: str, names: Sequence[str]) -> list[str]:
+        """Those of ``names`` that an option stands for, as itself, an alias or an abbreviation. All are without dashes."""
+        if written in names:
+            return [written]
+        option = self.option(written)
+        if option is not None:
+            return [name for name in names if f"--{name}" in option.names]
+        return [name for name in names if name.startswith(written)]
+
     def has(self, name: str) -> bool | None:
         """Whether the engine takes this option; ``None`` is unknown."""
         option = self.option(name)

@@ -40,13 +40,26 @@ def plan_keys(
     names = [name for name in inputs.weights if not name.startswith("/")]
     if names and not stated:
         remarks.note(CLASH, f"{risk} {names[0]!r} is only a name; write an absolute path, or weights_id")
+    weights, options = _planned(engine, inputs.weights, inputs.options)
+    version_1 = _planned(engine, *inputs.version_1) if inputs.version_1 else None
     return KeyPlan(
-        weights=tuple(path_on_host(path, engine.mounts) for path in inputs.weights),
+        weights=weights,
         image=engine.image or "",
         stated=stated,
-        options=short_hash(engine.plugin, inputs.options),
+        options=options,
+        long_rope_options={name: str(value) for name, value in inputs.long_rope_options.items()},
+        option_file=inputs.option_file and path_on_host(inputs.option_file, engine.mounts),
+        file_options=inputs.file_options,
+        version_1=None if version_1 == (weights, options) else version_1,
         link=(model_link, engine.model) if model_link in launch_text else None,
     )
+
+
+def _planned(
+    engine: EngineSettings, weights: tuple[str, ...], options: object
+) -> tuple[tuple[str, ...], str]:
+    """The paths of the weights on the host, and the hash of the options."""
+    return tuple(path_on_host(path, engine.mounts) for path in weights), short_hash(engine.plugin, options)
 
 
 def path_on_host(inside: str, mounts: tuple[str, ...]) -> str:

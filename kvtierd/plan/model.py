@@ -230,6 +230,12 @@ class KeyPlan(Record):
     stated: str = ""  # [[engine]] weights_id
     options: str = ""  # a hash
     link: tuple[str, str] | None = None  # a symlink to make, and its target
+    # The next three are those of ``KvInputs``, with the path of this host.
+    long_rope_options: dict[str, str] = Field(default_factory=dict, exclude_if=lambda value: not value)
+    option_file: str = Field(default="", exclude_if=lambda value: not value)
+    file_options: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
+    # ``weights`` and ``options`` for an identity of version 1, where they differ.
+    version_1: tuple[tuple[str, ...], str] | None = Field(default=None, exclude_if=lambda value: not value)
 
 
 class UnitSpec(Record):

@@ -30,6 +30,7 @@ from kvtierd.units.unit_state import (
 
 MAX_CONCURRENT_STARTS = 4
 AroundStop = Callable[[UnitSpec], AbstractAsyncContextManager[None]]
+FATAL_CODES = frozenset({"unit.exec", "engine.weights-changing"})  # a start is not tried again after these
 
 _log = structlog.get_logger(__name__)
 
@@ -78,8 +79,7 @@ class UnitExecutor:
                 case StartProcess():
                     # Saved before ``_prepare`` replaces ``spec``, so that what is stored is the plan's version.
                     self._set_started_spec(managed, spec)
-                    if self._prepare is not None:
-                        spec = await self._prepare(spec)
+                    spec = await self._prepared(managed, spec)
                     async with self._start_slots:
                         managed.process = await self._backend.start(spec)
                     managed.in_place_restarts = 0
@@ -96,7 +96,7 @@ class UnitExecutor:
         except UnitError as error:
             message = error.message_with_reason()
             managed.failure = ActionFailure(
-                message, fatal=error.stable_code == "unit.exec", hint=error.hint or ""
+                message, fatal=error.stable_code in FATAL_CODES, hint=error.hint or ""
             )
         except Exception as error:  # noqa: BLE001 - shown as the unit's problem; the loop goes on
             _log.exception("an action on a unit failed", unit=spec.id, action=type(action).__name__)
@@ -104,6 +104,30 @@ class UnitExecutor:
         finally:
             managed.next_probe_at = self._clock()
             self._wake.set()
+
+    async def _prepared(self, managed: Managed, spec: UnitSpec) -> UnitSpec:
+        if self._prepare is None:
+            return spec
+        managed.preparing = spec
+        try:
+            return await self._prepare(spec)
+        finally:
+            managed.preparing = None
+
+    def cancel_needless_start(self, managed: Managed) -> None:
+        """Cancels a start that is still being prepared if the unit is to stop, or to load other weights.
+
+        Preparing may wait minutes for a mount. No process exists yet, so nothing is left behind.
+        """
+        if managed.preparing is None or managed.action is None:
+            return
+        if self._wanted(managed) and managed.preparing.kv_keys == managed.spec.kv_keys:
+            return
+        managed.preparing = None  # so that no later pass cancels the task again while it cleans up
+        managed.action.cancel()
+        # In the state STARTING, the missing process would count as a failure.
+        planned = dataclasses.replace(managed.status, state=UnitState.PLANNED)
+        managed.set_status(planned, self._wall_clock())
 
     def follow_plan(self, managed: Managed) -> None:
         """Applies changes that need no restart, such as timeouts, to a running unit."""

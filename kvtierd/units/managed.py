@@ -39,6 +39,7 @@ class Managed:
     sampled: bool = False
     sampling: asyncio.Task[None] | None = None
     action: asyncio.Task[None] | None = None
+    preparing: UnitSpec | None = None  # what ``action`` is about to start, until the backend is asked
     probing: asyncio.Task[None] | None = None
     probe: ProbeResult | None = None
     probed_instance: str | None = None

@@ -153,6 +153,7 @@ class Supervisor:
             self._set_plan(desired)
         await self._sample_all()
         for managed in list(self._units.values()):
+            self._executor.cancel_needless_start(managed)
             self._executor.follow_plan(managed)
             self._prober.start_if_due(managed)
             # Before ``_decide``, which would serve a restart request by a stop and a start.

@@ -14,6 +14,9 @@ from kvtierd.units.views import (
     UnitView,
 )
 
+# "prepare" and "loaded" say which files are being read before and after an engine's start.
+_OVERRIDING_SOURCES = ("backend", "container", "prepare", "loaded")
+
 
 class ViewBuilder:
     """Combines the status of a unit with its problems and the stops that an operator has asked for."""
@@ -81,7 +84,7 @@ class ViewBuilder:
     def _overriding_problem(self, managed: Managed) -> str | None:
         """The problem that is shown in place of the lifecycle's reason."""
         problems = self._problems.of(managed.spec.id)
-        return problems.get("backend") or problems.get("container")
+        return next((problems[source] for source in _OVERRIDING_SOURCES if problems.get(source)), None)
 
     def _reason(self, managed: Managed) -> str:
         problem = self._overriding_problem(managed)

@@ -71,6 +71,15 @@ class PartRun:
     asks: str = ""
     order: str = ""
     order_number: int = 0
+    weights: str = ""
+
+
+class WeightIds(NamedTuple):
+    """The ids of an engine's weights in one version of identities. Each is a hash, or "" if it is not known."""
+
+    running: str  # its own and its partners' weights at its start; ``OLD_KEYS``: it has no identity
+    loaded: str  # its own weights at its start
+    on_disk: str  # its own weights when they were last read
 
 
 class EngineKeys(NamedTuple):
@@ -85,6 +94,26 @@ class EngineKeys(NamedTuple):
     unchecked: str = ""
     stated: str = ""
     problem: str = ""
+    version: str = ""
+    loaded: str = ""
+    running_v2: str = ""
+    loaded_v2: str = ""
+    on_disk_v2: str = ""
+
+    @property
+    def runs_with_version_1(self) -> bool:
+        return self.version in {"", "1"} and self.running not in {"", OLD_KEYS}
+
+    def ids(self, version: int) -> WeightIds:
+        if version != 1:
+            return WeightIds(self.running_v2, self.loaded_v2, self.on_disk_v2)
+        if not self.version and self.runs_with_version_1:  # kvtierd 0.3 reports only what it has last read
+            return WeightIds(self.running, self.on_disk, self.on_disk)
+        return WeightIds(self.running, self.loaded, self.on_disk)
+
+    def common_version(self, other: EngineKeys) -> int:
+        """The newest version in which both running engines can have ids."""
+        return 2 if self.running_v2 and other.running_v2 else 1
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -229,9 +258,15 @@ def key_notes(engines: list[tuple[str, EngineKeys]]) -> list[str]:
     """Names the engines that share no blocks, and those whose keys may clash. Each comes with its node."""
     keys_by_engine = {f"{keys.unit} on {node}": keys for node, keys in engines}
     notes = [f"{name} {keys.problem}" for name, keys in keys_by_engine.items() if keys.problem]
-    old = ", ".join(name for name, keys in keys_by_engine.items() if keys.running == OLD_KEYS)
-    if old and any(keys.running not in {"", OLD_KEYS} for keys in keys_by_engine.values()):
-        notes.append(f"engines with old and new keys share no blocks; these get new keys at a restart: {old}")
+    has_version_2 = any(keys.running_v2 and not keys.runs_with_version_1 for keys in keys_by_engine.values())
+    version_1 = [name for name, keys in keys_by_engine.items() if keys.runs_with_version_1]
+    old = [name for name, keys in keys_by_engine.items() if keys.running == OLD_KEYS]
+    if has_version_2:
+        old += version_1
+    if old and (has_version_2 or version_1):
+        notes.append(
+            f"engines with old and new keys share no blocks; these get new keys at a restart: {', '.join(old)}"
+        )
     for unchecked in sorted({keys.unchecked for keys in keys_by_engine.values()} - {""}):
         # An engine without a ``weights_id`` gets its own name in that place, so that it matches no other.
         stated = {

@@ -310,14 +310,7 @@ def _part_to_wire(part: EnginePart) -> pb.EnginePart:
 
 
 def _keys_to_wire(keys: EngineKeys) -> pb.EngineKeys:
-    return pb.EngineKeys(
-        unit=keys.unit,
-        running=keys.running,
-        on_disk=keys.on_disk,
-        unchecked=keys.unchecked,
-        stated=keys.stated,
-        problem=keys.problem,
-    )
+    return pb.EngineKeys(**keys._asdict())
 
 
 def _run_to_wire(run: PartRun) -> pb.PartRun:
@@ -329,6 +322,7 @@ def _run_to_wire(run: PartRun) -> pb.PartRun:
         reason=run.reason,
         partners=run.partners,
         options=run.options,
+        weights=run.weights,
         asks=run.asks,
         order=run.order,
         order_number=run.order_number,
@@ -444,7 +438,7 @@ def _incident_from_wire(wire: pb.Incident) -> Incident:
 
 
 def _run_from_wire(wire: pb.PartRun) -> PartRun:
-    texts = ("unit", "instance", "state", "reason", "options", "asks", "order")
+    texts = ("unit", "instance", "state", "reason", "options", "weights", "asks", "order")
     partners = bounded("partners", list(wire.partners.items()), MAX_RANKS)
     return PartRun(
         running=wire.running,

@@ -231,7 +231,7 @@ class Incident(_message.Message):
     def __init__(self, plugin: _Optional[str] = ..., weights: _Optional[str] = ..., cause: _Optional[str] = ..., number: _Optional[int] = ..., opened_by: _Optional[str] = ..., healed: _Optional[bool] = ..., suspects: _Optional[_Mapping[str, str]] = ..., hands_over: _Optional[bool] = ...) -> None: ...
 
 class PartRun(_message.Message):
-    __slots__ = ("unit", "instance", "running", "state", "reason", "partners", "options", "asks", "order", "order_number")
+    __slots__ = ("unit", "instance", "running", "state", "reason", "partners", "options", "asks", "order", "order_number", "weights")
     class PartnersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -249,6 +249,7 @@ class PartRun(_message.Message):
     ASKS_FIELD_NUMBER: _ClassVar[int]
     ORDER_FIELD_NUMBER: _ClassVar[int]
     ORDER_NUMBER_FIELD_NUMBER: _ClassVar[int]
+    WEIGHTS_FIELD_NUMBER: _ClassVar[int]
     unit: str
     instance: str
     running: bool
@@ -259,23 +260,34 @@ class PartRun(_message.Message):
     asks: str
     order: str
     order_number: int
-    def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., running: _Optional[bool] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., partners: _Optional[_Mapping[str, str]] = ..., options: _Optional[str] = ..., asks: _Optional[str] = ..., order: _Optional[str] = ..., order_number: _Optional[int] = ...) -> None: ...
+    weights: str
+    def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., running: _Optional[bool] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., partners: _Optional[_Mapping[str, str]] = ..., options: _Optional[str] = ..., asks: _Optional[str] = ..., order: _Optional[str] = ..., order_number: _Optional[int] = ..., weights: _Optional[str] = ...) -> None: ...
 
 class EngineKeys(_message.Message):
-    __slots__ = ("unit", "running", "on_disk", "unchecked", "stated", "problem")
+    __slots__ = ("unit", "running", "on_disk", "unchecked", "stated", "problem", "version", "loaded", "running_v2", "loaded_v2", "on_disk_v2")
     UNIT_FIELD_NUMBER: _ClassVar[int]
     RUNNING_FIELD_NUMBER: _ClassVar[int]
     ON_DISK_FIELD_NUMBER: _ClassVar[int]
     UNCHECKED_FIELD_NUMBER: _ClassVar[int]
     STATED_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    LOADED_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_V2_FIELD_NUMBER: _ClassVar[int]
+    LOADED_V2_FIELD_NUMBER: _ClassVar[int]
+    ON_DISK_V2_FIELD_NUMBER: _ClassVar[int]
     unit: str
     running: str
     on_disk: str
     unchecked: str
     stated: str
     problem: str
-    def __init__(self, unit: _Optional[str] = ..., running: _Optional[str] = ..., on_disk: _Optional[str] = ..., unchecked: _Optional[str] = ..., stated: _Optional[str] = ..., problem: _Optional[str] = ...) -> None: ...
+    version: str
+    loaded: str
+    running_v2: str
+    loaded_v2: str
+    on_disk_v2: str
+    def __init__(self, unit: _Optional[str] = ..., running: _Optional[str] = ..., on_disk: _Optional[str] = ..., unchecked: _Optional[str] = ..., stated: _Optional[str] = ..., problem: _Optional[str] = ..., version: _Optional[str] = ..., loaded: _Optional[str] = ..., running_v2: _Optional[str] = ..., loaded_v2: _Optional[str] = ..., on_disk_v2: _Optional[str] = ...) -> None: ...
 
 class EnginePart(_message.Message):
     __slots__ = ("unit", "state", "pool_ready")

@@ -46,3 +46,19 @@ def test_other_flags_and_spellings_do_not():
 def test_adapters_are_weights():
     paths = ["/a", "b=/b", {"lora_name": "c", "lora_path": "/c"}]
     assert inputs({"lora-paths": paths}).weights == (context().model, "/a", "/b", "/c")
+    assert inputs({"lora-path": "b=/b"}).weights == (context().model, "/b")
+    assert inputs({"lora-path": "b=/b"}).version_1 == inputs({}).version_1
+
+
+def test_a_variable_that_reorders_the_cache_counts():
+    def options(value):
+        return SglangDriver().launch(context(env={"SGLANG_USE_FIA_NZ": value})).kv_inputs.options
+
+    assert options("1") == options("true") != options("0") == inputs({}).options
+
+
+def test_files_count_in_place_of_their_paths():
+    one = inputs({"config": "/a.yaml", "speculative-draft-model-path": "/a"})
+    copy = inputs({"config": "/b.yaml", "speculative-draft-model": "/b"})
+    assert one.options == copy.options
+    assert (copy.option_file, copy.weights[-1], "dtype" in copy.file_options) == ("/b.yaml", "/b", True)

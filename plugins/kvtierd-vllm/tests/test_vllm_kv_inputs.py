@@ -45,6 +45,13 @@ def test_options_that_change_kv_change_the_identity():
         {"tensor-parallel-size": 2},
         {"additional-config": {"enable_kv_nz": True}},
         {"speculative-config": {"method": "mtp"}},
+        {"calculate-kv-scales": True},
+        {"default-mm-loras": {"image": "/a"}},
+        {"attention-config": {"indexer_kv_dtype": "int8"}},
+        {"hf-override": {"rope_theta": 3}},
+        {"tensor-parallel": 4},
+        {"hf-overrides": {"rope_type": "longrope"}, "max-model-len": 4096},
+        {"hf-overrides": {"rope_type": "longrope"}, "max-model-len": 8192},
         {"lora-modules": ["a=/a"]},
         {"lora-modules": ["b=/a"]},
     ]
@@ -69,6 +76,26 @@ def test_other_options_and_spellings_do_not(one, other):
 
 def test_adapters_are_weights():
     assert launch({"lora-modules": "a=/data/a"}).kv_inputs.weights == (MODEL, "/data/a")
+
+
+@pytest.mark.parametrize("option", ["default-mm-loras.image", "speculative-config.model", "hf-config-path"])
+def test_the_files_that_an_option_names_count_in_place_of_their_path(option):
+    one, copy = (launch({option: path}).kv_inputs for path in ("/a", "/copy"))
+    assert (one.weights, one.options) == ((MODEL, "/a"), copy.options)
+
+
+def test_an_abbreviation_is_its_option_and_version_1_stays_without_it():
+    short = launch({"hf-override": {"a": 1}, "calculate-kv": True}).kv_inputs
+    assert short.options == launch({"hf-overrides.a": 1, "calculate-kv-scales": True}).kv_inputs.options
+    assert short.version_1 == launch().kv_inputs.version_1
+
+
+def test_what_depends_on_files_is_left_to_the_start():
+    inputs = launch({"config": "/etc/a.yaml", "max-model-len": 8192}).kv_inputs
+    assert inputs.options == launch().kv_inputs.options
+    assert (inputs.option_file, inputs.long_rope_options) == ("/etc/a.yaml", {"max-model-len": 8192})
+    assert {"dtype", "tensor-parallel-size", "lora-modules"} <= set(inputs.file_options)
+    assert inputs.version_1[1]["config"] == "/etc/a.yaml"
 
 
 def test_prefill_and_decode_engines_have_one_identity():

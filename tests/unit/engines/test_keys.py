@@ -2,13 +2,15 @@
 
 import asyncio
 import types
+from unittest import mock
 
 import pytest
 
 from kvtierd.cluster.peers.facts import OLD_KEYS, EngineKeys, NodeFacts, key_notes
 from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
 from kvtierd.engines import keys
-from kvtierd.node.identities import Identities
+from kvtierd.engines.load_check import LoadCheck
+from kvtierd.node.identities import Identities, WeightsIdentity
 from kvtierd.plan.model import IDENTITY_MARK, KeyPlan
 from tests.support.node_lab import make_node, set_settings, unit_spec
 
@@ -17,10 +19,13 @@ P, D, OTHER = UNITS = ("kvtier-engine-p", "kvtier-engine-d", "kvtier-engine-othe
 
 class Partners:
     def __init__(self, directory):
-        self.files = {unit: directory / f"{unit}.bin" for unit in UNITS}
+        self.files = {unit: directory / unit / "model.bin" for unit in UNITS}
+        for file in self.files.values():
+            file.parent.mkdir()
+            file.with_name("training_args.bin").touch()  # the two versions then have different ids
         self.write("old", *UNITS)
         specs = [
-            unit_spec(unit, argv=(IDENTITY_MARK,), kv_keys=KeyPlan(weights=(str(file),)))
+            unit_spec(unit, argv=(IDENTITY_MARK,), kv_keys=KeyPlan(weights=(str(file.parent),)))
             for unit, file in self.files.items()
         ]
         self.node = make_node(directory, *specs, plugins=types.SimpleNamespace(drivers={}))
@@ -28,11 +33,23 @@ class Partners:
         set_settings(
             self.node, engine=[{"name": n, "plugin": "x", "model": "/m", "role": r} for n, r in roles.items()]
         )
-        self.keeper, self.supervisor, self.identities = (
-            keys.KeyKeeper(self.node, Identities(directory, print)),
-            self.node.supervisor,
-            {},
-        )
+        self.store = Identities(directory, print)
+        self.keeper = keys.KeyKeeper(self.node, self.store, mock.create_autospec(LoadCheck, instance=True))
+        self.supervisor = self.node.supervisor
+        self.identities = {}
+
+    async def adopt_from_0_3(self, unit):
+        spec = self.node.plan.unit(unit)
+        sampled = await self.store.read(spec.kv_keys, None, 1)
+        started = WeightsIdentity(weights=sampled.weights, shared=sampled.weights)
+        (self.identities[unit],) = self.store.fill(spec, spec.kv_keys, started, sampled.options).argv
+        return sampled.weights
+
+    def hear(self, part):
+        """Makes OTHER an engine with this part on node b."""
+        self.keeper._hosts = lambda spec: ("a", "b") if spec.id == OTHER else ()
+        facts = facts_from_wire(facts_to_wire(NodeFacts("b", engine_keys=(part,))))
+        self.node.membership.peer_facts = lambda _: {"b": facts}
 
     def write(self, text, *units):
         for unit in units:
@@ -66,7 +83,6 @@ class Partners:
 @pytest.fixture
 def lab(tmp_path, monkeypatch):
     monkeypatch.setattr(keys, "POLL_SECONDS", 0.0)
-    monkeypatch.setattr(keys, "LOADING_SECONDS", 0.0)
     return Partners(tmp_path)
 
 
@@ -88,6 +104,8 @@ async def test_unequal_copies_get_keys_that_no_whole_model_has(lab):
     lab.write("new", D)
     await lab.start(*UNITS)
     assert await lab.settle() == [D, P]
+    (problem,) = lab.keeper.problems
+    assert problem.startswith(f"{D} on a and {P} on a work together but have loaded different weights")
     old = lab.identities[OTHER]
     lab.write("new", OTHER)
     await lab.start(OTHER)
@@ -95,14 +113,62 @@ async def test_unequal_copies_get_keys_that_no_whole_model_has(lab):
     lab.write("new", P)
     await lab.start(P)
     assert await lab.settle() == [D]
+    assert lab.keeper.problems == []
     assert len(set(lab.identities.values())) == 1
 
 
-async def test_weights_that_change_while_the_engine_loads_them_restart_it(lab):
-    await lab.start(OTHER, state="starting")
-    assert await lab.settle() == []
-    lab.write("new", OTHER)
+async def test_one_weights_id_makes_unequal_copies_no_problem(lab):
+    lab.write("new", D)
+    stated = KeyPlan(weights=("/m",), stated="v7")
+    units = tuple(unit.model_copy(update={"kv_keys": stated}) for unit in lab.node.plan.units)
+    lab.node.put_plan(lab.node.plan.model_copy(update={"units": units}))
+    await lab.start(P, D)
+    assert (await lab.settle(), lab.keeper.problems) == ([], [])
+
+
+async def test_copies_that_only_version_1_tells_apart_are_equal(lab):
+    lab.files[D].with_name("training_args.bin").write_text("other")
+    await lab.start(P, D)
+    assert (await lab.settle(), lab.keeper.problems) == ([], [])
+    assert lab.identities[P] == lab.identities[D]
+
+
+async def test_two_versions_are_not_different_weights(lab):
+    await lab.adopt_from_0_3(D)
+    await lab.start(P)
+    assert (await lab.settle(), lab.node.restarts.requests, lab.keeper.problems) == ([], [], [])
+    assert lab.keeper.notes[0].endswith(f"at a restart: {D} on a")
+    lab.write("new", P, D)  # but new weights are seen across versions
+    await lab.start(P)
+    assert D in await lab.settle()
+    assert lab.identities[P] == lab.identities[D]
+
+
+async def test_a_part_has_the_keys_of_version_1_while_another_parts_node_has_0_3(lab):
+    weights = await lab.adopt_from_0_3(OTHER)
+    version_1 = lab.identities[OTHER]
+    lab.hear(EngineKeys("kvtier-engine-unrelated"))
+    await lab.start(OTHER)
+    version_2 = lab.identities[OTHER]
+    lab.hear(EngineKeys(OTHER, weights, weights))
     assert await lab.settle() == [OTHER]
+    assert (lab.identities[OTHER], lab.keeper.problems) == (version_1, [])
+    lab.hear(EngineKeys(OTHER, weights, weights, version="1", loaded=weights))  # upgraded
+    assert await lab.settle() == []
+    lab.hear(EngineKeys(OTHER, on_disk=weights, version="2"))  # between two runs
+    await lab.start(OTHER)
+    assert lab.identities[OTHER] == version_2 != version_1
+
+
+@pytest.mark.parametrize(
+    "part", [EngineKeys(OTHER, "x", "x"), EngineKeys(OTHER, version="2", running_v2="x", loaded_v2="x")]
+)
+async def test_parts_with_different_weights_are_a_problem_that_names_both_hosts(lab, part):
+    lab.hear(part)
+    await lab.start(OTHER)
+    lab.keeper.round(lab.node.plan)
+    assert lab.keeper.problems[0].startswith(f"{OTHER} on a and {OTHER} on b work together")
+    await lab.keeper._checks[OTHER].wait()
 
 
 async def test_after_an_upgrade_a_partner_with_old_keys_waits_for_its_turn(lab):

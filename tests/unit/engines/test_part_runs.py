@@ -96,3 +96,14 @@ def test_a_part_does_not_start_while_its_old_partner_still_runs(pair):
     follower.round(102)
     assert not head.running
     assert follower.running
+
+
+@pytest.mark.parametrize(("there", "waits"), [("old", True), ("new", False), ("", False)])
+def test_another_model_waits_until_every_node_that_tells_has_applied_it(there, waits):
+    run = PartRun("e", "a1", running=True, state="ready", weights="old")
+    others = {"b": dataclasses.replace(run, instance="b1", weights=there)}
+    pairing = Pairing()
+    pairing.update("a", run, others, "", 0.0)
+    assert pairing.why_not_restart(run, others, "", for_settings=True) is None
+    why = pairing.why_not_restart(dataclasses.replace(run, weights="new"), others, "", for_settings=True)
+    assert ("on b still has the old model" in (why or "")) is waits

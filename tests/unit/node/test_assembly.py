@@ -73,3 +73,20 @@ def test_only_a_new_gateway_of_the_packages_gets_its_own_user(tmp_path, monkeypa
     assert assembly.make_toolchain(settings).gateway_user is None
     monkeypatch.setattr(assembly, "is_packaged", lambda: True)
     assert assembly.make_toolchain(settings).gateway_user == (user if own_user else None)
+
+
+async def test_a_model_that_does_not_answer_is_named_and_keeps_its_last_answer(tmp_path, monkeypatch):
+    monkeypatch.setattr("kvtierd.host.inventory.take_inventory", AsyncMock(return_value=BARE_HOST))
+    config = tmp_path / "config.json"
+    config.write_text('{"model_type": "qwen3", "num_hidden_layers": 4}')
+    settings = load_settings(EXAMPLE)
+    engine = settings.engine[0].model_copy(update={"model": str(tmp_path)})
+    settings = settings.model_copy(update={"engine": [engine]})
+    await inventory_of_this_host(settings, load_plugins())
+    monkeypatch.setattr("kvtierd.host.mounted_paths.LOOK_SECONDS", 0.05)
+    hanging = tmp_path / "hanging.py"
+    hanging.write_text("import signal; signal.pause()")
+    monkeypatch.setattr("kvtierd.host.read_path.__file__", str(hanging))
+    found = await inventory_of_this_host(settings, load_plugins())
+    assert found.problems[-1].startswith(f"{config} cannot be read: no answer")
+    assert found.hybrid_models == {str(tmp_path): False}

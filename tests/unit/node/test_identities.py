@@ -89,20 +89,94 @@ async def test_a_copy_is_equal_whatever_its_path_times_links_and_other_files(sto
     for name in ("README.md", "generation_config.json", "tokenizer_config.json", "nohup.out", f".{SHARD}"):
         (copy / name).write_text("other")
     found = await read(store, model)
-    assert (await read(store, copy), len(found.weights), found.by_name) == (found, 24, False)
+    assert ((await read(store, copy)).weights, len(found.weights), found.by_name) == (
+        found.weights,
+        24,
+        False,
+    )
 
 
 async def test_whatever_the_engine_loads_counts(store, model, tmp_path):
     seen = [await read(store, model), await read(store, model, write_model(tmp_path / "adapter"))]
     (model / "optional").mkdir()
-    names = ("config.json", "quant_model_description.json", "modeling.py", "x.bin", "optional/r.safetensors")
-    for name in names:
-        (model / name).write_text("changed")
+    (model / "vision/tower").mkdir(parents=True)
+    (model / "vision/loop").symlink_to(model)
+    contents = {
+        "config.json": '{"vision_config": {"auto_map": {"AutoModel": "org/m--modeling.Model"}}}',
+        "modeling.py": "from . import (\n    rotary,\n)",
+        "rotary.py": "from .layers import Norm",
+        "model.safetensors.index.json": '{"weight_map": {"t": "shard.unknown", "u": "not-downloaded.bin"}}',
+    }
+    others = ("layers.py", "shard.unknown", "quant_model_description.json", "x.bin", "optional/r.safetensors")
+    deeper = ("vision/x.bin", "vision/x.gguf", "vision/config.json", "vision/tower/x.safetensors")
+    for name in (*contents, *others, *deeper):
+        (model / name).write_text(contents.get(name, "changed"))
         seen.append(await read(store, model))
-    with (model / "weights.unknown").open("wb") as large:
-        large.truncate(weight_samples.LARGE_BYTES)
-    seen.append(await read(store, model))
     assert len({found.weights for found in seen} - {""}) == len(seen)
+
+
+def write_large(file):
+    with file.open("wb") as large:
+        large.truncate(weight_samples.LARGE_BYTES)
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["nohup.out", "download", "training_args.bin", "optimizer.pt", "test.py", f"checkpoint-500/{SHARD}"],
+)
+def test_what_no_engine_loads_does_not_count(model, name):
+    before = weight_samples.model_files(model)
+    (model / name).parent.mkdir(exist_ok=True)
+    write_large(model / name)
+    assert weight_samples.model_files(model) == before
+    assert name in weight_samples.version_1_files(model)
+
+
+def test_large_files_count_where_the_format_is_unknown(tmp_path):
+    for name in ("weights.unknown", "nohup.out"):
+        write_large(tmp_path / name)
+    assert list(weight_samples.model_files(tmp_path)) == ["weights.unknown"]
+
+
+async def test_all_parts_of_a_split_gguf_count(store, tmp_path):
+    first, second = (tmp_path / f"m-0000{number}-of-00002.gguf" for number in (1, 2))
+    first.write_text("1")
+    second.write_text("2")
+    before = await read(store, first)
+    (tmp_path / "other-00002-of-00002.gguf").write_text("3")
+    assert await read(store, first) == before
+    second.write_text("tuned")
+    assert (await read(store, first)).weights not in {"", before.weights}
+
+
+@pytest.mark.parametrize(("rope", "counts"), [("yarn", False), ("longrope", True), (None, True)])
+async def test_the_longest_length_counts_unless_the_model_has_no_long_rope(store, model, rope, counts):
+    (model / "config.json").unlink()
+    if rope:
+        (model / "config.json").write_text(json.dumps({"rope_scaling": {"type": rope}}))
+    short, long = [await read(store, model, stated="v1", long_rope_options={"len": n}) for n in ("4", "8")]
+    assert (short.options != long.options) is counts
+
+
+async def test_of_a_file_of_options_only_those_count_that_change_kv(store, model, tmp_path):
+    async def identity(name, text):
+        if text is not None:
+            (tmp_path / name).write_text(text)
+        found = await read(
+            store, model, option_file=str(tmp_path / name), file_options=("dtype", "lora-modules")
+        )
+        return found.weights, found.options
+
+    without = await read(store, model)
+    seen = [await identity("a.yaml", "api-key: one")]
+    assert seen[0] == await identity("b.yaml", "api-key: two") == (without.weights, without.options)
+    seen.append(await identity("a.yaml", "dtype: float16"))
+    seen.append(await identity("only-in-the-image.yaml", None))
+    adapter = write_model(tmp_path / "adapter")
+    seen.append(await identity("a.yaml", f"lora-modules: [a={adapter}]"))
+    flip(adapter / SHARD, -1)
+    seen.append(await identity("a.yaml", None))
+    assert len(set(seen)) == len(seen)
 
 
 def test_a_file_is_read_again_exactly_when_it_may_have_changed(model, monkeypatch):
@@ -121,7 +195,7 @@ def test_a_file_is_read_again_exactly_when_it_may_have_changed(model, monkeypatc
 async def test_fingerprints_outlast_the_daemon(store, tmp_path):
     keys = KeyPlan(weights=(os.__file__,))  # an old file
     first = await store.read(keys, None)
-    store.fill(unit(keys), keys, first, first.weights)
+    store.fill(unit(keys), keys, WeightsIdentity(), "")
     assert await Identities(tmp_path, pytest.fail).read(keys, None) == first
     stored = json.loads((tmp_path / "identities.json").read_text())
     stored["files"] = dict.fromkeys(stored["files"], "taken from the stored file")
@@ -158,7 +232,9 @@ async def test_weights_that_cannot_be_read_share_nothing(store, model, monkeypat
     keys = KeyPlan(weights=(str(model),))
     found = await store.read(keys, "no-such-user" if fault == "user" else None)
     assert (found.weights, said[fault] in found.problem) == ("", True), found
-    first, second = (store.fill(unit(keys, IDENTITY_MARK), keys, found, "").argv for _ in range(2))
+    first, second = (
+        store.fill(unit(keys, IDENTITY_MARK), keys, WeightsIdentity(), "").argv for _ in range(2)
+    )
     assert first != second
 
 
@@ -188,7 +264,7 @@ def test_a_start_fills_in_the_identity_and_links_the_model(store, model, tmp_pat
         ("a", "a", "o"),
     ):
         started = store.fill(
-            spec, keys.model_copy(update={"options": options}), WeightsIdentity(weights=own), shared
+            spec, keys, WeightsIdentity(weights_v2=own, shared_v2=shared, version=2), options
         )
         (made,) = link.parent.iterdir()
         assert (started.argv[1], made.readlink(), started.env) == (str(made), model, {"TAG": f"x{made.name}"})

@@ -16,7 +16,7 @@ import pytest
 from kvtierd.cli.units import unit_reason
 from kvtierd.daemon.report import unit_message
 from kvtierd.errors import UnitError
-from kvtierd.plan.model import LogProbe, Readiness, RestartPolicy, StopPolicy, UnitSpec
+from kvtierd.plan.model import KeyPlan, LogProbe, Readiness, RestartPolicy, StopPolicy, UnitSpec
 from kvtierd.units import procfs
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.managed import Managed
@@ -883,3 +883,33 @@ async def test_the_debug_log_explains_a_restart_by_changes_only(make_world, monk
         "",
     ]
     assert [event["ok"] for event in events if "ok" in event] == [False, True]
+
+
+@pytest.mark.parametrize("then", ["stop", "other weights"])
+async def test_a_start_that_waits_for_its_weights_is_cancelled_without_a_failure(then: str) -> None:
+    async def prepare(unit: UnitSpec) -> UnitSpec:
+        if unit.kv_keys is not None:
+            supervisor.set_problem(unit.id, "prepare", "reads /hung")
+            try:
+                await asyncio.Event().wait()
+            finally:
+                supervisor.set_problem(unit.id, "prepare", None)
+        return unit
+
+    async def view_after_steps(unit: UnitSpec) -> UnitView:
+        for _ in range(10):
+            await supervisor.step([unit])
+            await asyncio.sleep(0)
+        return supervisor.views()[0]
+
+    events: list[UnitEvent] = []
+    supervisor = Supervisor(FakeBackend(), prepare=prepare, on_event=events.append)
+    hung = UnitSpec(id="kvtier-engine-e", kind="engine", name="e", argv=("e",), kv_keys=KeyPlan())
+    assert (await view_after_steps(hung)).reason == "reads /hung"
+    if then == "stop":
+        supervisor.request_stop(hung.id)
+        assert (await view_after_steps(hung)).state is UnitState.STOPPED
+    else:
+        assert (await view_after_steps(hung.model_copy(update={"kv_keys": None}))).pid
+    assert {event.severity for event in events} <= {"info"}
+    await supervisor.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from collections.abc import Mapping
 from typing import Any, Final
@@ -10,6 +11,7 @@ from kvtierd.plugin_api import EngineContext, KvInputs
 from kvtierd_sglang.flags import Options
 
 # They change the numbers in a page, their order, or which rank has which.
+# Identities of version 1 count them too: a new flag needs a list of its own.
 _FLAGS: Final = (
     *("dtype", "kv-cache-dtype", "indexer-kv-cache-dtype", "qsa-indexer-dtype", "mamba-ssm-dtype"),
     *("quantization", "quantization-param-path", "modelopt-quant", "load-format", "revision"),
@@ -26,10 +28,49 @@ _SIZES: Final = (
     ("attn-cp-size", "attention-context-parallel-size"),
     ("dcp-size", "decode-context-parallel-size"),
 )
+# Where these name an absolute path, its files count in place of it.
+_PATHS: Final = ("speculative-draft-model-path", "quantization-param-path")
+_VARIABLES: Final = ("SGLANG_USE_FIA_NZ",)  # switches that reorder the cache
+_COUNTED: Final = (
+    *_FLAGS,
+    *(name for names in _SIZES for name in names),
+    *("dp-size", "data-parallel-size", "lora-paths"),
+)
 
 
 def kv_inputs(context: EngineContext, options: Options) -> KvInputs:
-    """The model, its adapters, the release and the flags above, also where they are abbreviated."""
+    """The model, its adapters, the release, and the flags and variables above, however the flags are spelled."""
+    flags = {}
+    for written, value in options.flags.items():
+        for name in context.profile.meanings(written, _COUNTED):
+            flags[name] = value
+    if "speculative-draft-model" in flags:
+        flags["speculative-draft-model-path"] = flags.pop("speculative-draft-model")
+    weights, kv_options = _select(context, dataclasses.replace(options, flags=flags))
+    for name in _PATHS:
+        if _is_absolute(kv_options.get(name)):
+            weights += (kv_options[name],)
+            kv_options[name] = "files"
+    for name in _VARIABLES:
+        value = context.env.get(name, "").lower()
+        if value not in {"", "0", "false"}:
+            kv_options[name] = "1" if value == "true" else value
+    option_file = kv_options.pop("config") if _is_absolute(kv_options.get("config")) else ""
+    return KvInputs(
+        weights=weights,
+        options=kv_options,
+        option_file=option_file,
+        file_options=_COUNTED if option_file else (),
+        version_1=_select(context, options),
+    )
+
+
+def _is_absolute(value: object) -> bool:
+    return isinstance(value, str) and value.startswith("/")
+
+
+def _select(context: EngineContext, options: Options) -> tuple[tuple[str, ...], dict[str, Any]]:
+    """The weights and the options among these flags. For the flags as written, this is what kvtierd 0.3 counts."""
     kv_options = {
         name: value
         for name, value in options.flags.items()
@@ -44,7 +85,7 @@ def kv_inputs(context: EngineContext, options: Options) -> KvInputs:
         "adapters": [name for name, _ in adapters],
         "release": (context.version or "").split(".")[:2],
     }
-    return KvInputs(weights=(context.model, *(path for _, path in adapters)), options=kv_options)
+    return (context.model, *(path for _, path in adapters)), kv_options
 
 
 def _adapter(given: Any) -> tuple[str, str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from kvtierd.plugin_api import IDENTITY_MARK, EngineContext, KvInputs
@@ -11,7 +11,8 @@ from kvtierd_vllm.arguments import by_name
 from kvtierd_vllm.transfer import TransferOptions
 
 # They change the numbers in a block or their order. NAME.KEY is a key of a JSON option.
-_OPTIONS: Final = frozenset(
+# These are the ones that kvtierd 0.3 counts, and must stay as they are. Add new ones to _OPTIONS.
+_VERSION_1_OPTIONS: Final = frozenset(
     {
         *("dtype", "kv-cache-dtype", "kv-cache-dtype-skip-layers", "override-attention-dtype"),
         *("mamba-cache-dtype", "mamba-ssm-cache-dtype", "lora-dtype"),
@@ -24,6 +25,14 @@ _OPTIONS: Final = frozenset(
         "additional-config.enable_sparse_sfa_c8",
     }
 )
+_OPTIONS: Final = _VERSION_1_OPTIONS | {
+    *("calculate-kv-scales", "default-mm-loras", "attention-config.indexer_kv_dtype"),
+    *("speculative-config.quantization", "speculative-config.revision"),
+}
+# Where these name an absolute path, its files count in place of it.
+_PATHS: Final = frozenset({"default-mm-loras", "hf-config-path", "speculative-config.model"})
+_MAX_LENGTH: Final = "max-model-len"  # LongRoPE chooses the rotation of all positions by it
+_ADAPTERS: Final = "lora-modules"
 # vllm-ascend's keys have a worker's rank, but not how many ranks share a block.
 _SPLIT: Final = (
     *("tensor-parallel-size", "pipeline-parallel-size"),
@@ -37,29 +46,71 @@ _SHORT: Final = {
     "pcp": "prefill-context-parallel-size",
     "sc": "speculative-config",
 }
+_COUNTED: Final = tuple(sorted({*_OPTIONS, *_SPLIT, *_SHORT, _ADAPTERS}))
+_LONG_NAMES: Final = sorted({name.partition(".")[0] for name in (*_OPTIONS, *_SPLIT, _ADAPTERS, _MAX_LENGTH)})
 
 
 def kv_inputs(context: EngineContext) -> KvInputs:
     """The model, its adapters and the options above. vLLM's block hash has an adapter's name, not its weights."""
-    flat_args = _flat(context.args)
-    options = {
-        name: value
-        for name, value in flat_args.items()
-        if name.partition(".")[0] in _OPTIONS or name in _OPTIONS
-        if value != "auto"
-    }
-    given = flat_args.get("lora-modules", [])
-    adapters = sorted(map(_adapter, given if isinstance(given, list) else [given]))
-    return KvInputs(
-        weights=(context.model, *(path for _, path in adapters)),
-        options=options | {"adapters": [name for name, _ in adapters]},
-    )
+    return _inputs(context, lambda _: {})
 
 
 def ascend_kv_inputs(context: EngineContext, transfer: TransferOptions) -> KvInputs:
     """Adds the release and how blocks are split, in a form that is equal on prefill and decode engines."""
-    inputs = kv_inputs(context)
-    flat_args = _flat(context.args)
+    return _inputs(context, lambda flat_args: _ascend_options(context, transfer, flat_args))
+
+
+def _inputs(context: EngineContext, further_options: Callable[[dict[str, Any]], dict[str, Any]]) -> KvInputs:
+    def select(flat_args: dict[str, Any], names: frozenset[str]) -> tuple[tuple[str, ...], dict[str, Any]]:
+        options = {
+            name: value for name, value in flat_args.items() if _is_in(names, name) and value != "auto"
+        }
+        given = flat_args.get(_ADAPTERS, [])
+        adapters = sorted(map(_adapter, given if isinstance(given, list) else [given]))
+        options["adapters"] = [name for name, _ in adapters]
+        return (context.model, *(path for _, path in adapters)), options | further_options(flat_args)
+
+    flat_args = _flat(_spelled_out(context))
+    weights, options = select(flat_args, _OPTIONS)
+    for name in sorted(options):
+        if _is_in(_PATHS, name) and _is_absolute(options[name]):
+            weights += (options[name],)
+            options[name] = "files"
+    option_file = options.pop("config") if _is_absolute(options.get("config")) else ""
+    max_length = {_MAX_LENGTH: flat_args.get(_MAX_LENGTH, "")}
+    if "longrope" in str(options) or "hf-config-path" in options:  # the model's config.json does not tell
+        options |= max_length
+    return KvInputs(
+        weights=weights,
+        options=options,
+        long_rope_options=max_length if option_file or _MAX_LENGTH in flat_args else {},
+        option_file=option_file,
+        file_options=_COUNTED if option_file else (),
+        version_1=select(_flat(context.args), _VERSION_1_OPTIONS),
+    )
+
+
+def _is_in(names: frozenset[str], name: str) -> bool:
+    return name in names or name.partition(".")[0] in names
+
+
+def _is_absolute(value: object) -> bool:
+    return isinstance(value, str) and value.startswith("/")
+
+
+def _spelled_out(context: EngineContext) -> dict[str, Any]:
+    """The arguments that may count, by their full names. vLLM also takes abbreviations, and ``no-`` before a switch."""
+    args = {}
+    for written, value in by_name(context.args).items():
+        option, dot, key = written.partition(".")
+        for name in context.profile.meanings(_SHORT.get(option, option), _LONG_NAMES):
+            args[name + dot + key] = not value if option.startswith("no-") else value
+    return args
+
+
+def _ascend_options(
+    context: EngineContext, transfer: TransferOptions, flat_args: dict[str, Any]
+) -> dict[str, Any]:
     split = {name: str(flat_args.get(name, 1)) for name in _SPLIT}
     if context.role != "both" and transfer.prefill and transfer.decode:
         # A decode engine reads and writes blocks in the form of the prefill engines.
@@ -71,7 +122,7 @@ def ascend_kv_inputs(context: EngineContext, transfer: TransferOptions) -> KvInp
     if store_tp_size := _store_tp_size(transfer):  # its blocks fit any tensor parallelism
         split = {"store-tp-size": str(store_tp_size)}
     release = (context.version or "").split(".")[:2]
-    return inputs.model_copy(update={"options": inputs.options | split | {"release": release}})
+    return {**split, "release": release}
 
 
 def with_identity(transfer: TransferOptions) -> TransferOptions:
@@ -91,8 +142,8 @@ def _flat(args: Mapping[str, Any]) -> dict[str, Any]:
     flat: dict[str, Any] = {}
     for written, given in by_name(args).items():
         name = _SHORT.get(written, written)
-        value = given if name == "lora-modules" else _parsed(given)
-        is_table = isinstance(value, Mapping) and name != "lora-modules"
+        value = given if name == _ADAPTERS else _parsed(given)
+        is_table = isinstance(value, Mapping) and name != _ADAPTERS
         flat |= {f"{name}.{key}": item for key, item in value.items()} if is_table else {name: value}
     return flat
 

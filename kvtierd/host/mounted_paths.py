@@ -1,0 +1,52 @@
+"""Reads paths that may be on a network mount, such as models and the sources of containers' mounts.
+
+A thread that waits for a mount cannot be cancelled and keeps the daemon from ending, so a child process reads them.
+"""
+
+from __future__ import annotations
+
+import errno
+import sys
+from typing import NamedTuple
+
+from kvtierd.base.accounts import file_owner
+from kvtierd.errors import HostError
+from kvtierd.host import read_path
+from kvtierd.host.view import SystemRunner
+
+LOOK_SECONDS = 5.0
+MAX_TEXT_BYTES = 1_000_000  # below the runner's limit for output
+
+
+class PathAnswer(NamedTuple):
+    """What a path has. ``error_number`` is 0 if it could be read."""
+
+    error_number: int
+    modified_ns: int
+    text: str
+
+    @property
+    def missing(self) -> bool:
+        return self.error_number in {errno.ENOENT, errno.ENOTDIR}
+
+
+def reader_ids(user: str | None) -> list[int]:
+    """The uid, gid and groups that a child takes to read as ``user``; empty if it keeps ours."""
+    account = file_owner(user)
+    return [*account.owner, *account.process["extra_groups"]] if account else []
+
+
+async def look_at(
+    path: str, *, with_text: bool = False, user: str | None = None, seconds: float | None = None
+) -> PathAnswer:
+    """Raises ``HostError`` if the path does not answer within ``seconds``, by default ``LOOK_SECONDS``."""
+    seconds = seconds or LOOK_SECONDS
+    numbers = [MAX_TEXT_BYTES if with_text else 0, *reader_ids(user)]
+    command = [sys.executable, "-I", "-S", read_path.__file__, path, *map(str, numbers)]
+    result = await SystemRunner().run(command, timeout_seconds=seconds)
+    if not result.ok:
+        why = f"no answer within {seconds:g} s; check its mount" if result.timed_out else result.describe()
+        raise HostError(f"{path} cannot be read: {why}", code="host.path-silent")
+    first_line, _, text = result.stdout.partition("\n")
+    error_number, modified_ns = map(int, first_line.split())
+    return PathAnswer(error_number, modified_ns, text)
