@@ -55,7 +55,7 @@ from kvtierd.node.adjusted import adjustments_file, read_adjustments
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.assembly import SOCKET_NAME
 from kvtierd.node.carry_out import last_plan
-from kvtierd.node.identities import Identities
+from kvtierd.node.identities import Identities, UnprovenLoad
 from kvtierd.node.pool_fit import PoolFit
 from kvtierd.node.replanning import Replanner
 from kvtierd.node.restart_queue import Constraints, RestartQueue
@@ -555,9 +555,8 @@ class NodeDaemon:
         why = await self._proof.check(spec, process)
         return why or self._loads.why_not_ready(spec, process.instance, self._whole.others(spec.id))
 
-    def _report_wrong_blocks(self, unit_id: str, why: str) -> None:
-        text = f"it may have stored wrong blocks: {why}; kvtierctl purge removes them"
-        self.node.events.add("error", "engine.weights-changed", text, unit=unit_id)
+    def _report_wrong_blocks(self, unit_id: str, load: UnprovenLoad, why: str) -> None:
+        self._healer.weights_changed(unit_id, load, why)
 
     def _driver(self, name: str) -> EngineDriver | None:
         return self.node.plugins.drivers.get(name)

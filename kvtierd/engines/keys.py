@@ -90,7 +90,7 @@ class KeyKeeper:
             by_name=sampled[version].by_name,
         )
         # Before ``fill``, which saves both records at once.
-        self._watch_load(spec, key_plan, sampled[VERSION])
+        self._watch_load(spec, key_plan, sampled[VERSION], self._shared_id(spec, version))
         return self._identities.fill(spec, key_plan, started, sampled[version].options)
 
     def round(self, plan: NodePlan) -> None:
@@ -118,14 +118,21 @@ class KeyKeeper:
             first = await self._identities.read(key_plan, spec.user, 1)
         return {1: first, 2: newest}
 
-    def _watch_load(self, spec: UnitSpec, key_plan: KeyPlan, sampled: SampledWeights) -> None:
+    def _watch_load(
+        self, spec: UnitSpec, key_plan: KeyPlan, sampled: SampledWeights, running_id: str
+    ) -> None:
         if not sampled.files:
             return
         # Partners store what this engine computes, and a part also computes for the clients of other parts.
         stores_itself = spec.uses_pool and not spec.awaits_pool
         partners_store = self._node.settings.has_pool and bool(self._partner_units(spec))
         load = UnprovenLoad(
-            keys=key_plan, user=spec.user, files=sampled.files, uses_pool=stores_itself or partners_store
+            keys=key_plan,
+            user=spec.user,
+            files=sampled.files,
+            uses_pool=stores_itself or partners_store,
+            plugin=spec.plugin or "",
+            running_id=running_id,
         )
         url = spec.talk.base_url if spec.talk and not self._hosts(spec) else None
         self._loads.begin(spec.id, load, url)

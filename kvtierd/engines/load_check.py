@@ -32,8 +32,8 @@ CONNECT_SECONDS = 2.0
 MAX_CHANGED_STARTS = 3  # in a row
 _SERVING = frozenset({UnitState.READY, UnitState.DEGRADED})
 
-ReportWrongBlocks = Callable[[str, str], None]
-"""Called with an engine's unit and the reason why it may have stored wrong blocks."""
+ReportWrongBlocks = Callable[[str, UnprovenLoad, str], None]
+"""Called with an engine's unit, its load, and the reason why it may have stored wrong blocks."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -163,11 +163,11 @@ class LoadCheck:
         if changed is None:
             if not last_chance:
                 return
-            self._report_wrong_blocks(unit, f"{paths_of(load.keys)} could not be read after its start")
+            self._report_wrong_blocks(unit, load, f"{paths_of(load.keys)} could not be read after its start")
         elif changed:
             self._changes[unit].append(changed)
             if could_store:
-                self._report_wrong_blocks(unit, _because(changed))
+                self._report_wrong_blocks(unit, load, _because(changed))
         self._forget(unit)  # after the report, so that a crash in between loses nothing
 
     async def _changed_file(self, unit: str) -> str | None:

@@ -65,6 +65,8 @@ class UnprovenLoad(Record):
     user: str | None
     files: Fingerprints
     uses_pool: bool
+    plugin: str = ""
+    running_id: str = ""  # of the weights in its keys
     changed: str = ""  # a file that was seen to differ
 
 

@@ -348,7 +348,7 @@ class HealingSnapshot:
     """What is left to do against wrong blocks.
 
     Attributes:
-        cause: The engine that has ignored a failed load, and its node.
+        cause: Says which engine on which node has made them, and how.
         suspects: This node's engines that may hold wrong blocks, each with why it cannot be emptied yet, or "".
         purge_waits: Why a purge would not remove the last of them now, or "".
     """

@@ -104,6 +104,11 @@ class EngineKeys(NamedTuple):
     def runs_with_version_1(self) -> bool:
         return self.version in {"", "1"} and self.running not in {"", OLD_KEYS}
 
+    @property
+    def in_use(self) -> str:
+        """The id of the weights in its keys. Engines with different ones share no blocks."""
+        return self.running if self.runs_with_version_1 else self.running_v2 or self.running
+
     def ids(self, version: int) -> WeightIds:
         if version != 1:
             return WeightIds(self.running_v2, self.loaded_v2, self.on_disk_v2)

@@ -16,6 +16,7 @@ from kvtierd.cluster.peers.facts import Incident, NodeFacts
 from kvtierd.engines.failed_loads import FailedLoads
 from kvtierd.engines.keys import KeyKeeper
 from kvtierd.errors import StateError
+from kvtierd.node.identities import UnprovenLoad
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import HealingSnapshot
@@ -77,6 +78,16 @@ class Healer:
         self.quarantine.round(wanted=is_wanted)
         self._tell_peers()
 
+    def weights_changed(self, unit: str, load: UnprovenLoad, why: str) -> None:
+        """Opens an incident for the keys of a run that has ended, and whose weights changed during its start."""
+        node = self._node
+        node.events.add(
+            "error", "engine.weights-changed", f"it may have saved wrong blocks: {why}", unit=unit
+        )
+        ended = EngineRun(unit, "", load.plugin, load.running_id)
+        self.incidents.weights_changed(node.name, ended, self._read_runs())
+        self._save()
+
     def _update(self) -> None:
         node = self._node
         if not self._keys.own and self._planned_engines():
@@ -112,7 +123,7 @@ class Healer:
     def _read_runs(self) -> list[EngineRun]:
         node = self._node
         roles = {engine_id(engine.name): engine.role for engine in node.settings.engine}
-        weights_by_unit = {keys.unit: keys.running for keys in self._keys.own}
+        weights_by_unit = {keys.unit: keys.in_use for keys in self._keys.own}
         runs = []
         for planned in self._planned_engines():
             view = node.view(planned.id)
@@ -239,7 +250,7 @@ class Healer:
         return [self._describe(incident) for incident in self.incidents.open]
 
     def _describe(self, incident: Incident) -> str:
-        text = f"{incident.cause} has ignored a failed load, so cached blocks and answers may be wrong"
+        text = f"{incident.cause}, so cached blocks and answers may be wrong"
         if self.quarantine.in_force:
             text += "; the pool gives no hits until they are gone"
         no_quarantine = why_not_heal(self._node.settings.policy) or self.quarantine.obstacle

@@ -45,7 +45,7 @@ def remaining_on(peer: NodeFacts, incident: Incident) -> list[str]:
     if report is not None:
         return sorted(report.suspects)
     # It has not heard of the incident yet, or its release knows of none.
-    running = {keys.unit: keys.running for keys in peer.engine_keys if keys.running}
+    running = {keys.unit: keys.in_use for keys in peer.engine_keys if keys.in_use}
     members = {engine.unit for engine in peer.engines} & {rank.unit for rank in peer.ranks}
     units = members | running.keys()
     return sorted(unit for unit in units if _may_be_equal(running.get(unit, ""), incident.weights))
@@ -80,8 +80,14 @@ class Incidents:
         known = self._by_keys.get((run.plugin, run.weights))
         if known is not None and known.suspects.get(run.unit) == run.instance:
             return False
-        self._reopen(node, Incident(run.plugin, run.weights, cause=f"{run.unit} on {node}"), runs)
+        cause = f"{run.unit} on {node} has ignored a failed load"
+        self._reopen(node, Incident(run.plugin, run.weights, cause=cause), runs)
         return True
+
+    def weights_changed(self, node: str, ended: EngineRun, runs: Sequence[EngineRun]) -> None:
+        """Records that a run which has ended may have saved blocks of other weights than its keys name."""
+        cause = f"{ended.unit} on {node} may have loaded other weights than its keys named"
+        self._reopen(node, Incident(ended.plugin, ended.weights, cause=cause), runs)
 
     def emptied(self, unit: str, instance: str) -> None:
         """Records a flush. The unit must not have been ``exposed`` since the flush began."""

@@ -29,7 +29,7 @@ def wrong_blocks(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
     if healing is None:
         yield Finding(WRONG_BLOCKS, POOL, FindingState.CLEAR, "no ignored failed load has left wrong blocks")
         return
-    text = f"{healing.cause} has ignored a failed load"
+    text = healing.cause
     forbidden = why_not_heal(policy)
     for engine in snapshot.engines:
         if engine.unit in healing.suspects:

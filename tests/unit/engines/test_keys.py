@@ -131,6 +131,10 @@ async def test_copies_that_only_version_1_tells_apart_are_equal(lab):
     await lab.start(P, D)
     assert (await lab.settle(), lab.keeper.problems) == ([], [])
     assert lab.identities[P] == lab.identities[D]
+    await lab.start(OTHER)
+    await lab.settle()
+    (in_use,) = {engine.in_use for engine in lab.keeper.own}  # a healing must reach all three
+    assert in_use
 
 
 async def test_two_versions_are_not_different_weights(lab):

@@ -28,7 +28,9 @@ class StartLab:
 
     def start_daemon(self):
         self.identities = Identities(self.node.state, pytest.fail)
-        self.check = load_check.LoadCheck(self.node, self.identities, lambda _, why: self.reports.append(why))
+        self.check = load_check.LoadCheck(
+            self.node, self.identities, lambda _unit, _load, why: self.reports.append(why)
+        )
 
     async def start(self, url=None):
         await self.check.finish_last_run(UNIT)
