@@ -16,7 +16,10 @@ def reference():
 
 
 def pytest_terminal_summary(terminalreporter):
-    if outcomes.ROWS:
+    reports = [*terminalreporter.getreports("passed"), *terminalreporter.getreports("failed")]
+    properties = [pair for report in reports for pair in getattr(report, "user_properties", ())]
+    rows = [outcomes.Outcome(*values) for name, values in properties if name == "outcome"]
+    if rows:
         terminalreporter.section(f"vllm-ascend 0.13 under kvtierd {programs.RELEASE or 'of this checkout'}")
-        for line in outcomes.table():
+        for line in outcomes.table(rows):
             terminalreporter.write_line(line)

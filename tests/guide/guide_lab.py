@@ -9,6 +9,7 @@ the pool in the engines' memory over device_rdma. The gateway stands in front of
 
 import contextlib
 import json
+import os
 import sys
 import tomllib
 from unittest import mock
@@ -24,6 +25,8 @@ MODEL_NAME = "guide"
 NEIGHBOUR = "ref"
 RANKS = 2
 FIRST_CARD = 2
+# Labs that run side by side need loopback addresses of their own.
+NET = 151 + int(os.environ.get("PYTEST_XDIST_WORKER", "0").removeprefix("gw"))
 IDLE_SECONDS = 120  # a wait fails after so long without work, or five times as long with it
 
 
@@ -55,7 +58,7 @@ class GuideLab:
         self.ports = {f"vllm{number}": port for number, port in enumerate(free_ports(engines), start=1)}
         (self.gateway_port,) = free_ports(1)
         self.cluster = Cluster(
-            2 if neighbour else 1, 'mode = "static"\nmaster = "a"', net=51, pool="1GiB", relay_processes=1
+            2 if neighbour else 1, 'mode = "static"\nmaster = "a"', net=NET, pool="1GiB", relay_processes=1
         )
         self.node = self.cluster["a"]
         self.directory = self.cluster.memory

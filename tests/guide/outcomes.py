@@ -2,8 +2,6 @@
 
 import dataclasses
 
-ROWS = []
-
 
 @dataclasses.dataclass(frozen=True)
 class Outcome:
@@ -21,7 +19,7 @@ class Outcome:
     wrong_later: int
 
 
-def table():
+def table(outcomes):
     rows = [[field.name.replace("_", " ") for field in dataclasses.fields(Outcome)]]
-    rows += [dataclasses.astuple(row) for row in sorted(ROWS, key=lambda row: row.event)]
+    rows += [dataclasses.astuple(row) for row in sorted(outcomes, key=lambda row: row.event)]
     return ["{:24}{:17}{:9}{:>7}{:>10}{:>11}{!s:>15}{:>7}{:>8}{:>13}".format(*row) for row in rows]

@@ -3,6 +3,7 @@
 The tests of a class share one lab, because its start takes longer than most of them.
 """
 
+import dataclasses
 import os
 from typing import ClassVar
 
@@ -10,7 +11,7 @@ import pytest
 
 from tests.guide import events
 from tests.guide.guide_lab import GuideLab
-from tests.guide.outcomes import ROWS, Outcome
+from tests.guide.outcomes import Outcome
 from tests.guide.traffic import EVICTING_POOL, RACING_ENGINE, Traffic
 from tests.support.waiting import wait_until
 
@@ -27,10 +28,11 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(1800)]
 class Trial:
     """Makes events happen to a lab under load, and adds their outcomes to the table."""
 
-    def __init__(self, set_up, lab, reference):
+    def __init__(self, set_up, lab, reference, record_property):
         self.set_up = set_up
         self.lab = lab
         self.reference = reference
+        self.record_property = record_property
 
     def traffic(self):
         self.lab.wait_ready()
@@ -57,10 +59,10 @@ class Trial:
             return 0 < used_bytes[-1] < 0.9 * max(used_bytes)
 
         with self.traffic() as traffic:
-            traffic.new_share = 0.5
+            traffic.new_share = 0.7
             traffic.reach = 120
             self.lab.wait_until(has_evicted, "the pool evicts")
-            traffic.wait_for_hits(20)
+            traffic.wait_for_hits()
         return self.record("eviction alone", 1, traffic)
 
     def record(self, event, rounds, traffic):
@@ -78,16 +80,21 @@ class Trial:
             failed=len(errors),
             wrong_later=len(traffic.wrong(later)),
         )
-        ROWS.append(outcome)
+        self.record_property("outcome", dataclasses.astuple(outcome))
         print(outcome, *errors[:5], self.lab.cluster.told(), sep="\n")  # shown with a failure
         return outcome
 
 
 @pytest.fixture(scope="class")
-def trial(request, reference):
+def lab(request):
     options = {"neighbour": True, "engine": RACING_ENGINE, "pool": EVICTING_POOL, **request.cls.lab_options}
-    with GuideLab(**options) as lab:
-        yield Trial(request.cls.set_up, lab, reference)
+    with GuideLab(**options) as running:
+        yield running
+
+
+@pytest.fixture
+def trial(request, lab, reference, record_property):
+    return Trial(request.cls.set_up, lab, reference, record_property)
 
 
 def assert_harmless(outcome):
@@ -114,8 +121,7 @@ class TestEndpoint:
     def test_no_load_fails(self, trial, event):
         assert_no_load_fails(trial, event, ROUNDS)
 
-    def test_a_crash_gives_wrong_answers_until_it_is_healed(self, trial):
-        lab = trial.lab
+    def test_a_crash_gives_wrong_answers_until_it_is_healed(self, trial, lab):
         healed_before = lab.events("tier.healed")
         rounds = 0
         with trial.traffic() as traffic:

@@ -10,18 +10,20 @@ import random
 import re
 import string
 import threading
+import time
 
 from tests.guide.guide_lab import MODEL_NAME
 
 DOCUMENT_TOKENS = 4 * 128 + 8  # four blocks and a little; a letter is a token
 ANSWER_TOKENS = 2
 CLIENTS = 4
+MAX_INTERVAL_SECONDS = 1.0  # between a client's requests; without pauses, misses would take all of the CPU
 RECENT_DOCUMENTS = 12
 REQUEST_SECONDS = 150  # without the endpoint, a call of MemCache can block for a minute
 
 # Settings for the lab. L1 holds six documents, and the pool about a hundred.
-# With the delay, an engine spends most of its time between a lookup and its load.
-RACING_ENGINE = {"args.num-gpu-blocks-override": 26, "env.ASCEND_LOAD_DELAY_SECONDS": "0.1"}
+# With the delay, an engine spends much of its time between a lookup and its load.
+RACING_ENGINE = {"args.num-gpu-blocks-override": 26, "env.ASCEND_LOAD_DELAY_SECONDS": "0.2"}
 EVICTING_POOL = {"evict_high": 2, "evict_low": 1}
 
 POOL_HIT = re.compile(rb"Reqid: (\S+), .* need to load: [1-9]")
@@ -96,13 +98,14 @@ class Traffic:
 
     def _keep_asking(self):
         while not self._stopping.is_set():
+            next_at = time.monotonic() + random.uniform(0, MAX_INTERVAL_SECONDS)
             if random.random() < self.new_share:
                 document = new_document()
                 self.documents.append(document)
             else:
                 document = random.choice(self.documents[-self.reach :])
             self.replies.append(ask(self._lab.gateway_port, document))
-            self._stopping.wait(random.uniform(0, 0.05))
+            self._stopping.wait(next_at - time.monotonic())
 
     def pool_hits(self):
         """The requests that found more in the pool than in L1, by the connectors' own logs."""
@@ -126,7 +129,7 @@ class Traffic:
             self._requests_with_hits.update(POOL_HIT.findall(text))
             self._load_failed |= bool(FAILED_LOAD.search(text))
 
-    def wait_for_hits(self, count=2 * CLIENTS):
+    def wait_for_hits(self, count=CLIENTS):
         wanted = self.pool_hits() + count
         self._lab.wait_until(lambda: self.pool_hits() >= wanted, f"{count} more requests hit the pool")
 
