@@ -108,7 +108,8 @@ test-engines: setup  ## vLLM and SGLang with upstream's connectors on the CPU, a
 
 test-guide: setup  ## the practice guide's vllm-ascend 0.13 on the CPU: wrong answers by event, as a table; ROUNDS=20, RELEASE=0.3.0 tests that release (half an hour, GBs)
 	@$(SET_UP_ASCEND) 0.13
-	$(BIN)/pytest -rs tests/guide $(PYTEST_ARGS)
+	$(BIN)/pytest -rs -n 2 --dist loadscope tests/guide/test_events.py $(PYTEST_ARGS)
+	$(BIN)/pytest -rs tests/guide --ignore tests/guide/test_events.py $(PYTEST_ARGS)
 
 test-observe: setup  ## dashboards, alerts and the status page in the real Prometheus and Chromium (says what is missing)
 	$(BIN)/pytest -rs tests/observe $(PYTEST_ARGS)

@@ -1,5 +1,6 @@
 """The interpreters, libraries and models that the guide's lab runs."""
 
+import fcntl
 import os
 import shlex
 import subprocess
@@ -22,7 +23,9 @@ def generated_model(size="tiny"):
     """Its directory in the cache. vLLM 0.13 cannot read the tokenizer that a newer transformers writes."""
     directory = CACHE / "models" / f"{size}-for-0.13"
     command = [python_of(VLLM_ASCEND_0_13), "-P", tiny_model.__file__, directory, "--size", size]
-    subprocess.run(command, check=True, timeout=600, stdout=subprocess.DEVNULL)
+    with (CACHE / "models.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # or a second lab could replace the model that the first is loading
+        subprocess.run(command, check=True, timeout=600, stdout=subprocess.DEVNULL)
     return directory
 
 
