@@ -5,6 +5,7 @@ from __future__ import annotations
 import concurrent.futures
 import contextlib
 import dataclasses
+import json
 import os
 import signal
 import time
@@ -16,6 +17,7 @@ from tests.engines.reference_model import Reference
 from tests.support.cluster_lab import ClusterNode
 from tests.support.waiting import wait_until
 
+MAX_STALL_SECONDS = 5.0
 STOPPED_SECONDS = 6.0  # longer than a request may stall
 HELD_SECONDS = 2.0  # of an engine between two calls, from the fault on
 NEXT_HIT_SECONDS = 300.0  # time enough to start an engine again
@@ -59,6 +61,9 @@ PLANNED: dict[str, Callable[[ClusterNode], object]] = {
     "restart pool holder": _restart("pool-0"),
 }
 ACTIONS = PLANNED | FAULTS
+# After these, upstream's layer-wise code may end the engine whatever kvtierd answers, and plan has this note on it.
+ENDING_FAULTS = ("kill -9 endpoint", "kill -9 pool holder")
+ENDS_THE_ENGINE = "engine.layerwise-faults"
 
 WITHIN_A_SAVE = "within a save"
 # The call of MemCache before which each connector is held. Only use_layerwise makes several calls for one load or save.
@@ -66,6 +71,7 @@ PLACES = {
     "after lookup": {
         "bulk": "batch_get_into_layers",
         "async": "batch_get_into_layers",
+        "v023": "batch_get_into_layers",
         "layer": "batch_add_lease",
         "sglang": "batch_get_into",
     },
@@ -77,12 +83,22 @@ PLACES = {
 @contextlib.contextmanager
 def _pausing(engine: Engine, method: str) -> Iterator[None]:
     """Within it, the engine waits before its next call of this method."""
-    (engine.pauses / method).touch()
+    (engine.hooks / method).touch()
     try:
         yield
     finally:
         for name in (method, "paused"):
-            (engine.pauses / name).unlink(missing_ok=True)
+            (engine.hooks / name).unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def _awaiting_a_save(engine: Engine) -> Iterator[None]:
+    """It ends when each rank has saved something, which they do behind the answer."""
+    marks = [engine.hooks / f"saved-{rank}" for rank in range(engine.ranks)]
+    for mark in marks:
+        mark.unlink(missing_ok=True)
+    yield
+    wait_until(lambda: all(mark.exists() for mark in marks), 20, f"{engine.name} saves")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -127,12 +143,14 @@ class Trial:
         Afterwards another engine loads what that request has left in the pool: that would show blocks of a broken
         save, and blocks that were computed from a failed load.
         """
-        methods = PLACES[place]
+        methods = {
+            connector: method for connector, method in PLACES[place].items() if connector in self._routes
+        }
         conversations = [Conversation(self._routes[connector], self._requests) for connector in methods]
         if place != WITHIN_A_SAVE:  # vllm-ascend saves nothing in a step that loads
-            for conversation in conversations:
-                conversation.store_beginning()
-            time.sleep(1)  # on a busy machine the saves take longer
+            for connector, conversation in zip(methods, conversations, strict=True):
+                with _awaiting_a_save(self._routes[connector][0]):
+                    conversation.store_beginning()
         with concurrent.futures.ThreadPoolExecutor(len(methods) + 1) as threads:
             with contextlib.ExitStack() as pauses:
                 held = []
@@ -140,7 +158,7 @@ class Trial:
                     engine = self._routes[connector][1]
                     pauses.enter_context(_pausing(engine, method))
                     held.append(threads.submit(conversation.extend))
-                    wait_until((engine.pauses / "paused").exists, 20, f"{engine.name} calls {method}")
+                    wait_until((engine.hooks / "paused").exists, 20, f"{engine.name} calls {method}")
                 began = time.monotonic()
                 acting = threads.submit(ACTIONS[action], self._lab.node)
                 time.sleep(HELD_SECONDS)
@@ -171,7 +189,7 @@ class Trial:
         self._lab.wait_ready()
         restarted = [engine.connector for engine, pid in self._pids.items() if engine.unit.pid != pid]
         costs = {}
-        for connector in CONNECTORS:
+        for connector in self._routes:
             requests = [request for request in self._requests if request.engine.connector == connector]
             if self._next_hit_seconds[connector]:
                 costs[connector] = Cost(
@@ -186,6 +204,31 @@ class Trial:
 
 
 ROWS: list[tuple[str, dict[str, Cost]]] = []
+
+
+def notes_of(engine: Engine) -> set[str]:
+    """The codes of what ``kvtierctl plan`` says about this engine."""
+    notes = json.loads(engine.node.kvtierctl("plan", "--json").stdout)["notes"]
+    return {note["code"] for note in notes if note["message"].startswith(f"engine {engine.name}:")}
+
+
+def assert_only_misses(lab: ConnectorLab, action: str, when: str, costs: dict[str, Cost]) -> None:
+    """Or the end of an engine of which ``plan`` has warned. That one is ready again by now."""
+    ROWS.append((f"{action}, {when}", costs))
+    for connector, cost in costs.items():
+        assert cost.wrong == 0, (connector, cost)
+        if cost.restarts and action in ENDING_FAULTS and ENDS_THE_ENGINE in notes_of(lab[connector]):
+            continue
+        assert (cost.errors, cost.restarts) == ((), 0), (connector, cost)
+        if action not in PLANNED:
+            assert cost.stall_seconds <= _max_stall_seconds(lab[connector], action), (connector, cost)
+
+
+def _max_stall_seconds(engine: Engine, action: str) -> float:
+    """The load of an engine that would not recompute it waits for a MetaService that may still answer."""
+    if action == "MetaService stopped" and engine.planned.on_failed_load != "recomputes":
+        return STOPPED_SECONDS + MAX_STALL_SECONDS
+    return MAX_STALL_SECONDS
 
 
 def table() -> list[str]:

@@ -6,7 +6,7 @@
 
 To keep such a node running until Ctrl-C or SIGTERM:
 
-    .venv/bin/python tests/engines/connector_lab.py bulk layer async sglang [--placement engine]
+    .venv/bin/python tests/engines/connector_lab.py bulk layer async v023 sglang [--placement engine] [--ranks 2]
 """
 
 from __future__ import annotations
@@ -16,37 +16,47 @@ import contextlib
 import dataclasses
 import functools
 import http.client
+import itertools
 import json
 import random
 import signal
+import time
 import tomllib
+import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.workload.demo import free_ports
 from tests.support.cluster_lab import Cluster, ClusterNode
-from tests.support.environments import CACHE, SGLANG, VLLM_ASCEND, environment, make_model
+from tests.support.environments import SGLANG, STAND_INS, VLLM_ASCEND, environment, make_model
 from tests.support.waiting import wait_until
 
-HERE = Path(__file__).resolve().parent
+IN_ENGINE = Path(__file__).resolve().parent / "in_engine"
+VLLM_ASCEND_0_23 = "vllm-ascend-cpu-0.23"
 
 BLOCK_TOKENS = 128
 ANSWER_TOKENS = 4
 READY_SECONDS = 900.0  # several engines at once on a busy machine
 REQUEST_SECONDS = 90.0
+POLL_SECONDS = 0.5  # asking for the status more often takes a good part of a core from the starting engines
+SAMPLE_SECONDS = 1.0  # the daemon's interval: a sample that ends this much later has begun later too
 
 # Without vLLM's own prefix cache, all cached tokens are the pool's.
-_VLLM = {"args.max-model-len": 4096, "args.enable-prefix-caching": False}
+_VLLM = {
+    "args.max-model-len": 4096,
+    "args.enable-prefix-caching": False,
+    "env.ASCEND_STAND_INS": str(STAND_INS),
+}
 _SYNCHRONOUS = _VLLM | {"args.async-scheduling": False}  # or failed loads cannot be computed again
-# SGLang compiles an extension at its first start, which takes a minute.
-_SGLANG = {"env.TORCH_EXTENSIONS_DIR": str(CACHE / SGLANG / "torch_extensions")}
 CONNECTORS: dict[str, tuple[str, dict[str, Any]]] = {
     "bulk": (VLLM_ASCEND, _SYNCHRONOUS | {"args.kv-transfer.load_async": False}),
     "layer": (VLLM_ASCEND, _SYNCHRONOUS | {"args.kv-transfer.use_layerwise": True}),
-    "async": (VLLM_ASCEND, _VLLM),  # the driver's default
-    "sglang": (SGLANG, _SGLANG),
+    "async": (VLLM_ASCEND, _VLLM),  # the defaults: loads and scheduling are asynchronous
+    "v023": (VLLM_ASCEND_0_23, _VLLM),
+    "sglang": (SGLANG, {}),
 }
 
 
@@ -58,6 +68,7 @@ class Wanted:
         connector: A key of ``CONNECTORS``.
         model: Where its model is put, below the lab's directory.
         seed: Of the model's weights.
+        ranks: Its tensor-parallel size.
         settings: Further keys of its ``[[engine]]`` table, dotted: ``{"args.max-num-seqs": 1}``.
     """
 
@@ -66,6 +77,7 @@ class Wanted:
     node: str = "a"
     model: str = "tiny"
     seed: int = 0
+    ranks: int = 1
     settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
 
 
@@ -92,10 +104,11 @@ class Engine:
 
     def __init__(self, wanted: Wanted, node: ClusterNode, models: Path) -> None:
         self.name, self.connector, self.node = wanted.name, wanted.connector, node
+        self.ranks = wanted.ranks
         self.model = make_model(models / wanted.model, seed=wanted.seed)
         (self.port,) = free_ports(1)
-        self.pauses = node.directory / "pauses" / wanted.name  # see pausing/sitecustomize.py
-        self.pauses.mkdir(parents=True)
+        self.hooks = node.directory / "hooks" / wanted.name  # see in_engine/lab_hooks.py
+        self.hooks.mkdir(parents=True)
 
     def request(self, method: str, path: str, body: Any = None) -> bytes:
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=REQUEST_SECONDS)
@@ -134,6 +147,37 @@ class Engine:
         logprobs, ids, _texts = zip(*told["output_token_logprobs"], strict=True)
         return Answer(ids, logprobs, (told.get("cached_tokens_details") or {}).get("storage") or 0)
 
+    def empty_own_tiers(self) -> None:
+        """The lab's vLLM has none, unless its settings turn the prefix cache on."""
+        if self.connector == "sglang":
+            self.request("POST", "/flush_cache?timeout=10")
+
+    def failed_loads(self) -> int:
+        """What the daemon has counted, once it has sampled all that has happened until now."""
+        exporter = tomllib.loads(self.node.settings.read_text())["observe"]["exporter"]
+        called_at = time.time()
+
+        def fresh_status() -> dict[str, Any] | None:
+            with urllib.request.urlopen(
+                f"http://{exporter}/status.json", timeout=REQUEST_SECONDS
+            ) as response:
+                status = json.load(response)
+            sampled_at = status["at"] - status["age_seconds"]
+            return status if sampled_at > called_at + SAMPLE_SECONDS else None
+
+        status = wait_until(fresh_status, 60, "the daemon takes a sample")
+        return next(each["failed_loads"] or 0 for each in status["engines"] if each["unit"] == self.unit.id)
+
+    @property
+    def has_scheduled_ahead(self) -> bool:
+        """Whether vLLM has scheduled a request's next step before it had the token of the previous one."""
+        return (self.hooks / "scheduled-ahead").exists()
+
+    @property
+    def planned(self) -> UnitSpec:
+        plan = NodePlan.model_validate_json(self.node.client.get_plan(all_fields=True).plan_json)
+        return plan.unit(self.unit.id)
+
     @property
     def unit(self) -> pb.Unit:
         return next(unit for unit in self.node.status().units if unit.id == f"kvtier-engine-{self.name}")
@@ -162,9 +206,10 @@ class ConnectorLab:
             for node in self.cluster.nodes.values():
                 head, _, rest = node.settings.read_text().partition("[[engine]]")
                 here = [each for each in wanted if each.node == node.name]
+                free_devices = itertools.count()
                 node.settings.write_text(
                     head.replace("[pool]\n", f"[pool]\n{_lines(pool)}")
-                    + "".join(self._table(each, device) for device, each in enumerate(here))
+                    + "".join(self._table(each, free_devices) for each in here)
                     + (rest[rest.index("[cluster]") :] if count > 1 else "")
                     + extra
                 )
@@ -172,12 +217,14 @@ class ConnectorLab:
             self.cluster.close()
             raise
 
-    def _table(self, wanted: Wanted, device: int) -> str:
+    def _table(self, wanted: Wanted, free_devices: Iterator[int]) -> str:
         name, options = CONNECTORS[wanted.connector]
         engine = self.engines[wanted.name]
         keys = dict(_dotted(tomllib.loads((environment(name) / "engine.toml").read_text())))
-        keys |= {"name": wanted.name, "model": str(engine.model), "port": engine.port, "devices": [device]}
-        keys |= {"env.PYTHONPATH": str(HERE / "pausing"), "env.LAB_PAUSES": str(engine.pauses)}
+        keys |= {"name": wanted.name, "model": str(engine.model), "port": engine.port}
+        keys["devices"] = [next(free_devices) for _ in range(wanted.ranks)]
+        keys |= _parallel_options(wanted)
+        keys |= {"env.PYTHONPATH": str(IN_ENGINE), "env.LAB_FORK": "1", "env.LAB_HOOKS": str(engine.hooks)}
         keys["env.VLLM_RPC_BASE_PATH"] = str(engine.node.directory)  # the nodes share a host, and so /tmp
         return f"[[engine]]\n{_lines({**keys, **options, **wanted.settings})}\n"
 
@@ -199,9 +246,20 @@ class ConnectorLab:
     def wait_ready(self) -> None:
         """Until all units are ready and no node reports a problem."""
         self.node._ready_seconds = READY_SECONDS
+        self.node._say = lambda _obstacle: time.sleep(POLL_SECONDS)
         self.node.wait_ready()
         for node in self.cluster.others("a"):
-            wait_until(functools.partial(_follows, node), READY_SECONDS, self.cluster.told)
+            wait_until(functools.partial(_follows, node), READY_SECONDS, self.cluster.told, POLL_SECONDS)
+
+
+def _parallel_options(wanted: Wanted) -> dict[str, Any]:
+    if wanted.ranks == 1:
+        return {}
+    if wanted.connector == "sglang":
+        # Without a list of cores for each rank, SGLang wants a NUMA node for each.
+        cores = "|".join(map(str, range(wanted.ranks)))
+        return {"args.tp-size": wanted.ranks, "env.SGLANG_CPU_OMP_THREADS_BIND": cores}
+    return {"args.tensor-parallel-size": wanted.ranks, "args.distributed-executor-backend": "mp"}
 
 
 def _follows(node: ClusterNode) -> bool:
@@ -230,8 +288,9 @@ def main() -> None:
     )
     parser.add_argument("--placement", default="standalone")
     parser.add_argument("--protocol", default="device_sdma")
+    parser.add_argument("--ranks", type=int, default=1)
     options = parser.parse_args()
-    wanted = [Wanted(name, name.partition("-")[0]) for name in options.engines]
+    wanted = [Wanted(name, name.partition("-")[0], ranks=options.ranks) for name in options.engines]
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     lab = ConnectorLab(wanted, placement=options.placement, protocol=options.protocol)
     print(f"kvtierctl --settings {lab.node.settings} status", flush=True)

@@ -8,8 +8,9 @@ import time
 import uuid
 from collections.abc import Mapping, Sequence
 
-from tests.engines.connector_lab import Answer, Engine, RequestError, prompt
+from tests.engines.connector_lab import BLOCK_TOKENS, Answer, Engine, RequestError, prompt
 from tests.engines.reference_model import Reference
+from tests.support.waiting import wait_until
 
 SAVE_SECONDS = 0.25  # saves go on behind the answer
 
@@ -107,3 +108,17 @@ class Load:
     def hits(self, connector: str, since: float = 0.0) -> list[Request]:
         """The hits on prompts that were new after that moment."""
         return [r for r in self.requests if r.engine.connector == connector and r.hit and r.new_at > since]
+
+
+def assert_long_prompts_come_right(connector: str, route: Sequence[Engine], reference: Reference) -> None:
+    """Four clients at once store and load prompts of 16 blocks."""
+    blocks = 16
+    with Load({connector: route}, clients=4, blocks=blocks) as load:
+
+        def enough() -> bool:
+            loaded = [request.answer.pool_tokens for request in load.hits(connector)]
+            return sum(tokens >= blocks // 2 * BLOCK_TOKENS for tokens in loaded) >= 8
+
+        wait_until(enough, 120, "eight requests load eight blocks or more")
+    assert [request.error for request in load.requests if request.error] == []
+    assert [request.answer for request in load.requests if request.is_wrong(reference)] == []

@@ -11,14 +11,20 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.engines.connector_faults import ACTIONS, PLANNED, ROWS, Cost, Routes, Trial
-from tests.engines.connector_lab import BLOCK_TOKENS, CONNECTORS, ConnectorLab, Engine, Wanted, prompt
-from tests.engines.connector_load import Load
+from tests.engines.connector_faults import (
+    ACTIONS,
+    ENDS_THE_ENGINE,
+    PLANNED,
+    Routes,
+    Trial,
+    assert_only_misses,
+    notes_of,
+)
+from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, Wanted, prompt
+from tests.engines.connector_load import assert_long_prompts_come_right
 from tests.engines.reference_model import Reference
-from tests.support.waiting import wait_until
 
 ROUNDS = int(os.environ.get("ROUNDS") or 2)
-MAX_STALL_SECONDS = 5.0
 # The engines of each connector's conversations. bulk and async have the same keys.
 ROUTES = {
     "bulk": ("async", "bulk", "async"),
@@ -43,9 +49,6 @@ PLACED = {
         "kill -9 pool holder",
     ),
 }
-# After these, upstream's layer-wise code may end the engine whatever kvtierd answers, and plan has this note on it.
-ENDING_FAULTS = ("kill -9 endpoint", "kill -9 pool holder")
-ENDS_THE_ENGINE = "engine.layerwise-faults"
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1500 + 30 * ROUNDS)]
 
@@ -72,23 +75,21 @@ def test_the_reference_notices_one_wrong_block(lab: ConnectorLab, reference: Ref
         assert not reference.agrees(engine.model, other, answer.tokens, answer.logprobs)
 
 
-@pytest.mark.parametrize("connector", CONNECTORS)
+@pytest.mark.parametrize("connector", ROUTES)
 def test_long_prompts_of_several_clients_come_right_from_the_pool(
     routes: Routes, reference: Reference, connector: str
 ) -> None:
-    blocks = 16
-    with Load({connector: routes[connector]}, clients=4, blocks=blocks) as load:
-
-        def enough() -> bool:
-            loaded = [request.answer.pool_tokens for request in load.hits(connector)]
-            return sum(tokens >= blocks // 2 * BLOCK_TOKENS for tokens in loaded) >= 8
-
-        wait_until(enough, 120, "eight requests load eight blocks or more")
-    assert [request.error for request in load.requests if request.error] == []
-    assert [request.answer for request in load.requests if request.is_wrong(reference)] == []
+    assert_long_prompts_come_right(connector, routes[connector], reference)
 
 
-@pytest.mark.parametrize("connector", CONNECTORS)
+def test_only_the_engine_with_the_defaults_schedules_asynchronously(lab: ConnectorLab) -> None:
+    names = ("bulk", "layer", "async")
+    for name in names:
+        lab[name].ask(prompt(f"scheduled by {name}"))
+    assert [name for name in names if lab[name].has_scheduled_ahead] == ["async"]
+
+
+@pytest.mark.parametrize("connector", ROUTES)
 def test_kvtierctl_verify_proves_it(lab: ConnectorLab, connector: str) -> None:
     """The engines of vLLM have no prefix cache, as in the guide's command for two hosts."""
     done = lab.node.kvtierctl("verify", connector, "--yes", "--json")
@@ -99,25 +100,8 @@ def test_kvtierctl_verify_proves_it(lab: ConnectorLab, connector: str) -> None:
     assert from_pool["restored"] >= 16 * BLOCK_TOKENS
 
 
-def notes_of(engine: Engine) -> set[str]:
-    """The codes of what ``kvtierctl plan`` says about this engine."""
-    notes = json.loads(engine.node.kvtierctl("plan", "--json").stdout)["notes"]
-    return {note["code"] for note in notes if note["message"].startswith(f"engine {engine.name}:")}
-
-
 def test_plan_says_which_engine_a_crash_can_end(lab: ConnectorLab) -> None:
-    assert [connector for connector in CONNECTORS if ENDS_THE_ENGINE in notes_of(lab[connector])] == ["layer"]
-
-
-def assert_only_misses(lab: ConnectorLab, action: str, when: str, costs: dict[str, Cost]) -> None:
-    """Or the end of an engine of which ``plan`` has warned. That one is ready again by now."""
-    ROWS.append((f"{action}, {when}", costs))
-    for connector, cost in costs.items():
-        assert cost.wrong == 0, (connector, cost)
-        if cost.restarts and action in ENDING_FAULTS and ENDS_THE_ENGINE in notes_of(lab[connector]):
-            continue
-        assert (cost.errors, cost.restarts) == ((), 0), (connector, cost)
-        assert action in PLANNED or cost.stall_seconds <= MAX_STALL_SECONDS, (connector, cost)
+    assert [connector for connector in ROUTES if ENDS_THE_ENGINE in notes_of(lab[connector])] == ["layer"]
 
 
 @pytest.mark.parametrize("action", ACTIONS)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.engines.connector_lab import BLOCK_TOKENS, CONNECTORS, ConnectorLab, Engine, Wanted, prompt
+from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, Engine, Wanted, prompt
 from tests.engines.connector_load import Load
 from tests.engines.reference_model import Reference
 from tests.support.waiting import wait_until
@@ -48,7 +48,7 @@ def test_only_engines_bring_memory(lab: ConnectorLab) -> None:
         assert not [unit.id for unit in node.status().units if unit.kind == "pool"]
 
 
-@pytest.mark.parametrize("connector", CONNECTORS)
+@pytest.mark.parametrize("connector", ROUTES)
 def test_a_copy_of_the_weights_on_the_other_node_loads_what_was_stored(
     lab: ConnectorLab, reference: Reference, connector: str
 ) -> None:
@@ -69,8 +69,7 @@ def test_a_copy_of_the_weights_on_the_other_node_loads_what_was_stored(
 
 def wait_for_hit(engine: Engine, tokens: list[int]) -> None:
     def hit() -> int:
-        if engine.connector == "sglang":
-            engine.request("POST", "/flush_cache?timeout=10")
+        engine.empty_own_tiers()
         return engine.ask(tokens).pool_tokens
 
     wait_until(hit, 60, f"{engine.name} finds its blocks in the pool")

@@ -6,19 +6,25 @@ from pathlib import Path
 
 import pytest
 
+from tests.engines.connector_lab import IN_ENGINE
 from tests.support.environments import VLLM_CACHE, VLLM_CPU, make_model, python_of
 from tests.support.gateway_clients import Load, errors, reference_texts
 from tests.support.gateway_lab import GatewayNode, kvtierctl, replace_gateway
 
 MODEL = "tiny"
 ENGINE = f"""plugin = "vllm-cpu"
-args = {{ dtype = "float32", max-model-len = 512, enforce-eager = true, served-model-name = "{MODEL}" }}
+args.dtype = "float32"
+args.max-model-len = 512
+args.num-gpu-blocks-override = 64
+args.enforce-eager = true
+args.served-model-name = "{MODEL}"
 # One thread each: the spinning threads of two engines on the same cores starve each other.
 env.VLLM_CPU_OMP_THREADS_BIND = "nobind"
 env.OMP_NUM_THREADS = "1"
 # For short starts: scheduler and worker in one process, and nothing compiled.
 env.VLLM_ENABLE_V1_MULTIPROCESSING = "0"
 env.TORCH_COMPILE_DISABLE = "1"
+env.PYTHONPATH = "{IN_ENGINE}"
 env.VLLM_CACHE_ROOT = "{VLLM_CACHE}"
 """
 

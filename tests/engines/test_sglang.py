@@ -26,10 +26,17 @@ from kvtierd.base.secrets.files import read_secret
 from kvtierd.engines.talk import ask
 from kvtierd.errors import KvtierError
 from kvtierd.plan.engine import TierTokens
-from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.workload.demo import free_ports
-from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, Engine, RequestError, Wanted, prompt
-from tests.support.environments import SGLANG, make_model, python_of
+from tests.engines.connector_lab import (
+    BLOCK_TOKENS,
+    IN_ENGINE,
+    ConnectorLab,
+    Engine,
+    RequestError,
+    Wanted,
+    prompt,
+)
+from tests.support.environments import SGLANG, environment, make_model, python_of
 from tests.support.waiting import wait_until
 
 DRIVER = SglangDriver()
@@ -50,9 +57,14 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConnectorLab]:
         port = {free_ports(1)[0]}
         l2 = "1GB"
         env.OMP_NUM_THREADS = "1"
+        env.PYTHONPATH = "{IN_ENGINE}"
+        env.LAB_FORK = "1"
+        env.TORCH_EXTENSIONS_DIR = "{environment(SGLANG)}/torch_extensions"
         args = {{ l3 = "on", dtype = "float32", page-size = {BLOCK_TOKENS}, max-total-tokens = 8192, sleep-on-idle = true }}
     """
-    with ConnectorLab([Wanted("sgl", "sglang", settings={"l3_switch": True})], extra=with_files) as started:
+    # Its processes are started in SGLang's own way, since their end is tested.
+    settings = {"l3_switch": True, "env.LAB_FORK": "0"}
+    with ConnectorLab([Wanted("sgl", "sglang", settings=settings)], extra=with_files) as started:
         yield started
 
 
@@ -61,14 +73,9 @@ def engine(lab: ConnectorLab) -> Engine:
     return lab["sgl"]
 
 
-def planned(engine: Engine) -> UnitSpec:
-    plan = NodePlan.model_validate_json(engine.node.client.get_plan(all_fields=True).plan_json)
-    return plan.unit(engine.unit.id)
-
-
 def flush(engine: Engine, tiers: str) -> None:
     """With the driver's requests, which carry the admin key."""
-    spec = planned(engine)
+    spec = engine.planned
     for call in spec.talk.flush[tiers]:
         asyncio.run(ask(spec, call, timeout_seconds=60.0))
 
@@ -174,7 +181,7 @@ def test_metrics_agree_with_the_answers(engine: Engine) -> None:
 
 
 def test_the_admin_key_is_in_its_file_only(engine: Engine) -> None:
-    (path,) = planned(engine).secret_files
+    (path,) = engine.planned.secret_files
     key = read_secret(path)
     assert stat.S_IMODE(Path(path).stat().st_mode) == 0o600
     for process in processes(engine):
@@ -233,7 +240,7 @@ def test_the_switch_waits_for_a_running_request(engine: Engine) -> None:
 
 def test_on_a_taken_port_it_says_so_and_never_that_it_listens(engine: Engine) -> None:
     """The other engine would answer the probe of /health, so only the log tells them apart."""
-    spec, lines = planned(engine), []
+    spec, lines = engine.planned, []
     second = subprocess.Popen(
         spec.argv, env=spec.env, cwd=spec.cwd, start_new_session=True,
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace",

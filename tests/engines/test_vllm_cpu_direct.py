@@ -49,13 +49,13 @@ class Bare:
         launch = DRIVER.launch(
             EngineContext(
                 name="vllm", node="test", series="emulated", model=MODEL, port=self.port, python=str(python),
-                args=ARGS, local_conf_path=str(conf), meta_service_url="", config_store_url="",
+                args=ARGS, env=ENV, local_conf_path=str(conf), meta_service_url="", config_store_url="",
                 pool_placement="standalone", work_dir=str(tier.work), version=version,
                 inventory=Inventory(hostname="test", memory_total_bytes=1, memory_available_bytes=1),
             )
         )  # fmt: skip
         assert launch.refusals == ()
-        self.unit: Unit = tier.spawn("vllm", list(launch.argv), HUB | ENV | launch.env)
+        self.unit: Unit = tier.spawn("vllm", list(launch.argv), HUB | launch.env)
         self.client = Client(self.port)
 
     def wait(self) -> Client:

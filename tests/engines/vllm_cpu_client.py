@@ -14,6 +14,7 @@ from typing import Any
 from kvtierd_vllm.cpu import VllmCpuDriver
 
 import kvtierd
+from tests.engines.connector_lab import IN_ENGINE
 from tests.support.environments import VLLM_CACHE
 from tests.support.waiting import wait_until
 
@@ -22,7 +23,7 @@ TEXT = (Path(kvtierd.__file__).parent / "data" / "alice_in_wonderland.txt").read
 DRIVER = VllmCpuDriver()
 # Compiling the model takes two minutes on two cores and changes nothing here; bfloat16 is very slow without AVX-512.
 ARGS: dict[str, Any] = {"dtype": "float32", "max-model-len": 2048, "enforce-eager": True}
-ENV = {"VLLM_CACHE_ROOT": str(VLLM_CACHE)}
+ENV = {"VLLM_CACHE_ROOT": str(VLLM_CACHE), "PYTHONPATH": str(IN_ENGINE)}
 READY_SECONDS = 900.0  # on a busy machine
 BLOCK = 128
 PROMPT_TOKENS = 900

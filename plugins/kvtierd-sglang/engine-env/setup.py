@@ -32,6 +32,7 @@ STAMP = ".kvtierd-stamp"
 HERE = Path(__file__).resolve().parent
 KERNELS = HERE / "sgl_kernel"
 SETTINGS = "engine.toml"
+EXTENSIONS = "torch_extensions"
 
 # HiCache imports its copy kernels only for GPUs; the stand-in has those that are needed.
 GPU_ONLY = "\nif _is_cuda or _is_hip:\n"
@@ -71,7 +72,7 @@ def fingerprint(vllm_stamp: str) -> str:
     return hashlib.sha256("\0".join(parts).encode()).hexdigest()
 
 
-def run(argv: list[str], seconds: float, what: str) -> str:
+def run(argv: list[str], seconds: float, what: str, **more_env: str) -> str:
     """Run one step; the last lines of its output end up in the error."""
     print(f"kvtierd: {what}", flush=True)
     env = {key: value for key, value in os.environ.items() if key not in ("PYTHONPATH", "PYTHONHOME")}
@@ -79,7 +80,7 @@ def run(argv: list[str], seconds: float, what: str) -> str:
         done = subprocess.run(
             argv,
             check=False,
-            env=env,
+            env=env | more_env,
             timeout=seconds,
             text=True,
             stdout=subprocess.PIPE,
@@ -104,15 +105,31 @@ def purelib_of(environment: Path) -> Path:
 
 
 def renew(directory: Path) -> None:
-    """The steps that can be repeated: the stand-in for the kernels, HiCache's reserve, the engine's settings."""
+    """The steps that can be repeated: the stand-in for the kernels, HiCache's reserve and hash, the engine's settings."""
     host_pool = purelib_of(directory) / "sglang" / "srt" / "mem_cache" / "pool_host" / "base.py"
     if RESERVE.format(10) in (text := host_pool.read_text()):
         host_pool.write_text(text.replace(RESERVE.format(10), RESERVE.format(1)))
     kernels = purelib_of(directory) / KERNELS.name
-    shutil.rmtree(kernels, ignore_errors=True)
-    shutil.copytree(KERNELS, kernels, ignore=shutil.ignore_patterns("__pycache__"))
+    # In place: a change of site-packages itself makes kvtierd ask the engine for its options again.
+    shutil.copytree(KERNELS, kernels, ignore=shutil.ignore_patterns("__pycache__"), dirs_exist_ok=True)
     python = json.dumps(str(directory / "bin" / "python"), ensure_ascii=False)
-    (directory / SETTINGS).write_text(f"{(HERE / SETTINGS).read_text()}python = {python}\n")
+    extensions = json.dumps(str(directory / EXTENSIONS), ensure_ascii=False)
+    paths = f"python = {python}\nenv.TORCH_EXTENSIONS_DIR = {extensions}\n"
+    (directory / SETTINGS).write_text((HERE / SETTINGS).read_text() + paths)
+    compile_hash(directory)
+
+
+def compile_hash(directory: Path) -> None:
+    """Compile HiCache's hash function once. Each engine with a new home would do that while it starts."""
+    if any((directory / EXTENSIONS).glob("*/*.so")):
+        return
+    code = "from sglang.srt.mem_cache.cpp_utils.native_hash import ensure_native_hash; ensure_native_hash()"
+    run(
+        [str(directory / "bin" / "python"), "-c", code],
+        PIP_SECONDS,
+        "compiling HiCache's hash function",
+        TORCH_EXTENSIONS_DIR=str(directory / EXTENSIONS),
+    )
 
 
 def adapt(purelib: Path) -> None:

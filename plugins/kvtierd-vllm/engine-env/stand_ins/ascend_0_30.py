@@ -8,6 +8,7 @@ import sys
 import types
 from typing import Any
 
+import several_ranks
 from cpu_worker import with_device_memory
 
 STORE = "vllm_ascend.distributed.kv_transfer.kv_pool.ascend_store"
@@ -23,6 +24,7 @@ def register() -> None:
     )
     utils.allocate_kv_cache = with_device_memory(utils.allocate_kv_cache)
     _announce_attention()
+    several_ranks.register()
 
 
 def _skip_package_init(name: str) -> None:

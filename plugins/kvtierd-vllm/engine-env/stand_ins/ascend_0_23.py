@@ -1,0 +1,24 @@
+"""Does for the connector of vllm-ascend 0.23 what that version's worker does on an NPU."""
+
+from __future__ import annotations
+
+import importlib
+
+import cpu_worker
+import several_ranks
+
+STORE = "vllm_ascend.distributed.kv_transfer.kv_pool.ascend_store"
+
+
+def register() -> None:
+    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+    from vllm.v1.worker.gpu_model_runner import GPUModelRunner as Runner
+
+    KVConnectorFactory.register_connector(
+        "AscendStoreConnector", f"{STORE}.ascend_store_connector", "AscendStoreConnector"
+    )
+    backend = importlib.import_module(f"{STORE}.backend.memcache_backend")
+    backend.MemcacheBackend.set_device = lambda _: None  # PyTorch has no device "npu:RANK" here
+    Runner._allocate_kv_cache_tensors = cpu_worker.with_device_memory(Runner._allocate_kv_cache_tensors)
+    cpu_worker.copy_outputs_without_a_device()
+    several_ranks.register()

@@ -1,0 +1,102 @@
+"""Runs inside an engine, and places a test's fault just before a call of MemCache.
+
+The test creates one of these files in ``$LAB_HOOKS``:
+
+- ``METHOD``: the next call of that method renames it to ``paused``, and waits until the test has removed that.
+- ``lose-RANK``: that rank's next load first removes one of its keys from the pool, and renames the file to ``lost-RANK``.
+- ``hide-failures``: loads of vllm-ascend report success, for the control that shows the harm. Nothing else changes a result.
+
+The engine creates ``saved-RANK`` after each save, and ``scheduled-ahead`` when vLLM schedules a request's next step
+before it has the token of the previous one.
+"""
+
+import functools
+import importlib.machinery
+import os
+import sys
+import time
+from pathlib import Path
+
+HOOKS = Path(os.environ["LAB_HOOKS"])
+LONGEST_PAUSE_SECONDS = 60
+LOADS = ("batch_get_into_layers", "batch_get_into")
+SAVES = ("batch_put_from_layers", "batch_put_from", "batch_write_finish")
+
+
+def pause_if_asked(method):
+    try:
+        paused = (HOOKS / method).rename(HOOKS / "paused")
+    except FileNotFoundError:
+        return
+    deadline = time.monotonic() + LONGEST_PAUSE_SECONDS
+    while paused.exists() and time.monotonic() < deadline:
+        time.sleep(0.01)
+
+
+def own_rank():
+    import torch
+
+    return torch.distributed.get_rank()
+
+
+def load(store, method, keys, *arguments, **named):
+    rank = own_rank()
+    asked = HOOKS / f"lose-{rank}"
+    if asked.exists() and store.remove(keys[len(keys) // 2]) == 0:
+        asked.rename(HOOKS / f"lost-{rank}")
+    results = method(keys, *arguments, **named)
+    return [0] * len(results) if (HOOKS / "hide-failures").exists() else results
+
+
+def save(method, *arguments, **named):
+    results = method(*arguments, **named)
+    (HOOKS / f"saved-{own_rank()}").touch()
+    return results
+
+
+def watch_store(module):
+    class WatchedStore(module.DistributedObjectStore):
+        def __getattribute__(self, name):
+            pause_if_asked(name)
+            attribute = super().__getattribute__(name)
+            if name in LOADS:
+                return functools.partial(load, self, attribute)
+            if name in SAVES:
+                return functools.partial(save, attribute)
+            return attribute
+
+    module.DistributedObjectStore = WatchedStore
+
+
+def watch_scheduler(module):
+    update = module.Scheduler._update_after_schedule
+
+    def watched_update(scheduler, step):
+        if any(scheduler.requests[name].num_output_placeholders for name in step.num_scheduled_tokens):
+            (HOOKS / "scheduled-ahead").touch()
+        update(scheduler, step)
+
+    module.Scheduler._update_after_schedule = watched_update
+
+
+WATCHERS = {"memcache_hybrid": watch_store, "vllm.v1.core.sched.scheduler": watch_scheduler}
+
+
+class WatchingFinder:
+    """Gives each module of ``WATCHERS`` to its watcher when the engine imports it."""
+
+    def find_spec(self, name, path, target=None):
+        spec = importlib.machinery.PathFinder.find_spec(name, path) if name in WATCHERS else None
+        if spec is not None:
+            execute = spec.loader.exec_module
+
+            def exec_module(module):
+                execute(module)
+                WATCHERS[name](module)
+
+            spec.loader.exec_module = exec_module
+        return spec
+
+
+def install():
+    sys.meta_path.insert(0, WatchingFinder())
