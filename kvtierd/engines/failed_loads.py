@@ -2,6 +2,7 @@
 
 Each rank reports a load, and so may the scheduler. The count is therefore that of the source which has reported most.
 A source may also repeat its line for each key or layer, and a new daemon reads the end of the log again.
+Where all ranks give a load the same id, no source is named and the ids are counted, which is exact.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from kvtierd.plan.engine import EngineObservation
 
 BURST_SECONDS = 30.0  # after so long without a line, all sources have reported the earlier loads
 MAX_SOURCES = 1024
+MAX_IDS = 1024
 
 
 @dataclasses.dataclass(slots=True)
@@ -39,6 +41,7 @@ class _Output:
     counted: list[int] = dataclasses.field(default_factory=list)  # checksums of lines, oldest first
     counted_earlier: collections.Counter[int] = dataclasses.field(default_factory=collections.Counter)
     sources: dict[str | None, _Source] = dataclasses.field(default_factory=dict)
+    ids: list[str] = dataclasses.field(default_factory=list)  # of loads without a source, oldest first
     last_seconds: float = 0.0
 
     def loads(self) -> int:
@@ -68,6 +71,12 @@ class FailedLoads:
         output.counted.append(checksum)
         del output.counted[: -self._reread_lines]
         self._failed_runs.add((unit, instance))
+        if report.failed_load_source is None and report.failed_load_id is not None:
+            if report.failed_load_id in output.ids:
+                return 0
+            output.ids.append(report.failed_load_id)
+            del output.ids[:-MAX_IDS]
+            return report.failed_loads or 0
         if now_seconds - output.last_seconds > BURST_SECONDS or len(output.sources) > MAX_SOURCES:
             output.sources.clear()
         output.last_seconds = now_seconds

@@ -246,7 +246,7 @@ class EngineObservation(Record):
         failed_load_source: From ``read_line``: which rank or scheduler tells of them, if several report the same loads. The
             source that has reported most counts.
         failed_load_id, failed_load_lines: From ``read_line``: what is equal in the successive lines that a source writes for
-            one load, and their number if it is known.
+            one load, and their number if it is known. Without a source, the id is the same on all ranks and counts once.
         ttft_buckets, l3_load_buckets: Histograms of the time to the first token and of one load from L3: upper bound in
             seconds (infinity last) to how many took at most that. ``read_buckets`` makes them.
         ttft_count, ttft_sum_seconds: The first histogram's count and sum. With ``prefill_*`` they show if the pool pays.

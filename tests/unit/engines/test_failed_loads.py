@@ -62,6 +62,14 @@ def test_sglang():
     assert read_sglang(f"[2026-01-02 03:04:05] Receive: obj={texts[0]}") is None
 
 
+def test_sglang_ranks_that_fail_different_requests_add_up():
+    lines = [
+        f"[2026-01-02 03:04:05 TP{rank}] Prefetch operation {request} failed to retrieve page ab."
+        for rank, request in [(0, "first"), (0, "both"), (1, "second"), (1, "both")]
+    ]
+    assert count(lines, read=read_sglang) == 3
+
+
 def test_a_later_failure_of_another_rank_is_a_new_one():
     loads = FailedLoads(400)
     first, second = by_ranks(SUMMARY)

@@ -36,8 +36,6 @@ _FAILED_LOAD: Final = re.compile(
     r"Prefetch operation (\S+) failed to retrieve page"
     r"|(?:Sharded storage read|HiCache prefetch transfer|HiCache sidecar prefetch) failed for request ([^\s.;]+)"
 )
-# Without DP: its replicas have requests of their own, so their failures add up.
-_RANK: Final = re.compile(r"(?:PP|CP|TP)\d+")
 
 PORT_TAKEN: Final = "[Errno 98] error while attempting to bind on address"
 NO_MODEL: Final = "OSError: We couldn't connect to 'https://huggingface.co' to load the files"
@@ -184,8 +182,7 @@ def _failed_load(text: str) -> EngineObservation | None:
     match = _FAILED_LOAD.search(text)
     if match is None or _CLIENT_TEXT.search(text, 0, match.start()):
         return None
-    rank = " ".join(_RANK.findall(text, 0, match.start()))
-    return EngineObservation(failed_loads=1, failed_load_source=rank, failed_load_id=match[1] or match[2])
+    return EngineObservation(failed_loads=1, failed_load_id=match[1] or match[2])
 
 
 def _fatal(text: str) -> EngineObservation | None:
