@@ -1,4 +1,4 @@
-"""The tests of the practice guide's deployment. At the end they print what each event cost."""
+"""The tests of the practice guide's deployment. At the end they print their results as tables."""
 
 import contextlib
 
@@ -22,4 +22,9 @@ def pytest_terminal_summary(terminalreporter):
     if rows:
         terminalreporter.section(f"vllm-ascend 0.13 under kvtierd {programs.RELEASE or 'of this checkout'}")
         for line in outcomes.table(rows):
+            terminalreporter.write_line(line)
+    scenarios = [outcomes.ScenarioResult(*values) for name, values in properties if name == "scenario"]
+    if scenarios:
+        terminalreporter.section("the guide's scenarios, on a CPU over the emulated driver")
+        for line in outcomes.scenario_table(scenarios):
             terminalreporter.write_line(line)
