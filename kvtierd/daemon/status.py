@@ -124,7 +124,7 @@ class StatusCollector:
                 f"paused by an operator{': ' if node.paused else ''}{node.paused}; kvtierctl resume"
             )
         problems += self.pool.problems(views)
-        problems += self.keys.problems
+        problems += self.keys.problems()
         problems += self.engines.problems()
         problems += self.storage.problems()
         problems += _task_problems(repeated_failures(), log="kvtierd's log")

@@ -46,13 +46,12 @@ class KeyKeeper:
     Attributes:
         own: The keys of this node's engines, for its heartbeats.
         notes: Which engines share no blocks, and whose keys may clash.
-        problems: Which partners run with different weights.
     """
 
     def __init__(self, node: Node, identities: Identities, loads: LoadCheck) -> None:
         self.own: tuple[EngineKeys, ...] = ()
         self.notes: list[str] = []
-        self.problems: list[str] = []
+        self._problems: list[str] = []
         self._identities = identities
         self._loads = loads
         self._node = node
@@ -62,6 +61,10 @@ class KeyKeeper:
         ] = {}  # unit and version -> the id of its weights at the last read
         self._restarted: dict[str, str | None] = {}  # unit -> the last instance that was asked to restart
         self._checks: dict[str, Job] = {}
+
+    def problems(self) -> list[str]:
+        """Says which partners run with different weights."""
+        return list(self._problems)
 
     async def prepare(self, spec: UnitSpec) -> UnitSpec:
         """Returns the unit's specification with the identity of its weights filled in."""
@@ -102,7 +105,7 @@ class KeyKeeper:
             return
         self._check_at_seconds = time.monotonic() + POLL_SECONDS
         self.notes = key_notes(self._keys_in_cluster())
-        self.problems = sorted({problem for spec in engines for problem in self._different_weights(spec)})
+        self._problems = sorted({problem for spec in engines for problem in self._different_weights(spec)})
         for spec, keys in zip(engines, self.own, strict=True):
             # An engine with old keys is read once, to tell later whether its weights have been replaced.
             needs_first_read = keys.running == OLD_KEYS and spec.id not in self._checks

@@ -104,7 +104,7 @@ async def test_unequal_copies_get_keys_that_no_whole_model_has(lab):
     lab.write("new", D)
     await lab.start(*UNITS)
     assert await lab.settle() == [D, P]
-    (problem,) = lab.keeper.problems
+    (problem,) = lab.keeper.problems()
     assert problem.startswith(f"{D} on a and {P} on a work together but have loaded different weights")
     old = lab.identities[OTHER]
     lab.write("new", OTHER)
@@ -113,7 +113,7 @@ async def test_unequal_copies_get_keys_that_no_whole_model_has(lab):
     lab.write("new", P)
     await lab.start(P)
     assert await lab.settle() == [D]
-    assert lab.keeper.problems == []
+    assert lab.keeper.problems() == []
     assert len(set(lab.identities.values())) == 1
 
 
@@ -123,13 +123,13 @@ async def test_one_weights_id_makes_unequal_copies_no_problem(lab):
     units = tuple(unit.model_copy(update={"kv_keys": stated}) for unit in lab.node.plan.units)
     lab.node.put_plan(lab.node.plan.model_copy(update={"units": units}))
     await lab.start(P, D)
-    assert (await lab.settle(), lab.keeper.problems) == ([], [])
+    assert (await lab.settle(), lab.keeper.problems()) == ([], [])
 
 
 async def test_copies_that_only_version_1_tells_apart_are_equal(lab):
     lab.files[D].with_name("training_args.bin").write_text("other")
     await lab.start(P, D)
-    assert (await lab.settle(), lab.keeper.problems) == ([], [])
+    assert (await lab.settle(), lab.keeper.problems()) == ([], [])
     assert lab.identities[P] == lab.identities[D]
     await lab.start(OTHER)
     await lab.settle()
@@ -140,7 +140,7 @@ async def test_copies_that_only_version_1_tells_apart_are_equal(lab):
 async def test_two_versions_are_not_different_weights(lab):
     await lab.adopt_from_0_3(D)
     await lab.start(P)
-    assert (await lab.settle(), lab.node.restarts.requests, lab.keeper.problems) == ([], [], [])
+    assert (await lab.settle(), lab.node.restarts.requests, lab.keeper.problems()) == ([], [], [])
     assert lab.keeper.notes[0].endswith(f"at a restart: {D} on a")
     lab.write("new", P, D)  # but new weights are seen across versions
     await lab.start(P)
@@ -156,7 +156,7 @@ async def test_a_part_has_the_keys_of_version_1_while_another_parts_node_has_0_3
     version_2 = lab.identities[OTHER]
     lab.hear(EngineKeys(OTHER, weights, weights))
     assert await lab.settle() == [OTHER]
-    assert (lab.identities[OTHER], lab.keeper.problems) == (version_1, [])
+    assert (lab.identities[OTHER], lab.keeper.problems()) == (version_1, [])
     lab.hear(EngineKeys(OTHER, weights, weights, version="1", loaded=weights))  # upgraded
     assert await lab.settle() == []
     lab.hear(EngineKeys(OTHER, on_disk=weights, version="2"))  # between two runs
@@ -171,7 +171,7 @@ async def test_parts_with_different_weights_are_a_problem_that_names_both_hosts(
     lab.hear(part)
     await lab.start(OTHER)
     lab.keeper.round(lab.node.plan)
-    assert lab.keeper.problems[0].startswith(f"{OTHER} on a and {OTHER} on b work together")
+    assert lab.keeper.problems()[0].startswith(f"{OTHER} on a and {OTHER} on b work together")
     await lab.keeper._checks[OTHER].wait()
 
 
