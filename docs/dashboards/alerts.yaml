@@ -250,7 +250,8 @@ groups:
         annotations:
           summary: caches may hold wrong blocks on {{ $labels.instance }}
           description: >-
-            An engine has ignored a failed load, so its answers and those of engines with the same weights may be wrong. The
+            An engine has ignored a failed load, or its weights changed during its start.
+            Its answers and those of engines with the same weights may be wrong. The
             policy empties their caches and the pool. If the alert lasts, `kvtierctl status` says what holds that up and
             names the commands that finish it.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdwrongblocks'

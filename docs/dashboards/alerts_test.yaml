@@ -290,7 +290,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'critical' }
             exp_annotations:
               summary: 'caches may hold wrong blocks on a:9476'
-              description: "An engine has ignored a failed load, so its answers and those of engines with the same weights may be wrong. The policy empties their caches and the pool. If the alert lasts, `kvtierctl status` says what holds that up and names the commands that finish it."
+              description: "An engine has ignored a failed load, or its weights changed during its start. Its answers and those of engines with the same weights may be wrong. The policy empties their caches and the pool. If the alert lasts, `kvtierctl status` says what holds that up and names the commands that finish it."
               runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdwrongblocks
       - { eval_time: 18m, alertname: KvtierdWrongBlocks, exp_alerts: [] }
   - name: 'KvtierdLoadsFail, one more than before'

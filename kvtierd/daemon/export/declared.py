@@ -190,7 +190,7 @@ _NODE: Final[MetricGroup[ExporterState]] = MetricGroup((), _one, (
            " half done, dry run, or said for advice.", lambda n: n.actions, ("rule", "state")),
     Metric("kvtierd_tier_state", "1 for the state the pool (L3) is in as a tier, 0 for the others.",
            _tier_state, ("state",)),
-    Metric("kvtierd_tier_wrong_blocks", "1 from an ignored failed load until the caches have been emptied.",
+    Metric("kvtierd_tier_wrong_blocks", "1 while the caches may hold wrong blocks and have yet to be emptied.",
            lambda n: n.snapshot.healing is not None if n.snapshot else None),
     Metric("kvtierd_tier_hit_ratio", "Hit tokens over looked-up tokens of all engines of the node, in a window.",
            lambda n: _hit_ratios(n.snapshot.tiers) if n.snapshot else None, ("tier", "window")),
