@@ -15,6 +15,7 @@ import tomllib
 from unittest import mock
 
 from kvtierd.base.events import NO_PLAN_EVENT
+from kvtierd.pool.machine import LOST_ROLE_REMEDY
 from kvtierd.workload.demo import PATIENT_ENGINE, free_ports
 from tests.guide import programs
 from tests.support.cluster_lab import Cluster
@@ -159,13 +160,16 @@ class GuideLab:
         self.wait_until(lambda: self.pool().capacity_bytes == planned_bytes, "the pool has all its memory")
 
     def _is_ready(self):
+        # Without the endpoint, nothing mends a lost role report. The engines that run do not need it.
+        reasons = [reason for node in self.cluster.living() for reason in node.status().tier_reasons]
+        wanted_state = "pool_ready" if LOST_ROLE_REMEDY in reasons else "joinable"
         for node in self.cluster.nodes.values():
             assert node.alive, node.log()
             status = node.status()
             assert status.units or not self.events(NO_PLAN_EVENT), status.problems
             states = {unit.state for unit in status.units if unit.kind == "engine"}
             assert "failed" not in states, self.describe()
-            if status.tier_state != "joinable" or not states or states - {"ready", "degraded"}:
+            if status.tier_state != wanted_state or not states or states - {"ready", "degraded"}:
                 return False
         return sum(worker.state == "in" for worker in self.node.status().gateway.workers) == len(self.ports)
 
