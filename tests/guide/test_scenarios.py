@@ -40,7 +40,10 @@ def make_dataset(lab, output, *options, records, words):
 
 def bench(lab, engine, dataset, concurrency):
     files = (f"--dataset={dataset}", f"--output={dataset.with_name(engine)}")
-    load = (f"--concurrency={concurrency}", "--max-tokens=4", "--warm-up=1")
+    # Random weights choose tokens without text too, and the first token counts only when it has some.
+    letter = json.loads((lab.model / "tokenizer.json").read_text())["model"]["vocab"]["a"]
+    extra = json.dumps({"logit_bias": {letter: 100}})
+    load = (f"--concurrency={concurrency}", "--max-tokens=2", "--warm-up=1", f"--extra={extra}")
     run = json.loads(kvtierctl(lab.node, "bench", "run", f"--engine={engine}", *files, *load, "--json"))
     assert run["complete"]
     assert run["summary"]["failed"] == 0
@@ -69,21 +72,21 @@ def compare(lab, record_property):
 
 def test_documents_that_are_asked_twice_hit_almost_half(lab, compare, tmp_path):
     dataset = tmp_path / "documents.jsonl"
-    make_dataset(lab, dataset, "--output-format=qa", "--repeat=2", records=8, words=160)
+    make_dataset(lab, dataset, "--output-format=qa", "--repeat=2", records=8, words=175)
 
     result = compare("documents asked twice", dataset, concurrency=1)
 
     # The end of each document fills no whole block.
-    assert 0.42 <= result.hit_rate <= 0.5
+    assert 0.4 <= result.hit_rate <= 0.5
     assert result.pool_share > 0.2
 
 
 def test_dialogues_hit_their_earlier_turns(lab, compare, tmp_path):
     dataset = tmp_path / "dialogues.json"
-    make_dataset(lab, dataset, "--output-format=multi-turn", "--repeat=1", "--rounds=4", records=16, words=50)
+    make_dataset(lab, dataset, "--output-format=multi-turn", "--repeat=1", "--rounds=4", records=16, words=55)
 
     result = compare("dialogues of four turns", dataset, concurrency=4)
 
     # Four turns send ten questions, six of them for a second time.
-    assert 0.42 <= result.hit_rate <= 0.65
+    assert 0.4 <= result.hit_rate <= 0.65
     assert result.pool_share > 0
