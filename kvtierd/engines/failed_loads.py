@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import math
 import zlib
 from collections.abc import Mapping
 
 from kvtierd.plan.engine import EngineObservation
 
 BURST_SECONDS = 30.0  # after so long without a line, all sources have reported the earlier loads
+SCHEDULER = "scheduler"  # the source that passes on what the ranks report
+REPEAT_SECONDS = 2.0
 MAX_SOURCES = 1024
 MAX_IDS = 1024
 
@@ -43,6 +46,7 @@ class _Output:
     sources: dict[str | None, _Source] = dataclasses.field(default_factory=dict)
     ids: list[str] = dataclasses.field(default_factory=list)  # of loads without a source, oldest first
     last_seconds: float = 0.0
+    scheduler_seconds: float = -math.inf  # of its last line that was counted
 
     def loads(self) -> int:
         return max((source.loads for source in self.sources.values()), default=0)
@@ -80,6 +84,12 @@ class FailedLoads:
         if now_seconds - output.last_seconds > BURST_SECONDS or len(output.sources) > MAX_SOURCES:
             output.sources.clear()
         output.last_seconds = now_seconds
+        if report.failed_load_source == SCHEDULER:
+            # It reports a load again for each rank that tells it in a later step. The ranks' own counts are exact then.
+            several_ranks_failed = len(output.sources.keys() - {SCHEDULER}) > 1
+            if several_ranks_failed and now_seconds < output.scheduler_seconds + REPEAT_SECONDS:
+                return 0
+            output.scheduler_seconds = now_seconds
         before = output.loads()
         output.sources.setdefault(report.failed_load_source, _Source()).take(report)
         return output.loads() - before

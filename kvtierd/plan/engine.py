@@ -243,7 +243,7 @@ class EngineObservation(Record):
         kv_pool_tokens: The room of that pool, for an engine with several (hybrid models).
         failed_loads: Loads from L2 or L3 that failed. From ``read_line``: those that the line tells of; kvtierd sums them.
             Only those from ``read_line`` begin the healing of an engine that ``ignores`` them.
-        failed_load_source: From ``read_line``: which rank or scheduler tells of them, if several report the same loads. The
+        failed_load_source: From ``read_line``: which rank or "scheduler" tells of them, if several report one load. The
             source that has reported most counts.
         failed_load_id, failed_load_lines: From ``read_line``: what is equal in the successive lines that a source writes for
             one load, and their number if it is known. Without a source, the id is the same on all ranks and counts once.

@@ -83,3 +83,12 @@ def test_the_next_daemon_counts_only_new_lines():
     second.restore(first.save())
     assert (count(by_ranks(SUMMARY), second), second.take_failed_runs()) == (0, set())
     assert (count(by_ranks(SUMMARY), second), second.take_failed_runs()) == (1, {("e", "1")})
+
+
+def test_a_scheduler_that_hears_of_one_load_from_each_rank_in_turn_adds_nothing():
+    loads = FailedLoads(400)
+    first, second = by_ranks(SUMMARY)
+    scheduler = SCHEDULER.replace("2 request", "1 request")
+    assert count([first, scheduler, second, scheduler], loads) == 1
+    assert count([first, scheduler], loads, now_seconds=5.0) == 1
+    assert count([second, scheduler], loads, now_seconds=10.0) == 1
