@@ -23,7 +23,9 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(1800)]
 
 @pytest.fixture(scope="module")
 def lab():
-    lab = GuideLab(model=generated_model("100m"), engine={"args.num-gpu-blocks-override": L1_BLOCKS})
+    # One request at a time: vLLM counts the lookup of one that waits for room in L1 again at every step.
+    engine = {"args.num-gpu-blocks-override": L1_BLOCKS, "args.max-num-seqs": 1}
+    lab = GuideLab(model=generated_model("100m"), engine=engine)
     name = f'name = "{WITHOUT_CACHE}"\n'
     edit_settings(lab.node, name, f'{name}args.l3 = "off"\nargs.enable-prefix-caching = false\n')
     with lab:
