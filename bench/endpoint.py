@@ -139,6 +139,7 @@ class _Bench:
             "target": target,
             "control_socket": str(self.folder / f"{way}.sock"),
             "state_file": str(self.folder / f"{way}.state"),
+            "reuse_gate": True,
             "cluster": "bench",
             "node": way,
             "peer_listen": f"127.0.0.1:{self.ports[f'peers-{way}']}",

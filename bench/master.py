@@ -85,6 +85,7 @@ class MasterBench(_Bench):
             },
             "control_socket": str(path.with_suffix(".sock")),
             "state_file": str(path.with_suffix(".state")),
+            "reuse_gate": True,
             "cluster": CLUSTER,
             "node": "master",
             "peer_listen": f"127.0.0.1:{port}",

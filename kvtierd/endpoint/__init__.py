@@ -10,4 +10,5 @@ the other nodes' endpoints, which connect over mutual TLS (a *hop*).
 ``service`` assembles the process, ``state`` holds its rules, ``relay`` is the data path, ``dial`` and
 ``inbound`` are the two ends of a hop, ``peers`` is its protocol, and ``control`` describes the daemon's commands.
 ``peer_relay`` carries the links that ``inbound`` admits, in the endpoint or in the processes of ``relay_pool``.
+``gate`` keeps outdated lists of keys away from the MetaService.
 """

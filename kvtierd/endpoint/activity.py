@@ -49,7 +49,8 @@ def summarize(links: Sequence[Link], now: float) -> ActivitySummary:
     copying_since = [a.read_at for a in activities if a.reading_keys and now < a.loaded_at + HIT_LIFE_SECONDS]
     return ActivitySummary(
         taken_at=now,
-        in_flight=sum(len(link.in_flight) for link in links),
+        # Behind a change that a provider has not answered, the MetaService may have queued removals for all of them.
+        in_flight=sum(len(link.in_flight) + link.owes_replication for link in links),
         plain=any(link.state is LinkState.PLAIN for link in links),
         traffic_at=max((link.traffic_at for link in links), default=0.0),
         unfinished_traffic_at=max((link.traffic_at for link in links if link.unfinished), default=None),

@@ -30,6 +30,8 @@ from collections.abc import Iterator
 from kvtierd.endpoint.clients import ClientProcess, Identity
 from kvtierd.endpoint.config import EndpointConfig
 from kvtierd.endpoint.dial import Dialer, HopRefused, MetaGoneError
+from kvtierd.endpoint.gate.history import HistoryRecorder
+from kvtierd.endpoint.gate.tap import GatePort
 from kvtierd.endpoint.identity import HostPort, find_client
 from kvtierd.endpoint.peers.hop import HopReply, HopVerdict, Port
 from kvtierd.endpoint.relay.actions import LinkTimes, Mode
@@ -84,7 +86,9 @@ class AdmissionControl:
         dialer: Dialer,
         watcher: BackendWatcher,
         changed: Signal,
+        gate: GatePort,
     ) -> None:
+        self._gate = gate
         self._config = config
         self._state = state
         self._dialer = dialer
@@ -168,9 +172,10 @@ class AdmissionControl:
             self._state.joined(client)
             self._record_generation(client, Port.META, answer)
             client.rank = rank  # another process behind the same address may have connected meanwhile
-            connection.start_link(
-                Link(client, self._state.link_mode, time.monotonic(), self._times), server, handshake_reply
-            )
+            link = Link(client, self._state.link_mode, time.monotonic(), self._times)
+            gate = self._gate if answer is None else None  # behind a hop, the master's endpoint has it
+            recorder = None if rank is None else HistoryRecorder(client.list_histories, rank)
+            connection.start_link(link, server, handshake_reply, gate, recorder)
             return
 
     async def _plain(self, connection: MetaConnection, client: ClientProcess, reason: str) -> None:

@@ -12,6 +12,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any, Literal
 
+from kvtierd.endpoint.gate.history import ListHistory
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Frame
 
@@ -177,6 +178,7 @@ class ClientProcess:
     recomputes: bool = False
     planned_pause_until: float = -math.inf
     rank_owners: dict[int, str] = dataclasses.field(default_factory=dict)  # see ``relay.rank_reuse``
+    list_histories: dict[int, ListHistory] = dataclasses.field(default_factory=dict)  # by rank
     joins: int = 0  # how often it has asked for a rank
     ranks_stale: bool = False  # they may be out of date, so its data requests miss
     # Its newest ``StoreConnection``, which sets and clears this. ``relay.pump`` imports this module, hence ``object``.

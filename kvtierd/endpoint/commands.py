@@ -9,7 +9,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from kvtierd.endpoint.control import DRAIN_SECONDS, MAX_DRAIN_SECONDS
-from kvtierd.endpoint.hold import COPY_SECONDS, FAST_POLL_SECONDS, CallHold
+from kvtierd.endpoint.gate.reuse import COPY_SECONDS
+from kvtierd.endpoint.hold import FAST_POLL_SECONDS, CallHold
 from kvtierd.endpoint.peers.hop import MAX_EPOCH
 from kvtierd.endpoint.relay.actions import Mode
 from kvtierd.endpoint.service import SETTLED_SECONDS, EndpointService
@@ -52,6 +53,7 @@ class Commands:
             "wait_registered": (self._wait_registered, frozenset()),
             "release": (self._release, frozenset({"serve"})),
             "quarantine": (self._quarantine, frozenset({"on"})),
+            "forget_keys": (self._forget_keys, frozenset()),
             "admit": (self._admit, frozenset({"who"})),
             "cut": (self._cut, frozenset()),
             "drop_peer": (self._drop_peer, frozenset({"name"})),
@@ -92,6 +94,10 @@ class Commands:
         self._service.state.recover()
         self._service.mode_changed()
         return {"mode": self._service.state.mode.value}
+
+    async def _forget_keys(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        self._service.gate.purge()
+        return {}
 
     async def _quarantine(self, arguments: dict[str, Any]) -> dict[str, Any]:
         on = arguments.get("on")
@@ -240,6 +246,7 @@ class Commands:
         started = time.monotonic()
         # No await since the check above, or two quiesces could both pass it.
         self._quiescing = True
+        former_mode = state.mode
         try:
             before = state.mode, state.backend.connection_generation
             service.begin_drain("quiesce", timeout_seconds)
@@ -260,23 +267,26 @@ class Commands:
                     return {"mode": state.mode.value, "took_seconds": now - started}
                 await asyncio.sleep(FAST_POLL_SECONDS)
         except asyncio.CancelledError:
-            self._end_quiesce()
+            self._end_quiesce(former_mode)
             raise
         finally:
             self._quiescing = False
             service.end_drain("quiesce")
         in_flight = service.requests_in_flight
-        self._end_quiesce()
+        self._end_quiesce(former_mode)
         raise EndpointError(
             f"not quiet within {timeout_seconds:g} s: {in_flight} requests in flight",
             hint="try again with more time, or stop without it and let the pool be purged",
             code="endpoint.not-quiet",
         )
 
-    def _end_quiesce(self) -> None:
+    def _end_quiesce(self, former_mode: Mode) -> None:
         state = self._service.state
         # Only an incomplete quiesce is undone. A mode that was set meanwhile, such as ``recover``, must stay.
-        if state.mode is Mode.QUIESCE and not state.quiesced:
+        is_incomplete = state.mode is Mode.QUIESCE and not state.quiesced
+        if is_incomplete and former_mode is Mode.RECOVER:
+            state.recover()  # a purge may still be due
+        elif is_incomplete:
             state.serve()
         self._service.mode_changed()
 

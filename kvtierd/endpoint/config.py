@@ -23,6 +23,7 @@ from kvtierd.endpoint.targets import (
     target_dict,
 )
 from kvtierd.errors import EndpointError
+from kvtierd.mmc_conf.versions import GATED_VERSIONS
 
 _MAX_FILE_BYTES = 1024 * 1024
 # Linux has 108 bytes for the path, with its final zero.
@@ -38,6 +39,7 @@ class EndpointConfig:
     ``{"peer": "name"}`` (another node's endpoint), or null (no master at present). ``control_socket`` and
     ``state_file`` are absolute paths; their directories must exist. ``waiting_seconds`` is how long a new client is
     kept waiting before it is refused, ``waiting_room`` how many of its connections wait at most.
+    ``reuse_gate``: null turns it on for a tested MemCache; see ``wants_gate``.
 
     Between nodes: ``cluster`` and ``node`` are the names that go into hellos and certificates; ``peer_listen`` is where
     this endpoint takes links from other nodes (null: nowhere), ``peers`` who they are, ``tls`` the files ``ca``, ``cert``,
@@ -51,6 +53,7 @@ class EndpointConfig:
     control_socket: Path
     state_file: Path
     purge_on_unclean: bool = True
+    reuse_gate: bool | None = None
     silence_seconds: float = 0.9  # with the tick that notices it, no call blocks longer than 1 s
     hold_seconds: float = 0.08
     handshake_seconds: float = 5.0
@@ -185,7 +188,9 @@ def _check(key: str, item: object) -> object:
                 f"{key}: {path!r} is longer than the {_MAX_UNIX_PATH_BYTES} bytes a unix socket can have"
             )
         return Path(path)
-    if key in ("purge_on_unclean", "insecure"):
+    if key == "reuse_gate" and item is None:
+        return None
+    if key in ("purge_on_unclean", "reuse_gate", "insecure"):
         if not isinstance(item, bool):
             raise config_error(f"{key}: expected true or false, got {item!r}")
         return item
@@ -245,3 +250,16 @@ def load_config(path: Path) -> EndpointConfig:
         raise config_error(f"{path} is not JSON: {error}") from error
     except RecursionError as error:
         raise config_error(f"{path} is nested too deeply") from error
+
+
+def wants_gate(config: EndpointConfig, config_path: Path | None) -> bool:
+    """Whether the reuse gate is to be on for a MetaService that starts now.
+
+    MemCache's version is in a file beside the configuration, because it can change while the endpoint runs.
+    """
+    if config.reuse_gate is not None or config_path is None:
+        return bool(config.reuse_gate)
+    try:
+        return config_path.with_name("memcache-version").read_text().strip() in GATED_VERSIONS
+    except (OSError, ValueError):
+        return False

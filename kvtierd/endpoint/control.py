@@ -13,11 +13,12 @@ set_target     target: {meta, config_store} ``"host:port"``  ``{"target", "epoch
 serve                                                        ``{"mode"}``: data requests pass
 recover                                                      ``{"mode"}``: they are answered as misses
 quiesce        timeout_seconds; quiet_seconds (default 0.5)  ``{"mode", "took_seconds"}`` once quiet; else the error
-                                                             ``endpoint.not-quiet`` and the mode is serve again
+                                                             ``endpoint.not-quiet`` and the quiesce is undone
 begin_drain    name, seconds                                 ``{}``: lookups miss, for at most so long
 wait_drained                                                 ``{}`` once the loads of answered lookups have ended
 end_drain      name                                          ``{}``: lookups pass again, unless another drain lasts
 quarantine     on                                            ``{}``: after a drain, all requests miss until it is off
+forget_keys                                                  ``{}``: no present key is replayed later; before a purge
 admit          who: ``"survivors"`` or ``"all"``             ``{"admission", "waiting"}``
 cut                                                          ``{"cut"}``: how many links were told to reconnect
 drop_peer      name                                          ``{"dropped"}``: how many links of that node were ended
@@ -248,6 +249,9 @@ class EndpointControl:
     async def quarantine(self, *, on: bool) -> None:
         """Makes the pool unreadable when the loads under way have ended, or readable again."""
         await self._call("quarantine", _wait_seconds=DRAIN_SECONDS, on=on)
+
+    async def forget_keys(self) -> None:
+        await self._call("forget_keys")
 
     async def start_relays(self) -> None:
         await self._call("start_relays")

@@ -11,6 +11,7 @@ import contextlib
 import time
 from collections.abc import Callable
 
+from kvtierd.endpoint.gate.reuse import COPY_SECONDS
 from kvtierd.endpoint.identity import is_alive
 from kvtierd.endpoint.relay.actions import LinkState, Mode
 from kvtierd.endpoint.service import SETTLED_SECONDS, EndpointService
@@ -18,7 +19,6 @@ from kvtierd.endpoint.targets import Peer
 from kvtierd.errors import EndpointError
 
 FAST_POLL_SECONDS = 0.001
-COPY_SECONDS = 0.5  # a client that does not complete its put or get counts as done after so long a silence
 MAX_REPLICATION_DELAY_SECONDS = 1.0
 RELAY_START_SECONDS = 1.5  # less than the old master waits for a step
 

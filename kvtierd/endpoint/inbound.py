@@ -32,6 +32,7 @@ from kvtierd.endpoint.admission import Signal
 from kvtierd.endpoint.clients import ClientCounters
 from kvtierd.endpoint.config import EndpointConfig
 from kvtierd.endpoint.dial import tune
+from kvtierd.endpoint.gate.wiring import LocalGate
 from kvtierd.endpoint.identity import is_alive
 from kvtierd.endpoint.listeners import bind
 from kvtierd.endpoint.peer_relay import InboundStore, LinkRefusal
@@ -82,6 +83,7 @@ class PeerListener:
         certificates: ``None`` with ``insecure``.
         saw_epoch: told of a higher epoch; returns when it is on disk and this endpoint has drawn the consequences.
         links_lost: told when a relay process has failed with links; must cut all others.
+        gate: the endpoint's.
     """
 
     def __init__(
@@ -93,6 +95,7 @@ class PeerListener:
         certificates: Certificates | None,
         saw_epoch: Callable[[int], Awaitable[None]],
         links_lost: Callable[[], None],
+        gate: LocalGate,
     ) -> None:
         self.config = config
         self._state = state
@@ -111,7 +114,7 @@ class PeerListener:
         self._unknown: dict[int, str] = {}  # the hosts of those that are not admitted yet
         self._background = Background()
         self._closed = False
-        self.relays = RelayPool(config, certificates, self._receive, self._process_ended)
+        self.relays = RelayPool(config, certificates, self._receive, self._process_ended, gate)
 
     # -- lifecycle -------------------------------------------------------------------------------
 

@@ -21,6 +21,7 @@ from kvtierd.endpoint.activity import ActivitySummary, summarize
 from kvtierd.endpoint.admission import NotAdmitted, read_handshake
 from kvtierd.endpoint.clients import ClientCounters, ClientProcess, Identity
 from kvtierd.endpoint.dial import SHUTDOWN_SECONDS
+from kvtierd.endpoint.gate.tap import GatePort
 from kvtierd.endpoint.peers import names
 from kvtierd.endpoint.peers.certificates import Certificates, refusal_of
 from kvtierd.endpoint.peers.channel import Message
@@ -165,8 +166,13 @@ class PeerRelay:
     """Takes the endpoint's messages in ``receive``. ``certificates`` is ``None`` with ``insecure``."""
 
     def __init__(
-        self, times: RelayTimes, certificates: Certificates | None, send: Callable[[Message], None]
+        self,
+        times: RelayTimes,
+        certificates: Certificates | None,
+        send: Callable[[Message], None],
+        gate: GatePort,
     ) -> None:
+        self._gate = gate
         self._times = times
         self._link_times = LinkTimes(
             silence=_NEVER_SECONDS,
@@ -335,7 +341,7 @@ class PeerRelay:
                 raise LinkRefusal("meta-refused")
             # No await between these two lines: a new mode reaches only links that have started.
             link = Link(client, self._mode, now(), self._link_times)
-            connection.start_link(link, server, handshake_reply)
+            connection.start_link(link, server, handshake_reply, self._gate)
         except BaseException as error:
             server.abort()
             connection.transport.close()

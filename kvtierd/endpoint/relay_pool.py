@@ -22,6 +22,7 @@ from kvtierd.base.tasks import spawn, surviving_endless
 from kvtierd.endpoint.activity import ActivitySummary
 from kvtierd.endpoint.admission import Signal
 from kvtierd.endpoint.config import EndpointConfig
+from kvtierd.endpoint.gate.wiring import LocalGate, RelayLinks
 from kvtierd.endpoint.peer_relay import PeerRelay, RelayReport, RelayTimes
 from kvtierd.endpoint.peers.certificates import Certificates
 from kvtierd.endpoint.peers.channel import CHANNEL_VERSION, Message, RelayChannel
@@ -126,7 +127,9 @@ class RelayPool:
         certificates: Certificates | None,
         on_message: Callable[[Message], None],
         on_end: Callable[[RelayProcess], None],
+        gate: LocalGate,
     ) -> None:
+        self._gate = gate
         self._times = RelayTimes(config.handshake_seconds, config.silence_seconds, config.hold_seconds)
         self._tls = None if config.tls is None else config.tls.as_dict()
         self._on_message = on_message
@@ -137,7 +140,7 @@ class RelayPool:
         # when its start is over or it backs off. Notify ``_changed`` after each removal.
         self._starting: set[asyncio.Task[None] | None] = set()
         self._changed = Signal()
-        self.local = PeerRelay(self._times, certificates, on_message)
+        self.local = PeerRelay(self._times, certificates, on_message, gate)
         self.local_handle = RelayHandle(self.local.receive)
         self.processes: list[RelayProcess] = []
         self.failures = 0
@@ -171,6 +174,10 @@ class RelayPool:
         self._mode = mode
         for relay in (self.local_handle, *self.processes):
             relay.send(["mode", mode])
+
+    def gate_switched(self) -> None:
+        for process in self.processes:
+            process.send(["gate", self._gate.on])
 
     async def sync(self) -> None:
         """Returns when every message sent so far is in effect. An idle process reads them before its next link."""
@@ -223,10 +230,13 @@ class RelayPool:
         # This task owns the child. Others may kill it, but the ``finally`` below reaps it, also on cancellation.
         process = RelayProcess(self._on_message, ended)
         try:
-            process.send(["configure", self._times, self._tls])
+            ours, theirs = socket.socketpair()
+            process.send(["configure", self._times, self._tls, theirs])
+            await RelayLinks(self._gate).connect(ours)
             await process.sync(START_DEADLINE_SECONDS)
             if not process.ended:
-                # No await between these two lines: ``set_mode`` reaches only the listed processes.
+                # No await between these lines: later changes reach only the listed processes.
+                process.send(["gate", self._gate.on])
                 process.send(["mode", self._mode])
                 self.processes.append(process)
             self._starting.discard(task)

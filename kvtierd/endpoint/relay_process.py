@@ -13,6 +13,8 @@ import sys
 
 import uvloop
 
+from kvtierd.base.tasks import Background
+from kvtierd.endpoint.gate.wiring import RemoteGate
 from kvtierd.endpoint.peer_relay import PeerRelay, RelayTimes
 from kvtierd.endpoint.peers.certificates import Certificates
 from kvtierd.endpoint.peers.channel import CHANNEL_VERSION, Message, RelayChannel
@@ -24,13 +26,18 @@ _PR_SET_PDEATHSIG = 1
 
 async def _serve() -> None:
     relay: PeerRelay
+    gate = RemoteGate(on_lost=lambda: os._exit(1))
+    background = Background()
 
     def receive(message: Message) -> None:
         nonlocal relay
         match message:
-            case ["configure", times, tls]:
+            case ["configure", times, tls, gate_socket]:
                 certificates = None if tls is None else Certificates(HopTlsFiles(**tls))
-                relay = PeerRelay(RelayTimes(*times), certificates, channel.send)
+                relay = PeerRelay(RelayTimes(*times), certificates, channel.send, gate)
+                background.start("connecting to the gate", gate.connect(gate_socket))
+            case ["gate", on]:
+                gate.on = on
             case ["report"]:
                 channel.send(["report", *relay.report()])
             case _:

@@ -34,6 +34,7 @@ class StateSaver:
         self._state = state
         self._lock = asyncio.Lock()
         self._last_fingerprint: object = None
+        self._failing = False
 
     def restore(self) -> None:
         """Restores the saved state. From a damaged file or an earlier boot, only the epochs."""
@@ -86,7 +87,6 @@ class StateSaver:
         fingerprint = self._fingerprint()
         if fingerprint == self._last_fingerprint:
             return None
-        # Noted before the write, so a write that fails is repeated only after the next change.
         self._last_fingerprint = fingerprint
         return self._state.to_save()
 
@@ -96,7 +96,7 @@ class StateSaver:
         for client in self._state.clients:
             if not client.joined:
                 continue
-            parts += [client.traffic.layerwise, client.traffic.queries]
+            parts += [client.traffic.layerwise, client.traffic.queries, dict(client.list_histories)]
             for process in (client, *client.by_rank.values()):
                 parts += [process.identity, process.provider, process.left, process.joins]
                 parts += [dict(process.rank_owners), tuple(process.carried)]
@@ -106,7 +106,12 @@ class StateSaver:
         try:
             save_state(self._file, value)
         except EndpointError as error:
-            _log.error("%s", error)
+            if not self._failing:
+                _log.error("%s", error)
+            self._failing = True
+            self._last_fingerprint = None  # so that the write is repeated
+        else:
+            self._failing = False
 
 
 def boot_id() -> str:

@@ -17,9 +17,10 @@ from kvtierd.base.tasks import Background, spawn
 from kvtierd.endpoint.access_log import AccessLog
 from kvtierd.endpoint.activity import ActivitySummary, is_drained, summarize
 from kvtierd.endpoint.admission import AdmissionControl, NotAdmitted, Signal
-from kvtierd.endpoint.config import EndpointConfig, load_config
+from kvtierd.endpoint.config import EndpointConfig, load_config, wants_gate
 from kvtierd.endpoint.control import DRAIN_SECONDS, CommandServer
 from kvtierd.endpoint.dial import Dialer
+from kvtierd.endpoint.gate.wiring import LocalGate
 from kvtierd.endpoint.identity import is_alive
 from kvtierd.endpoint.inbound import PeerListener
 from kvtierd.endpoint.listeners import BACKLOG
@@ -65,11 +66,13 @@ class EndpointService:
         )
         self.certificates = None if config.tls is None else Certificates(config.tls)
         self.changed = Signal()
+        self.gate = LocalGate(self.state.gate, self._gate_in_doubt)
+        self._gate_instance_id: int | None = None  # the MetaService for which it was last switched
         self.dialer = Dialer(config, self.state, self.certificates)
         self.dialer.on_higher_epoch = self._heard_of_epoch
         self._watcher = BackendWatcher(self.state, self.dialer, config.silence_seconds, self._backend_changed)
         self.admission_control = AdmissionControl(
-            config, self.state, self.dialer, self._watcher, self.changed
+            config, self.state, self.dialer, self._watcher, self.changed, self.gate
         )
         self.peer_listener = PeerListener(
             config,
@@ -79,6 +82,7 @@ class EndpointService:
             self.certificates,
             self._see_epoch,
             self._relay_failed,
+            self.gate,
         )
         self.access_log = AccessLog()
         self.state.clients.log_accesses = self.access_log.append
@@ -300,6 +304,7 @@ class EndpointService:
         if planned:  # clients go on without the store for a while, and would not hear of a new provider
             self.state.newcomers_wait_until = (self.state.held_until or time.monotonic()) + RECONNECT_SECONDS
         if self.state.backend.reachable:
+            self._switch_gate()
             for connection, link in self.links():
                 if link.state is LinkState.ORPHAN:
                     connection.cut()
@@ -308,6 +313,19 @@ class EndpointService:
             for store in self._connections:
                 if isinstance(store, StoreConnection):
                     store.verify_ranks()
+        self.mode_changed()
+
+    def _switch_gate(self) -> None:
+        """Does so once for each MetaService, before its first link: the gate must see all of them or none."""
+        if self._gate_instance_id == self.state.backend.instance_id:
+            return
+        self._gate_instance_id = self.state.backend.instance_id
+        self.state.gate.on = wants_gate(self.config, self._config_path)
+        self.peer_listener.relays.gate_switched()
+
+    def _gate_in_doubt(self) -> None:
+        _log.error("a provider has replayed two keys for the same memory: the pool must be purged")
+        self.state.recover()
         self.mode_changed()
 
     def mode_changed(self) -> None:
@@ -466,6 +484,7 @@ class EndpointService:
             if link.tick_in_seconds(now) < math.inf or not connection.reading:
                 connection.tick(now)
                 pause = min(pause, link.tick_in_seconds(now))
+        self.gate.tick(now)
         expired = self.state.expire(now)
         if expired:
             self.mode_changed()

@@ -1,8 +1,8 @@
 """The endpoint's state machine: mode, admission, target and MetaService health. No I/O, no clock.
 
 Modes: ``serve``; ``quiesce`` (a planned stop: requests are held, then answered as misses); ``recover`` (the
-MetaService died without a quiesce, so keys may point at other keys' bytes: all lookups miss until the daemon has
-purged the pool and sends ``serve``).
+MetaService died without a quiesce: all lookups miss until the daemon has seen the survivors return, has purged the pool
+unless the reuse gate vouches for it, and sends ``serve``).
 
 Admission: ``all`` or ``survivors`` (only processes that had joined before). It closes whenever the MetaService goes
 away, because a new client that joins ahead of the survivors is given a survivor's rank. Only the daemon reopens it.
@@ -22,6 +22,8 @@ from typing import Any
 
 from kvtierd.endpoint.clients import ClientProcess, ClientTable, Identity
 from kvtierd.endpoint.epochs import Epochs
+from kvtierd.endpoint.gate.history import ListHistory
+from kvtierd.endpoint.gate.reuse import ReuseGate
 from kvtierd.endpoint.relay.actions import Mode
 from kvtierd.endpoint.targets import AnyTarget, PeerTarget, parse_target, target_dict
 
@@ -89,6 +91,7 @@ class EndpointState:
         self.backend = Backend()
         self.quarantined = False  # the pool may hold wrong blocks, so mode ``serve`` gives misses too
         self.clients = ClientTable()
+        self.gate = ReuseGate(discards=purge_on_unclean)  # only the master's gets frames; not saved
         self.quiesced = False
         self.held_until: float | None = None  # see ``hold``; not saved
         self.newcomers_wait_until: float | None = None  # after a planned stop; not saved
@@ -186,6 +189,7 @@ class EndpointState:
     def _on_backend_replaced(self, what: str) -> None:
         """Closes admission and sets the mode: the next MetaService may have different metadata."""
         self.admission = Admission.SURVIVORS
+        self.gate.begin_rebuild()
         # A death before the quiesce is complete is unplanned: writes may still have been under way.
         if self.mode is Mode.QUIESCE and self.quiesced:
             self.mode_reason = "stopped as planned"
@@ -199,7 +203,9 @@ class EndpointState:
 
     def serve(self) -> None:
         self.held_until = None
-        self._set_mode(Mode.SERVE, "command")
+        # The daemon may have decided before the doubt arose.
+        self._set_mode(Mode.RECOVER if self.gate.in_doubt else Mode.SERVE, "command")
+        self.gate.end_rebuild()
 
     def recover(self) -> None:
         """Data requests are answered as misses until ``serve``."""
@@ -218,6 +224,7 @@ class EndpointState:
     def mark_quiesced(self) -> None:
         """Everything was answered and it was quiet: a death from now on is a planned stop."""
         self.quiesced = True
+        self.gate.exclude_absent()
         self.revision += 1
 
     def admit(self, who: Admission) -> None:
@@ -255,6 +262,7 @@ class EndpointState:
         # A client may be connecting to the old target right now. Its admission compares this number
         # before and after, and drops that connection.
         self.target_generation += 1
+        self.gate.forget_ranks()
         self._on_backend_replaced(f"epoch {self.epochs.assigned} has another master")
         return True
 
@@ -395,6 +403,7 @@ class _Survivor:
     carried: bytes  # answers that its callers wait for
     layerwise: bool
     queries: bool
+    gated_ranks: list[int]
 
     @classmethod
     def parse(cls, value: dict[str, Any]) -> _Survivor:
@@ -418,6 +427,7 @@ class _Survivor:
             carried=base64.b64decode(value.get("carried", ""), validate=True),
             layerwise=value.get("layerwise") is True,
             queries=value.get("queries") is True,
+            gated_ranks=[int(number) for number in value.get("gated_ranks", [])],
         )
 
     def put_into(self, clients: ClientTable, now: float, unix_seconds: float) -> None:
@@ -430,6 +440,8 @@ class _Survivor:
         client.rank = self.rank
         client.traffic.layerwise = self.layerwise
         client.traffic.queries = self.queries
+        # Any other list counts as outdated, since its link broke without a quiesced stop.
+        client.list_histories = dict.fromkeys(self.gated_ranks, ListHistory.GATED)
         client.left = self.left
         client.joins = self.joins
         client.by_rank = self.by_rank
@@ -457,6 +469,10 @@ def _survivor_entry(client: ClientProcess) -> dict[str, Any]:
         "joins": client.joins,
         "rank_owners": [[rank, owner] for rank, owner in client.rank_owners.items()],
     }
+    if gated_ranks := [
+        rank for rank, history in client.list_histories.items() if history is ListHistory.GATED
+    ]:
+        entry["gated_ranks"] = gated_ranks
     if client.by_rank:
         entry["by_rank"] = [
             [rank, process.identity.start_ticks, list(process.rank_owners.items())]

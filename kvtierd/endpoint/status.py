@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any
 from kvtierd.base.tasks import repeated_failures
 from kvtierd.endpoint.identity import is_alive
 from kvtierd.endpoint.relay.actions import LinkState
+from kvtierd.endpoint.relay.link import Link
 from kvtierd.endpoint.targets import PeerTarget, target_dict
 
 if TYPE_CHECKING:
     from kvtierd.endpoint.service import EndpointService
 
 PROTOCOL = 2  # the version of the control protocol
+REPLAY_GAP_SECONDS = 10.0  # a replay without a request for so long has stalled
 
 
 def status(service: EndpointService) -> dict[str, Any]:
@@ -28,7 +30,7 @@ def status(service: EndpointService) -> dict[str, Any]:
     - ``backend`` {reachable, reachable_since_unix_seconds, last_error, deaths, life}: ``life`` is the instance id of the
       MetaService process, the same on all nodes.
     - ``survivors`` {expected, back}: processes that had joined, still run and can come back, and how many of them have a
-      link to the present MetaService; ``stranded``: fenced ones, which have to be restarted.
+      link to the present MetaService and have replayed their keys; ``stranded``: fenced ones, which have to be restarted.
     - ``connections``, ``waiting``, ``orphans`` (links without a MetaService), ``silent`` (links whose MetaService says
       nothing), ``plain_relay`` {count, reasons}, ``refused``, ``started_unix_seconds``.
     - ``outbound`` {peer, address, refused}: the hop this endpoint takes, and why the other side said no the last time; null
@@ -43,6 +45,8 @@ def status(service: EndpointService) -> dict[str, Any]:
     - ``failing_tasks``: [{name, count, error, at_seconds}]: its background work that keeps failing; since 0.4.0.
     - ``drains``: how many are in force; ``overdue_drains``: how many have passed their deadline; ``waiting_loads``: links
       on which a load waits for the MetaService. All since 0.4.0.
+    - ``gate`` {on, in_doubt, keys, replaying, and the ``GateCounters``}: the reuse gate, which works on the master;
+      ``replaying``: this node's providers whose replay is advancing. Both since 0.4.0.
     """
     state = service.state
     # This changes the state on purpose: the daemon must not wait for survivors that have ended.
@@ -50,6 +54,7 @@ def status(service: EndpointService) -> dict[str, Any]:
     links = service.links()
     plain = [link for _, link in links if link.state is LinkState.PLAIN]
     back = {id(c.client) for c, _ in links if c.server is not None}
+    returned = {id(c.client) for c, link in links if c.server is not None and not _is_replaying(link)}
     joined = state.clients.survivors()
     survivors = [client for client in joined if not client.fenced]
     rows = sorted(state.clients, key=lambda c: (-c.links, c.connected_unix_seconds))
@@ -68,7 +73,7 @@ def status(service: EndpointService) -> dict[str, Any]:
         "backend": state.backend.as_dict(),
         "survivors": {
             "expected": len(survivors),
-            "back": sum(id(c) in back and not c.ranks_stale for c in survivors),
+            "back": sum(id(c) in returned and not c.ranks_stale for c in survivors),
         },
         "stranded": len(joined) - len(survivors),
         "connections": service.connection_count,
@@ -79,6 +84,8 @@ def status(service: EndpointService) -> dict[str, Any]:
             "count": len(plain),
             "reasons": sorted({link.plain_reason for link in plain})[:8],
         },
+        "gate": state.gate.as_dict(),
+        "replaying": sum(_replay_advances(link) for c, link in links if c.server is not None),
         "drains": len(state.drains),
         "overdue_drains": service.overdue_drains,
         "waiting_loads": sum(link.has_waiting_load(time.monotonic()) for _, link in links),
@@ -96,6 +103,14 @@ def status(service: EndpointService) -> dict[str, Any]:
         "totals": state.clients.totals().as_dict(),
         "access_log_bytes": service.access_log.written_bytes,
     }
+
+
+def _is_replaying(link: Link) -> bool:
+    return link.client.provider and link.state is not LinkState.PLAIN and not link.registered
+
+
+def _replay_advances(link: Link) -> bool:
+    return _is_replaying(link) and time.monotonic() < link.activity.registering_at + REPLAY_GAP_SECONDS
 
 
 def _outbound(service: EndpointService) -> dict[str, Any] | None:

@@ -23,6 +23,7 @@ from typing import NamedTuple
 
 HEADER = struct.Struct("<hhIII")
 HEADER_BYTES = HEADER.size
+OPCODE_AT = 2  # in a frame: the low byte of its opcode
 MAX_BODY_BYTES = 10 * 1024 * 1024
 CLIENT_HANDSHAKE_BYTES = 16
 SERVER_HANDSHAKE_BYTES = 2
@@ -30,6 +31,8 @@ HANDSHAKE_MAGIC = b"\x1b\x0f\x01\x00"
 HANDSHAKE_ACCEPTED = b"\x00\x00"
 NO_RANK = 0xFFFF_FFFF_FFFF_FFFF
 ANONYMOUS_HANDSHAKE = HANDSHAKE_MAGIC + bytes(4) + b"\xff" * 8
+
+Key = tuple[int, int]  # sequence number and opcode: only both together name a request
 
 RESULT_OK = 0
 RESULT_NOT_LINKED = -3014  # what a client itself reports while its link is down
@@ -39,13 +42,13 @@ _U64 = struct.Struct("<Q")
 _U32 = struct.Struct("<I")
 _I32 = struct.Struct("<i")
 _QUERY_ENTRY_BYTES = 20  # size u64, protection u16, blobs u8, valid u8, blob count u64
-_BLOB_BYTES = 40
+BLOB_BYTES = 40
 # Size, copies, medium, number of preferred ranks. The ranks and the flags follow, each a u32.
 _ALLOC_OPTIONS = struct.Struct("<QIHQ")
 _ALLOC_UNIT_BYTES = 4096
 _CALLER_COPIES = 0x100  # among the flags of an allocation: the caller copies by itself, layer by layer
-_FIELDS_AT = HEADER_BYTES + 8  # in a frame: behind version, message id and destination
-_ITEMS_AT = _FIELDS_AT + 8  # if the first field is a vector: behind its count
+FIELDS_AT = HEADER_BYTES + 8  # in a frame: behind version, message id and destination
+_ITEMS_AT = FIELDS_AT + 8  # if the first field is a vector: behind its count
 _LEASE_TAKEN = bytes(4)
 _READ_FINISHED = b"\x04"  # among the actions of BATCH_UPDATE
 
@@ -303,7 +306,7 @@ def finished_keys(opcode: int, raw: bytes) -> int:
     # key_count is 0 for leases that are given back, so their number is read from the frame below.
     if opcode != _LEASE or key_count(opcode, raw):
         return 0
-    return int.from_bytes(raw[_FIELDS_AT:_ITEMS_AT], "little")
+    return int.from_bytes(raw[FIELDS_AT:_ITEMS_AT], "little")
 
 
 def finishes_read(opcode: int, raw: bytes) -> bool:
@@ -322,8 +325,8 @@ def is_part_of_load(opcode: int, raw: bytes, *, has_rank: bool) -> bool:
 
 def is_failed_finish(answer: bytes) -> bool:
     """Whether a whole frame answers BATCH_UPDATE with an error for some key."""
-    # Byte 2 is the low byte of the header's opcode, and a result of zero is a success.
-    return answer[2] == _BATCH_UPDATE and any(answer[_ITEMS_AT:])
+    # A result of zero is a success.
+    return answer[OPCODE_AT] == _BATCH_UPDATE and any(answer[_ITEMS_AT:])
 
 
 def as_success(answer: bytes) -> bytes:
@@ -347,27 +350,57 @@ def _strings(raw: bytes, at: int, count: int) -> tuple[list[bytes], int]:
     return strings, at
 
 
+class Registration(NamedTuple):
+    """A REGISTER request. A provider sends its list of keys in several, and then one without entries."""
+
+    rank: int
+    brings_memory: bool
+    entry_count: int
+    entries_at: int  # in the frame
+
+
+def parse_registration(raw: bytes) -> Registration | None:
+    """Reads a REGISTER request up to its entries; ``None`` if it has an unknown layout."""
+    at = FIELDS_AT + 4  # behind the rank
+    name_bytes = int.from_bytes(raw[at : at + 4], "little")
+    # Before 1.2 it has no name of a backend.
+    return _registration(raw, at + 4 + name_bytes) or _registration(raw, at)
+
+
+def _registration(raw: bytes, at: int) -> Registration | None:
+    segment_counts = set()
+    try:
+        for item_bytes in (2, 8, 8):  # vectors of media, addresses and capacities
+            (count,) = _U64.unpack_from(raw, at)
+            segment_counts.add(count)
+            at += 8 + count * item_bytes
+        (entry_count,) = _U64.unpack_from(raw, at)
+    except (OverflowError, struct.error):
+        return None
+    if len(segment_counts) > 1:
+        return None
+    return Registration(_U32.unpack_from(raw, FIELDS_AT)[0], any(segment_counts), entry_count, at + 8)
+
+
 def brings_memory(raw: bytes) -> bool:
-    """Whether a REGISTER request announces segments: rank u64, then u64 how many. Clients without memory send 0."""
-    at = _FIELDS_AT + 8  # behind the rank
-    return len(raw) >= at + 8 and _U64.unpack_from(raw, at)[0] != 0
+    """Whether a REGISTER request announces segments. One of an unknown layout may."""
+    registration = parse_registration(raw)
+    return registration is None or registration.brings_memory
 
 
 def ends_registration(raw: bytes) -> bool:
-    """Whether a REGISTER request replays no blobs, which makes it the client's last."""
-    at = _FIELDS_AT + 8  # behind the rank
-    if len(raw) < at + 8:
-        return False
-    at += 3 * 8 + 18 * _U64.unpack_from(raw, at)[0]  # vectors of media (u16), addresses and capacities (u64)
-    return raw[at : at + 8] == bytes(8)
+    """Whether a REGISTER request is the client's last. Nothing waits for more after one of an unknown layout."""
+    registration = parse_registration(raw)
+    return registration is None or not registration.entry_count
 
 
-def _body_start(message_id: int) -> bytes:
+def body_start(message_id: int) -> bytes:
+    """Version, message id and destination."""
     return struct.pack("<hhI", 0, message_id, 0)
 
 
 def _results(message_id: int, keys: int, result: int) -> bytes:
-    return _body_start(message_id) + _U64.pack(keys) + _I32.pack(result) * keys
+    return body_start(message_id) + _U64.pack(keys) + _I32.pack(result) * keys
 
 
 def error_answer(opcode: int, sequence: int, keys: int, result: int = RESULT_NOT_LINKED) -> bytes:
@@ -380,9 +413,9 @@ def error_answer(opcode: int, sequence: int, keys: int, result: int = RESULT_NOT
         keys = 0  # no client asks for so many; an answer must stay within the bounds of a frame
     match opcode:
         case Opcode.ALLOC | Opcode.GET:  # protection, priority, no blobs, result
-            body = _body_start(1) + struct.pack("<HBBQi", 0, 0, 0, 0, result)
+            body = body_start(1) + struct.pack("<HBBQi", 0, 0, 0, 0, result)
         case Opcode.IS_EXIST:
-            body = _body_start(4) + _I32.pack(result)
+            body = body_start(4) + _I32.pack(result)
         case Opcode.BATCH_IS_EXIST:
             body = _results(5, keys, result)
         case Opcode.BATCH_REMOVE:
@@ -390,26 +423,26 @@ def error_answer(opcode: int, sequence: int, keys: int, result: int = RESULT_NOT
         case Opcode.BATCH_UPDATE:
             body = _results(11, keys, result)
         case Opcode.BATCH_GET | Opcode.BATCH_ALLOC:  # five empty vectors, then a result per key
-            body = _body_start(8) + bytes(40) + _U64.pack(keys) + _I32.pack(result) * keys
+            body = body_start(8) + bytes(40) + _U64.pack(keys) + _I32.pack(result) * keys
         case Opcode.QUERY:
-            body = _body_start(9) + bytes(_QUERY_ENTRY_BYTES)
+            body = body_start(9) + bytes(_QUERY_ENTRY_BYTES)
         case Opcode.BATCH_QUERY:
-            body = _body_start(10) + _U64.pack(keys) + bytes(_QUERY_ENTRY_BYTES * keys)
+            body = body_start(10) + _U64.pack(keys) + bytes(_QUERY_ENTRY_BYTES * keys)
         case Opcode.BATCH_UPDATE_LEASE:  # the call's result, one per key, and what QUERY says of each
             results = _I32.pack(RESULT_OK) + _U64.pack(keys) + _I32.pack(result) * keys
-            body = _body_start(12) + results + _U64.pack(keys) + bytes(_QUERY_ENTRY_BYTES * keys)
+            body = body_start(12) + results + _U64.pack(keys) + bytes(_QUERY_ENTRY_BYTES * keys)
         case Opcode.CONFIG_QUERY:
-            body = _body_start(30) + bytes(8)
+            body = body_start(30) + bytes(8)
         case Opcode.PREFETCH | Opcode.EVICT:
-            body = _body_start(opcode) + _I32.pack(result)
+            body = body_start(opcode) + _I32.pack(result)
         case _:
-            body = _body_start(2) + _I32.pack(result) + bytes(8)
+            body = body_start(2) + _I32.pack(result) + bytes(8)
     return encode_frame(opcode, sequence, body)
 
 
 def wake_up(sequence: int) -> bytes:
     """Wakes whatever waits for this number with an error; a client without such a waiter drops it."""
-    body = _body_start(2) + _I32.pack(RESULT_NOT_LINKED) + bytes(8)
+    body = body_start(2) + _I32.pack(RESULT_NOT_LINKED) + bytes(8)
     return encode_frame(Opcode.BATCH_IS_EXIST, sequence, body)
 
 
@@ -423,10 +456,10 @@ def lookup_hits(opcode: int, raw: bytes, keys: int) -> int:
     """How many of a lookup's keys were found, from the answer frame. A damaged answer counts as no hit."""
     try:
         if opcode == _IS_EXIST:
-            return int(_I32.unpack_from(raw, _FIELDS_AT)[0] == RESULT_OK)
+            return int(_I32.unpack_from(raw, FIELDS_AT)[0] == RESULT_OK)
         if opcode == _QUERY:
-            return int(_U64.unpack_from(raw, _FIELDS_AT)[0] != 0)
-        count = _U64.unpack_from(raw, _FIELDS_AT)[0]
+            return int(_U64.unpack_from(raw, FIELDS_AT)[0] != 0)
+        count = _U64.unpack_from(raw, FIELDS_AT)[0]
         if count > keys:
             return 0
         at = _ITEMS_AT
@@ -438,7 +471,7 @@ def lookup_hits(opcode: int, raw: bytes, keys: int) -> int:
             (blobs,) = _U64.unpack_from(raw, at + 12)
             if size_bytes:
                 hits += 1
-            at += _QUERY_ENTRY_BYTES + _BLOB_BYTES * min(blobs, 1 << 20)  # a damaged count must not overflow
+            at += _QUERY_ENTRY_BYTES + BLOB_BYTES * min(blobs, 1 << 20)  # a damaged count must not overflow
     except struct.error:
         return 0
     return hits

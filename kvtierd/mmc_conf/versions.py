@@ -19,6 +19,7 @@ class MmcVersion(NamedTuple):
         return f"{self.major}.{self.minor}.{self.patch}"
 
 
+GATED_VERSIONS = frozenset({"1.3.0"})  # those with whose frames the reuse gate is tested
 KNOWN_VERSIONS: tuple[MmcVersion, ...] = (
     *(MmcVersion(1, 0, patch) for patch in range(5)),
     *(MmcVersion(1, 1, patch) for patch in range(7)),

@@ -59,6 +59,7 @@ class HopNode:
             "target": None,
             "control_socket": str(self.folder / "e.sock"),
             "state_file": str(self.folder / "e.state"),
+            "reuse_gate": True,
             "cluster": CLUSTER,
             "node": self.name,
             "peer_listen": f"{self.ip}:{self.ports[2]}",

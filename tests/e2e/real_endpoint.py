@@ -33,6 +33,7 @@ class Endpoint:
             },
             "control_socket": str(folder / "e.sock"),
             "state_file": str(folder / "e.state"),
+            "reuse_gate": True,
             **more,
         }
         (folder / "e.json").write_text(json.dumps(config))

@@ -77,9 +77,11 @@ def test_a_provider_that_closes_and_joins_again_has_new_memory(
 def start_endpoint(
     tier: RealTier, folder: Path, kind: type[Endpoint] = Endpoint
 ) -> contextlib.closing[Endpoint]:
-    """The clients that start from now on use it."""
+    """The clients that start from now on use it. Several share the MetaService, so none can have the gate."""
     folder.mkdir()
-    return contextlib.closing(kind(tier, folder, tuple(free_ports(2)), purge_on_unclean=False))
+    return contextlib.closing(
+        kind(tier, folder, tuple(free_ports(2)), purge_on_unclean=False, reuse_gate=False)
+    )
 
 
 def check_shared_memory(survivor: RawClient, newcomer: RawClient) -> None:

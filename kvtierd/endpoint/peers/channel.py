@@ -2,7 +2,8 @@
 
 Connections are named by a number. To the relay::
 
-    configure TIMES TLS       only to a process, first
+    configure TIMES TLS +socket   only to a process, first; the socket leads to the reuse gate
+    gate ON                   only to a process: whether the gate is on for new links
     accept NUMBER +socket     a peer's new connection
     admit NUMBER REPLY +socket   the reply to its hello, and its connection to the MetaService
     refuse NUMBER REPLY
@@ -29,7 +30,7 @@ from collections.abc import Callable
 from typing import Any
 
 # After an upgrade, an endpoint that still runs starts the new version's relays. Raise this when messages change.
-CHANNEL_VERSION = 2
+CHANNEL_VERSION = 3
 # A longer message ends the channel. ``inbound`` splits the numbers of a "drop" to stay below this.
 MAX_MESSAGE_BYTES = 200 * 1024
 Message = list[Any]  # a socket is the last item, and belongs to the receiver

@@ -16,9 +16,9 @@ import struct
 
 from kvtierd.endpoint.clients import ClientProcess, ClientTraffic
 from kvtierd.endpoint.relay.actions import HIT_LIFE_SECONDS
-from kvtierd.endpoint.relay.in_flight import MAX_IN_FLIGHT, InFlightRequests, Key
+from kvtierd.endpoint.relay.in_flight import MAX_IN_FLIGHT, InFlightRequests
 from kvtierd.memcache import framing
-from kvtierd.memcache.framing import DATA_OPCODES, LOOKUP_OPCODES, READ_OPCODES, WRITE_OPCODES, Opcode
+from kvtierd.memcache.framing import DATA_OPCODES, LOOKUP_OPCODES, READ_OPCODES, WRITE_OPCODES, Key, Opcode
 
 MAX_BATCH_FRAMES = 256
 MAX_BATCH_BYTES = 128 * 1024
@@ -52,6 +52,7 @@ class LinkActivity:
     hit_at: float = -math.inf  # when a lookup last found a key, which a read may follow
     read_at: float = -math.inf  # when the last read went to the server
     queried_at: float = -math.inf  # when the client last made the lookup of a layer-wise engine
+    registering_at: float = -math.inf  # when a part of its replay last went to the server
     last_register: Key | None = None  # the request that ends the client's registration
     last_lookup: Key | None = None  # only the latest lookup is timed
     last_lookup_at: float = 0.0
@@ -146,6 +147,8 @@ class FrameAccounting:
                 activity.read_at = at
             elif opcode == _REGISTER and framing.ends_registration(frame):
                 activity.last_register = request
+            elif opcode == _REGISTER:
+                activity.registering_at = at
             if framing.begins_layerwise_copy(opcode, frame):
                 activity.layerwise_at = at
                 traffic.layerwise = True

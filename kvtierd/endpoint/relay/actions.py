@@ -5,6 +5,8 @@ from __future__ import annotations
 import dataclasses
 import enum
 
+from kvtierd.endpoint.gate.reuse import LAYERWISE_SECONDS
+
 # An engine loads the keys that a lookup has found in one of its next steps, or never. So a drain waits this long:
 LOAD_SECONDS = 2.0  # after the last load, for those of other ranks and of the next step
 LATE_LOAD_SECONDS = 5.0  # after a hit that no load has followed
@@ -90,8 +92,7 @@ class LinkTimes:
     # After this much silence the connection is given up. A registration may take seconds.
     registration_silence: float = 10.0
     load_wait: float = LOAD_WAIT_SECONDS
-    # A layer-wise save or load lasts one forward pass. One that takes longer counts as abandoned.
-    layerwise: float = 10.0
+    layerwise: float = LAYERWISE_SECONDS
     hold: float = 0.08  # longest time a request is held in quiesce: a miss costs less than a wait
     reconnect: float = 0.02  # from FIN until the next link can answer
     next_call: float = 0.04  # how long a caller that was answered with a miss may take to call again
@@ -104,6 +105,7 @@ class LinkTimes:
     force_after: float = 0.3
     # They are held for this long before the FIN, so that every thread of the client is waiting.
     withhold: float = 0.015
+    last_change: float = 1.0  # how long the FIN waits for a provider to answer a change of its list
     # A gap in the sequence numbers that lasts this long is a lost request, whose caller is woken.
     missing: float = 0.15
     # A new link without a request for so long may belong to a caller whose request was lost. MemCache repeats a

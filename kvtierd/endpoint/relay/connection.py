@@ -6,6 +6,8 @@ import itertools
 import time
 from typing import cast
 
+from kvtierd.endpoint.gate.history import HistoryRecorder
+from kvtierd.endpoint.gate.tap import GatePort, Tap
 from kvtierd.endpoint.relay.actions import (
     Action,
     CloseClient,
@@ -28,14 +30,26 @@ class MetaConnection(ClientConnection):
     def __init__(self, events: ConnectionEvents) -> None:
         super().__init__(events)
         self.link: Link | None = None
+        self._tap: Tap | None = None  # every link that has had a server has one
 
-    def start_link(self, link: Link, server: ServerConnection | None, handshake_reply: bytes) -> None:
+    def start_link(
+        self,
+        link: Link,
+        server: ServerConnection | None,
+        handshake_reply: bytes,
+        gate: GatePort | None = None,
+        recorder: HistoryRecorder | None = None,
+    ) -> None:
         """The handshake is done: ``handshake_reply`` goes to the client, early bytes into the link.
 
         Both sides must get their bytes in the order in which they were meant, so the steps keep this order.
+        For the last two arguments see ``Tap``.
         """
         self.link = link
         self.server = server
+        if server is not None:
+            self._tap = Tap(self, server.write, gate, recorder)
+            link.divert(self._tap.server_opcodes, self._tap.from_server, must_parse=self._tap.is_gated)
         link.client.attach(link, self._deliver)
         # The client reads the handshake's reply before any frame.
         self.transport.write(handshake_reply[: framing.SERVER_HANDSHAKE_BYTES])
@@ -54,13 +68,13 @@ class MetaConnection(ClientConnection):
 
     def data_received(self, data: bytes) -> None:
         link = self.link
-        server = self.server
+        tap = self._tap
         if link is None:
             super().data_received(data)
             return
         now = time.monotonic()
         # The fast path writes a plain frame at once. What it does not take goes through the link's actions.
-        forwarded = server is not None and link.pass_to_server(data, now, server.write)
+        forwarded = tap is not None and link.pass_to_server(data, now, tap.to_server)
         if not forwarded:
             self.run(link.client_data(data, now))
             if link.congested:
@@ -74,6 +88,12 @@ class MetaConnection(ClientConnection):
         forwarded = link.pass_to_client(data, now, self.write)
         if not forwarded:
             self.run(link.server_data(data, now))
+        if not self.reading:
+            self.update_flow_control()
+
+    def receive_from_tap(self, frame: bytes) -> None:
+        if self.link is not None:
+            self.run(self.link.server_frame(frame, time.monotonic()))
         if not self.reading:
             self.update_flow_control()
 
@@ -130,29 +150,23 @@ class MetaConnection(ClientConnection):
                 self.update_flow_control()
 
     def run(self, actions: list[Action]) -> None:
-        """Carries out what the link decided. Consecutive frames for one side take one system call."""
+        """Carries out what the link decided. Consecutive frames for the client take one system call."""
         # Only neighbours are grouped: a close or a FIN must stay behind the bytes before it.
         for kind, group in itertools.groupby(actions, type):
-            if kind is SendServer or kind is SendClient:
-                side = self.server if kind is SendServer else self
-                if side is not None:
-                    side.write(b"".join([cast("SendServer | SendClient", action).data for action in group]))
+            if kind is SendClient:
+                self.write(b"".join([cast("SendClient", action).data for action in group]))
             else:
                 for action in group:
-                    self._run_rare(action)
+                    self._run_one(action)
 
-    def _run_rare(self, action: Action) -> None:
+    def _run_one(self, action: Action) -> None:
+        if isinstance(action, FinishClient | CloseClient):
+            self._client_leaves()
         match action:
-            case DropServer():
-                server = self.server
-                self.server = None
-                if server is not None:
-                    server.abort()
-            case RetireServer():
-                server = self.server
-                self.server = None
-                if server is not None:
-                    retire(server.transport, action)
+            case SendServer(data):
+                self._send_to_server(data)
+            case DropServer() | RetireServer():
+                self._leave_server(action)
             case FinishClient():
                 if not self.transport.is_closing():
                     self.transport.write_eof()
@@ -163,6 +177,37 @@ class MetaConnection(ClientConnection):
                 self.transport.close()
             case _:
                 raise AssertionError(action)
+
+    def _send_to_server(self, data: bytes) -> None:
+        if self.server is None or self.link is None or self._tap is None:
+            return
+        if self.link.state is LinkState.PLAIN:
+            self.server.write(data)
+        else:
+            self._tap.to_server(data)
+
+    def _leave_server(self, action: DropServer | RetireServer) -> None:
+        server = self.server
+        tap = self._tap
+        self.server = None
+        if tap is not None:
+            tap.close()
+        if server is None or tap is None:
+            return
+        if isinstance(action, RetireServer):
+            retire(
+                server.transport,
+                RetireServer(action.rest, tap.unanswered(action.unanswered), tap.awaited(action.awaited)),
+            )
+            return
+        # The MetaService would wait for a minute for what the gate holds; see ``retirement``.
+        for sequence, opcode in tap.unanswered(frozenset()):
+            server.write(framing.error_answer(opcode, sequence, 0))
+        server.abort()
+
+    def _client_leaves(self) -> None:
+        if self._tap is not None and self.link is not None and self.link.owes_replication:
+            self._tap.list_may_change()
 
     def _deliver(self, answer: bytes) -> None:
         if self.link is not None:

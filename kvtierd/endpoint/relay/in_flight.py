@@ -6,12 +6,11 @@ import dataclasses
 import math
 
 from kvtierd.memcache import framing
-from kvtierd.memcache.framing import Frame, Opcode
+from kvtierd.memcache.framing import Frame, Key, Opcode
 
 MAX_IN_FLIGHT = 16384
 MAX_HELD_BYTES = 4 * 1024 * 1024
 
-Key = tuple[int, int]  # sequence number and opcode: only both together name a request
 _BATCH_UPDATE = int(Opcode.BATCH_UPDATE)
 # Callers of these must not wait for a silent server. BATCH_UPDATE ends a data request.
 URGENT_OPCODES = framing.DATA_OPCODES | {_BATCH_UPDATE}

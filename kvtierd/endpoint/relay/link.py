@@ -41,7 +41,7 @@ that never gets out, and then waits 60 s (seen in 3 of 4 runs with four busy thr
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 from kvtierd.endpoint.clients import ClientProcess
 from kvtierd.endpoint.relay.accounting import (
@@ -67,11 +67,10 @@ from kvtierd.endpoint.relay.actions import (
 )
 from kvtierd.endpoint.relay.in_flight import URGENT_OPCODES, InFlightRequests, miss
 from kvtierd.memcache import framing
-from kvtierd.memcache.framing import Frame, Opcode
+from kvtierd.memcache.framing import OPCODE_AT, Frame, Opcode
 
 _BATCH_UPDATE = int(Opcode.BATCH_UPDATE)
 _BATCH_QUERY = int(Opcode.BATCH_QUERY)
-_OPCODE_OFFSET = 2  # of the opcode's low byte in a frame
 # Enum members are slow to look up.
 _RELAY = LinkState.RELAY
 _SERVE = Mode.SERVE
@@ -118,6 +117,9 @@ class Link:
         self._cut_due = False  # as soon as the client's layer-wise copy has ended
         self._replication_replies: list[bytes] | None = None  # a list while they are delayed
         self._created_at = now
+        self._diverted_opcodes: Container[int] = ()
+        self._divert: Callable[[bytes], None] = lambda _frame: None
+        self._must_parse = False
         # If the last request before a FIN was lost, no gap shows it, and its number must be guessed once.
         # That needs an earlier link, and numbers that come from a single process.
         self._guess_due = client.identity.is_process and bool(client.numbers.next_ones())
@@ -130,6 +132,15 @@ class Link:
         link.state = LinkState.PLAIN
         link.plain_reason = reason
         return link
+
+    def divert(self, opcodes: Container[int], divert: Callable[[bytes], None], *, must_parse: bool) -> None:
+        """Hands these frames of the server to ``divert``. The link ignores them until they come to ``server_frame``.
+
+        ``must_parse``: none may slip through, so the link closes instead of becoming PLAIN.
+        """
+        self._diverted_opcodes = opcodes
+        self._divert = divert
+        self._must_parse = must_parse
 
     # -- what the shell may ask ------------------------------------------------------------------
 
@@ -181,6 +192,11 @@ class Link:
         """The server has all of the client's blobs."""
         last_request = self._accounting.activity.last_register
         return self._has_server and last_request is not None and last_request not in self.in_flight
+
+    @property
+    def owes_replication(self) -> bool:
+        """The client has not answered a change of its list of keys."""
+        return any(opcode == Opcode.REPLICATE for _, opcode in self._accounting.activity.server_requests)
 
     @property
     def replication_delayed(self) -> bool:
@@ -251,8 +267,10 @@ class Link:
         frame = self._server_decoder.feed_single(data) if self._transparent() else None
         if frame is None:
             return False
-        if frame:  # empty while the decoder waits for the rest
-            may_end_save = frame[_OPCODE_OFFSET] == _BATCH_UPDATE
+        if frame and frame[OPCODE_AT] in self._diverted_opcodes:
+            self._divert(frame)
+        elif frame:  # empty while the decoder waits for the rest
+            may_end_save = frame[OPCODE_AT] == _BATCH_UPDATE
             send(self.client.harmless(frame) if may_end_save else frame)
             self._accounting.record(SERVER_TO_CLIENT, frame, now)
             self._byte_counters.bytes_to_client += len(frame)
@@ -278,7 +296,16 @@ class Link:
         if self.state is LinkState.PLAIN:
             self._byte_counters.bytes_to_client += len(data)
             return [SendClient(data)]
-        return self._decode(self._server_decoder, data, self._handle_server_frame, now)
+        return self._decode(self._server_decoder, data, self._divert_or_handle, now)
+
+    def server_frame(self, raw: bytes, now: float) -> list[Action]:
+        """Handles a frame that was diverted, or was made up in the server's name."""
+        if not self._has_server:
+            return []
+        self._server_spoke_at = now
+        self.silent = False
+        _, opcode, _, sequence, _ = framing.HEADER.unpack_from(raw)
+        return self._handle_server_frame(Frame(opcode, sequence, raw), now)
 
     def client_lost(self) -> list[Action]:
         """Handles the loss of the client.
@@ -367,7 +394,7 @@ class Link:
         self._replication_replies = None
         if not replies or not self._has_server:
             return []
-        return [SendServer(b"".join(replies))]
+        return [SendServer(reply) for reply in replies]
 
     def deliver(self, answer: bytes) -> list[Action]:
         """A carried answer for this process: sent when the client has settled."""
@@ -402,7 +429,8 @@ class Link:
             case LinkState.LEAVING:
                 actions += self._leave_if_quiet(now)
             case LinkState.HOLDING if seconds_in_state >= self._times.withhold:
-                if not self._awaits_load:
+                awaits_change = self.owes_replication and seconds_in_state < self._times.last_change
+                if not self._awaits_load and not awaits_change:
                     actions += self._leave(now)
             case LinkState.LEFT if seconds_in_state >= self._times.linger:
                 self._enter(LinkState.CLOSED, now)
@@ -516,10 +544,19 @@ class Link:
         self._accounting.record(FORWARDED, frame.raw, now)
         return [SendServer(frame.raw)]
 
+    def _divert_or_handle(self, frame: Frame, now: float) -> list[Action]:
+        if frame.opcode not in self._diverted_opcodes:
+            return self._handle_server_frame(frame, now)
+        self._divert(frame.raw)
+        return []
+
     def _handle_server_frame(self, frame: Frame, now: float) -> list[Action]:
         """Passes a frame to the client, unless it answers a request that has had its miss already."""
         if self._abandoned and self._requests.pop_abandoned(frame.sequence, frame.opcode):
             return []
+        if frame.opcode == Opcode.REPLICATE and self.state is LinkState.HOLDING:
+            # Or a busy provider would always owe an answer at the FIN.
+            return [SendServer(framing.error_answer(frame.opcode, frame.sequence, 0))]
         # A provider may have been replaced while the load waited. The client would copy from its old memory.
         unverified = self.process.ranks_stale and self._loads_wait
         if unverified and (frame.sequence, frame.opcode) in self._requests.loads:
@@ -531,7 +568,7 @@ class Link:
     def _go_plain(self, reason: str, now: float) -> list[Action]:
         """Stops parsing and passes on what is buffered. Closes the link if bytes may not pass unfiltered now."""
         self.plain_reason = reason
-        if self.state is not LinkState.RELAY or self._mode in (Mode.RECOVER, Mode.HOLD):
+        if self._must_parse or self.state is not LinkState.RELAY or self._mode in (Mode.RECOVER, Mode.HOLD):
             return self.client_lost()
         self._enter(LinkState.PLAIN, now)
         self.in_flight.clear()
@@ -635,7 +672,8 @@ class Link:
             quiet_since = self._client_spoke_at
         else:
             quiet_since = max(self._client_spoke_at, self._state_since)
-        if not self.in_flight and now - quiet_since >= self._times.quiet_gap:
+        is_idle = not self.in_flight and not self.owes_replication
+        if is_idle and now - quiet_since >= self._times.quiet_gap:
             actions += self._leave(now)
         elif now - self._state_since >= self._times.force_after:
             self._enter(LinkState.HOLDING, now)

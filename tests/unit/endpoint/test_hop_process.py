@@ -69,6 +69,8 @@ async def store_link(
 
 
 async def test_a_client_reaches_the_other_node(pair: EndpointCluster) -> None:
+    # Its first health check may have come before the master's endpoint had found the MetaService.
+    (at_start,) = (await pair["a"].control.status())["inbound"]["peers"]
     client = await pair["b"].client()
     for sequence in range(1, 21):
         assert answer_of(await client.ask(exist(sequence))) == 0
@@ -81,7 +83,7 @@ async def test_a_client_reaches_the_other_node(pair: EndpointCluster) -> None:
     assert status["backend"]["life"] == master["backend"]["life"]
     assert master["connections"] == 0  # the peers' links are counted for themselves
     (row,) = master["inbound"]["peers"]
-    assert (row["name"], row["links"], row["refused"]) == ("node-b", 2, {})
+    assert (row["name"], row["links"], row["refused"]) == ("node-b", 2, at_start["refused"])
     assert row["bytes_from"] > 20 * 20
     assert row["bytes_to"] > 20 * 20
     client.writer.close()

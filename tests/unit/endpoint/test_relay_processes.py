@@ -19,6 +19,8 @@ from kvtierd.endpoint import inbound, relay_pool
 from kvtierd.endpoint.commands import Commands
 from kvtierd.endpoint.config import parse_config
 from kvtierd.endpoint.dial import Dialer
+from kvtierd.endpoint.gate.reuse import ReuseGate
+from kvtierd.endpoint.gate.wiring import LocalGate
 from kvtierd.endpoint.peers.certificates import Certificates
 from kvtierd.endpoint.peers.channel import RelayChannel
 from kvtierd.endpoint.peers.hop import ANSWER_BYTES, HELLO_BYTES, Hello, HopReply, HopVerdict, Port
@@ -236,7 +238,9 @@ async def test_the_endpoint_relays_when_no_process_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, program: str
 ) -> None:
     monkeypatch.setattr(sys, "executable", program)
-    relays = RelayPool(parse_config(large_cluster(tmp_path, 1)), None, print, print)
+    relays = RelayPool(
+        parse_config(large_cluster(tmp_path, 1)), None, print, print, LocalGate(ReuseGate(), print)
+    )
     relays.grow(2)
     await relays.started()
     assert relays.choose() is relays.local_handle
@@ -246,7 +250,9 @@ async def test_the_endpoint_relays_when_no_process_starts(
 
 async def test_supervisors_go_on_after_unexpected_errors(tmp_path, monkeypatch):
     monkeypatch.setattr(tasks, "_failures", {})
-    relays = RelayPool(parse_config(large_cluster(tmp_path, 1)), None, print, print)
+    relays = RelayPool(
+        parse_config(large_cluster(tmp_path, 1)), None, print, print, LocalGate(ReuseGate(), print)
+    )
     with mock.patch.object(relay_pool.RelayProcess, "sync", side_effect=KeyError("x")):
         relays.grow(2)
         await until(lambda: len(tasks.repeated_failures()) == 2)

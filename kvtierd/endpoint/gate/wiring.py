@@ -1,0 +1,160 @@
+"""Connects taps with the gate: directly in the endpoint, and through a socket from a relay process.
+
+On that socket, each frame follows its link's number, its side and its length. A length of 0 closes the link.
+The links' own limits on requests in flight bound what the socket has to buffer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import itertools
+import socket
+import struct
+import time
+from collections.abc import Callable
+from typing import cast
+
+from kvtierd.endpoint.gate.reuse import ReuseGate, Side
+from kvtierd.endpoint.gate.tap import Deliver
+
+_ENVELOPE = struct.Struct("<QBI")
+
+
+class LocalGate:
+    """Runs the gate in the endpoint. ``on_doubt`` is called when the pool must not be read any more."""
+
+    def __init__(self, core: ReuseGate, on_doubt: Callable[[], None]) -> None:
+        self.core = core
+        self._on_doubt = on_doubt
+        self._flush_is_due = False
+
+    @property
+    def on(self) -> bool:
+        return self.core.on
+
+    def send(self, link: Deliver, sender: Side, frame: bytes) -> None:
+        was_in_doubt = self.core.in_doubt
+        self.core.receive(link, sender, frame, time.monotonic())
+        if self.core.in_doubt and not was_in_doubt:
+            asyncio.get_running_loop().call_soon(self._on_doubt)
+        self._flush_soon()
+
+    def close(self, link: Deliver) -> None:
+        self.core.link_closed(link, time.monotonic())
+        self._flush_soon()
+
+    def tick(self, now: float) -> None:
+        self.core.tick(now)
+        self._flush_soon()
+
+    def purge(self) -> None:
+        self.core.purge(time.monotonic())
+        self._flush_soon()
+
+    def _flush_soon(self) -> None:
+        # Not at once: the caller is in the middle of a link's step, and a frame may be for that link.
+        if self.core.outbox and not self._flush_is_due:
+            self._flush_is_due = True
+            asyncio.get_running_loop().call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._flush_is_due = False
+        while self.core.outbox:
+            link, receiver, frame = self.core.outbox.popleft()
+            cast("Deliver", link)(receiver, frame)
+
+
+class _GateSocket(asyncio.Protocol):
+    """One end of the socket between the endpoint and a relay process."""
+
+    def __init__(self) -> None:
+        self._links: dict[int, Deliver] = {}
+        self._transport: asyncio.Transport | None = None
+        self._received = bytearray()
+        self._unsent: list[bytes] = []
+
+    async def connect(self, end: socket.socket) -> None:
+        """Takes the socket over. It is closed when the other process has ended."""
+        await asyncio.get_running_loop().connect_accepted_socket(lambda: self, end)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._flush()
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        while len(self._received) >= _ENVELOPE.size:
+            number, side, frame_bytes = _ENVELOPE.unpack_from(self._received)
+            end = _ENVELOPE.size + frame_bytes
+            if len(self._received) < end:
+                return
+            frame = bytes(self._received[_ENVELOPE.size : end])
+            del self._received[:end]
+            self._receive(number, Side(side), frame)
+
+    def _receive(self, number: int, side: Side, frame: bytes) -> None:
+        raise NotImplementedError
+
+    def _write(self, number: int, side: Side, frame: bytes) -> None:
+        if not self._unsent:
+            asyncio.get_running_loop().call_soon(self._flush)  # one system call for the frames of many links
+        self._unsent += (_ENVELOPE.pack(number, side, len(frame)), frame)
+
+    def _flush(self) -> None:
+        if self._transport is None:
+            return
+        if not self._transport.is_closing():
+            self._transport.write(b"".join(self._unsent))
+        self._unsent.clear()
+
+
+class RemoteGate(_GateSocket):
+    """The relay process's end. ``on_lost`` must end the process, whose links cannot go on without the gate."""
+
+    def __init__(self, on_lost: Callable[[], None]) -> None:
+        super().__init__()
+        self.on = False
+        self._on_lost = on_lost
+        self._numbers: dict[Deliver, int] = {}
+        self._next_numbers = itertools.count()
+
+    def send(self, link: Deliver, sender: Side, frame: bytes) -> None:
+        if link not in self._numbers:
+            number = self._numbers[link] = next(self._next_numbers)
+            self._links[number] = link
+        self._write(self._numbers[link], sender, frame)
+
+    def close(self, link: Deliver) -> None:
+        number = self._numbers.pop(link, None)
+        if number is not None:
+            del self._links[number]
+            self._write(number, Side.CLIENT, b"")
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._on_lost()
+
+    def _receive(self, number: int, side: Side, frame: bytes) -> None:
+        if link := self._links.get(number):  # it may have closed while the frame was on its way
+            link(side, frame)
+
+
+class RelayLinks(_GateSocket):
+    """The endpoint's end."""
+
+    def __init__(self, gate: LocalGate) -> None:
+        super().__init__()
+        self._gate = gate
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        while self._links:
+            _, link = self._links.popitem()
+            self._gate.close(link)
+
+    def _receive(self, number: int, side: Side, frame: bytes) -> None:
+        if number not in self._links:
+            self._links[number] = functools.partial(self._write, number)
+        if frame:
+            self._gate.send(self._links[number], side, frame)
+        else:
+            self._gate.close(self._links.pop(number))

@@ -1,0 +1,205 @@
+"""The frames that say which key lies where, in the layout of MemCache 1.3.0. Pure.
+
+Each provider keeps a *list* of the keys in its memory. The MetaService changes it with REPLICATE, and the provider
+replays it with REGISTER whenever it connects. An *entry* of such a list is kept here as one ``bytes``, to save memory:
+MemCache's description of the blob, and then the key.
+
+Every function takes a whole frame, and raises ``FramingError`` if that has another layout.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from kvtierd.memcache import framing
+from kvtierd.memcache.framing import BLOB_BYTES, FIELDS_AT, FramingError, Opcode
+
+REMOVE = 1  # among the operations of REPLICATE; the others add
+SSD = 2  # among the media
+
+Entry = bytes
+# The start of an entry: size, address, rank and medium. The rest of the description changes while the blob lives.
+PLACE = struct.Struct("<QQIH")
+_COUNT = struct.Struct("<Q")
+_LENGTH = struct.Struct("<I")
+_WRITE_OK = 1  # among the actions of BATCH_UPDATE
+_WRITE_FAILED = 2
+
+
+class MemoryGrant(NamedTuple):
+    """Memory that is about to be written. ``operation`` is the number by which the writer reports the end."""
+
+    entries: list[Entry]
+    operation: int
+
+
+def key_of(entry: Entry) -> bytes:
+    return entry[BLOB_BYTES:]
+
+
+def is_same_block(first: Entry, second: Entry) -> bool:
+    """Whether both name the same key at the same place."""
+    return first[: PLACE.size] == second[: PLACE.size] and first[BLOB_BYTES:] == second[BLOB_BYTES:]
+
+
+def replayed_entries(register: bytes) -> list[Entry]:
+    """The part of a provider's list that one REGISTER request has."""
+    registration = framing.parse_registration(register)
+    if registration is None:
+        raise FramingError("a registration of an unknown layout")
+    fields = _Fields(register, registration.entries_at)
+    entries = []
+    for _ in range(registration.entry_count):
+        key = fields.string()
+        entries.append(fields.take(BLOB_BYTES) + key)
+    fields.take(1)  # whether it has SSDs
+    fields.end()
+    return entries
+
+
+def replicated_changes(replicate: bytes) -> list[tuple[int, Entry]]:
+    """The operations of a REPLICATE request, each with its entry."""
+    fields = _Fields(replicate)
+    operations = fields.numbers("I")
+    keys = fields.strings()
+    blobs = fields.blobs()
+    fields.end(operations, keys, blobs)
+    return [(operation, blob + key) for operation, key, blob in zip(operations, keys, blobs, strict=True)]
+
+
+def replicate_request(sequence: int, changes: Sequence[tuple[int, Entry]]) -> bytes:
+    """The opposite of ``replicated_changes``."""
+    operations = _numbers("I", [operation for operation, _ in changes])
+    keys = _keys([entry for _, entry in changes])
+    blobs = _vector([entry[:BLOB_BYTES] for _, entry in changes])
+    return _request(Opcode.REPLICATE, sequence, [operations, keys, blobs])
+
+
+def confirms(answer: bytes, change_count: int) -> bool:
+    """Whether a provider has applied a REPLICATE request. An answer that was made up for it has no results."""
+    return answer[FIELDS_AT:].startswith(struct.pack("<iQ", framing.RESULT_OK, change_count))
+
+
+def allocated(opcode: int, request: bytes, answer: bytes) -> MemoryGrant:
+    """What the answer to ALLOC or BATCH_ALLOC grants. A key that exists already gets nothing."""
+    fields = _Fields(answer)
+    if opcode == Opcode.ALLOC:
+        keys = [_Fields(request).string()]
+        operation = request[-8:]
+        fields.take(4)  # protection, priority and the number of copies
+        copies = [fields.blobs()]
+        results = struct.unpack("<i", fields.take(4))
+    else:
+        keys = _Fields(request).strings()
+        operation = request[-16:-8]  # the length of the lease follows
+        for kind in "HBQB":  # protections, priorities, leases and the numbers of copies
+            fields.numbers(kind)
+        copies = [fields.blobs() for _ in range(fields.count())]
+        results = fields.numbers("i")
+    entries = []
+    if any(copies):
+        fields.end(keys, copies, results)
+        for key, blobs, result in zip(keys, copies, results, strict=True):
+            if result == framing.RESULT_OK:
+                entries += [blob + key for blob in blobs]
+    return MemoryGrant(entries, int.from_bytes(operation, "little"))
+
+
+def copy_targets(opcode: int, request: bytes) -> list[Entry]:
+    """Where BLOB_COPY or BATCH_BLOB_COPY has a provider write, as when it reads blocks from its SSD."""
+    fields = _Fields(request)
+    if opcode == Opcode.BLOB_COPY:
+        keys = [fields.string()]
+        fields.take(BLOB_BYTES)  # the source
+        targets = [fields.take(BLOB_BYTES)]
+    else:
+        keys = fields.strings()
+        fields.blobs()  # the sources
+        targets = fields.blobs()
+    fields.end(keys, targets)
+    return [blob + key for key, blob in zip(keys, targets, strict=True)]
+
+
+def has_copied(answer: bytes, key_count: int) -> bool:
+    """Whether a provider reports success for every key of a BATCH_BLOB_COPY."""
+    return answer.endswith(_numbers("i", [framing.RESULT_OK] * key_count))
+
+
+def completed_writes(update: bytes) -> list[tuple[int, bytes, int]]:
+    """The rank, key and operation of each write that a BATCH_UPDATE request reports as complete."""
+    fields = _Fields(update)
+    actions = fields.numbers("B")
+    keys = fields.strings()
+    ranks = fields.numbers("I")
+    fields.numbers("H")  # the media
+    operations = fields.numbers("Q")
+    fields.end(actions, keys, ranks, operations)
+    reports = zip(actions, ranks, keys, operations, strict=True)
+    return [(rank, key, operation) for action, rank, key, operation in reports if action == _WRITE_OK]
+
+
+def failed_write_request(sequence: int, grant: MemoryGrant) -> bytes:
+    """The BATCH_UPDATE request after which the MetaService forgets these keys and frees their memory."""
+    places = [PLACE.unpack_from(entry) for entry in grant.entries]
+    actions = _numbers("B", [_WRITE_FAILED] * len(places))
+    ranks = _numbers("I", [rank for _, _, rank, _ in places])
+    media = _numbers("H", [medium for _, _, _, medium in places])
+    operations = _numbers("Q", [grant.operation] * len(places))
+    return _request(Opcode.BATCH_UPDATE, sequence, [actions, _keys(grant.entries), ranks, media, operations])
+
+
+class _Fields:
+    """Reads the fields of a frame in their order."""
+
+    __slots__ = ("_at", "_frame")
+
+    def __init__(self, frame: bytes, at: int = FIELDS_AT) -> None:
+        self._frame = frame
+        self._at = at
+
+    def take(self, size_bytes: int) -> bytes:
+        start = self._at
+        self._at = end = start + size_bytes
+        if end > len(self._frame):
+            raise FramingError("the frame ends within a field")
+        return self._frame[start:end]
+
+    def count(self) -> int:
+        return int.from_bytes(self.take(_COUNT.size), "little")
+
+    def string(self) -> bytes:
+        return self.take(int.from_bytes(self.take(_LENGTH.size), "little"))
+
+    def strings(self) -> list[bytes]:
+        return [self.string() for _ in range(self.count())]
+
+    def blobs(self) -> list[bytes]:
+        return [self.take(BLOB_BYTES) for _ in range(self.count())]
+
+    def numbers(self, kind: str) -> tuple[int, ...]:
+        count = self.count()
+        data = self.take(count * struct.calcsize(kind))
+        return struct.unpack(f"<{count}{kind}", data)
+
+    def end(self, *vectors: Sequence[object]) -> None:
+        """Checks that nothing follows, and that these vectors are equally long."""
+        if self._at != len(self._frame) or len(set(map(len, vectors))) > 1:
+            raise FramingError("the frame has other fields than expected")
+
+
+def _vector(items: Sequence[bytes]) -> bytes:
+    return _COUNT.pack(len(items)) + b"".join(items)
+
+
+def _numbers(kind: str, numbers: Sequence[int]) -> bytes:
+    return struct.pack(f"<Q{len(numbers)}{kind}", len(numbers), *numbers)
+
+
+def _keys(entries: Iterable[Entry]) -> bytes:
+    return _vector([_LENGTH.pack(len(key)) + key for key in map(key_of, entries)])
+
+
+def _request(opcode: int, sequence: int, fields: list[bytes]) -> bytes:
+    return framing.encode_frame(opcode, sequence, framing.body_start(opcode) + b"".join(fields))
