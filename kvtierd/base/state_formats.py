@@ -39,7 +39,7 @@ DECIDER = StateFormat(
 TIER = StateFormat(
     "tier.json",
     holds="whether the MetaService shut down cleanly",
-    when_lost="its last shutdown counts as unclean, and the pool is emptied",
+    when_lost="its last shutdown counts as a crash",
     numbered=False,
 )
 L3_DETACHED = StateFormat(

@@ -76,6 +76,7 @@ from kvtierd.pool.clients.watch import ClientWatcher
 from kvtierd.pool.curve.feed import CurveFeed
 from kvtierd.pool.failover.mastership import Mastership
 from kvtierd.pool.failover.switchover import SwitchoverSteps
+from kvtierd.pool.frozen import FreezeWatch
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.monitor import TierMonitor
 from kvtierd.pool.ssd.monitor import SsdMonitor
@@ -119,6 +120,7 @@ class NodeDaemon:
         self._mastership = mastership = Mastership(node, pool)
         self._switchover = SwitchoverSteps(node, pool, mastership)
         self._tier = TierMonitor(node, pool, mastership)
+        self._freezes = FreezeWatch(node, pool)
         self._clients = ClientWatcher(node, pool, mastership)
         self._curve = CurveFeed(node, pool)
 
@@ -412,6 +414,7 @@ class NodeDaemon:
         await self._tier.round(steady=self._is_steady())
         self._engines.round(plan)
         self._clients.round(plan)
+        self._freezes.round()
         self._gates.pool_memory.round(plan)
         self._run_policy()
         self._restart_record.round(plan)

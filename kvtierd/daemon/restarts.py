@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 
 import structlog
@@ -20,7 +21,7 @@ from kvtierd.pool.link import PoolLink
 
 log = structlog.get_logger(__name__)
 
-EVENT_KINDS = {"recovery": "cluster.client-rolled", "policy": "policy.roll"}
+EVENT_KINDS = {"recovery": "cluster.client-rolled", "policy": "policy.roll", "watchdog": "unit.frozen"}
 # Why a unit stops. The cause itself has its event already, and kvtierctl why shows it.
 STOP_REASONS = {"recovery": "restart to join the pool again", "policy": "restart by the policy"}
 
@@ -119,6 +120,9 @@ class Restarter:
                 if not may_stop:
                     log.debug("restart.held-back", unit=unit, why=restart.detail)
                     return
+            if restart.requester == "watchdog":
+                await self._kill(restart)
+                return
             self._warn_if_last(unit)
             async with self._in_order:
                 log.debug("restart.quiescing", unit=unit)
@@ -132,6 +136,19 @@ class Restarter:
         except KvtierError as error:
             restart.end("failed", error.message)
             node.events.add("warning", "engine.restart-failed", error.message, unit=unit)
+
+    async def _kill(self, restart: Restart) -> None:
+        """Ends a frozen unit, which would ignore a stop. The supervisor starts it again as after a crash."""
+        node = self._node
+        spec = node.plan.unit(restart.unit) if node.plan is not None else None
+        async with contextlib.AsyncExitStack() as drain:
+            if spec is not None and spec.kind == "pool":  # others can still load from its memory
+                await drain.enter_async_context(self._pool.drains.while_leaving(spec, 0.0))
+            # It may have been replaced during the drain.
+            if restart.before is not None and restart.before.instance == node.supervisor.instance(
+                restart.unit
+            ):
+                await node.supervisor.kill_now(restart.unit)
 
     async def _try_flush(self, restart: Restart) -> None:
         node = self._node

@@ -137,7 +137,7 @@ def main() -> int:
     failed = join_pool(store, arguments.device, arguments.init_deadline)
     if failed is not None:
         return failed
-    while not stop_requested(3600.0):
+    while not stop_requested(1.0):  # the daemon takes a holder that never runs for frozen
         pass
     return leave_pool(store, arguments.close_deadline)
 

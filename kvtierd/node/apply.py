@@ -41,6 +41,7 @@ from kvtierd.node.state import Node, PlanState
 from kvtierd.node.witness import is_witness
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.changes import compare_plans
+from kvtierd.plan.crash_cost import why_crash_purges, why_no_gate
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, PoolPlan
 from kvtierd.plan.pool_wait import without_pool
@@ -426,11 +427,16 @@ class SettingsApplier:
 
     def _describe(self, settings: Settings, plan: NodePlan, files: list[str]) -> pb.ReloadReply:
         running = self._running_digests(plan)
+        # The lists that the providers have now were kept under the settings in force.
+        is_gated = not any(
+            why_no_gate(each, plan.memcache_version) for each in (self.node.settings, settings)
+        )
         changes = compare_plans(
             self.node.plan,
             plan,
             running,
-            purge_on_unclean=settings.pool.purge_on_unclean,
+            purge_on_unclean=why_crash_purges(settings, plan.memcache_version) is not None,
+            discards_lists=settings.pool.purge_on_unclean and not is_gated,
             follower=self.node.membership.clustered and not self.node.membership.is_master,
         )
         notes = pending_notes(plan.pool, older_peers=has_older_peers(self.node))

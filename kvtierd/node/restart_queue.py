@@ -15,8 +15,8 @@ from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 Units = Mapping[str, UnitView]
-Requester = Literal["operator", "settings", "recovery", "policy"]
-AUTOMATIC = frozenset({"recovery", "policy"})
+Requester = Literal["operator", "settings", "recovery", "policy", "watchdog"]  # the last for a frozen unit
+AUTOMATIC = frozenset({"recovery", "policy", "watchdog"})
 
 RESTART_SECONDS = 1800.0  # until a restarted unit serves: large models load for many minutes
 DISCONNECTED = "engine-unregistered"  # the cause that client recovery and the rule of this name share

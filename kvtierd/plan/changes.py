@@ -33,6 +33,7 @@ def compare_plans(
     running: Mapping[str, str],
     *,
     purge_on_unclean: bool,
+    discards_lists: bool = False,
     follower: bool = False,
 ) -> Changes:
     """The effect of applying ``after`` and restarting its stale units.
@@ -41,7 +42,8 @@ def compare_plans(
         before: The current plan, if there is one.
         after: The new plan.
         running: Unit id -> the digest that its process was started with.
-        purge_on_unclean: The setting of that name.
+        purge_on_unclean: An unclean end of the MetaService purges the pool.
+        discards_lists: The blocks of a provider that reconnects to the same MetaService are dropped.
         follower: The MetaService is on another node.
     """
     old = {u.id: u.digest for u in before.units} if before else {}
@@ -67,6 +69,9 @@ def compare_plans(
     if blocks != "lost" and META_ID in stale and why_emptied:
         blocks = "lost"
         why = why_emptied
+    if blocks != "lost" and discards_lists and ENDPOINT_ID in stale and holding:
+        blocks = "lost"
+        why = "without the reuse gate, they cannot be trusted after a restart of the endpoint"
     return Changes(
         new_units=[unit for unit in new if unit not in old],
         removed_units=removed,

@@ -151,6 +151,7 @@ class MemcacheConf:
         files: list[FileSpec] = []
         if self.settings.meta.endpoint == "relay":
             files.append(self._file("endpoint.json", self._endpoint_json()))
+            files.append(self._file("memcache-version", f"{version}\n"))  # see ``endpoint.config.wants_gate``
         if not version:
             return files
         try:
@@ -186,6 +187,8 @@ class MemcacheConf:
             "state_file": f"{self.settings.paths.runtime}/endpoint-state.json",
             "purge_on_unclean": self.settings.pool.purge_on_unclean,
         }
+        if not self.settings.pool.reuse_gate:  # only then, since an endpoint before 0.4.0 refuses the key
+            config["reuse_gate"] = False
         if self.settings.cluster.mode != "standalone":
             # This also replaces target and state_file.
             config |= self._endpoint_cluster_config()

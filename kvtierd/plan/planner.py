@@ -9,6 +9,7 @@ from collections.abc import Set as AbstractSet
 from kvtierd.plan.addresses import plan_addresses, plan_links
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments, check_holders, engine_shares
 from kvtierd.plan.cluster_check import check_cluster
+from kvtierd.plan.crash_cost import why_crash_purges
 from kvtierd.plan.devices import check_devices, with_card_remarks
 from kvtierd.plan.digest import with_files_digest
 from kvtierd.plan.direct import (
@@ -157,6 +158,8 @@ def _plan(
         memcache = _memcache_conf(node, pool, adjustments, ssd)
         files = memcache.files(node.remarks, a3=node.series == "A3")
         units = _memcache_units(node, memcache, hugepages=hugepages.pages > 0)
+        if node.version and (why := why_crash_purges(node.settings, node.version)):
+            node.remarks.note("pool.crash-purges", f"a crash of the MetaService empties the pool: {why}")
     else:
         pool = PoolPlan()
         hugepages = HugepagePlan()

@@ -129,7 +129,7 @@ def meta_unit(
             interval_seconds=0.1,
             timeout_seconds=2,
             liveness_seconds=10,
-            kill_when_hung=True,  # a hung MetaService's metadata is purged, however it ends
+            kill_when_hung=True,  # its end is unclean in any case
         ),
         restart=RestartPolicy(
             first_seconds=0.1,

@@ -53,6 +53,7 @@ class MetaServiceState:
         open: New clients may join.
         ranks: The pool's members; ``None``: not known.
         instance: Its process as the endpoint names it; "" without an endpoint.
+        replaying: A provider of this node is making progress with the replay of its keys.
     """
 
     epoch: int = 0
@@ -60,6 +61,7 @@ class MetaServiceState:
     open: bool = False
     ranks: Mapping[int, PoolRank] | None = None
     instance: str = ""
+    replaying: bool = False
 
 
 def why_disconnected(client: PoolClient, ranks: Mapping[int, PoolRank] | None) -> str:
@@ -144,8 +146,10 @@ class ClientRecovery:
             why = why_disconnected(client, None if ranks_unknown else meta.ranks)
             if not expected or (meta.up and not why):
                 continue
-            # The deadline begins anew while the MetaService is down, and whenever it is replaced.
-            missing[run] = now_seconds if changed else self._missing_since.get(run, now_seconds)
+            # The deadline begins anew while the MetaService is down or takes a replay, and whenever it is replaced.
+            missing[run] = (
+                now_seconds if changed or meta.replaying else self._missing_since.get(run, now_seconds)
+            )
             deadline_seconds = holder_seconds if client.holder else DEADLINE_SECONDS
             late = not client.follows or now_seconds - missing[run] >= deadline_seconds
             if (meta.up and late) or (client.fenced and client.holder):

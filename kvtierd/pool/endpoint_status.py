@@ -37,6 +37,17 @@ class InboundPeer(BaseModel, frozen=True):
     links: int = 0
 
 
+class GateStatus(BaseModel, frozen=True):
+    """The reuse gate. ``replaying`` counts the providers that have not finished their replay."""
+
+    on: bool = False
+    in_doubt: bool = False
+    replaying: int = 0
+    replayed_keys: int = 0
+    discarded_keys: int = 0
+    unguarded_keys: int = 0
+
+
 class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
     """The endpoint's state at one moment.
 
@@ -70,6 +81,8 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
     relay_processes: tuple[object, ...] = Field((), validation_alias=AliasPath("inbound", "relay_processes"))
     relay_failures: int = Field(0, validation_alias=AliasPath("inbound", "relay_failures"))
     failing_tasks: tuple[TaskFailure, ...] = ()
+    gate: GateStatus | None = None  # an endpoint before 0.4.0 has none
+    replaying: int = 0  # this node's providers
     drains: int | None = None
     overdue_drains: int = 0
     waiting_loads: int = 0

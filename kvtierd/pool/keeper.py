@@ -25,8 +25,9 @@ from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import NodePlan
 from kvtierd.pool.machine import Action, TierInputs, TierMachine, TierView
 from kvtierd.pool.meta_check import tls_files
+from kvtierd.pool.removal import STALL_SECONDS, KeyRemoval
 
-PURGE_SECONDS = 30.0
+PURGE_CALL_SECONDS = 70.0  # just beyond MemCache's own limit
 QUIESCE_SECONDS = 15.0
 JOIN_SECONDS = 10.0  # a pool that takes no new clients for longer has an event
 NO_REMOVAL_SECONDS = 1.0  # five replication intervals
@@ -55,6 +56,10 @@ class Endpoint(Protocol):
 
     async def admit(self, who: str) -> object:
         """Sets which clients may connect: ``survivors`` or ``all``."""
+        ...
+
+    async def forget_keys(self) -> object:
+        """Keeps the present keys out of all later replays."""
         ...
 
     async def cut(self) -> object:
@@ -99,6 +104,10 @@ class TierKeeper:
             state_file, TIER, lambda text: events.add("warning", "tier.state-damaged", text)
         )
         self._client = MetaClient(plan.meta.metrics_url, timeout_seconds=1.0, tls=tls_files(plan.tls))
+        self._patient_client = MetaClient(
+            plan.meta.metrics_url, timeout_seconds=STALL_SECONDS, tls=tls_files(plan.tls)
+        )
+        self.removal = KeyRemoval(self._patient_client, self._run_purge_client, self._is_closed)
         self._endpoint = endpoint
         self._purge_argv = purge_argv
         self._purge_user = purge_user
@@ -122,6 +131,11 @@ class TierKeeper:
         """The tier's state after the last step."""
         return self._machine.view
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether the MetaService is making progress with a replay or a purge."""
+        return self._machine.is_replaying or self.removal.keys_left is not None
+
     def expect(self, expected: ExpectedPool) -> None:
         """Sets the pool size that a new plan expects."""
         self._machine.expected = expected
@@ -144,7 +158,7 @@ class TierKeeper:
     async def step(self, sample: TierInputs) -> None:
         """Passes one sample to the machine, executes its actions and saves its state."""
         for action in self._machine.step(sample):
-            await self._execute(action)
+            await self._execute(action, sample)
         self._report_change(sample.now_seconds)
         self._save()
 
@@ -223,7 +237,7 @@ class TierKeeper:
         """How many blocks this MetaService has written to SSDs; ``None`` if it does not answer."""
         count = None
         with suppressed("read the MetaService's count of writes to SSDs", KvtierError):
-            count = sum(map(int, _FLUSH_METRIC.findall(await self._client.metrics_text())))
+            count = sum(map(int, _FLUSH_METRIC.findall(await self._patient_client.metrics_text())))
         return count  # noqa: RET504 - the block may end early
 
     async def _wait_for_flushes(self) -> bool:
@@ -238,13 +252,25 @@ class TierKeeper:
 
     async def _remove_all(self) -> float:
         started = time.monotonic()
+        replays_may_go_on = self.view.phase == "recovering"
+        if self._endpoint is not None and "gate" in await self._endpoint.status():
+            await self._endpoint.forget_keys()
+            replays_may_go_on = False
+        await self.removal.run(replays_may_go_on=replays_may_go_on)
+        self.purge_began_seconds = started
+        self.purged_seconds = time.monotonic()
+        return self.purged_seconds - started
+
+    async def _is_closed(self) -> bool:
+        return self._endpoint is not None and await _mode_of(self._endpoint) in {"recover", "quiesce"}
+
+    async def _run_purge_client(self) -> None:
         # podman cannot work in the daemon's sandbox.
         run = functools.partial(run_outside, HostView()) if self._in_container else SystemRunner().run
+        argv = (*self._purge_argv, "--deadline", f"{PURGE_CALL_SECONDS:g}")
         result = await run(
-            self._purge_argv, timeout_seconds=PURGE_SECONDS, env=self._purge_env, user=self._purge_user
+            argv, timeout_seconds=2 * PURGE_CALL_SECONDS, env=self._purge_env, user=self._purge_user
         )
-        if result.timed_out:
-            raise MemcacheError(f"the purge did not end within {PURGE_SECONDS:.0f} s", code="memcache.purge")
         if not result.ok:
             raise MemcacheError(
                 f"the pool could not be purged: {result.describe()}",
@@ -253,9 +279,6 @@ class TierKeeper:
                 else "",
                 code="memcache.purge",
             )
-        self.purge_began_seconds = started
-        self.purged_seconds = time.monotonic()
-        return self.purged_seconds - started
 
     async def close(self) -> None:
         """Ends a purge that is under way."""
@@ -264,12 +287,18 @@ class TierKeeper:
             with contextlib.suppress(asyncio.CancelledError):
                 await self._purge_task
 
-    async def _execute(self, action: Action) -> None:
+    async def _execute(self, action: Action, sample: TierInputs) -> None:
         try:
             if action == Action.PURGE:
                 # This replaces no running task: the machine asks for no other purge until ``purge_ended``. ``close``
                 # cancels the task.
-                self._purge_task = spawn("purge the pool", self._purge_and_report())
+                self._purge_task = spawn("purge the pool", self._purge_and_report(sample.why_purge))
+            elif action == Action.KEEP:
+                self._events.add(
+                    "info",
+                    "tier.kept",
+                    "the pool has kept its blocks through an unclean end of the MetaService",
+                )
             elif self._endpoint is not None:
                 await self._command_endpoint(self._endpoint, action)
         except KvtierError as error:
@@ -288,7 +317,7 @@ class TierKeeper:
             )
             await endpoint.cut()
 
-    async def _purge_and_report(self) -> None:
+    async def _purge_and_report(self, why: str | None) -> None:
         try:
             seconds = await self.purge()
         except (KvtierError, OSError) as error:
@@ -299,7 +328,7 @@ class TierKeeper:
             self._events.add(
                 "info",
                 "tier.purged",
-                f"the pool was emptied after an unclean end of the MetaService ({seconds:.1f} s)",
+                f"the pool was emptied after an unclean end of the MetaService ({seconds:.1f} s): {why}",
             )
         self._purge_ended()
 

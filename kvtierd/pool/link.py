@@ -11,15 +11,17 @@ from kvtierd.errors import KvtierError, UnitError
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.node.assembly import make_toolchain, purge_script
 from kvtierd.node.state import Node
+from kvtierd.plan.crash_cost import why_crash_purges
 from kvtierd.plan.docker import IMAGE_PYTHON, container_of, exec_argv
 from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.pool.client_recovery import ClientRecovery
 from kvtierd.pool.drain import PoolDrains
+from kvtierd.pool.endpoint_events import EndpointEvents
 from kvtierd.pool.endpoint_status import EndpointStatus
-from kvtierd.pool.keeper import PURGE_SECONDS, QUIESCE_SECONDS, TierKeeper
+from kvtierd.pool.keeper import QUIESCE_SECONDS, TierKeeper
 from kvtierd.pool.machine import NO_POOL, TierMachine, TierView
-from kvtierd.pool.overdue import OverdueWaits
+from kvtierd.pool.removal import MAX_PURGE_SECONDS
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import PeerSettings
 from kvtierd.units.unit_state import UnitState
@@ -45,9 +47,10 @@ class PoolLink:
         self.keeper: TierKeeper | None = None
         self.endpoint: EndpointControl | None = None
         self.status: EndpointStatus | None = None
+        self._endpoint_is_old = False  # at its last answer
         self.recovery = ClientRecovery()
         self.drains = PoolDrains(node, lambda: self.endpoint, lambda: self.keeper)
-        self._overdue = OverdueWaits(node.events)
+        self._endpoint_events = EndpointEvents(node.events)
         self.clean_stop_instance: str | None = None
 
     async def follow_plan(self) -> None:
@@ -106,7 +109,8 @@ class PoolLink:
             status = await self.ask_status()
         self.status = status
         if status is not None:
-            self._overdue.report(status)
+            self._endpoint_is_old = status.gate is None
+            self._endpoint_events.report(status)
             await self._reload_peers()
 
     async def _reload_peers(self) -> None:
@@ -141,10 +145,19 @@ class PoolLink:
         if self.keeper is None:
             raise UnitError("no MetaService runs on this node", code="unit.missing")
         keeper = self.keeper
-        async with self.drains.at_master(QUIESCE_SECONDS + PURGE_SECONDS):
+        async with self.drains.at_master(QUIESCE_SECONDS + MAX_PURGE_SECONDS):
             seconds = await keeper.purge()
         self._node.events.add("warning", "tier.purged", f"the pool was emptied by {by} ({seconds:.1f} s)")
         return seconds
+
+    def why_crash_purges(self) -> str | None:
+        """Why this node keeps the pool from outliving a crash of the MetaService, as the master or as a follower."""
+        plan = self._node.plan
+        if plan is None:
+            return "no plan is in force"
+        if self._endpoint_is_old:
+            return "the endpoint is from before 0.4.0 and has not been restarted"
+        return why_crash_purges(self._node.settings, plan.memcache_version)
 
     @property
     def tier(self) -> TierView:

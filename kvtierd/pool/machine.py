@@ -4,8 +4,8 @@ A survivor is a client process that was connected to the previous MetaService in
 
 Why it is needed (measured on MemCache 1.3.0):
 
-- A MetaService killed under load can come back with keys that point at other keys' bytes. So after any end
-  that was not a quiesced stop nothing may be read until the pool was purged.
+- Survivors replay their lists of keys, which may be outdated and point at other keys' bytes. So after any end that
+  was not a quiesced stop, nothing may be read until the pool was purged, unless the reuse gate vouches for the lists.
 - A purge before every survivor has replayed its blobs leaves what is replayed later. So survivors first.
 - A client that joins before the survivors are back takes a survivor's rank and destroys the pool when it
   leaves. So new clients are admitted last.
@@ -16,14 +16,19 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import math
 from typing import Any, Literal, Self
 
 from kvtierd.memcache.health import ExpectedPool, PoolState, joinable, pool_ready, unknown_roles
 
-SURVIVORS_SECONDS = 10.0  # survivors need 2.1 to 2.5 s; after this they count as gone
+SURVIVORS_SECONDS = (
+    10.0  # survivors need 2.1 to 2.5 s; so long after the last replayed key they count as gone
+)
+MAX_REPLAY_SECONDS = 600.0  # however steady its progress
 UNKNOWN_ROLE_SECONDS = 2.0  # a role report that has not come by then is lost
 CUT_PAUSE_SECONDS = 5.0
 MAX_CUTS = 5
+FEW_KEYS = 10_000  # their purge is over before its progress could be shown
 PURGE_PAUSE_SECONDS = 2.0
 LOST_ROLE_REMEDY = (
     "running engines go on, new ones cannot join:"
@@ -36,13 +41,14 @@ LOST_MEMBER_REMEDY = (
 
 
 class Action(enum.StrEnum):
-    """What the keeper is to do. All but the purge are commands to the endpoint."""
+    """What the keeper is to do. All but the last two are commands to the endpoint."""
 
     RECOVER = "recover"
     SERVE = "serve"
     ADMIT_ALL = "admit-all"
     CUT = "cut"
     PURGE = "purge"
+    KEEP = "keep"  # only reported: the blocks have outlived a crash
 
 
 State = Literal["down", "meta_up", "pool_ready", "joinable"]
@@ -79,6 +85,12 @@ class TierInputs:
             data.
         survivors_seconds: How long survivors are waited for.
         clients_alive: Some process that may have a rank is running: without any there are no survivors to wait for.
+        endpoint_is_due: There is an endpoint, but it does not answer or has not found the MetaService yet.
+        passes_outdated_lists: The endpoint is from before 0.4.0, and lets every replay through.
+        in_doubt: The endpoint has let a wrong list through.
+        replaying, replayed_keys: How many providers replay now, and how many keys they have sent since the endpoint's start.
+        why_purge: Why the blocks cannot be kept after a crash; ``None`` if they can.
+        keys_to_purge: How many are left, while a long purge is making progress.
     """
 
     now_seconds: float
@@ -96,6 +108,13 @@ class TierInputs:
     inherited: bool = False
     survivors_seconds: float = SURVIVORS_SECONDS
     clients_alive: bool = True
+    endpoint_is_due: bool = False
+    passes_outdated_lists: bool = False
+    in_doubt: bool = False
+    replaying: int = 0
+    replayed_keys: int = 0
+    why_purge: str | None = "there is no reuse gate"
+    keys_to_purge: int | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -116,6 +135,36 @@ class TierView:
 NO_POOL = TierView(reasons=("the settings have no [pool]",))
 
 
+class _ReplayProgress:
+    """Follows the count of replayed keys."""
+
+    def __init__(self) -> None:
+        self.keys = 0  # of the present replay, or the last one
+        self.advanced_seconds = -math.inf
+        self.is_under_way = False
+        self._began_seconds = -math.inf
+        self._total: int | None = None
+
+    def note(self, sample: TierInputs) -> None:
+        now = sample.now_seconds
+        if not sample.endpoint_is_due:
+            added = 0 if self._total is None else sample.replayed_keys - self._total
+            self._total = sample.replayed_keys
+            if added > 0:
+                self._advance(added, now)
+        is_recent = now < self.advanced_seconds + SURVIVORS_SECONDS
+        self.is_under_way = (
+            bool(sample.replaying) and is_recent and now < self._began_seconds + MAX_REPLAY_SECONDS
+        )
+
+    def _advance(self, keys: int, now: float) -> None:
+        if now >= self.advanced_seconds + SURVIVORS_SECONDS:
+            self.keys = 0
+            self._began_seconds = now
+        self.keys += keys
+        self.advanced_seconds = now
+
+
 class TierMachine:
     """Call ``step`` with each sample, execute the actions it returns, and call ``purge_ended`` after a purge."""
 
@@ -129,6 +178,8 @@ class TierMachine:
         self._phase: Phase = "fresh"
         # When the wait for survivors began. It is not saved, so a new daemon waits the full time again.
         self._since_seconds: float | None = None
+        self._replay = _ReplayProgress()
+        self._may_keep = False  # the purge that is due will be left out, as things stand
         self._purge_due = False
         self._purging: str | None = None  # the instance that is being purged
         self._next_purge_seconds = 0.0
@@ -168,6 +219,8 @@ class TierMachine:
 
     def step(self, sample: TierInputs) -> tuple[Action, ...]:
         """Processes one sample and returns the actions to execute, in order."""
+        self._replay.note(sample)
+        self._may_keep = sample.why_purge is None and self._purging is None
         if sample.instance is None:
             self.view = self._make_view("down", (sample.meta_problem or "the MetaService is not running",))
             return ()
@@ -178,7 +231,17 @@ class TierMachine:
             or (sample.endpoint_admission == "survivors" and sample.survivors_missing)
         ):
             # The instance is the same, but its clients were cut off (a hang, a restarted endpoint): survivors first.
-            self._begin_recovery(sample, unclean=False)
+            self._begin_recovery(sample, unclean=sample.passes_outdated_lists)
+        self._purge_due |= sample.in_doubt
+        is_long_purge = sample.keys_to_purge is not None and (
+            sample.pool is None or sample.keys_to_purge > FEW_KEYS
+        )
+        if is_long_purge:
+            self.view = self._busy_view(sample, f"it is being purged: {sample.keys_to_purge:,} keys are left")
+            return ()
+        if sample.pool is None and self._replay.is_under_way:
+            self.view = self._replay_view(sample)  # a MetaService that takes keys is busy, not down
+            return ()
         if sample.pool is None:
             reason = "the MetaService does not answer"
             if not sample.meta_up and sample.meta_problem:
@@ -218,6 +281,7 @@ class TierMachine:
     def _begin_recovery(self, sample: TierInputs, *, unclean: bool) -> None:
         self._phase = "recovering"
         self._since_seconds = sample.now_seconds
+        self._replay.keys = 0
         self._given_up = ()
         self._cuts = 0
         self._unknown_since_seconds = None
@@ -237,12 +301,17 @@ class TierMachine:
         members_are_back, _ = joinable(pool, self._members)
         survivors_missing = sample.survivors_missing if sample.clients_alive else 0
         ranks_missing = bool(self._members) and not members_are_back
-        if (ranks_missing or survivors_missing) and waited_seconds < sample.survivors_seconds:
+        is_incomplete = ranks_missing or survivors_missing or sample.replaying or sample.endpoint_is_due
+        idle_seconds = min(waited_seconds, sample.now_seconds - self._replay.advanced_seconds)
+        if is_incomplete and idle_seconds < sample.survivors_seconds and waited_seconds < MAX_REPLAY_SECONDS:
             return tuple(actions)
         # The wait is over. The purge must stay below it, since it would miss what a survivor replays later.
         if not members_are_back:
             self._given_up = tuple(sorted(set(self._members) - {r.rank for r in pool.cluster.ranks}))
             self._members = {r: role for r, role in self._members.items() if r not in self._given_up}
+        if self._purge_due and self._may_keep:
+            self._purge_due = False
+            actions.append(Action.KEEP)
         if self._purge_due:
             if self._purging is None and sample.now_seconds >= self._next_purge_seconds:
                 self._purging = self._instance
@@ -254,6 +323,8 @@ class TierMachine:
 
     def _serve(self, sample: TierInputs, pool: PoolState) -> tuple[Action, ...]:
         cuts = self._recover_roles(sample, pool)
+        if self._phase == "recovering":
+            return tuple(cuts)
         self._learn_members(pool)
         return (*cuts, *self._open(sample))
 
@@ -274,6 +345,10 @@ class TierMachine:
         return tuple(actions)
 
     def _recover_roles(self, sample: TierInputs, pool: PoolState) -> list[Action]:
+        # A replay can delay the reports, and a cut would make it begin again.
+        if self._replay.is_under_way:
+            self._unknown_since_seconds = None
+            return []
         if not unknown_roles(pool.cluster):
             self._unknown_since_seconds = None
             self._cuts = 0
@@ -286,6 +361,12 @@ class TierMachine:
             return []
         self._cuts += 1
         self._next_cut_seconds = sample.now_seconds + CUT_PAUSE_SECONDS
+        if sample.passes_outdated_lists and self._purge_on_unclean:
+            self._phase = "recovering"
+            self._since_seconds = sample.now_seconds
+            self._purge_due = True
+            self._next_purge_seconds = self._next_cut_seconds  # after the replays that the cut causes
+            return [Action.RECOVER, Action.CUT]
         return [Action.CUT]
 
     def _role_is_lost(self, sample: TierInputs) -> bool:
@@ -295,10 +376,13 @@ class TierMachine:
     # -- the reported state
 
     def _update_view(self, sample: TierInputs, pool: PoolState) -> None:
+        if self._replay.is_under_way:
+            self.view = self._replay_view(sample)
+            return
         if not sample.meta_up:
             self.view = self._make_view("down", (sample.meta_problem,))
             return
-        ready, why_not_ready = pool_ready(pool, self.expected, purge_due=self._purge_due)
+        ready, why_not_ready = pool_ready(pool, self.expected, purge_due=self._will_purge)
         if not ready:
             blocked = pool.cluster.providers_only and self._given_up
             self.view = self._make_view("meta_up", why_not_ready + ((LOST_MEMBER_REMEDY,) if blocked else ()))
@@ -322,5 +406,24 @@ class TierMachine:
         else:
             self.view = self._make_view("pool_ready", tuple(reasons))
 
+    @property
+    def is_replaying(self) -> bool:
+        """Whether providers are replaying their keys, with progress."""
+        return self._replay.is_under_way
+
+    @property
+    def _will_purge(self) -> bool:
+        return self._purge_due and not self._may_keep
+
+    def _replay_view(self, sample: TierInputs) -> TierView:
+        return self._busy_view(
+            sample, f"its providers are replaying their keys: {self._replay.keys:,} so far"
+        )
+
+    def _busy_view(self, sample: TierInputs, progress: str) -> TierView:
+        # A MetaService that is still starting stays down, or the state would go back when the work ends.
+        is_starting = self.view.state == "down" and not sample.meta_up
+        return self._make_view("down" if is_starting else "meta_up", (progress,))
+
     def _make_view(self, state: State, reasons: tuple[str, ...]) -> TierView:
-        return TierView(state, reasons, self._phase, self._purge_due)
+        return TierView(state, reasons, self._phase, self._will_purge)

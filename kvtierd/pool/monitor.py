@@ -17,6 +17,7 @@ from kvtierd.pool.rank_release import RankWatch
 from kvtierd.units.unit_state import UnitState
 
 STEADY_SECONDS = 2.0  # between two samples in steady state
+BUSY_SECONDS = 5.0  # longer than the time until the next sample
 
 
 class TierMonitor:
@@ -52,6 +53,17 @@ class TierMonitor:
             return True  # there may be clients on other nodes, which only the MetaService knows
         return any(view.kind in {"pool", "engine"} and view.pid for view in self._node.supervisor.views())
 
+    def _why_purge(self) -> str | None:
+        """Why the blocks cannot be kept after a crash; ``None`` if the reuse gate vouches for them."""
+        if why := self._pool.why_crash_purges() or self._mastership.remote_clients.why_crash_purges():
+            return why
+        status = self._pool.status
+        if status is None or status.gate is None:
+            return "the endpoint does not answer"
+        if status.gate.in_doubt:
+            return "a provider has replayed two keys for the same memory"
+        return None if status.gate.on else "the endpoint's reuse gate is off"
+
     async def _sample(self) -> None:
         node = self._node
         link = self._pool
@@ -73,6 +85,7 @@ class TierMonitor:
             return  # a reload replaced it
         clean = link.clean_stop_instance is not None and link.clean_stop_instance == self._meta_instance
         status = link.status
+        gate = status.gate if status is not None else None
         remote = mastership.remote_clients
         direct = membership.clustered and mastership.clients.plan is not None
         if pool is not None and node.plan is not None:
@@ -98,8 +111,17 @@ class TierMonitor:
                 inherited=direct and remote.inherited,
                 survivors_seconds=DEADLINE_SECONDS if direct else SURVIVORS_SECONDS,
                 clients_alive=self._clients_may_be_alive(),
+                endpoint_is_due=link.endpoint is not None and (status is None or not status.reachable),
+                passes_outdated_lists=status is not None and gate is None,
+                in_doubt=gate is not None and gate.in_doubt,
+                replaying=gate.replaying if gate is not None else 0,
+                replayed_keys=gate.replayed_keys if gate is not None else 0,
+                why_purge=self._why_purge(),
+                keys_to_purge=keeper.removal.keys_left,
             )
         )
+        if keeper.is_busy:
+            node.supervisor.excuse_probes(META_ID, BUSY_SECONDS)
         if direct or not self.endpoint_is_open:
             if keeper.view.phase == "recovering":
                 membership.send_heartbeats()

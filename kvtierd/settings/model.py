@@ -185,7 +185,14 @@ class PoolSettings(Section):
         examples=["30m"],
     )
     purge_on_unclean: bool = Field(
-        True, description="empty the pool after the MetaService died under load, before it is used again"
+        True,
+        description="empty the pool after a crash of the MetaService. If you leave this out, it does so only where the"
+        " reuse gate cannot keep the blocks; if you write true, always",
+    )
+    reuse_gate: bool = Field(
+        True,
+        description="reuse the pool's memory only after its provider has forgotten the old block,"
+        " so that blocks can outlive a crash of the MetaService",
     )
 
     @field_validator("ssd")

@@ -61,6 +61,7 @@ class Managed:
     output: tuple[str, ...] = ()
     crash: str = ""  # the first error of the ended run
     fatal_sign: tuple[str, str] | None = None
+    excused_until: float = 0.0  # see ``Supervisor.excuse_probes``
     last_lines: tuple[str, ...] = ()
     lines_at: float = float("-inf")
     lines_of: tuple[str, bool] | None = None  # instance, ended

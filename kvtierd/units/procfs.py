@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections import namedtuple
 
 from kvtierd.base.clock import kernel_boot_id
@@ -218,3 +219,12 @@ def send_signal(target: Stat, signum: int) -> bool:
         if fd >= 0:
             os.close(fd)
     return True
+
+
+def processor_nanoseconds(pid: int) -> int | None:
+    """How long all threads of a process have run; ``None`` if it is gone. /proc rounds that to ticks of 10 ms."""
+    clock_id = (~pid << 3) | 2  # what clock_getcpuclockid(3) returns on Linux
+    try:
+        return time.clock_gettime_ns(clock_id)
+    except OSError:
+        return None

@@ -311,6 +311,11 @@ class Supervisor:
             managed.fatal_sign = sign
             self._wake.set()
 
+    def excuse_probes(self, unit_id: str, seconds: float) -> None:
+        """Ignores a started unit's probes for so long, because it is known to be busy."""
+        if unit_id in self._units:
+            self._units[unit_id].excused_until = self._clock() + seconds
+
     def has_problem(self, unit_id: str, source: str) -> bool:
         """Whether ``set_problem`` has degraded the unit for this source."""
         return source in self._problems.of(unit_id)
@@ -371,7 +376,8 @@ class Supervisor:
             age_seconds = self._wall_clock() - process.started_unix_seconds
             # Probes and output are read in the background, so they may be those of the run before a restart.
             if managed.probed_instance == process.instance:
-                probe = managed.probe
+                is_excused = not managed.status.in_start and self._clock() < managed.excused_until
+                probe = None if is_excused else managed.probe
             if managed.fatal_sign is not None:
                 instance, text = managed.fatal_sign
                 if instance == process.instance:

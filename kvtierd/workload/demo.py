@@ -176,6 +176,17 @@ class DemoNode:
         if unit.state != "ready":
             self.wait_for("the engine's restart", is_back)
 
+    def kill_metaservice(self) -> None:
+        """Kills it with SIGKILL, and waits until the node is ready with the next one."""
+
+        def meta_pid(reply: pb.StatusReply) -> int:
+            return next(unit.pid for unit in reply.units if unit.kind == "meta")
+
+        # A pid of 0 would name this whole process group.
+        pid = meta_pid(self.wait_for("the MetaService", lambda reply: meta_pid(reply) > 0))
+        os.kill(pid, signal.SIGKILL)
+        self.wait_for("the next MetaService", lambda reply: meta_pid(reply) != pid and not _obstacle(reply))
+
     def wait_ready(self) -> None:
         """Waits until every unit is ready and the node reports no problem. Raises what ``wait_for`` does."""
         self.wait_for("the node to be ready", lambda reply: not _obstacle(reply))

@@ -60,7 +60,7 @@ def test_sigstop_of_the_meta_service(lab: Cluster) -> None:
         run.settle(moved=False)
 
 
-def test_switchovers_keep_values_right_and_a_crash_after_them_is_purged(lab: Cluster) -> None:
+def test_switchovers_keep_values_right_and_a_crash_after_them_counts_as_one(lab: Cluster) -> None:
     with raw_clients(lab) as clients:
         runs = [switch_under_load(lab, clients, size, threads=2) for size in (4096, 512 * 1024)]
     assert all(run.kept and not run.wrong for run in runs), runs
@@ -68,7 +68,7 @@ def test_switchovers_keep_values_right_and_a_crash_after_them_is_purged(lab: Clu
     master, since = lab[lab.wait_well()], time.time()
     os.kill(master.pid("meta-main"), signal.SIGKILL)
     wait_until(
-        lambda: any(e.kind == "tier.purged" and e.at > since for e in master.client.events()), 60, lab.told
+        lambda: any(e.kind == "tier.kept" and e.at > since for e in master.client.events()), 60, lab.told
     )
 
 

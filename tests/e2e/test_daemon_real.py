@@ -91,7 +91,7 @@ def test_a_killed_meta_service_comes_back_purged_and_no_request_fails(node):
     assert units(node)["engine-ref"].pid == engine.pid
     assert units(node)["pool-0"].pid == pool.pid
     kinds = [e.kind for e in node.client.events()]
-    assert "tier.purged" in kinds
+    assert "tier.kept" in kinds
     assert ask(node).text == cold.text
 
 

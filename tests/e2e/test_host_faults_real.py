@@ -91,8 +91,8 @@ def test_the_demo_takes_a_few_lines_and_ends_with_its_result():
     done = subprocess.run(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=150)
     lines = [line for line in done.stdout.splitlines() if not line.startswith("[")]  # signs of life
     assert done.returncode == 0, done.stdout
-    assert [line.split()[1] for line in lines[:3]] == ["Starting", "Sending", "Restarting"]
-    assert len(lines) <= 12
+    assert [line.split()[1] for line in lines[:4]] == ["Starting", "Sending", "Restarting", "Killing"]
+    assert len(lines) <= 14
     assert lines[-2].startswith("Result: after the restart 96.0%")  # nine whole blocks of 64 tokens
 
 

@@ -96,7 +96,7 @@ def test_the_tier_outlasts_a_restarted_and_a_hung_dockerd_but_not_a_killed_conta
 
     host.run("kill", "-KILL", str(before[META_UNIT]))
     host.until(lambda: "exit 137: kvtierd docker: the container was killed by SIGKILL" in events(host))
-    host.until(lambda: "the pool was emptied after an unclean end" in events(host))
+    host.until(lambda: "the pool has kept its blocks" in events(host))
 
 
 @pytest.mark.parametrize("backend", ["systemd", "shim"])

@@ -222,13 +222,16 @@ class TestOneDisk:
         assert ssd.read("busy", count, version=1) >= 0.8
         record_property("purge during writes", f"0 of {count} old values")
 
-    def test_a_killed_meta_service_leaves_no_old_value(self, ssd, record_property):
+    def test_values_outlive_a_killed_meta_service_and_can_still_be_purged(self, ssd, record_property):
+        ssd.write("killed")
         with ssd.replaced("meta-main") as pid:
-            ssd.write("killed")
+            before = ssd.read("killed")  # each read from the disk overwrites memory
             os.kill(pid, signal.SIGKILL)
-        assert ssd.read("killed") == 0
+        kept = ssd.read("killed")
+        assert kept >= 0.8
+        ssd.node.client.purge()
         assert ssd.hit_rate("killed", version=1) >= 0.8
-        record_property("MetaService killed after writes", f"0 of {VALUES} old values")
+        record_property("MetaService killed", f"{kept:.1%} of the values right; {before:.1%} before")
 
     def test_a_full_disk_evicts(self, ssd, record_property):
         count = 5 * GIB // 4 // VALUE_BYTES

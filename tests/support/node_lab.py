@@ -76,7 +76,7 @@ class FakeSupervisor:
     def running_spec(self, planned):
         return planned
 
-    def set_problem(self, unit, _source, text):
+    def set_problem(self, unit, _source, text, **_options):
         self.problems[unit] = text
 
     def has_problem(self, unit, _source):

@@ -100,9 +100,7 @@ def check_hit(node):
 
 @pytest.mark.parametrize(("version", "placement"), CASES)
 def test_start_hit_killed_metaservice_and_hit_again(version, placement, tmp_path, record_property):
-    record_property(
-        "memcache", (version, placement, "start, hit, killed MetaService, purge, hit, restart, hit")
-    )
+    record_property("memcache", (version, placement, "start, hit, killed MetaService, hit, restart, hit"))
     with running(version, placement, tmp_path) as node:
         first, before = ask(node), units(node)
         check_hit(node)
@@ -112,7 +110,7 @@ def test_start_hit_killed_metaservice_and_hit_again(version, placement, tmp_path
 
         os.kill(before["meta-main"].pid, signal.SIGKILL)
         assert ask(node, "Meanwhile: " + TEXT).text
-        wait_until(lambda: events(node, "tier.purged"), 60)
+        wait_until(lambda: events(node, "tier.kept" if version == "1.3.0" else "tier.purged"), 60)
         node.wait_ready()
         check_hit(node)
         assert ask(node).text == first.text

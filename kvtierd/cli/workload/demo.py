@@ -125,8 +125,9 @@ def demo(
 ) -> None:
     """Show what kvtierd does: real MetaService, real pool, an engine, in emulation.
 
-    Sends long prompts of real text, then the same again, then restarts the engine and sends them again; then compares
-    the engine without a cache, with its own, and with the pool. Only the comparison report is kept. JSON:
+    Sends long prompts of real text, then the same again, then restarts the engine and sends them again; then
+    kills the MetaService and sends them once more; then compares the engine without a cache, with its own, and with
+    the pool. Only the comparison report is kept. JSON:
     passes [{name, ttft_seconds, prompt_tokens, l1_tokens, l3_tokens, computed_tokens}], same_output, seconds, status,
     comparison {runs, files}.
     """
@@ -170,9 +171,9 @@ def demo(
         # Only the first of the two tables, which ``comparison_text`` separates by an empty line.
         print_text(*report.text.partition("\n\n")[0].splitlines())
         print_text(*(f"report with plots: {path}" for path in report.files if path.suffix == ".html"))
-    # ``_run`` returns three passes in this order: cold, repeated, and after the engine's restart.
-    _, repeated, restored = passes
-    hit = restored.tokens("l3_tokens") > 0 and repeated.tokens("l1_tokens") > 0
+    # ``_run`` returns them in this order: cold, repeated, and those that only the pool can answer.
+    _, repeated, *restored = passes
+    hit = all(p.tokens("l3_tokens") > 0 for p in restored) and repeated.tokens("l1_tokens") > 0
     if not (same and hit):
         raise KvtierError(
             "the demo did not show what it should: "
@@ -230,6 +231,7 @@ def _texts(count: int, length: int) -> list[str]:
 
 
 def _run(node: DemoNode, texts: list[str], say: _Steps) -> list[Pass]:
+    from kvtierd.mmc_conf.versions import GATED_VERSIONS
     from kvtierd.workload.demo_figures import wait_persisted
     from kvtierd.workload.stream import served_model
 
@@ -240,6 +242,11 @@ def _run(node: DemoNode, texts: list[str], say: _Steps) -> list[Pass]:
     say.step("Restarting the engine, which empties L1, and sending them again")
     node.restart_engine()
     passes.append(_send(node, "after engine restart", texts, model, say))
+    if node.status().memcache_version in GATED_VERSIONS:  # with any other, a crash empties the pool
+        say.step("Killing the MetaService, restarting the engine, and sending them once more")
+        node.kill_metaservice()
+        node.restart_engine()
+        passes.append(_send(node, "after MetaService crash", texts, model, say))
     return passes
 
 
@@ -297,7 +304,7 @@ def _print_passes(passes: list[Pass]) -> None:
 
 
 def _print_result(passes: list[Pass], engine: str) -> None:
-    cold, _, restored = passes
+    cold, _, restored = passes[:3]
     what = "the engine is a small reference engine" if engine == REFERENCE else f"{engine} runs on the CPU"
     print_text(
         "",

@@ -182,6 +182,7 @@ class NodeFacts:
         ranks: Members of the pool there.
         engines: Its engines that use the pool.
         busy_groups: Groups of engines in which its policy does something disruptive now; "*": in the whole pool.
+        why_crash_purges: "" if it lets the pool keep its blocks through a crash; ``None`` from a node before 0.4.
     """
 
     node: str
@@ -210,6 +211,7 @@ class NodeFacts:
     members_run: bool = False
     meta_runs: bool = False
     incidents: tuple[Incident, ...] = ()
+    why_crash_purges: str | None = None
 
 
 def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:

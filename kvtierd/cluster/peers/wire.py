@@ -301,6 +301,7 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         max_rank_bytes=facts.max_rank_bytes,
         members_run=facts.members_run,
         meta_runs=facts.meta_runs,
+        why_crash_purges=facts.why_crash_purges,
         incidents=[_incident_to_wire(incident) for incident in facts.incidents],
     )
 
@@ -419,6 +420,9 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
         max_rank_bytes=wire.max_rank_bytes,
         members_run=wire.members_run,
         meta_runs=wire.meta_runs,
+        why_crash_purges=text("why_crash_purges", wire.why_crash_purges)
+        if wire.HasField("why_crash_purges")
+        else None,
         incidents=tuple(map(_incident_from_wire, bounded("incidents", wire.incidents, MAX_INCIDENTS))),
     )
 

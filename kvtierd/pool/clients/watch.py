@@ -62,7 +62,14 @@ class ClientWatcher:
             return MetaServiceState(meta.epoch)
         # Until it is open the ranks may be the previous MetaService's, so they prove no reconnect.
         ranks = meta.ranks if status.is_open else {}
-        return MetaServiceState(meta.epoch, True, status.is_open, ranks, status.meta_instance or "")
+        return MetaServiceState(
+            meta.epoch,
+            True,
+            status.is_open,
+            ranks,
+            status.meta_instance or "",
+            replaying=status.replaying > 0,
+        )
 
     async def sample(self, plan: NodePlan, meta: MetaServiceState, now_seconds: float) -> None:
         """Takes one sample, then updates restart requests and unit problems."""

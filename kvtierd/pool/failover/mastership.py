@@ -231,6 +231,7 @@ class Mastership:
             endpoint_life=self.clients.instance_id if self.clients.plan is not None else instance or "",
             survivors_missing=self.survivors_missing,
             clean_epoch=self.handover.clean_epoch,
+            why_crash_purges=self._pool.why_crash_purges() or "",
         )
 
     @property

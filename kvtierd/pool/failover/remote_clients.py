@@ -54,6 +54,22 @@ class RemoteClients:
         """Whether there may have been earlier masters while there is no endpoint to report them."""
         return self._clients.plan is not None and self._membership.leadership.epoch != 1
 
+    def why_crash_purges(self) -> str | None:
+        """Why another node keeps the pool from outliving a crash. What a lost node has last said still counts."""
+        if not self._membership.clustered:
+            return None
+        for peer in self._node.settings.cluster.nodes:
+            link = self._membership.network.links.get(peer.name)
+            if link is None:
+                continue  # this node
+            if link.facts is None:
+                return f"{peer.name} has not been heard from"
+            if link.facts.why_crash_purges is None:
+                return f"{peer.name} runs a kvtierd before 0.4.0"
+            if link.facts.why_crash_purges:
+                return f"on {peer.name}, {link.facts.why_crash_purges}"
+        return None
+
     def survivors_missing(self) -> int:
         """How many survivors on reachable nodes have not reconnected.
 

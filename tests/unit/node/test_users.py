@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -348,7 +349,9 @@ async def test_the_purge_is_the_meta_service_s_user_s(place: Path, monkeypatch: 
         return SimpleNamespace(timed_out=False, ok=True)
 
     monkeypatch.setattr("kvtierd.pool.keeper.SystemRunner", lambda: SimpleNamespace(run=run))
-    await applier._on_plan.__self__.keeper.purge()
+    keeper = applier._on_plan.__self__.keeper
+    keeper._endpoint = keeper.removal._client = mock.AsyncMock(**{"metrics_text.return_value": ""})
+    await keeper.purge()
     assert seen == [USER]
 
 

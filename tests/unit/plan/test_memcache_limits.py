@@ -66,7 +66,28 @@ def test_the_hint_for_a_newer_release_says_what_is_untested():
 def test_1_3_1_is_planned_as_1_3_0():
     later = planned("1.3.1")
     assert (later.refusals, later.memcache_version) == ((), "1.3.1")
-    assert (later.files, later.pool) == (planned("1.3.0").files, planned("1.3.0").pool)
+    tested = planned("1.3.0")
+    assert later.pool == tested.pool
+    assert [file.content for file in later.files if file not in tested.files] == ["1.3.1\n"]
+
+
+@pytest.mark.parametrize(
+    ("meta", "pool", "why"),
+    [
+        ({}, {}, None),
+        ({}, {"purge_on_unclean": True}, "purge_on_unclean is true"),
+        ({}, {"reuse_gate": False}, "reuse_gate is false"),
+        ({}, {"reuse_gate": False, "purge_on_unclean": False}, None),
+        ({"version": "1.3.1"}, {}, "not with 1.3.1"),
+        ({"endpoint": "direct"}, {}, "needs the endpoint"),
+    ],
+)
+def test_the_plan_says_why_a_crash_empties_the_pool(meta, pool, why):
+    settings = configured(
+        meta={"version": "1.3.0", **meta}, pool={"dram": 64 * GIB, **pool}, engine=[engine()]
+    )
+    notes = [note.message for note in plan(settings, host("a5-8")).notes if note.code == "pool.crash-purges"]
+    assert [note.endswith(why) for note in notes] == ([True] if why else [])
 
 
 def on_a5(version, host_pages=0, pool=None, **options):

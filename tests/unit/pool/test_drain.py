@@ -16,9 +16,9 @@ from kvtierd.plan.units import META_ID
 from kvtierd.pool import drain
 from kvtierd.pool.client_recovery import MetaServiceState
 from kvtierd.pool.clients.watch import ClientWatcher
+from kvtierd.pool.endpoint_events import EndpointEvents
 from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.machine import TierView
-from kvtierd.pool.overdue import OverdueWaits
 from tests.support.node_lab import event_kinds, join_cluster, make_node, make_pool, unit_spec
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -182,7 +182,7 @@ async def test_a_waiting_load_excuses_a_stalled_engine(lab, waiting_loads):
 
 
 async def test_each_passed_deadline_is_reported_once(lab):
-    overdue = OverdueWaits(lab.node.events)
+    overdue = EndpointEvents(lab.node.events)
     for started, loads, drains in ((1, 5, 5), (1, 6, 5), (1, 6, 5), (2, 0, 1)):
         overdue.report(
             EndpointStatus(started_unix_seconds=started, overdue_loads=loads, overdue_drains=drains)

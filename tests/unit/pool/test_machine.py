@@ -368,3 +368,42 @@ def test_a_clean_end_of_long_ago_says_nothing_of_the_masters_since():
     machine.step(mine)
     again = dataclasses.replace(mine, instance="run-2", clean_stop=True, inherited=True, many_nodes=True)
     assert "purge" in machine.step(again)
+
+
+@pytest.mark.parametrize(("why_purge", "decision"), [(None, "keep"), ("a reason", "purge")])
+def test_a_long_replay_is_waited_for_and_shown_and_nothing_flaps(why_purge, decision):
+    story = Story()
+    story.killed_and_back(why_purge=why_purge)
+    for step in range(1, 30):
+        answer = pool({0: "unknown"}) if step % 2 else None
+        assert story.sample(after=8, pool=answer, replaying=1, replayed_keys=step * 10_240) == ()
+        assert story.state == "meta_up"
+        assert f"{step * 10_240:,} so far" in story.machine.view.describe()
+
+    assert story.sample(pool=pool(), replaying=0)[0] == decision
+
+
+def test_a_replay_is_given_up_when_it_stands_still_or_never_ends():
+    stalled = Story()
+    stalled.killed_and_back(replaying=1, replayed_keys=1)
+    assert stalled.sample(after=m.SURVIVORS_SECONDS, pool=pool()) == ("purge",)
+
+    endless = Story()
+    endless.killed_and_back(replaying=1)
+    began = endless.now
+    while not endless.sample(after=5, replayed_keys=endless.seen.replayed_keys + 1):
+        assert endless.now < began + m.MAX_REPLAY_SECONDS
+
+
+def test_a_pool_in_doubt_is_purged_without_a_crash():
+    story = Story()
+    story.sample(why_purge=None)
+    assert story.sample(endpoint_mode="recover", in_doubt=True, why_purge="an overlap") == ("purge",)
+
+
+def test_a_cut_through_an_endpoint_of_an_earlier_release_is_followed_by_a_purge():
+    story = Story()
+    story.sample(passes_outdated_lists=True)
+    story.sample(pool=pool({0: "provider", 1: "unknown"}))
+    assert story.sample(after=m.UNKNOWN_ROLE_SECONDS) == ("recover", "cut")
+    assert story.sample(after=m.CUT_PAUSE_SECONDS, pool=pool()) == ("purge",)

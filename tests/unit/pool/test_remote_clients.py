@@ -1,0 +1,28 @@
+"""Any node can demand the purge after a crash."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
+from kvtierd.pool.failover.remote_clients import RemoteClients
+
+
+@pytest.mark.parametrize(
+    ("facts", "why"),
+    [
+        (NodeFacts("b", why_crash_purges=""), None),
+        (NodeFacts("b", why_crash_purges="a reason"), "on b, a reason"),
+        (NodeFacts("b"), "b runs a kvtierd before 0.4.0"),
+        (None, "b has not been heard from"),
+    ],
+)
+def test_blocks_are_kept_only_if_every_other_node_has_agreed(facts, why):
+    node = Mock()
+    node.settings.cluster.nodes = [SimpleNamespace(name=name) for name in "ab"]
+    node.membership.network.links = {
+        "b": SimpleNamespace(facts=facts and facts_from_wire(facts_to_wire(facts)))
+    }
+    assert RemoteClients(node, Mock(), Mock(), Mock()).why_crash_purges() == why
