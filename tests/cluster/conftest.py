@@ -11,6 +11,11 @@ from tests.cluster.fault_table import FAULTS, table
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    reports = [*terminalreporter.getreports("passed"), *terminalreporter.getreports("failed")]
+    properties = [pair for report in reports for pair in getattr(report, "user_properties", ())]
+    if read_backs := [line for name, line in properties if name == "full pool"]:
+        terminalreporter.section("faults of a full pool, every key read back")
+        terminalreporter.write_line("\n".join(read_backs))
     if not FAULTS:
         return
     terminalreporter.section("faults of a cluster, seconds from the fault")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import time
@@ -10,6 +11,7 @@ from types import TracebackType
 from typing import Self
 
 from tests.cluster.fault_table import FAULTS, Fault
+from tests.support import full_pool
 from tests.support.cluster_lab import Cluster
 from tests.support.waiting import wait_until
 from tests.support.watch import Watch
@@ -17,6 +19,8 @@ from tests.support.watch import Watch
 
 class FaultRun:
     """Watches a cluster that is well, while the test does something to it; ``settle`` says what it has cost.
+
+    Behind endpoints, the pool is full and evicts meanwhile, and every key is read back at the end.
 
     Args:
         what: For the table.
@@ -32,8 +36,13 @@ class FaultRun:
         self._pools = {n.name: n.pid("pool-0") for n in cluster.nodes.values() if n.name != victim}
         self.meta_pid = cluster[self.master].pid("meta-main")
         self.at = 0.0
+        self._has_endpoints = bool(cluster[self.master].pid("endpoint-main"))
+        self._evictions = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
+        if self._has_endpoints:
+            writer = self.cluster.living(but={self.victim})[-1]
+            self._evictions.enter_context(full_pool.evictions(writer, self.cluster[self.master]))
         self.watch.__enter__()
         everyone = set(self.cluster.nodes)
         self.watch.wait_hits(0.0, everyone)  # the pool is warm and every engine reads from it
@@ -45,6 +54,7 @@ class FaultRun:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._evictions.close()
         self.watch.end()
 
     def now(self) -> None:
@@ -89,6 +99,7 @@ class FaultRun:
             serving = self._serving(master) if interrupted else self.at
         nodes = set(cluster.nodes) - gone - {self.victim}
         hits = watch.wait_hits(serving, nodes, 60)
+        self._evictions.close()  # or wrong keys would be evicted before they are read
         cluster.wait_well(60, but=gone)
         rejoined = None
         if heal is not None:
@@ -116,6 +127,8 @@ class FaultRun:
         assert not planned or fault.overlap > 0, "the next one was not up first"
         assert not watch.failed, watch.failed
         assert not watch.wrong, watch.wrong
+        if self._has_endpoints:
+            assert full_pool.read_back(cluster[master])["wrong"] == 0
         assert moved is not False or cluster.master(but=gone) == self.master, cluster.told()
         assert self._same("engine-ref", self._engines), cluster.told()
         # Memory that the others have let go of comes back with a new process only.

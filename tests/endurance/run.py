@@ -26,6 +26,8 @@ from tests.endurance.traffic import Traffic
 from tests.endurance.verdicts import timed_out_in_partition, under_way_at_kill
 from tests.endurance.week import SPARED
 from tests.endurance.week_cluster import DEADLINE_SECONDS, GATEWAYS, WeekCluster, wait_for
+from tests.support import full_pool
+from tests.support.cluster_lab import ClusterNode
 from tests.support.netns_lab import NetLab, why_no_filter, why_not
 from tests.support.watch import Watch
 
@@ -128,16 +130,22 @@ class Run:
             self.lab[master].client.switchover(wanted, DEADLINE_SECONDS)
             self._wait_recovered()
 
+    def _master(self) -> ClusterNode:
+        return self.lab[self.lab.master(DEADLINE_SECONDS)]
+
     def _inject(self, name: str, kind: str, target: Target) -> None:
         engines = {node.name: node.pid("engine-ref") for node in self.lab.nodes.values()}
         watch = Watch(self.lab, load=[])
         # The MetaService leaks 1.4 KiB a connection, so the one that is to grow old is spared the watch's ten a second.
         with watch if target.is_master else contextlib.nullcontext():
             try:
-                KINDS[kind](target)
+                with full_pool.evictions(self.lab[SPARED], self._master()):
+                    KINDS[kind](target)
             finally:
                 self._repair()
             self._wait_recovered()
+        if wrong := full_pool.read_back(self._master())["wrong"]:
+            self._violation(f"{name}: {wrong} keys have wrong bytes")
         if kind != SWITCHOVER and (overlap_seconds := watch.overlap_seconds()):
             self._violation(f"{name}: two MetaServices accepted for {overlap_seconds:.2f} s")
         if kind.startswith("engine-") or "host-lost" in kind:

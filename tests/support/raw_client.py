@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import hashlib
 import json
 import mmap
 import os
@@ -94,6 +95,43 @@ class Load:
             "stuck": stuck,
             "written": self.written,
         }
+
+
+def block_key(prefix: str, number: int, size: int) -> str:
+    """A key as long as an engine's, which ends in its size."""
+    digest = hashlib.sha256(f"{prefix}-{number}".encode()).hexdigest()
+    return f"block@{'model' * 7}@{digest}@{size}"
+
+
+def block_value(key: str) -> bytes:
+    """Much quicker than ``value_of``, for pools with a million keys."""
+    return hashlib.sha256(key.encode()).digest() * (int(key.rpartition("@")[2]) // 32)
+
+
+class Churn:
+    """A thread that acts like an engine: it loads the blocks of a random prompt, and saves them if they are missing."""
+
+    BLOCKS = 16  # of a prompt
+
+    def __init__(self, client: Client, prompts: int, sizes: list[int], pause_seconds: float) -> None:
+        self.counts: Counter[str] = Counter(dict.fromkeys((OK, MISS, WRONG, "saved"), 0))
+        self.stopping = threading.Event()
+        self.thread = threading.Thread(
+            target=self._run, args=(client, prompts, sizes, pause_seconds), daemon=True
+        )
+        self.thread.start()
+
+    def _run(self, client: Client, prompts: int, sizes: list[int], pause_seconds: float) -> None:
+        while not self.stopping.wait(pause_seconds):
+            prompt = random.randrange(prompts)
+            keys = [block_key(f"prompt{prompt}", n, sizes[prompt % len(sizes)]) for n in range(self.BLOCKS)]
+            present = [key for key, exists in zip(keys, client.exist_many(keys), strict=True) if exists == 1]
+            self.counts.update(client.read_blocks(present))
+            if missing := [key for key in keys if key not in present]:
+                saved = client.write_blocks(missing)
+                self.counts.update({MISS: len(missing), "saved": saved})
+                if not saved:
+                    time.sleep(0.02)
 
 
 class Client:
@@ -208,6 +246,43 @@ class Client:
 
     def close(self) -> int:
         return int(self.store.close())
+
+    def write_blocks(self, keys: list[str]) -> int:
+        """How many were saved."""
+        values = [block_value(key) for key in keys]
+        buffers = [ctypes.create_string_buffer(value, len(value)) for value in values]
+        addresses = list(map(ctypes.addressof, buffers))
+        return list(self.store.batch_put_from(keys, addresses, list(map(len, values)))).count(0)
+
+    def read_blocks(self, keys: list[str]) -> dict[str, int]:
+        counts = {OK: 0, MISS: 0, WRONG: 0}
+        for start in range(0, len(keys), 128):
+            batch = keys[start : start + 128]
+            values = [block_value(key) for key in batch]
+            buffers = [ctypes.create_string_buffer(len(value)) for value in values]
+            addresses = list(map(ctypes.addressof, buffers))
+            results = self.store.batch_get_into(batch, addresses, list(map(len, values)))
+            for value, buffer, result in zip(values, buffers, results, strict=True):
+                if result != 0:
+                    counts[MISS] += 1
+                else:
+                    counts[OK if buffer.raw == value else WRONG] += 1
+        return counts
+
+    def fill(self, prefix: str, count: int, size: int, batch: int = 64) -> int:
+        keys = [block_key(prefix, number, size) for number in range(count)]
+        return sum(self.write_blocks(keys[start : start + batch]) for start in range(0, count, batch))
+
+    def start_churn(self, prompts: int, sizes: list[int], pause_seconds: float) -> None:
+        self.churn = Churn(self, prompts, sizes, pause_seconds)
+
+    def churn_counts(self) -> dict[str, int]:
+        return dict(self.churn.counts)
+
+    def stop_churn(self) -> dict[str, int]:
+        self.churn.stopping.set()
+        self.churn.thread.join()
+        return self.churn_counts()
 
     def start_load(self, prefix: str, size: int, threads: int = 1, pause_seconds: float = 0.0) -> bool:
         self.load = Load(self, prefix, size, threads, pause_seconds)

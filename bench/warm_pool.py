@@ -1,0 +1,123 @@
+"""``python -m bench.warm_pool``: what the reuse gate costs, and how soon a full pool is back after a crash."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import psutil
+
+from bench.report import Row, print_table
+from tests.support import full_pool
+from tests.support.demo_node import endpoint_status, units
+from tests.support.full_pool import client_of, event_kinds, pool_node
+
+POOL_BYTES = 64 << 20
+BLOCK_BYTES = 4096  # the smallest that MemCache allocates
+FILL_STEP_KEYS = 2000
+PAIRS = 7
+
+
+class Recovery(NamedTuple):
+    seconds: float
+    kept_share: float
+    bytes_a_key: float
+    purge_seconds: float
+    times_down: int
+
+
+def recover(key_count: int) -> Recovery:
+    """Kills the MetaService of a pool that is full with so many keys, and later purges it."""
+    size_mib = 2 * round(key_count * BLOCK_BYTES / 0.89 / (2 << 20))
+    with pool_node(f"{size_mib}MiB") as node, client_of(node) as client:
+        endpoint = psutil.Process(units(node)["endpoint-main"].pid)
+        empty_bytes = endpoint.memory_info().rss
+        for step in range(key_count // FILL_STEP_KEYS):
+            client.fill(prefix=f"step{step}", count=FILL_STEP_KEYS, size=32)
+            _wait_until_listed(node)
+        bytes_a_key = (endpoint.memory_info().rss - empty_bytes) / key_count
+        downs_before = event_kinds(node).count("tier.down")
+        began = time.monotonic()
+        full_pool.kill_metaservice(node)
+        full_pool.wait_until_usable(client)
+        seconds = time.monotonic() - began
+        kept_share = full_pool.metric(node, "stored_keys") / key_count
+        node.wait_ready()
+        purge_seconds = node.client.purge().seconds
+        time.sleep(15)  # in which the MetaService could still be taken for hung
+        times_down = event_kinds(node).count("tier.down") - downs_before
+    return Recovery(seconds, kept_share, bytes_a_key, purge_seconds, times_down)
+
+
+def _wait_until_listed(node: Any) -> None:
+    """A bulk fill outruns the MetaService's messages to the provider, as no engine does."""
+    sent_bytes = None
+    while sent_bytes != (now_sent := endpoint_status(node)["totals"]["bytes_to_client"]):
+        sent_bytes = now_sent
+        time.sleep(0.01)
+
+
+def _churn(client: Any, seconds: float, pause_seconds: float) -> dict[str, int]:
+    full_pool.start_churn(client, POOL_BYTES, pause_seconds)
+    time.sleep(seconds)
+    return dict(client.stop_churn())
+
+
+def _saves_a_second(client: Any) -> float:
+    """New blocks only, 16 a call, without a pause."""
+    began = time.monotonic()
+    saved: int = client.fill(prefix=str(began), count=8000, size=full_pool.LARGE_BYTES, batch=16)
+    return saved / (time.monotonic() - began)
+
+
+def _gate_rows() -> Iterator[Row]:
+    with (
+        pool_node("256MiB") as gated,
+        client_of(gated) as gated_client,
+        pool_node("256MiB", "reuse_gate = false") as plain,
+        client_of(plain) as plain_client,
+    ):
+        pairs = [(_saves_a_second(gated_client), _saves_a_second(plain_client)) for _ in range(PAIRS + 1)]
+    del pairs[0]  # it has filled the pools
+    ratio = statistics.median(with_gate / without for with_gate, without in pairs)
+    rate = statistics.median(with_gate for with_gate, _ in pairs)
+    yield Row("saves a second, beside no gate", f"{ratio:.2f} x ({rate:,.0f})", ">= 0.8 x", ratio >= 0.8)
+
+    with pool_node() as node, client_of(node) as client:
+        _churn(client, 6, 0.0)
+        before = _churn(client, 10, 0.01)
+        full_pool.suffer(node, client, full_pool.kill_metaservice)
+        after = _churn(client, 10, 0.01)
+    rate_before, rate_after = (counts["ok"] / (counts["ok"] + counts["miss"]) for counts in (before, after))
+    ratio = rate_after / rate_before
+    yield Row("hit rate in the 10 s after a crash, beside before", f"{ratio:.2f} x", ">= 0.9 x", ratio >= 0.9)
+
+
+def rows() -> Iterator[Row]:
+    yield from _gate_rows()
+    small = recover(100_000)
+    large = recover(1_000_000)
+    factor = large.seconds / small.seconds
+    yield Row(
+        "from kill -9 until 100,000 keys are readable",
+        f"{small.seconds:.1f} s",
+        "<= 10 s",
+        small.seconds <= 10,
+    )
+    yield Row("the same for 1,000,000", f"{large.seconds:.1f} s, {factor:.1f} x", "<= 12 x", factor <= 12)
+    yield Row("of those, kept", f"{large.kept_share:.1%}", ">= 95%", large.kept_share >= 0.95)
+    yield Row(
+        "the endpoint's memory for a key", f"{large.bytes_a_key:.0f} B", "<= 500 B", large.bytes_a_key <= 500
+    )
+    yield Row(
+        f"times down, in that crash and a purge of {large.purge_seconds:.1f} s",
+        str(large.times_down),
+        "<= 1",
+        large.times_down <= 1,
+    )
+
+
+if __name__ == "__main__":
+    print_table(rows())

@@ -1,0 +1,114 @@
+"""A full pool under writes and evictions keeps its blocks through faults, and none is wrong.
+
+CI runs the first test. tests/cluster/test_warm_cluster_real.py has more rounds and faults, and the controls.
+"""
+
+import os
+import signal
+
+import pytest
+
+from tests.support import full_pool
+from tests.support.demo_node import endpoint_status, units
+from tests.support.full_pool import client_of, event_kinds, pool_node
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.real
+
+
+def test_blocks_outlive_crashes_and_a_cut_but_not_a_purge():
+    with pool_node() as node, client_of(node) as client:
+        for fault in (full_pool.kill_metaservice, full_pool.cut, full_pool.kill_metaservice):
+            after = full_pool.suffer(node, client, fault)
+            assert after.wrong == 0
+            assert after.readable > after.listed / 4
+        assert "tier.kept" in event_kinds(node)
+        assert "tier.purged" not in event_kinds(node)
+
+        purged = set(full_pool.listed_keys(node))
+        node.client.purge()
+        full_pool.kill_metaservice(node)
+        full_pool.wait_until_usable(client)
+        assert purged.isdisjoint(full_pool.listed_keys(node))
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("setting", ["reuse_gate = false", "purge_on_unclean = true"])
+def test_where_a_crash_purges_no_key_outlives_it_and_the_event_says_why(setting):
+    with pool_node("256MiB", setting) as node, client_of(node) as client:
+        client.fill(prefix="many", count=55_000, size=4096)  # a replay of several requests
+        after = full_pool.suffer(node, client, full_pool.kill_metaservice)
+        assert (after.readable, after.wrong) == (1, 0)  # that of ``wait_until_usable``
+        (purge,) = [event for event in node.client.events() if event.kind == "tier.purged"]
+        assert setting.replace("=", "is") in purge.message
+
+
+@pytest.mark.cluster
+def test_without_the_gate_blocks_outlive_a_planned_restart_but_not_a_cut():
+    def restart(node, wait):
+        wait()
+        node.client.control_unit("meta-main", "ACTION_RESTART", 60)
+
+    with pool_node(pool_settings="reuse_gate = false") as node, client_of(node) as client:
+        after = full_pool.suffer(node, client, restart)
+        assert after.wrong == 0
+        assert "tier.purged" not in event_kinds(node)
+        assert endpoint_status(node)["gate"]["discarded_keys"] == 0
+
+        for fault in (
+            full_pool.cut,
+            restart,
+        ):  # the outdated list must not return with a later restart either
+            assert full_pool.suffer(node, client, fault).wrong == 0
+        wait_until(lambda: "tier.blocks-dropped" in event_kinds(node))
+
+        # The gate erases that list, and from then on keeps the blocks.
+        node.settings.write_text(node.settings.read_text().replace("reuse_gate = false", ""))
+        node.client.reload(restart_changed=True)
+        wait_until(lambda: endpoint_status(node)["gate"]["on"])
+        full_pool.wait_until_usable(client)
+        after = full_pool.suffer(node, client, full_pool.kill_metaservice)
+        assert after.wrong == 0
+        assert after.readable > after.listed / 4
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("unit", ["endpoint-main", "pool-0"])
+def test_a_frozen_unit_is_replaced(unit):
+    with pool_node() as node, client_of(node) as client:
+        full_pool.start_churn(client, 64 << 20, pause_seconds=0.01)
+        full_pool.wait_for_eviction(node)
+        before = units(node)
+        os.kill(before[unit].pid, signal.SIGSTOP)
+
+        wait_until(lambda: units(node)[unit].pid not in (0, before[unit].pid), 60)
+
+        assert "unit.frozen" in event_kinds(node)
+        assert client.stop_churn()["wrong"] == 0
+        full_pool.wait_until_usable(client)
+        assert client.read_blocks(keys=full_pool.listed_keys(node))["wrong"] == 0
+        if unit == "pool-0":
+            assert units(node)["meta-main"].pid == before["meta-main"].pid
+
+
+@pytest.mark.cluster
+def test_a_save_that_a_slow_owner_has_cost_can_be_made_again():
+    with pool_node() as node, client_of(node) as client:
+        assert client.put("old", size=4096) == 0
+        node.client.control_unit(
+            "meta-main", "ACTION_RESTART", 60
+        )  # its quiesce waits until the key is listed
+        wait_until(lambda: client.exist("old") == 1)
+        holder = units(node)["pool-0"].pid
+        os.kill(holder, signal.SIGSTOP)
+        try:
+            assert client.remove("old") == 0
+            keys = (f"new{number}" for number in range(100))
+            refused = next(key for key in keys if client.put_many([key], size=4096) != [0])
+            assert client.exist(refused) == 0
+        finally:
+            os.kill(holder, signal.SIGCONT)
+
+        assert endpoint_status(node)["gate"]["refused_saves"] == 1
+        wait_until(lambda: client.put(refused, size=4096) == 0)
+        assert client.get_into(refused, size=4096) == "ok"
