@@ -101,7 +101,7 @@ test-gateway: setup  ## the real SMG under replacements and faults; failed reque
 	test -x $(ANSIBLE)/bin/ansible-playbook || { $(BIN)/python -m venv $(ANSIBLE) && $(ANSIBLE)/bin/python -m pip install --quiet --disable-pip-version-check -r tests/gateway/ansible-requirements.txt; }
 	ANSIBLE_PLAYBOOK=$(ANSIBLE)/bin/ansible-playbook $(BIN)/pytest -rs tests/gateway $(PYTEST_ARGS)
 
-test-engines: setup  ## vLLM and SGLang with upstream's connectors on the CPU, and their faults (ROUNDS=2); installs them into a cache (half an hour, GBs)
+test-engines: setup  ## vLLM and SGLang with upstream's connectors on the CPU, and their faults (ROUNDS=2); installs them into a cache (half an hour or more, GBs)
 	@$(SET_UP_ASCEND)
 	@$(SET_UP_ASCEND) 0.23
 	@$(SET_UP_SGLANG)
@@ -133,7 +133,7 @@ test-systemd: setup  ## units, daemon, faults and the packages inside a booted s
 	$(MAKE) $(VENV)/.packages-ready
 	$(BIN)/pytest -rs tests/systemd --ignore tests/systemd/test_systemd.py --ignore tests/systemd/guest $(PYTEST_ARGS)
 
-test-host: $(VENV)/.packages-ready  ## the quick start, cards, containers and upgrades in a guest with real docker and podman (root, a quarter of an hour)
+test-host: $(VENV)/.packages-ready  ## the quick start, cards, containers and upgrades in a guest with real docker and podman (root, half an hour)
 	@$(SET_UP_ASCEND)
 	$(BIN)/pytest -rs tests/host $(PYTEST_ARGS)
 

@@ -112,7 +112,7 @@ groups:
           summary: the MetaService on {{ $labels.instance }} has not answered for {{ $value | humanizeDuration }}
           description: >-
             The MetaService does not answer. If kvtierd does not restart it, run `kvtierctl restart meta`. An unclean stop
-            purges the pool.
+            can purge the pool.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdmetaservicehung'
       - alert: KvtierdPoolMetricsUnread
         expr: kvtierd_pool_metrics_up == 0

@@ -153,7 +153,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'critical' }
             exp_annotations:
               summary: 'the MetaService on a:9476 has not answered for 1m 15s'
-              description: "The MetaService does not answer. If kvtierd does not restart it, run `kvtierctl restart meta`. An unclean stop purges the pool."
+              description: "The MetaService does not answer. If kvtierd does not restart it, run `kvtierctl restart meta`. An unclean stop can purge the pool."
               runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdmetaservicehung
   - name: 'KvtierdPoolMetricsUnread'
     interval: 15s
