@@ -23,8 +23,8 @@ MAX_PASSES = 3  # that leave keys although nobody adds any
 class _Counts(NamedTuple):
     """``None`` for what the MetaService has not said. Each request of a replay counts as a mount."""
 
-    keys: int | None = None
-    mounts: int | None = None
+    keys: int | None
+    mounts: int | None
 
 
 class KeyRemoval:
@@ -101,10 +101,10 @@ class KeyRemoval:
             await asyncio.gather(removing, return_exceptions=True)
 
     async def _counts(self) -> _Counts:
+        text = ""
         with suppressed("count the pool's keys", KvtierError):
             text = await self._client.metrics_text()
-            return _Counts(_metric(text, "stored_keys"), _metric(text, "mount_requests_total"))
-        return _Counts()
+        return _Counts(_metric(text, "stored_keys"), _metric(text, "mount_requests_total"))
 
 
 def _metric(text: str, name: str) -> int | None:
