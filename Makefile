@@ -192,7 +192,7 @@ packages: $(VENV)/.packages-ready  ## .deb and .rpm for x86_64 and aarch64 into 
 	else $(BIN)/python packaging/build.py $(PACKAGES_ARGS); fi
 
 $(VENV)/.packages-ready: $(VENV)/.ready packaging/requirements.txt
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r packaging/requirements.txt
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --require-hashes -r packaging/requirements.txt
 	touch $@
 
 ##@ Generated files

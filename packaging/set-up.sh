@@ -35,11 +35,13 @@ make_venv() {
 }
 
 install_all() {
-    local pip_install=("$venv/bin/python" -m pip install --progress-bar off --disable-pip-version-check)
+    # The lock names every library. Left to resolve, an old pip looks for the newest release of one that
+    # is required with an extra, such as coverage[toml], and then refuses it for want of a hash.
+    local pip_install=("$venv/bin/python" -m pip install --progress-bar off --disable-pip-version-check --no-deps)
     packaging/step.sh "Installing the libraries (the first time: a few minutes)" \
         "${pip_install[@]}" --require-hashes -r requirements.lock
     packaging/step.sh "Installing kvtierd and its plugins" \
-        "${pip_install[@]}" --no-deps --no-build-isolation --editable=. "${plugins[@]/#/--editable=}"
+        "${pip_install[@]}" --no-build-isolation --editable=. "${plugins[@]/#/--editable=}"
     packaging/step.sh "Compiling them" "$venv/bin/python" -m compileall -q -j 0 kvtierd "${plugins[@]/%//src}"
     rm -f "$venv/.unfinished"
     touch "$venv/.ready"

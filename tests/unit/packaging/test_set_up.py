@@ -152,7 +152,9 @@ def test_an_installed_python_is_found_behind_one_that_is_too_new(machine, name):
     python = machine.add_python(name.format(VERSIONS[-1]), VERSIONS[-1])
     assert machine.set_up() == InOrder(f"with {python}", "the libraries", "its plugins", "Compiling")
     calls = (machine.checkout / "pip.log").read_text()
-    assert calls == InOrder("--require-hashes", "--editable=.", "--editable=plugins/kvtierd-refengine")
+    assert calls == InOrder(
+        "--no-deps --require-hashes", "--editable=.", "--editable=plugins/kvtierd-refengine"
+    )
 
 
 @pytest.mark.parametrize(
