@@ -11,7 +11,7 @@ import psutil
 
 from bench.report import Row, print_table
 from tests.support import full_pool
-from tests.support.demo_node import endpoint_status, units
+from tests.support.demo_node import units
 from tests.support.full_pool import client_of, event_kinds, pool_node
 
 POOL_BYTES = 64 << 20
@@ -36,7 +36,7 @@ def recover(key_count: int) -> Recovery:
         empty_bytes = endpoint.memory_info().rss
         for step in range(key_count // FILL_STEP_KEYS):
             client.fill(prefix=f"step{step}", count=FILL_STEP_KEYS, size=32)
-            _wait_until_listed(node)
+            full_pool.wait_until_listed(node)
         bytes_a_key = (endpoint.memory_info().rss - empty_bytes) / key_count
         downs_before = event_kinds(node).count("tier.down")
         began = time.monotonic()
@@ -49,14 +49,6 @@ def recover(key_count: int) -> Recovery:
         time.sleep(15)  # in which the MetaService could still be taken for hung
         times_down = event_kinds(node).count("tier.down") - downs_before
     return Recovery(seconds, kept_share, bytes_a_key, purge_seconds, times_down)
-
-
-def _wait_until_listed(node: Any) -> None:
-    """A bulk fill outruns the MetaService's messages to the provider, as no engine does."""
-    sent_bytes = None
-    while sent_bytes != (now_sent := endpoint_status(node)["totals"]["bytes_to_client"]):
-        sent_bytes = now_sent
-        time.sleep(0.01)
 
 
 def _churn(client: Any, seconds: float, pause_seconds: float) -> dict[str, int]:

@@ -32,10 +32,10 @@ class Fault:
     planned: bool = False
 
 
-FAULTS: list[Fault] = []
+FAULTS: list[Fault] = []  # of the test that runs
 
 
-def table() -> list[str]:
+def table(faults: list[Fault]) -> list[str]:
     rows = [
         (
             "WHAT WAS DONE",
@@ -61,7 +61,7 @@ def table() -> list[str]:
             str(fault.wrong),
             _seconds(fault.longest),
         )
-        for fault in FAULTS
+        for fault in faults
     ]
     widths = [max(len(row[i]) for row in rows) for i in range(len(rows[0]))]
     return ["  ".join(f"{cell:<{width}}" for cell, width in zip(row, widths, strict=True)) for row in rows]

@@ -1,9 +1,10 @@
 """Many faults of a full pool under writes and evictions, with every key read back. ROUNDS=20 gives the full count.
 
-The control is a pool without gate and purge. It runs until it shows a wrong key, or for the same number of rounds.
+The control is a pool without gate and purge. It runs until it shows a wrong key, or for a limited number of rounds.
 """
 
 import contextlib
+import itertools
 import os
 import statistics
 
@@ -17,6 +18,7 @@ from tests.support.netns_lab import NetLab, why_not
 
 ROUNDS = int(os.environ.get("ROUNDS") or 2)
 MAX_CONTROL_ROUNDS = 20
+MAX_REPORTED_ROUNDS = 5  # of a control that need not show harm
 ROUNDS_OF_A_NODE = 5  # the pause before a unit's next start doubles with each crash
 NODE_BYTES = 32 << 20
 
@@ -111,6 +113,32 @@ def test_gate(run_rounds, lab, fault, rounds):
 @pytest.mark.parametrize(("lab", "fault", "rounds"), FAULTS)
 def test_control(run_rounds, lab, fault, rounds):
     must_show_harm = fault in (full_pool.kill_metaservice, full_pool.cut)
-    wrong, kept = run_rounds(lab(fault, WITHOUT_PROTECTION), MAX_CONTROL_ROUNDS if must_show_harm else rounds)
+    rounds = MAX_CONTROL_ROUNDS if must_show_harm else min(rounds, MAX_REPORTED_ROUNDS)
+    wrong, kept = run_rounds(lab(fault, WITHOUT_PROTECTION), rounds)
     assert wrong or not must_show_harm
     assert kept > 0, "nothing was read back"
+
+
+def test_a_switchover_carries_a_large_pool_whose_removals_are_queued(record_property):
+    """Its blocks stay although the gate is off, because both the quiesce and the replay are waited for."""
+    lab = Cluster(2, 'mode = "static"\nmaster = "a"', net=43, pool="512MiB")
+    for node in lab.nodes.values():
+        edit_settings(node, "[pool]\n", "[pool]\nreuse_gate = false\n")
+        edit_settings(node, "[daemon]\n", "[policy]\ngrow_holders = 0\n\n[daemon]\n")
+    with lab:
+        master = lab[lab.wait_well(120)]
+        (successor,) = lab.others(master.name)
+        holders = [node.pid("pool-0") for node in (master, successor)]
+        with client_of(master) as client:
+            steps = itertools.count()
+            while not full_pool.metric(master, "evict_operations_total"):
+                full_pool.wait_until_listed(master)
+                client.fill(prefix=f"step{next(steps)}", count=2000, size=32)
+            done = master.kvtierctl("switchover", successor.name)
+            assert (done.returncode, "does not serve" in done.stdout) == (0, False), done
+            full_pool.wait_until_usable(client)
+            counts = client.read_blocks(keys=full_pool.listed_keys(successor))
+        record_property("full pool", f"a large pool's switchover: {counts}; {done.stdout.strip()}")
+        assert counts["wrong"] == 0
+        assert counts["ok"] > 200_000
+        assert [node.pid("pool-0") for node in (master, successor)] == holders

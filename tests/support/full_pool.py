@@ -92,6 +92,14 @@ def wait_for_eviction(master):
     return counts[-1]
 
 
+def wait_until_listed(master):
+    """A bulk fill outruns the MetaService's messages to the provider, as no engine does."""
+    sent_bytes = None
+    while sent_bytes != (now_sent := endpoint_status(master)["totals"]["bytes_to_client"]):
+        sent_bytes = now_sent
+        time.sleep(0.01)
+
+
 def wait_until_usable(client):
     def can_save():
         return client.fill(prefix=f"probe{time.monotonic()}", count=1, size=SIZES[0])

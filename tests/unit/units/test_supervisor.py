@@ -538,6 +538,22 @@ def test_a_living_process_is_probed_as_it_was_started() -> None:
     assert managed.spec_to_probe() is new
 
 
+async def test_a_busy_unit_is_not_restarted_for_its_probes_until_the_excuse_ends(make_world):
+    check = mock.AsyncMock(return_value=None)
+    world = make_world(extra_checks={"engine": check})
+    world.plan = [spec(readiness=Readiness(liveness_seconds=5))]
+    await world.steps(12)
+    first = world.view().instance
+    check.return_value = "no answer"
+    world.supervisor.excuse_probes("kvtier-engine-a", 100)
+    for _ in range(12):
+        await world.steps(1, after=5)
+    assert (world.view().state, world.view().instance) == (UnitState.READY, first)
+    for _ in range(24):
+        await world.steps(1, after=5)
+    assert world.view().instance != first
+
+
 async def test_a_damaged_list_of_stops_is_told(make_world: Callable[..., World], tmp_path: Path) -> None:
     (tmp_path / "stopped-by-operator.json").write_text("{")
     world = make_world(state_dir=tmp_path)
