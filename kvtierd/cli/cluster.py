@@ -22,6 +22,8 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import UsageError
 from kvtierd.quantities import format_duration
 
+MAX_WAIT_SECONDS = 600
+
 
 def peers(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
     """Show the nodes of the cluster: the master, since when and why it is the master, and each node's state.
@@ -41,13 +43,21 @@ def peers(settings: SettingsOption = None, socket: SocketOption = None, as_json:
 
 
 def switchover(
+    context: typer.Context,
     node: Annotated[
         str, typer.Argument(help="The node that is to become the master.", autocompletion=node_names)
     ],
     settings: SettingsOption = None,
     socket: SocketOption = None,
     wait: Annotated[
-        float, typer.Option("--wait", metavar="SECONDS", min=1, max=600, help="Maximum time to wait.")
+        float,
+        typer.Option(
+            "--wait",
+            metavar="SECONDS",
+            min=1,
+            max=MAX_WAIT_SECONDS,
+            help=f"Maximum time to wait. The default counts from the last progress, up to {MAX_WAIT_SECONDS} in all.",
+        ),
     ] = 60.0,
     as_json: JsonOption = False,
 ) -> None:
@@ -55,8 +65,10 @@ def switchover(
 
     JSON: epoch, seconds, note.
     """
+    source = context.get_parameter_source("wait")
+    is_default = source is not None and source.name == "DEFAULT"
     with connect(settings, socket) as client:
-        reply = client.switchover(node, wait)
+        reply = client.switchover(node, MAX_WAIT_SECONDS if is_default else wait, stall_seconds=wait)
     if as_json:
         print_json(message_dict(reply))
     else:

@@ -49,6 +49,7 @@ class ClusterView:
             clients back until the two ids match. In a cluster without endpoints there are no instance ids,
             and any value but "" means that the MetaService is open.
         pool_ranks: Members of the pool, by rank, as its MetaService sees them.
+        tier_progress: How far a replay or a long purge has got, in words; "" if there is none.
     """
 
     epoch: int
@@ -61,6 +62,7 @@ class ClusterView:
     tier_state: str = "down"
     served_life: str = ""
     pool_ranks: tuple[PoolRank, ...] = ()
+    tier_progress: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

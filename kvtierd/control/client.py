@@ -27,9 +27,9 @@ SLOW_CALL_SECONDS = {
     "Promote": 30.0,
     "ClusterStatus": 15.0,
     # These three may first quiesce the MetaService.
-    "ControlUnit": 30.0,
-    "StopAll": 30.0,
-    "Switchover": 30.0,
+    "ControlUnit": 60.0,
+    "StopAll": 60.0,
+    "Switchover": 60.0,
 }
 DRAIN_STOP_SECONDS = 90.0  # for the stop that follows a drain
 

@@ -26,6 +26,7 @@ class ActivitySummary(NamedTuple):
     unloaded_hit_at: float = -math.inf  # the last hit of a client with a rank that has not read since
     loading_since: float = math.inf  # of the oldest load that waits for an answer or copies
     loaded_at: float = -math.inf
+    replicated_at: float = -math.inf
 
     def is_quiet(self, started: float, quiet_seconds: float, settled_seconds: float) -> bool:
         """Whether no request was in flight and no client in the middle of a put or get.
@@ -61,6 +62,7 @@ def summarize(links: Sequence[Link], now: float) -> ActivitySummary:
         unloaded_hit_at=max((a.hit_at for a in of_ranks if a.hit_at > a.read_at), default=-math.inf),
         loading_since=min(waiting_since + copying_since, default=math.inf),
         loaded_at=max((a.loaded_at for a in activities), default=-math.inf),
+        replicated_at=max((a.replicated_at for a in activities), default=-math.inf),
     )
 
 

@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from kvtierd.endpoint.control import DRAIN_SECONDS, MAX_DRAIN_SECONDS
+from kvtierd.endpoint.control import DRAIN_SECONDS, MAX_DRAIN_SECONDS, MAX_QUIESCE_SECONDS
 from kvtierd.endpoint.gate.reuse import COPY_SECONDS
 from kvtierd.endpoint.hold import FAST_POLL_SECONDS, CallHold
 from kvtierd.endpoint.peers.hop import MAX_EPOCH
@@ -255,7 +255,7 @@ class Commands:
             if (state.mode, state.backend.connection_generation) == before:  # no link broke meanwhile
                 state.quiesce(drained)
             service.mode_changed()
-            while (now := time.monotonic()) - started < timeout_seconds:
+            while self._may_get_quiet(now := time.monotonic(), started, timeout_seconds):
                 if state.mode is not Mode.QUIESCE:
                     raise EndpointError(
                         f"the quiesce was overtaken by mode {state.mode.value}",
@@ -263,7 +263,7 @@ class Commands:
                         code="endpoint.not-quiet",
                     )
                 if service.is_quiet(now, drained, quiet_seconds, settled_seconds):
-                    state.mark_quiesced()
+                    state.mark_quiesced(now)
                     return {"mode": state.mode.value, "took_seconds": now - started}
                 await asyncio.sleep(FAST_POLL_SECONDS)
         except asyncio.CancelledError:
@@ -275,10 +275,17 @@ class Commands:
         in_flight = service.requests_in_flight
         self._end_quiesce(former_mode)
         raise EndpointError(
-            f"not quiet within {timeout_seconds:g} s: {in_flight} requests in flight",
+            f"not quiet within {now - started:.1f} s: {in_flight} requests in flight",
             hint="try again with more time, or stop without it and let the pool be purged",
             code="endpoint.not-quiet",
         )
+
+    def _may_get_quiet(self, now: float, started: float, timeout_seconds: float) -> bool:
+        if now < started + timeout_seconds:
+            return True
+        # One eviction queues removals for a tenth of the pool's keys, and the providers get them eight at a time.
+        is_progressing = now < self._service.replicated_at(now) + timeout_seconds
+        return is_progressing and now < started + MAX_QUIESCE_SECONDS
 
     def _end_quiesce(self, former_mode: Mode) -> None:
         state = self._service.state

@@ -70,6 +70,7 @@ MAX_ANSWER_BYTES = 4 * 1024 * 1024
 MAX_CONNECTIONS = 32
 IDLE_SECONDS = 3600.0
 DRAIN_SECONDS = 10.0  # the longest wait for loads and saves
+MAX_QUIESCE_SECONDS = 45.0  # up to which a quiesce's timeout counts from the last progress of replication
 MAX_DRAIN_SECONDS = 3600.0  # the longest that lookups miss for one planned action
 
 Handler = Callable[[str, dict[str, Any]], Awaitable[dict[str, Any]]]
@@ -223,7 +224,7 @@ class EndpointControl:
         settled = {} if settled_seconds is None else {"settled_seconds": settled_seconds}
         result = await self._call(
             "quiesce",
-            _wait_seconds=timeout_seconds,
+            _wait_seconds=max(timeout_seconds, MAX_QUIESCE_SECONDS),
             timeout_seconds=timeout_seconds,
             quiet_seconds=quiet_seconds,
             **settled,

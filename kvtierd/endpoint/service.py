@@ -352,6 +352,10 @@ class EndpointService:
         summaries = self._summaries(now)
         return bool(summaries) and all(s.is_quiet(started, quiet_seconds, settled_seconds) for s in summaries)
 
+    def replicated_at(self, now: float) -> float:
+        """When a provider last answered a change of its list of keys."""
+        return max((summary.replicated_at for summary in self._summaries(now)), default=0.0)
+
     def _summaries(self, now: float) -> list[ActivitySummary]:
         """What the links of this process and of each relay process do; nothing until all have the present mode."""
         reports = self.peer_listener.relays.reports()

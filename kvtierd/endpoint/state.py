@@ -221,9 +221,10 @@ class EndpointState:
         self._set_mode(Mode.QUIESCE, "command")
         self._quiesce_ends_at = now + self._quiesce_limit_seconds
 
-    def mark_quiesced(self) -> None:
+    def mark_quiesced(self, now: float) -> None:
         """Everything was answered and it was quiet: a death from now on is a planned stop."""
         self.quiesced = True
+        self._quiesce_ends_at = now + self._quiesce_limit_seconds  # however long it took to get quiet
         self.gate.exclude_absent()
         self.revision += 1
 

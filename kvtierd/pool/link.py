@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 
 from kvtierd.base.tasks import suppressed
-from kvtierd.endpoint.control import EndpointControl
+from kvtierd.endpoint.control import MAX_QUIESCE_SECONDS, EndpointControl
 from kvtierd.errors import KvtierError, UnitError
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.node.assembly import make_toolchain, purge_script
@@ -19,7 +19,7 @@ from kvtierd.pool.client_recovery import ClientRecovery
 from kvtierd.pool.drain import PoolDrains
 from kvtierd.pool.endpoint_events import EndpointEvents
 from kvtierd.pool.endpoint_status import EndpointStatus
-from kvtierd.pool.keeper import QUIESCE_SECONDS, TierKeeper
+from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import NO_POOL, TierMachine, TierView
 from kvtierd.pool.removal import MAX_PURGE_SECONDS
 from kvtierd.settings import Settings
@@ -145,7 +145,7 @@ class PoolLink:
         if self.keeper is None:
             raise UnitError("no MetaService runs on this node", code="unit.missing")
         keeper = self.keeper
-        async with self.drains.at_master(QUIESCE_SECONDS + MAX_PURGE_SECONDS):
+        async with self.drains.at_master(MAX_QUIESCE_SECONDS + MAX_PURGE_SECONDS):
             seconds = await keeper.purge()
         self._node.events.add("warning", "tier.purged", f"the pool was emptied by {by} ({seconds:.1f} s)")
         return seconds
@@ -209,11 +209,8 @@ class PoolLink:
         view = membership.view
         if view is None or not membership.master:
             return TierView(reasons=(membership.leadership.why or "no master is known",))
-        reasons = (
-            ()
-            if view.tier_state == "joinable"
-            else (f"the master {view.master} says so, and its status says why",)
-        )
+        reason = view.tier_progress or f"the master {view.master} says so, and its status says why"
+        reasons = () if view.tier_state == "joinable" else (reason,)
         return TierView(view.tier_state, reasons, "serving")  # type: ignore[arg-type]
 
 

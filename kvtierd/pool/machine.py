@@ -125,6 +125,7 @@ class TierView:
     reasons: tuple[str, ...] = ("not sampled yet",)
     phase: Phase = "fresh"
     purge_due: bool = False
+    progress: str = ""  # of a replay or a long purge; it is the only reason then
 
     def describe(self) -> str:
         """The state and its reasons, for events and status."""
@@ -423,7 +424,8 @@ class TierMachine:
     def _busy_view(self, sample: TierInputs, progress: str) -> TierView:
         # A MetaService that is still starting stays down, or the state would go back when the work ends.
         is_starting = self.view.state == "down" and not sample.meta_up
-        return self._make_view("down" if is_starting else "meta_up", (progress,))
+        view = self._make_view("down" if is_starting else "meta_up", (progress,))
+        return dataclasses.replace(view, progress=progress)
 
     def _make_view(self, state: State, reasons: tuple[str, ...]) -> TierView:
         return TierView(state, reasons, self._phase, self._will_purge)

@@ -221,6 +221,7 @@ def view_to_wire(cluster: str, view: ClusterView | None, revision: int, age_seco
         since_unix_seconds=view.since_unix_seconds,
         why=view.why[:MAX_TEXT_CHARS],
         tier_state=view.tier_state,
+        tier_progress=view.tier_progress,
         served_life=view.served_life,
         revision=revision,
         age_seconds=age_seconds,
@@ -254,6 +255,7 @@ def view_from_wire(wire: pb.View) -> ClusterView | None:
         since_unix_seconds=seconds("since", wire.since_unix_seconds),
         why=text("why", wire.why),
         tier_state=text("tier_state", wire.tier_state),
+        tier_progress=text("tier_progress", wire.tier_progress),
         served_life=text("served_life", wire.served_life),
         pool_ranks=tuple(
             PoolRank(r.rank, text("role", r.role), r.active, r.memory_bytes) for r in wire.pool_ranks

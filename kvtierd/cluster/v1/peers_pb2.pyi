@@ -91,7 +91,7 @@ class ElectionReply(_message.Message):
     def __init__(self, answers: _Optional[_Iterable[_Union[ElectionMessage, _Mapping]]] = ...) -> None: ...
 
 class View(_message.Message):
-    __slots__ = ("cluster", "epoch", "master", "address", "meta_service_url", "config_store_url", "since_unix_seconds", "why", "tier_state", "served_life", "revision", "age_seconds", "pool_ranks")
+    __slots__ = ("cluster", "epoch", "master", "address", "meta_service_url", "config_store_url", "since_unix_seconds", "why", "tier_state", "served_life", "revision", "age_seconds", "pool_ranks", "tier_progress")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     MASTER_FIELD_NUMBER: _ClassVar[int]
@@ -105,6 +105,7 @@ class View(_message.Message):
     REVISION_FIELD_NUMBER: _ClassVar[int]
     AGE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     POOL_RANKS_FIELD_NUMBER: _ClassVar[int]
+    TIER_PROGRESS_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     epoch: int
     master: str
@@ -118,7 +119,8 @@ class View(_message.Message):
     revision: int
     age_seconds: float
     pool_ranks: _containers.RepeatedCompositeFieldContainer[PoolRank]
-    def __init__(self, cluster: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., address: _Optional[str] = ..., meta_service_url: _Optional[str] = ..., config_store_url: _Optional[str] = ..., since_unix_seconds: _Optional[float] = ..., why: _Optional[str] = ..., tier_state: _Optional[str] = ..., served_life: _Optional[str] = ..., revision: _Optional[int] = ..., age_seconds: _Optional[float] = ..., pool_ranks: _Optional[_Iterable[_Union[PoolRank, _Mapping]]] = ...) -> None: ...
+    tier_progress: str
+    def __init__(self, cluster: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., address: _Optional[str] = ..., meta_service_url: _Optional[str] = ..., config_store_url: _Optional[str] = ..., since_unix_seconds: _Optional[float] = ..., why: _Optional[str] = ..., tier_state: _Optional[str] = ..., served_life: _Optional[str] = ..., revision: _Optional[int] = ..., age_seconds: _Optional[float] = ..., pool_ranks: _Optional[_Iterable[_Union[PoolRank, _Mapping]]] = ..., tier_progress: _Optional[str] = ...) -> None: ...
 
 class PoolRank(_message.Message):
     __slots__ = ("rank", "role", "active", "memory_bytes")

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
 import time
 
 from kvtierd.base.clock import boottime_seconds
-from kvtierd.base.tasks import wait_until
 from kvtierd.cluster.events import ClusterEvents
 from kvtierd.cluster.membership import CONTACT_SECONDS, Membership
 from kvtierd.cluster.peers.facts import differences
@@ -19,8 +20,9 @@ from kvtierd.pool.failover.switchover import Switchover, SwitchoverSteps
 from kvtierd.pool.link import PoolLink
 
 POLL_SECONDS = 0.01
+PREPARE_SECONDS = 40.0  # for the start of the target's MetaService
 # At most ``cluster.peers.wire.MAX_PERMIT_SECONDS``, or the target refuses the request.
-PERMIT_SECONDS = 40.0  # how long the target of a switchover may run its MetaService before it is the master
+PERMIT_SECONDS = 60.0  # how long the target of a switchover may run its MetaService before it is the master
 
 
 class ClusterVerbs:
@@ -123,11 +125,13 @@ class ClusterVerbs:
 
     @verb("Switchover")
     @shielded
-    async def switchover(self, node: str, wait_seconds: float) -> pb.SwitchoverReply:
+    async def switchover(
+        self, node: str, wait_seconds: float, stall_seconds: float = 0.0
+    ) -> pb.SwitchoverReply:
         # Shielded, so that an operator who disconnects does not leave the handover half done.
-        return await self._hand_over(node, wait_seconds)
+        return await self._hand_over(node, wait_seconds, stall_seconds if stall_seconds > 0 else math.inf)
 
-    async def _hand_over(self, to: str, wait_seconds: float) -> pb.SwitchoverReply:
+    async def _hand_over(self, to: str, wait_seconds: float, stall_seconds: float) -> pb.SwitchoverReply:
         """Gives mastership to another node gracefully.
 
         Raises:
@@ -138,25 +142,33 @@ class ClusterVerbs:
         began = time.monotonic()
         node = self._node
         # Its MetaService first: starting one takes seconds, in which nobody would have hits.
-        await membership.network.prepare(to, membership.leadership.epoch, PERMIT_SECONDS, PERMIT_SECONDS)
+        await membership.network.prepare(to, membership.leadership.epoch, PERMIT_SECONDS, PREPARE_SECONDS)
         await Switchover(node, self._pool, self._mastership, self._steps, to).run()
         node.events.add("info", "cluster.switchover", f"mastership was given to {to}")
-
-        def target_serves() -> bool:
-            view = membership.view
-            return view is not None and view.master == to and bool(view.served_life)
-
-        served = await wait_until(
-            target_serves,
-            max(1.0, wait_seconds - (time.monotonic() - began)),
-            POLL_SECONDS,
-        )
+        ends_at = max(began + wait_seconds, time.monotonic() + 1.0)
+        served = await self._wait_until_served(to, ends_at, stall_seconds)
         view = membership.view
         return pb.SwitchoverReply(
             epoch=view.epoch if view is not None else 0,
             seconds=time.monotonic() - began,
             note="" if served else f"{to} does not serve yet; kvtierctl status there says why",
         )
+
+    async def _wait_until_served(self, master: str, ends_at: float, stall_seconds: float) -> bool:
+        progress = ""
+        progress_at = time.monotonic()
+        while True:
+            now = time.monotonic()
+            view = self._node.membership.view
+            if view is not None and view.master == master:
+                if view.served_life:
+                    return True
+                if view.tier_progress != progress:
+                    progress = view.tier_progress
+                    progress_at = now
+            if now >= min(ends_at, progress_at + stall_seconds):
+                return False
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _check_target(self, to: str) -> None:
         membership = self._taking_part()

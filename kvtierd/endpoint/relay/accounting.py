@@ -53,6 +53,7 @@ class LinkActivity:
     read_at: float = -math.inf  # when the last read went to the server
     queried_at: float = -math.inf  # when the client last made the lookup of a layer-wise engine
     registering_at: float = -math.inf  # when a part of its replay last went to the server
+    replicated_at: float = -math.inf  # when it last answered a change of its list of keys
     last_register: Key | None = None  # the request that ends the client's registration
     last_lookup: Key | None = None  # only the latest lookup is timed
     last_lookup_at: float = 0.0
@@ -124,6 +125,8 @@ class FrameAccounting:
             is_new = event != FORWARDED
             if is_new and server_requests and request in server_requests:
                 server_requests.discard(request)
+                if opcode == Opcode.REPLICATE:
+                    activity.replicated_at = at
                 continue
 
             # The client makes a request. It counts even if the endpoint answers it.

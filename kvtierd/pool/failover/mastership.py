@@ -471,6 +471,7 @@ class Mastership:
                 since_unix_seconds=self._since_unix_seconds,
                 why=leadership.why,
                 tier_state=action.tier_state,
+                tier_progress=keeper.view.progress if keeper is not None else "",
                 served_life=action.served_life,
                 pool_ranks=pool_ranks(keeper.pool) if keeper is not None else (),
             )

@@ -29,12 +29,11 @@ import psutil
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.sockets import ALL_PORTS, listeners_on, socket_inodes
 from kvtierd.base.tasks import suppressed, wait_until
-from kvtierd.endpoint.control import EndpointControl
+from kvtierd.endpoint.control import MAX_QUIESCE_SECONDS, EndpointControl
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.failover.mastership import Mastership
-from kvtierd.pool.keeper import QUIESCE_SECONDS
 from kvtierd.pool.link import PoolLink
 
 # The longest hold of calls. It is also the deadline of each step at a peer, and of the wait for the new master.
@@ -160,7 +159,7 @@ class Switchover:
         self._server = await self._find_server()
         removals = await keeper.wait_for_no_removals()
         drained = await self._drain.enter_async_context(
-            self._pool.drains.at_master(QUIESCE_SECONDS + KILL_SECONDS)
+            self._pool.drains.at_master(MAX_QUIESCE_SECONDS + KILL_SECONDS)
         )
         if not drained:
             # An endpoint of 0.3.0 drains in a quiesce, but not once it holds calls.

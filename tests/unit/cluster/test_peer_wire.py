@@ -90,7 +90,9 @@ def test_messages_that_no_kvtierd_would_send_are_refused(wire):
 
 def test_a_view_there_and_back():
     urls = ("tcp://10.0.0.1:5000", "tcp://10.0.0.1:6000")
-    view = ClusterView(7, "a", "10.0.0.1", *urls, 1.5e9, "elected", "joinable", "4711")
+    view = ClusterView(
+        7, "a", "10.0.0.1", *urls, 1.5e9, "elected", "joinable", "4711", tier_progress="9 keys"
+    )
     wire = view_to_wire("prod", view, 3, 0.5)
     assert view_from_wire(wire) == view
     assert (wire.cluster, wire.revision, wire.age_seconds) == ("prod", 3, 0.5)

@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 
+from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import ClusterError
 from kvtierd.plan.units import META_ID
@@ -30,6 +31,27 @@ async def test_a_switchover_goes_in_order(tmp_path: Path) -> None:
     assert event_kinds(cluster.node) == ["cluster.switchover"]
     assert (reply.epoch, reply.note) == (5, "")
     assert not cluster.handover.handing_over
+
+
+@pytest.mark.parametrize(
+    ("keys_a_poll", "wait_seconds", "serves"), [(1, 600, True), (0, 600, False), (1, 100, False)]
+)
+async def test_a_switchover_waits_for_as_long_as_the_replay_advances(
+    tmp_path, monkeypatch, keys_a_poll, wait_seconds, serves
+):
+    cluster = FakeCluster(tmp_path)
+    clock = mock.Mock(return_value=0)
+
+    async def replay_for_a_second(_):
+        clock.return_value += 1
+        life = "2f" if clock() > 200 else ""
+        cluster.newest = ClusterView(5, "b", served_life=life, tier_progress=f"{keys_a_poll * clock()} keys")
+
+    cluster.node.membership.coordinator.hand_over = replay_for_a_second
+    monkeypatch.setattr("kvtierd.daemon.verbs.cluster.time", mock.Mock(monotonic=clock))
+    monkeypatch.setattr("kvtierd.daemon.verbs.cluster.asyncio", mock.Mock(sleep=replay_for_a_second))
+    reply = await cluster.verbs.switchover("b", wait_seconds, 60)
+    assert ("does not serve yet" not in reply.note) == serves
 
 
 async def test_a_target_whose_meta_service_does_not_come_up_costs_nothing(tmp_path: Path) -> None:

@@ -199,6 +199,33 @@ async def test_quiesce_gives_up_and_serves_again(rig: Rig) -> None:
     client.writer.close()
 
 
+async def test_quiesce_waits_for_queued_removals_while_the_provider_answers_them(rig: Rig) -> None:
+    await rig.start()
+    client = await Client.connect(rig.meta)
+    await client.greeted()
+    await client.ask(exist(1))
+    rig.fake.frozen = True  # or it would answer the answers
+
+    async def replicate(sequence):
+        for backend in rig.fake.writers:
+            backend.write(framing.encode_frame(Opcode.REPLICATE, sequence, bytes(8)))
+        await client.frame()
+
+    await replicate(100)
+    with pytest.raises(EndpointError, match="not quiet"):
+        await rig.control.quiesce(0.3, quiet_seconds=0)
+
+    quiet = asyncio.create_task(rig.control.quiesce(2, quiet_seconds=0))
+    for sequence in range(100, 130):
+        await replicate(sequence + 1)
+        client.writer.write(framing.error_answer(Opcode.REPLICATE, sequence, 0, 0))
+        await asyncio.sleep(0.1)  # real time: the endpoint's timeout must pass
+    assert not quiet.done()
+    client.writer.write(framing.error_answer(Opcode.REPLICATE, 130, 0, 0))
+    await quiet
+    client.writer.close()
+
+
 JOINER = """
 import socket, sys, time
 meta, store = int(sys.argv[1]), int(sys.argv[2])

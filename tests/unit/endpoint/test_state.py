@@ -50,7 +50,7 @@ def test_without_purge_on_unclean_a_death_only_closes_the_door() -> None:
 def test_a_quiesced_stop_is_no_death_to_recover_from() -> None:
     state = make()
     state.quiesce(1.0)
-    state.mark_quiesced()
+    state.mark_quiesced(1.0)
     state.backend_gone("refused")
     assert (state.mode, state.quiesced, state.admission) == (Mode.QUIESCE, True, Admission.SURVIVORS)
 
@@ -77,7 +77,7 @@ def test_a_server_that_was_never_there_has_not_died() -> None:
 def test_a_forgotten_quiesce_ends_itself() -> None:
     state = make()
     state.quiesce(1.0)
-    state.mark_quiesced()
+    state.mark_quiesced(1.0)
     assert not state.expire(60.0)
     assert state.expire(61.5)
     assert (state.mode, state.quiesced) == (Mode.SERVE, False)
@@ -175,7 +175,7 @@ def test_a_change_of_master_counts_like_a_death() -> None:
 def test_a_planned_change_of_master_needs_no_purge() -> None:
     state = make()
     state.quiesce(1.0)
-    state.mark_quiesced()
+    state.mark_quiesced(1.0)
     assert assigned(state, 1, PEER)
     assert (state.mode, state.quiesced) == (Mode.QUIESCE, True)
 
