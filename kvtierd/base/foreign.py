@@ -93,18 +93,19 @@ class DeadlineCalls:
 
         def deliver(outcome: _CallResult[T]) -> None:
             with contextlib.suppress(RuntimeError):  # the loop is closed: nobody waits any more
-                loop.call_soon_threadsafe(_resolve, answer, outcome)
+                loop.call_soon_threadsafe(answer.set_result, outcome)
 
         thread = self._start(key, function, deliver)
         try:
-            outcome = await asyncio.wait_for(answer, seconds)
-        except TimeoutError:
-            raise self._give_up(key, thread, seconds) from None
+            # If the loop was held up and sees both the answer and the deadline, the answer counts.
+            await asyncio.wait([answer], timeout=seconds)
         except BaseException:
             thread.jobs.put(None)
             raise
+        if not answer.done():
+            raise self._give_up(key, thread, seconds)
         self._idle.append(thread)
-        return _unwrap(outcome)
+        return _unwrap(answer.result())
 
     def _start(
         self, key: str, function: Callable[[], T], deliver: Callable[[_CallResult[T]], None]
@@ -151,9 +152,3 @@ def _unwrap(outcome: _CallResult[T]) -> T:
         raise outcome.error
     # SystemExit and the like: a plugin must not terminate its caller.
     raise RuntimeError(f"{type(outcome.error).__name__}: {outcome.error}") from outcome.error
-
-
-def _resolve(future: asyncio.Future[_CallResult[T]], outcome: _CallResult[T]) -> None:
-    # A timeout or a cancellation of ``ask`` has cancelled the future if the result comes late.
-    if not future.done():
-        future.set_result(outcome)

@@ -43,7 +43,8 @@ class Proxy:
         if self._connections:
             self._all_gone.clear()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._all_gone.wait(), FLUSH_SECONDS)
+                async with asyncio.timeout(FLUSH_SECONDS):
+                    await self._all_gone.wait()
         for connection in list(self._connections):
             connection.cut()
 

@@ -35,7 +35,8 @@ class CallHold:
         listener = self._service.peer_listener
         listener.scale(successor=True)
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(listener.relays.started(), RELAY_START_SECONDS)
+            async with asyncio.timeout(RELAY_START_SECONDS):
+                await listener.relays.started()
 
     async def preconnect(self, successor: Peer) -> None:
         """Opens a connection to the successor for each link, and one for the health check that precedes them."""

@@ -247,7 +247,8 @@ async def _read(what: str, read: Callable[[], T], default: T, problems: list[str
     """Runs a blocking reader with a timeout: reads from a dead mount or a broken driver may never return."""
     try:
         # After a timeout the thread goes on and its result is dropped, so a reader must not change shared state.
-        return await asyncio.wait_for(asyncio.to_thread(read), FILES_TIMEOUT_SECONDS)
+        async with asyncio.timeout(FILES_TIMEOUT_SECONDS):
+            return await asyncio.to_thread(read)
     except TimeoutError:
         problems.append(f"{what}: no answer within {FILES_TIMEOUT_SECONDS:.0f} s")
     except OSError as exc:

@@ -157,7 +157,8 @@ class SystemRunner:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(transport.get_pid(), signal.SIGKILL)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(collector.exited.wait(), _REAP_SECONDS)
+                async with asyncio.timeout(_REAP_SECONDS):
+                    await collector.exited.wait()
             transport.close()
         return CommandResult(
             words,

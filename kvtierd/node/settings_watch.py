@@ -38,7 +38,8 @@ class SettingsWatch:
         """Looks at the files, but does not wait for a file system that hangs."""
         self._job.start(self._read)
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._job.wait(), READ_SECONDS)
+            async with asyncio.timeout(READ_SECONDS):
+                await self._job.wait()
 
     async def _read_if_changed(self) -> Settings | None:
         fingerprint = await asyncio.to_thread(fingerprint_of, self._node.settings_file)

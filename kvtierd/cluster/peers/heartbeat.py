@@ -92,7 +92,8 @@ class Heartbeat:
 
         # The timeout cancels the calls that are still open; the replies so far are kept.
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(asyncio.gather(*map(greet, names)), total_seconds)
+            async with asyncio.timeout(total_seconds):
+                await asyncio.gather(*map(greet, names))
         return replies
 
     async def _hello(self, name: str, timeout_seconds: float, *, wants_summary: bool) -> HeartbeatReply:

@@ -68,3 +68,17 @@ async def test_a_call_that_hangs_is_given_up_by_a_coroutine_too(release):
 def test_errors_are_told_with_their_type_unless_they_are_ours():
     assert describe_exception(ValueError("no")) == "ValueError: no"
     assert describe_exception(SettingsError("wrong")) == "wrong"
+
+
+async def test_a_cancellation_that_comes_with_the_answer_is_not_lost(monkeypatch):
+    loop = asyncio.get_running_loop()
+    call_soon = loop.call_soon_threadsafe
+
+    def answer_and_cancel(*call):
+        call_soon(lambda: (call[0](*call[1:]), asking.cancel()))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(loop, "call_soon_threadsafe", answer_and_cancel)
+        asking = asyncio.create_task(DeadlineCalls().ask("k", lambda: 5, seconds=PATIENCE_SECONDS))
+        await asyncio.wait([asking])
+    assert asking.cancelled()

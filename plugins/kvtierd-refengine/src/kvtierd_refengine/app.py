@@ -111,7 +111,8 @@ class EngineServer:
         """Refuses new requests and waits for the running ones. False when some were still running."""
         self._status = Status.STOPPING
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._idle.wait(), timeout_seconds)
+            async with asyncio.timeout(timeout_seconds):
+                await self._idle.wait()
         return self._idle.is_set()
 
     async def close(self) -> None:
@@ -122,7 +123,8 @@ class EngineServer:
         if self._core is not None:
             await asyncio.to_thread(self._core.stop, _ABORT_SECONDS)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._idle.wait(), _ABORT_SECONDS / 2)
+                async with asyncio.timeout(_ABORT_SECONDS / 2):
+                    await self._idle.wait()
         if self._tier is not None and not await asyncio.to_thread(self._tier.close):
             _log.warning("the MemCache client did not close in time; leaving without it")
 
