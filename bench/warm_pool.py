@@ -17,7 +17,8 @@ from tests.support.full_pool import client_of, event_kinds, pool_node
 POOL_BYTES = 64 << 20
 BLOCK_BYTES = 4096  # the smallest that MemCache allocates
 FILL_STEP_KEYS = 2000
-PAIRS = 7
+PAIRS = 9
+SAVED_BYTES = 512 << 20  # by each side of a pair
 
 
 class Recovery(NamedTuple):
@@ -57,25 +58,35 @@ def _churn(client: Any, seconds: float, pause_seconds: float) -> dict[str, int]:
     return dict(client.stop_churn())
 
 
-def _saves_a_second(client: Any) -> float:
+def _saves_a_second(client: Any, block_bytes: int) -> float:
     """New blocks only, 16 a call, without a pause."""
     began = time.monotonic()
-    saved: int = client.fill(prefix=str(began), count=8000, size=full_pool.LARGE_BYTES, batch=16)
+    count = SAVED_BYTES // block_bytes
+    saved: int = client.fill(prefix=str(began), count=count, size=block_bytes, batch=16)
     return saved / (time.monotonic() - began)
 
 
-def _gate_rows() -> Iterator[Row]:
+def _saves_row(block_bytes: int) -> Row:
     with (
-        pool_node("256MiB") as gated,
+        pool_node("512MiB") as gated,
         client_of(gated) as gated_client,
-        pool_node("256MiB", "reuse_gate = false") as plain,
+        pool_node("512MiB", "reuse_gate = false") as plain,
         client_of(plain) as plain_client,
     ):
-        pairs = [(_saves_a_second(gated_client), _saves_a_second(plain_client)) for _ in range(PAIRS + 1)]
+        pairs = [
+            (_saves_a_second(gated_client, block_bytes), _saves_a_second(plain_client, block_bytes))
+            for _ in range(PAIRS + 1)
+        ]
     del pairs[0]  # it has filled the pools
     ratio = statistics.median(with_gate / without for with_gate, without in pairs)
     rate = statistics.median(with_gate for with_gate, _ in pairs)
-    yield Row("saves a second, beside no gate", f"{ratio:.2f} x ({rate:,.0f})", ">= 0.8 x", ratio >= 0.8)
+    what = f"saves a second of {block_bytes >> 10:,} KiB, beside no gate"
+    return Row(what, f"{ratio:.2f} x ({rate:,.0f})", ">= 0.8 x", ratio >= 0.8)
+
+
+def _gate_rows() -> Iterator[Row]:
+    yield _saves_row(64 << 10)  # nearly all the work is in the calls
+    yield _saves_row(1 << 20)  # 128 tokens in 16 layers with one KV head: small for a real model
 
     with pool_node() as node, client_of(node) as client:
         _churn(client, 6, 0.0)

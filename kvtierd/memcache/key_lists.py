@@ -173,10 +173,24 @@ class _Fields:
         return self.take(int.from_bytes(self.take(_LENGTH.size), "little"))
 
     def strings(self) -> list[bytes]:
-        return [self.string() for _ in range(self.count())]
+        # Each saved key passes here four times, so the loop makes no calls of ours.
+        count = self.count()
+        frame = self._frame
+        end = self._at
+        strings = []
+        try:
+            for _ in range(count):
+                start = end + _LENGTH.size
+                end = start + _LENGTH.unpack_from(frame, end)[0]
+                strings.append(frame[start:end])
+        except struct.error:
+            raise FramingError("the frame ends within a field") from None
+        self.take(end - self._at)
+        return strings
 
     def blobs(self) -> list[bytes]:
-        return [self.take(BLOB_BYTES) for _ in range(self.count())]
+        data = self.take(self.count() * BLOB_BYTES)
+        return [data[start : start + BLOB_BYTES] for start in range(0, len(data), BLOB_BYTES)]
 
     def numbers(self, kind: str) -> tuple[int, ...]:
         count = self.count()
