@@ -17,6 +17,7 @@ from kvtierd.endpoint.service import SETTLED_SECONDS, EndpointService
 from kvtierd.endpoint.state import Admission
 from kvtierd.endpoint.status import status
 from kvtierd.endpoint.targets import AnyTarget, PeerTarget, parse_target, target_dict
+from kvtierd.endpoint.unmount import unmount
 from kvtierd.errors import EndpointError
 
 _log = logging.getLogger(__name__)
@@ -54,6 +55,7 @@ class Commands:
             "release": (self._release, frozenset({"serve"})),
             "quarantine": (self._quarantine, frozenset({"on"})),
             "forget_keys": (self._forget_keys, frozenset()),
+            "unmount": (self._unmount, frozenset({"rank"})),
             "admit": (self._admit, frozenset({"who"})),
             "cut": (self._cut, frozenset()),
             "drop_peer": (self._drop_peer, frozenset({"name"})),
@@ -149,6 +151,12 @@ class Commands:
         self._service.state.admit(admission)
         self._service.changed.notify()
         return {"admission": admission.value, "waiting": self._service.admission_control.waiting}
+
+    async def _unmount(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        rank = arguments.get("rank")
+        if type(rank) is not int or not 0 <= rank < 2**32:
+            raise EndpointError("rank must be the number of a rank", code="endpoint.request")
+        return {"unmounted": await unmount(self._service, rank)}
 
     async def _cut(self, arguments: dict[str, Any]) -> dict[str, Any]:
         if isinstance(self._service.state.target, PeerTarget):

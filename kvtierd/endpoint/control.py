@@ -19,6 +19,7 @@ wait_drained                                                 ``{}`` once the loa
 end_drain      name                                          ``{}``: lookups pass again, unless another drain lasts
 quarantine     on                                            ``{}``: after a drain, all requests miss until it is off
 forget_keys                                                  ``{}``: no present key is replayed later; before a purge
+unmount        rank                                          ``{"unmounted"}``: drops a segment whose provider is gone
 admit          who: ``"survivors"`` or ``"all"``             ``{"admission", "waiting"}``
 cut                                                          ``{"cut"}``: how many links were told to reconnect
 drop_peer      name                                          ``{"dropped"}``: how many links of that node were ended
@@ -253,6 +254,10 @@ class EndpointControl:
 
     async def forget_keys(self) -> None:
         await self._call("forget_keys")
+
+    async def unmount(self, rank: int) -> bool:
+        result = await self._call("unmount", rank=rank)
+        return bool(result["unmounted"])
 
     async def start_relays(self) -> None:
         await self._call("start_relays")

@@ -41,6 +41,7 @@ MIN_TICK_SECONDS = 0.001  # the resolution of uvloop's timers
 IDLE_TICK_SECONDS = 0.1
 POLL_SECONDS = 0.02
 CLOSE_SECONDS = 1.0
+RELEASE_SECONDS = 3.0  # how long a cut waits for the MetaService to close a provider's link
 SETTLED_SECONDS = 0.3  # the MetaService tells the pools of what it wrote and evicted within 0.2 s
 _OVERRIDES = {Mode.HOLD: "switchover", Mode.DRAIN: "before a planned action"}
 
@@ -368,12 +369,22 @@ class EndpointService:
         """Has every client reconnect, those of peers too and all together (see ``peers.hop``). How many links."""
         connected = [c for c in self._connections if c not in self._admissions]
         self.state.cut_unix_seconds = time.time()
+        # When a provider's store connection closes, MemCache 1.3 drops its memory and then closes its link. If the
+        # link were cut first, the MetaService could wait on it for an answer and hang, or close the next link instead.
+        awaited = {c for c, link in self.links() if self.state.gate.on and link.client.provider and c.server}
         for connection in connected:
-            connection.cut()
+            if connection not in awaited:
+                connection.cut()
+        asyncio.get_running_loop().call_later(RELEASE_SECONDS, self._cut_remaining, awaited)
         self.state.set_connection_generation(secrets.randbits(63) | 1)  # never 0, which means none
         self._wake_ticker.set()
         peer_link_count = self.peer_listener.drop()
         return len(connected) + peer_link_count
+
+    def _cut_remaining(self, connections: set[MetaConnection]) -> None:
+        for connection in connections.intersection(self._connections):
+            connection.cut()
+        self._wake_ticker.set()
 
     def _relay_failed(self) -> None:
         """Some links broke, so all must: as after a restart of the endpoint, survivors reconnect first."""

@@ -153,5 +153,12 @@ def unknown_roles(cluster: ClusterStatus) -> tuple[int, ...]:
     return tuple(rank.rank for rank in cluster.ranks if rank.role == UNKNOWN_ROLE)
 
 
+def orphaned_segments(state: PoolState) -> list[int]:
+    """The ranks that provide nothing, but of which the MetaService still counts an empty segment of DRAM."""
+    roles = state.cluster.roles()
+    empty = [s.rank for s in state.segments if s.medium == "DRAM" and s.total_bytes and not s.used_bytes]
+    return [rank for rank in empty if rank is not None and roles.get(rank) not in (PROVIDER, UNKNOWN_ROLE)]
+
+
 def _verdict(reasons: list[str]) -> Verdict:
     return Verdict(not reasons, tuple(reasons))

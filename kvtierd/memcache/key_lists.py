@@ -18,6 +18,7 @@ from kvtierd.memcache.framing import BLOB_BYTES, FIELDS_AT, FramingError, Opcode
 
 REMOVE = 1  # among the operations of REPLICATE; the others add
 SSD = 2  # among the media
+_DRAM = 1
 
 Entry = bytes
 # The start of an entry: size, address, rank and medium. The rest of the description changes while the blob lives.
@@ -26,6 +27,7 @@ _COUNT = struct.Struct("<Q")
 _LENGTH = struct.Struct("<I")
 _WRITE_OK = 1  # among the actions of BATCH_UPDATE
 _WRITE_FAILED = 2
+_RESPONSE = 2  # the message id of a plain answer
 
 
 class MemoryGrant(NamedTuple):
@@ -77,9 +79,26 @@ def replicate_request(sequence: int, changes: Sequence[tuple[int, Entry]]) -> by
     return _request(Opcode.REPLICATE, sequence, [operations, keys, blobs])
 
 
-def confirms(answer: bytes, change_count: int) -> bool:
-    """Whether a provider has applied a REPLICATE request. An answer that was made up for it has no results."""
-    return answer[FIELDS_AT:].startswith(struct.pack("<iQ", framing.RESULT_OK, change_count))
+def change_results(answer: bytes, change_count: int) -> tuple[int, ...] | None:
+    """The results of a REPLICATE request; ``None`` unless the provider has applied it. A made-up answer has none."""
+    fields = _Fields(answer)
+    try:
+        (result,) = struct.unpack("<i", fields.take(4))
+        results = fields.numbers("i")
+    except FramingError:
+        return None
+    return results if result == framing.RESULT_OK and len(results) == change_count else None
+
+
+def replicate_answer(sequence: int, results: Sequence[int]) -> bytes:
+    """The opposite of ``change_results``."""
+    body = framing.body_start(_RESPONSE) + struct.pack("<i", framing.RESULT_OK) + _numbers("i", results)
+    return framing.encode_frame(Opcode.REPLICATE, sequence, body)
+
+
+def unregister_request(sequence: int, rank: int) -> bytes:
+    """The request with which a provider takes its DRAM out of the pool."""
+    return _request(Opcode.UNREGISTER, sequence, [struct.pack("<I", rank), _numbers("H", [_DRAM])])
 
 
 def allocated(opcode: int, request: bytes, answer: bytes) -> MemoryGrant:

@@ -14,11 +14,11 @@ from typing import Any, Protocol
 from kvtierd.base.events import EventLog, Severity
 from kvtierd.base.state_file import StateFile, as_stored
 from kvtierd.base.state_formats import TIER
-from kvtierd.base.tasks import spawn, suppressed
+from kvtierd.base.tasks import Job, spawn, suppressed
 from kvtierd.errors import KvtierError, MemcacheError
 from kvtierd.host.outside import run_outside
 from kvtierd.host.view import HostView, SystemRunner
-from kvtierd.memcache.health import ExpectedPool, PoolState
+from kvtierd.memcache.health import ExpectedPool, PoolState, orphaned_segments
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.memcache.run_purge import EXIT_CONFIG
 from kvtierd.plan.docker import container_of
@@ -60,6 +60,10 @@ class Endpoint(Protocol):
 
     async def forget_keys(self) -> object:
         """Keeps the present keys out of all later replays."""
+        ...
+
+    async def unmount(self, rank: int) -> bool:
+        """Has the MetaService drop this rank's segment, unless it has a provider."""
         ...
 
     async def cut(self) -> object:
@@ -116,6 +120,8 @@ class TierKeeper:
         self._events = events
         self._purge_ended = purge_ended
         self._purge_task: asyncio.Task[None] | None = None
+        self._unmounting = Job("drop the memory of lost providers")
+        self._unmounted_ranks: set[int] = set()  # whose segments were still there at the last sample
         self._saved: dict[str, object] | None = None
         # What events have reported; it lags behind ``view`` for up to JOIN_SECONDS while clients join.
         self._reported_view = machine.view
@@ -161,6 +167,22 @@ class TierKeeper:
             await self._execute(action, sample)
         self._report_change(sample.now_seconds)
         self._save()
+
+    def drop_orphaned_segments(self, pool: PoolState) -> None:
+        """Does so in the background; ``endpoint.unmount`` says why."""
+        ranks = set(orphaned_segments(pool))
+        self._unmounted_ranks &= ranks
+        ranks -= self._unmounted_ranks
+        if ranks and self._endpoint is not None and self.view.phase == "serving":
+            self._unmounting.start(self._unmount, self._endpoint, sorted(ranks))
+
+    async def _unmount(self, endpoint: Endpoint, ranks: list[int]) -> None:
+        with suppressed("drop the memory of a lost provider", KvtierError):  # tried again at the next sample
+            for rank in ranks:
+                if await endpoint.unmount(rank):
+                    self._unmounted_ranks.add(rank)
+                    message = f"the MetaService still counted the memory of the lost rank {rank}, and was told to drop it"
+                    self._events.add("info", "tier.segment-dropped", message)
 
     async def wait_for_no_removals(self) -> dict[str, str] | None:
         """The MetaService's counts of evictions and removals, once they stand still; ``None`` if they do not soon."""
@@ -281,7 +303,8 @@ class TierKeeper:
             )
 
     async def close(self) -> None:
-        """Ends a purge that is under way."""
+        """Ends the work that is under way."""
+        await self._unmounting.close()
         if self._purge_task is not None:
             self._purge_task.cancel()
             with contextlib.suppress(asyncio.CancelledError):

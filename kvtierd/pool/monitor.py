@@ -120,6 +120,8 @@ class TierMonitor:
                 keys_to_purge=keeper.removal.keys_left,
             )
         )
+        if pool is not None and gate is not None and gate.on:
+            keeper.drop_orphaned_segments(pool)
         if keeper.is_busy:
             node.supervisor.excuse_probes(META_ID, BUSY_SECONDS)
         if direct or not self.endpoint_is_open:

@@ -112,3 +112,23 @@ def test_a_save_that_a_slow_owner_has_cost_can_be_made_again():
         assert endpoint_status(node)["gate"]["refused_saves"] == 1
         wait_until(lambda: client.put(refused, size=4096) == 0)
         assert client.get_into(refused, size=4096) == "ok"
+
+
+@pytest.mark.cluster
+def test_the_pool_evicts_again_after_it_has_lost_an_owner_whose_saves_were_refused():
+    with pool_node("128MiB", "holders = 2") as node, client_of(node) as client:
+        full_pool.start_churn(client, 128 << 20)
+        holder = units(node)["pool-1"].pid
+        full_pool.wait_for_eviction(node)
+        os.kill(holder, signal.SIGSTOP)
+        wait_until(lambda: endpoint_status(node)["gate"]["refused_saves"])
+        node.client.control_unit("pool-1", "ACTION_STOP", 0)
+        os.kill(holder, signal.SIGKILL)
+
+        # The harm: with its empty half, the pool stays below the mark at which it would evict.
+        wait_until(lambda: not units(node)["pool-1"].pid)
+        assert full_pool.ask_metaservice(node, "/api/v1/capacity/segment_remaining").count("-dram") == 2
+
+        wait_until(lambda: "tier.segment-dropped" in event_kinds(node), 60)
+        full_pool.wait_for_eviction(node)
+        assert client.stop_churn()["wrong"] == 0

@@ -87,26 +87,23 @@ class Owner:
         self._paying = len(changes)
         return changes
 
-    def begin_changes(self, changes: list[tuple[int, Entry]]) -> list[tuple[int, Entry]]:
-        """Returns the MetaService's changes as the provider may get them."""
-        return [(self._allowed_operation(operation, entry), entry) for operation, entry in changes]
-
-    def _allowed_operation(self, operation: int, entry: Entry) -> int:
+    def begin_change(self, operation: int, entry: Entry) -> bool:
+        """Takes one change of a request of the MetaService, and returns whether the provider is to get it."""
         _, address, _, medium = PLACE.unpack_from(entry)
         if medium == SSD:
-            return operation  # such a block is found by its key, not by an address
+            return True  # such a block is found by its key, not by an address
         claim = self._claims.entries.get(address)
         # A change can be so late that its memory has been granted again, even to the same key.
         is_current = claim is not None and is_same_block(claim, entry) and address not in self._writing
         if not is_current:
-            return REMOVE  # the MetaService expects a result for each change, so none is left out
+            return False  # if it is listed, it is a debt; and the provider warns of each second removal
         if operation == REMOVE:
             self._leaving.add(address)
         else:
             self._leaving.discard(address)  # one request can remove an entry and add it again
             self._unlisted.discard(address)
             self._claims.entries[address] = entry  # a removal must describe the blob as the list does
-        return operation
+        return True
 
     def answered(self, *, confirmed: bool) -> None:
         """Ends the change under way. Without a confirmation, what it removes counts as still listed."""

@@ -14,14 +14,14 @@ import dataclasses
 import enum
 import itertools
 import math
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 from typing import Any, NamedTuple
 
 from kvtierd.endpoint.gate.history import ListHistory, label_of, notice, with_label
 from kvtierd.endpoint.gate.owner import Owner
 from kvtierd.memcache import framing, key_lists
 from kvtierd.memcache.framing import Frame, FramingError, Opcode
-from kvtierd.memcache.key_lists import PLACE, SSD, MemoryGrant
+from kvtierd.memcache.key_lists import PLACE, REMOVE, SSD, MemoryGrant
 
 COPY_SECONDS = 0.5  # a client that does not complete its put or get counts as done after so long a silence
 # A layer-wise save or load lasts one forward pass. One that takes longer counts as abandoned.
@@ -48,6 +48,14 @@ class _Change(NamedTuple):
     size: int
     sent_at: float
     server_waits: bool
+    left_out: Sequence[tuple[int, int]] = ()  # positions in the MetaService's request, with their results
+
+    def answer(self, results_of_provider: Sequence[int]) -> bytes:
+        """The MetaService expects a result for each change of its request."""
+        results = list(results_of_provider)
+        for position, result in self.left_out:
+            results.insert(position, result)
+        return key_lists.replicate_answer(self.sequence, results)
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -154,6 +162,10 @@ class ReuseGate:
             if self.on or provider.last_register is None:
                 self._distrust(provider)
                 self._send_next_change(provider, now)
+
+    def has_provider(self, rank: int) -> bool:
+        """Whether this rank has a link, and has begun to register memory on it."""
+        return rank in self._providers
 
     def tick(self, now: float) -> None:
         """Gives up what has waited for too long, and repeats removals that have failed."""
@@ -339,25 +351,40 @@ class ReuseGate:
         owner = provider.owner
         if not owner.debts and not provider.trusted:
             self._trust(provider)  # its list is erased
-        if provider.queued:
-            self._send_queued_change(provider, now)
-        elif owner.debts and now >= provider.retry_at:
+        while provider.queued:
+            if self._send_queued_change(provider, now):
+                return
+        if owner.debts and now >= provider.retry_at:
             sequence = _FIRST_OWN_SEQUENCE + next(self._own_requests) % _OWN_SEQUENCES
             changes = owner.begin_payment()
             provider.change = _Change(sequence, len(changes), now, server_waits=False)
             self.outbox.append((provider.link, Side.CLIENT, key_lists.replicate_request(sequence, changes)))
 
-    def _send_queued_change(self, provider: _Provider, now: float) -> None:
+    def _send_queued_change(self, provider: _Provider, now: float) -> bool:
+        """Returns false if the gate has answered the request itself."""
         request = provider.queued.popleft()
         try:
             changes = key_lists.replicated_changes(request.raw)
         except FramingError:
             self._reject(provider.link, request)
-            return
-        allowed = provider.owner.begin_changes(changes)
-        raw = request.raw if allowed == changes else key_lists.replicate_request(request.sequence, allowed)
-        provider.change = _Change(request.sequence, len(changes), now, server_waits=True)
+            return False
+        allowed = []
+        left_out = []
+        for position, (operation, entry) in enumerate(changes):
+            if provider.owner.begin_change(operation, entry):
+                allowed.append((operation, entry))
+            else:
+                # The success of an addition would tell the MetaService that the block is on the provider's SSD.
+                result = framing.RESULT_OK if operation == REMOVE else framing.RESULT_NOT_FOUND
+                left_out.append((position, result))
+        change = _Change(request.sequence, len(allowed), now, server_waits=True, left_out=left_out)
+        if not allowed:
+            self.outbox.append((provider.link, Side.SERVER, change.answer(())))
+            return False
+        raw = key_lists.replicate_request(request.sequence, allowed) if left_out else request.raw
+        provider.change = change
         self.outbox.append((provider.link, Side.CLIENT, raw))
+        return True
 
     def _reject_changes(self, provider: _Provider) -> None:
         """Lets the MetaService go on. The change under way stays so, since the provider may still apply it."""
@@ -374,10 +401,12 @@ class ReuseGate:
             return
         change = provider.change
         provider.change = None
-        confirmed = key_lists.confirms(answer.raw, change.size)
+        results = key_lists.change_results(answer.raw, change.size)
+        confirmed = results is not None
         provider.owner.answered(confirmed=confirmed)
         if change.server_waits:
-            self.outbox.append((link, Side.SERVER, answer.raw))
+            raw = change.answer(results) if results and change.left_out else answer.raw
+            self.outbox.append((link, Side.SERVER, raw))
         elif not confirmed:
             provider.retry_at = now + GRANT_WAIT_SECONDS
         self._review_grants(now)

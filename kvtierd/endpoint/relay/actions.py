@@ -105,6 +105,9 @@ class LinkTimes:
     force_after: float = 0.3
     # They are held for this long before the FIN, so that every thread of the client is waiting.
     withhold: float = 0.015
+    failed_replay: float = (
+        0.5  # how long the FIN waits for a provider to give up a replay whose server is lost
+    )
     last_change: float = 1.0  # how long the FIN waits for a provider to answer a change of its list
     # A gap in the sequence numbers that lasts this long is a lost request, whose caller is woken.
     missing: float = 0.15

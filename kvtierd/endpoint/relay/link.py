@@ -114,7 +114,8 @@ class Link:
         self._unverified_answers: list[Frame] = []  # to loads; they wait while the ranks are stale
         self._gave_up_at = -math.inf  # when a held load was last overdue
         self._shutdown_at: float | None = None
-        self._cut_due = False  # as soon as the client's layer-wise copy has ended
+        self._cut_due = False  # as soon as the client's layer-wise copy or its failed replay has ended
+        self._stays_until = -math.inf
         self._replication_replies: list[bytes] | None = None  # a list while they are delayed
         self._created_at = now
         self._diverted_opcodes: Container[int] = ()
@@ -331,6 +332,9 @@ class Link:
         """The MetaService closed the connection, or it broke."""
         if not self._has_server:
             return []
+        if self.client.provider and not self.registered:
+            # MemCache's client ignores a link that breaks while it still handles the last break, and never dials again.
+            self._stays_until = now + self._times.failed_replay
         self._has_server = False
         self.silent = False
         if self.state is LinkState.PLAIN:
@@ -361,7 +365,8 @@ class Link:
             self._enter(LinkState.CLOSED, now)
             return [DropServer(), CloseClient()]
         keeps_connection = self.client.left and not shutdown
-        if self.state is LinkState.ORPHAN and not shutdown and now < self.copying_until:
+        is_busy = now < max(self.copying_until, self._stays_until)
+        if self.state is LinkState.ORPHAN and not shutdown and is_busy:
             self._cut_due = True
         elif self.state in (LinkState.RELAY, LinkState.ORPHAN) and not keeps_connection:
             self._enter(LinkState.LEAVING, now)

@@ -15,10 +15,10 @@ MAX_RUNS_FOR_A_MUTANT = 4000
 
 MUTANTS = {
     "grants are not held": (ReuseGate._decide, "provider.owner.paid < due", "False"),
-    "late additions pass": (Owner._allowed_operation, "return REMOVE", "return operation"),
-    "an unfinished write is listed": (Owner._allowed_operation, " and address not in self._writing", ""),
+    "late additions pass": (Owner.begin_change, "return False", "return True"),
+    "an unfinished write is listed": (Owner.begin_change, " and address not in self._writing", ""),
     "a key that is added again loses its claim": (
-        Owner._allowed_operation,
+        Owner.begin_change,
         "self._leaving.discard(address)",
         "pass",
     ),

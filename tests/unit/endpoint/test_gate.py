@@ -124,8 +124,8 @@ def test_a_read_from_an_ssd_waits_like_a_save(driver):
     assert driver.take("provider", Side.CLIENT, Opcode.BATCH_BLOB_COPY) == [frames.read_from_ssd(9, NEW)]
 
 
-@pytest.mark.parametrize(("max_claims", "operation"), [(2, frames.ADD), (1, REMOVE)])
-def test_beyond_its_bound_a_key_is_saved_but_gets_into_no_list(max_claims, operation):
+@pytest.mark.parametrize(("max_claims", "is_listed"), [(2, True), (1, False)])
+def test_beyond_its_bound_a_key_is_saved_but_gets_into_no_list(max_claims, is_listed):
     driver = GateDriver(max_claims=max_claims)
     driver.replay([OLD])
     driver.allocate(1, ELSEWHERE)
@@ -133,8 +133,22 @@ def test_beyond_its_bound_a_key_is_saved_but_gets_into_no_list(max_claims, opera
     driver.add(ELSEWHERE)
 
     assert driver.grants() == [True]
-    assert driver.confirm() == [(operation, ELSEWHERE)]
+    assert bool(driver.take("provider", Side.CLIENT, Opcode.REPLICATE)) == is_listed
     assert driver.gate.as_dict()["keys"] == max_claims
+
+
+def test_the_gate_answers_outdated_changes_itself():
+    driver = GateDriver()
+    driver.replay([OLD])
+    changes = [(frames.ADD, NEW), (REMOVE, OLD), (REMOVE, ELSEWHERE)]
+    driver.receive("provider", Side.SERVER, key_lists.replicate_request(50, changes))
+    driver.receive("provider", Side.SERVER, key_lists.replicate_request(51, changes))
+    assert driver.confirm() == [(REMOVE, OLD)]
+    assert not driver.take("provider", Side.CLIENT, Opcode.REPLICATE)
+    answers = driver.take("provider", Side.SERVER, Opcode.REPLICATE)
+    assert [key_lists.change_results(answer, 3) for answer in answers] == [
+        (framing.RESULT_NOT_FOUND, 0, 0)
+    ] * 2
 
 
 @pytest.mark.parametrize("history", [ListHistory.UNGATED, ListHistory.OUTDATED, ListHistory.NEW])

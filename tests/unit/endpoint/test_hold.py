@@ -98,6 +98,18 @@ def test_a_provider_is_registered_when_its_last_request_is_answered():
     assert not link.registered
 
 
+@pytest.mark.parametrize("has_registered", [True, False])
+def test_a_provider_that_loses_the_server_in_its_replay_has_time_to_give_that_up(has_registered):
+    link = link_in(Mode.SERVE)
+    link.client_data(LAST, 0.0)
+    if has_registered:
+        link.server_data(framing.error_answer(Opcode.REGISTER, 4, 0, 0), 0.0)
+    link.server_lost(0.0)
+    link.cut(0.0)
+    assert (FinishClient() in link.tick(0.1)) == has_registered
+    assert (FinishClient() in link.tick(0.5) + link.tick(0.6)) != has_registered
+
+
 @pytest.mark.parametrize("event", [Link.resume_replication, Link.client_lost])
 def test_a_delayed_reply_reaches_the_server(event):
     link, reply = link_in(Mode.SERVE), framing.error_answer(Opcode.REPLICATE, 9, 0, 0)
