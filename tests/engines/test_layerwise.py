@@ -1,12 +1,16 @@
-"""vllm-ascend with ``use_layerwise`` and its own prefix cache: ``verify`` proves it, and its loads are counted."""
+"""vllm-ascend with ``use_layerwise``: ``verify`` proves it, its loads are counted, and it bears a refused save."""
 
 from __future__ import annotations
 
 import json
+import os
+import signal
+import time
 
 import pytest
 
-from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, Wanted
+from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, Wanted, prompt
+from tests.support.demo_node import endpoint_status
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]
@@ -28,3 +32,28 @@ def test_verify_outlasts_a_remembered_miss_and_each_block_is_loaded_once() -> No
             return (l3.hit_tokens, clients) == (from_pool["restored"], [(blocks, blocks)])
 
         wait_until(counted, 30, f"{blocks} blocks were stored and loaded once")
+
+
+def test_a_save_that_the_reuse_gate_refuses_costs_no_request() -> None:
+    with ConnectorLab([Wanted("layer", "layer")]) as lab:
+        engine = lab["layer"]
+        pid = engine.unit.pid
+        computed = engine.ask(prompt("purged"))
+        time.sleep(1)  # until the holder lists its keys
+        holder = lab.node.pid("pool-0")
+        os.kill(holder, signal.SIGSTOP)
+        try:
+            lab.node.client.purge()  # the holder cannot confirm that it has forgotten them
+            during = engine.ask(prompt("refused"))
+            wait_until(lambda: endpoint_status(lab.node)["gate"]["refused_saves"], 3)
+        finally:
+            os.kill(holder, signal.SIGCONT)
+
+        def comes_from_the_pool() -> bool:
+            answer = engine.ask(prompt("refused"))
+            assert answer.tokens == during.tokens
+            return answer.pool_tokens > 0
+
+        wait_until(comes_from_the_pool, 120, "the prompt is saved after all", 2.0)
+        assert engine.ask(prompt("purged")).tokens == computed.tokens
+        assert engine.unit.pid == pid
