@@ -20,6 +20,7 @@ import argparse
 import ctypes
 import inspect
 import os
+import re
 import signal
 import sys
 import threading
@@ -39,6 +40,8 @@ STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 CAUGHT_SIGNALS = (*STOP_SIGNALS, signal.SIGHUP)
 POLL_SECONDS = 0.05
 INIT_GRACE_SECONDS = 0.5  # a stop during init waits this long for it, to be able to close properly
+CLONE_NEWNS = 0x20000
+SOLE_OWNER_OF_DISKS = re.compile(rb"^ubsio\.standalone\.device_count *= *1$", re.MULTILINE)
 
 
 class Call(threading.Thread):
@@ -74,6 +77,16 @@ def stop_requested(seconds: float) -> bool:
             return True
         if left <= 0:
             return False
+
+
+def leave_other_owners_of_disks() -> None:
+    """Takes a mount namespace of its own, with the same mounts.
+
+    UBS IO takes all processes of one namespace for owners of the same disks, and would refuse a second holder.
+    """
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS) != 0:
+        why = os.strerror(ctypes.get_errno())
+        log(f"no new mount namespace ({why}): only one holder of this host or container can have SSDs")
 
 
 def join_pool(store: Any, device: int, deadline_seconds: float) -> int | None:
@@ -125,6 +138,8 @@ def main() -> int:
     if not Path(path).is_file():
         log(f"MMC_LOCAL_CONFIG_PATH={path!r} is not a file")
         return EXIT_CONFIG
+    if SOLE_OWNER_OF_DISKS.search(Path(path).read_bytes()):
+        leave_other_owners_of_disks()
     signal.pthread_sigmask(signal.SIG_BLOCK, CAUGHT_SIGNALS)  # before the library starts its threads
     # Run by path, the script's directory is first in sys.path: its modules must not shadow the interpreter's own.
     sys.path[:] = [entry for entry in sys.path if Path(entry).resolve() != Path(__file__).resolve().parent]
