@@ -264,7 +264,7 @@ def test_the_deadline_covers_the_requested_wait(tmp_path):
         client.control_unit("ref", "ACTION_DRAIN", 100.0)
         list(client.events())
         list(client.events(follow=True))
-    assert [made.kwargs["timeout"] for made in stub.method_calls] == [2.0, 130.0, 190.0, 30.0, None]
+    assert [made.kwargs["timeout"] for made in stub.method_calls] == [2.0, 160.0, 190.0, 30.0, None]
 
 
 async def test_a_reload_finishes_after_its_caller_is_cancelled(tmp_path):
