@@ -1,0 +1,139 @@
+"""Names the settings that differ between two sets of settings, with secrets masked. Pure."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import json
+import typing
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from kvtierd.base.secrets.redact import Redactor, secrets_in
+from kvtierd.quantities import MIB, parse_duration, parse_size, size_setting
+
+if typing.TYPE_CHECKING:
+    from pydantic.fields import FieldInfo
+
+    from kvtierd.settings.model import Settings
+    from kvtierd.settings.section import Section
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class SettingValue:
+    """The value of one setting, in a form that can be shown, stored and compared.
+
+    Attributes:
+        shown: As an operator would write it, with secrets masked.
+        digest: Of the unmasked value, so that a changed secret is noticed. Keep it as private as the settings.
+        is_default: It is what kvtierd takes when the setting is left out.
+    """
+
+    shown: str
+    digest: str
+    is_default: bool = False
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Difference:
+    """One setting that differs.
+
+    Attributes:
+        key: Its dotted path. Engines and peers go by their names: ``engine.chat.args.max-model-len``.
+        old, new: The values with secrets masked; "" where it is not set.
+    """
+
+    key: str
+    old: str
+    new: str
+
+
+_NOT_SET = SettingValue("", "", is_default=True)
+_TABLE_IS_SET = SettingValue("(set)", "table")
+
+
+def differences(old: Settings, new: Settings) -> list[Difference]:
+    """The settings whose values differ, sorted by key. Comments, layout and the spelling of a value do not count."""
+    return value_differences(setting_values(old), setting_values(new))
+
+
+def value_differences(old: Mapping[str, SettingValue], new: Mapping[str, SettingValue]) -> list[Difference]:
+    """``differences`` for two results of ``setting_values``, which may come from different versions of kvtierd."""
+    found = []
+    for key in sorted(old.keys() | new.keys()):
+        before = old.get(key, _NOT_SET)
+        after = new.get(key, _NOT_SET)
+        # Nobody wrote the defaults of a new engine, or those that a new version of kvtierd brings.
+        stays_default = before.is_default and after.is_default
+        if before.digest != after.digest and not stays_default:
+            found.append(Difference(key, before.shown, after.shown))
+    return found
+
+
+def difference_lines(found: Iterable[Difference]) -> list[str]:
+    """A line for each difference, such as ``pool.dram: "64GiB" -> "128GiB"``."""
+    lines = []
+    for difference in found:
+        line = f"{difference.key}: {difference.old or '(not set)'} -> {difference.new or '(not set)'}"
+        if difference.old == difference.new:
+            line += " (the masked part differs)"
+        lines.append(line)
+    return lines
+
+
+def setting_values(settings: Settings) -> dict[str, SettingValue]:
+    """Every setting that has a value, by its dotted key."""
+    redact = Redactor(secrets_in(settings.model_dump()))
+    values = dict(_section_values(settings, "", redact))
+    if not settings.has_pool:
+        del values["pool.dram"]  # a stand-in for the missing table
+    return values
+
+
+def _section_values(section: Section, prefix: str, redact: Redactor) -> Iterator[tuple[str, SettingValue]]:
+    for name, field in type(section).model_fields.items():
+        key = prefix + name
+        value = getattr(section, name)
+        if _is_section(value):
+            if field.default is None:  # an empty [gateway] is a change too
+                yield key, _TABLE_IS_SET
+            yield from _section_values(value, f"{key}.", redact)
+        elif isinstance(value, tuple) and any(map(_is_section, value)):
+            yield key, _masked(name, [entry.name for entry in value], redact)
+            for entry in value:
+                entry_values = dict(_section_values(entry, f"{key}.{entry.name}.", redact))
+                del entry_values[f"{key}.{entry.name}.name"]
+                yield from entry_values.items()
+        elif isinstance(value, dict):
+            for inner_name, inner in value.items():
+                # More names mean a secret when they are options: --openai-key.
+                known_as = f"--{inner_name}" if name == "args" else inner_name
+                yield f"{key}.{inner_name}", _masked(known_as, inner, redact)
+        elif value is not None:
+            masked = _masked(name, _with_unit(value, field), redact)
+            yield key, dataclasses.replace(masked, is_default=value == field.default)
+
+
+def _is_section(value: object) -> bool:
+    # Not ``isinstance``: kvtierctl prints differences without importing pydantic.
+    return hasattr(type(value), "model_fields")
+
+
+def _masked(name: str, value: Any, redact: Redactor) -> SettingValue:
+    # ``default`` is for TOML's dates, which an engine's args may hold.
+    exact = json.dumps(value, sort_keys=True, default=str)
+    shown = json.dumps(redact({name: value})[name], ensure_ascii=False, default=str)
+    return SettingValue(shown, hashlib.sha256(exact.encode()).hexdigest()[:16])
+
+
+def _with_unit(value: Any, field: FieldInfo) -> Any:
+    """A size or a duration as exact text with its unit; any other value as it is."""
+    annotations = list(field.metadata)
+    for alternative in typing.get_args(field.annotation):  # as in ``Size | None``
+        annotations += getattr(alternative, "__metadata__", ())
+    parsers = [getattr(annotation, "func", None) for annotation in annotations]
+    if parse_size in parsers and value % MIB == 0:
+        return size_setting(value)
+    if parse_duration in parsers:
+        return f"{value:.15g}s"
+    return value
