@@ -64,7 +64,7 @@ class ActionEntry(_message.Message):
     def __init__(self, id: _Optional[int] = ..., at: _Optional[float] = ..., ended: _Optional[float] = ..., rule: _Optional[str] = ..., target: _Optional[str] = ..., what: _Optional[str] = ..., why: _Optional[str] = ..., precondition: _Optional[str] = ..., state: _Optional[str] = ..., outcome: _Optional[str] = ..., undo: _Optional[str] = ..., node: _Optional[str] = ..., step: _Optional[str] = ...) -> None: ...
 
 class WhyReply(_message.Message):
-    __slots__ = ("unit", "rules", "actions", "events", "state", "reason", "restarts", "workers")
+    __slots__ = ("unit", "rules", "actions", "events", "state", "reason", "restarts", "workers", "settings_changes")
     UNIT_FIELD_NUMBER: _ClassVar[int]
     RULES_FIELD_NUMBER: _ClassVar[int]
     ACTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -73,6 +73,7 @@ class WhyReply(_message.Message):
     REASON_FIELD_NUMBER: _ClassVar[int]
     RESTARTS_FIELD_NUMBER: _ClassVar[int]
     WORKERS_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_CHANGES_FIELD_NUMBER: _ClassVar[int]
     unit: str
     rules: _containers.RepeatedCompositeFieldContainer[Explanation]
     actions: _containers.RepeatedCompositeFieldContainer[ActionEntry]
@@ -81,7 +82,8 @@ class WhyReply(_message.Message):
     reason: str
     restarts: _containers.RepeatedScalarFieldContainer[str]
     workers: _containers.RepeatedCompositeFieldContainer[GatewayWorker]
-    def __init__(self, unit: _Optional[str] = ..., rules: _Optional[_Iterable[_Union[Explanation, _Mapping]]] = ..., actions: _Optional[_Iterable[_Union[ActionEntry, _Mapping]]] = ..., events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., restarts: _Optional[_Iterable[str]] = ..., workers: _Optional[_Iterable[_Union[GatewayWorker, _Mapping]]] = ...) -> None: ...
+    settings_changes: _containers.RepeatedCompositeFieldContainer[SettingsChange]
+    def __init__(self, unit: _Optional[str] = ..., rules: _Optional[_Iterable[_Union[Explanation, _Mapping]]] = ..., actions: _Optional[_Iterable[_Union[ActionEntry, _Mapping]]] = ..., events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., restarts: _Optional[_Iterable[str]] = ..., workers: _Optional[_Iterable[_Union[GatewayWorker, _Mapping]]] = ..., settings_changes: _Optional[_Iterable[_Union[SettingsChange, _Mapping]]] = ...) -> None: ...
 
 class PolicyRequest(_message.Message):
     __slots__ = ()
@@ -647,7 +649,7 @@ class ReloadRequest(_message.Message):
     def __init__(self, restart_changed: _Optional[bool] = ...) -> None: ...
 
 class ReloadReply(_message.Message):
-    __slots__ = ("changed_files", "new_units", "removed_units", "stale_units", "notes", "changed_down_units", "cached_blocks", "cached_blocks_why", "pool_before_bytes", "pool_after_bytes", "pool_pending", "dry_run", "failing_requests", "known_notes")
+    __slots__ = ("changed_files", "new_units", "removed_units", "stale_units", "notes", "changed_down_units", "cached_blocks", "cached_blocks_why", "pool_before_bytes", "pool_after_bytes", "pool_pending", "dry_run", "failing_requests", "known_notes", "changed_settings", "key_changes", "other_engines", "halted_restarts", "not_serving")
     CHANGED_FILES_FIELD_NUMBER: _ClassVar[int]
     NEW_UNITS_FIELD_NUMBER: _ClassVar[int]
     REMOVED_UNITS_FIELD_NUMBER: _ClassVar[int]
@@ -662,6 +664,11 @@ class ReloadReply(_message.Message):
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     FAILING_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     KNOWN_NOTES_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    KEY_CHANGES_FIELD_NUMBER: _ClassVar[int]
+    OTHER_ENGINES_FIELD_NUMBER: _ClassVar[int]
+    HALTED_RESTARTS_FIELD_NUMBER: _ClassVar[int]
+    NOT_SERVING_FIELD_NUMBER: _ClassVar[int]
     changed_files: _containers.RepeatedScalarFieldContainer[str]
     new_units: _containers.RepeatedScalarFieldContainer[str]
     removed_units: _containers.RepeatedScalarFieldContainer[str]
@@ -676,7 +683,30 @@ class ReloadReply(_message.Message):
     dry_run: bool
     failing_requests: _containers.RepeatedScalarFieldContainer[str]
     known_notes: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, changed_files: _Optional[_Iterable[str]] = ..., new_units: _Optional[_Iterable[str]] = ..., removed_units: _Optional[_Iterable[str]] = ..., stale_units: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., changed_down_units: _Optional[_Iterable[str]] = ..., cached_blocks: _Optional[str] = ..., cached_blocks_why: _Optional[str] = ..., pool_before_bytes: _Optional[int] = ..., pool_after_bytes: _Optional[int] = ..., pool_pending: _Optional[bool] = ..., dry_run: _Optional[bool] = ..., failing_requests: _Optional[_Iterable[str]] = ..., known_notes: _Optional[_Iterable[str]] = ...) -> None: ...
+    changed_settings: _containers.RepeatedCompositeFieldContainer[ChangedSetting]
+    key_changes: _containers.RepeatedScalarFieldContainer[str]
+    other_engines: _containers.RepeatedScalarFieldContainer[str]
+    halted_restarts: _containers.RepeatedScalarFieldContainer[str]
+    not_serving: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, changed_files: _Optional[_Iterable[str]] = ..., new_units: _Optional[_Iterable[str]] = ..., removed_units: _Optional[_Iterable[str]] = ..., stale_units: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., changed_down_units: _Optional[_Iterable[str]] = ..., cached_blocks: _Optional[str] = ..., cached_blocks_why: _Optional[str] = ..., pool_before_bytes: _Optional[int] = ..., pool_after_bytes: _Optional[int] = ..., pool_pending: _Optional[bool] = ..., dry_run: _Optional[bool] = ..., failing_requests: _Optional[_Iterable[str]] = ..., known_notes: _Optional[_Iterable[str]] = ..., changed_settings: _Optional[_Iterable[_Union[ChangedSetting, _Mapping]]] = ..., key_changes: _Optional[_Iterable[str]] = ..., other_engines: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[str]] = ..., not_serving: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ChangedSetting(_message.Message):
+    __slots__ = ("key", "old", "new")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    OLD_FIELD_NUMBER: _ClassVar[int]
+    NEW_FIELD_NUMBER: _ClassVar[int]
+    key: str
+    old: str
+    new: str
+    def __init__(self, key: _Optional[str] = ..., old: _Optional[str] = ..., new: _Optional[str] = ...) -> None: ...
+
+class SettingsChange(_message.Message):
+    __slots__ = ("at", "settings")
+    AT_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    at: float
+    settings: _containers.RepeatedCompositeFieldContainer[ChangedSetting]
+    def __init__(self, at: _Optional[float] = ..., settings: _Optional[_Iterable[_Union[ChangedSetting, _Mapping]]] = ...) -> None: ...
 
 class EventsRequest(_message.Message):
     __slots__ = ("follow", "last", "cluster")
