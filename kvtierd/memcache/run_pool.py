@@ -98,6 +98,8 @@ def join_pool(store: Any, device: int, deadline_seconds: float) -> int | None:
         if stop_requested(POLL_SECONDS):
             call.join(INIT_GRACE_SECONDS)
             if not call.is_alive():
+                # The wait has consumed the signal. Raised again, it stays pending until ``main`` leaves the pool for it.
+                signal.raise_signal(signal.SIGTERM)
                 break
             log("told to stop before it had joined the pool")
             return 0

@@ -29,6 +29,10 @@ def act(name):
             try: signal.signal(number, lambda *_: None)
             except ValueError: pass
         time.sleep(60)
+    if f"{name}-ends-after-sigterm" in plan:
+        os.kill(os.getpid(), signal.SIGTERM)
+        while signal.SIGTERM in signal.sigpending():
+            os.sched_yield()
     if f"{name}-raises" in plan:
         raise RuntimeError(f"{name} broke")
     print(f"called {name}", flush=True)
@@ -135,6 +139,13 @@ def test_pool_closes_when_told_to_stop(start, number: signal.Signals) -> None:  
     time.sleep(0.1)  # real time: the process must not end
     assert process.poll() is None
     process.send_signal(number)
+    output, _ = process.communicate(timeout=PATIENCE_SECONDS)
+    assert "called close" in output
+    assert process.returncode == 0
+
+
+def test_pool_stops_when_told_just_before_init_ends(start):
+    process = start("run_pool.py", "--device", "0", plan="init-ends-after-sigterm")
     output, _ = process.communicate(timeout=PATIENCE_SECONDS)
     assert "called close" in output
     assert process.returncode == 0
