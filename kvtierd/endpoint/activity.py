@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from kvtierd.base.wording import counted
 from kvtierd.endpoint.relay.actions import HIT_LIFE_SECONDS, LATE_LOAD_SECONDS, LOAD_SECONDS, LinkState
 from kvtierd.endpoint.relay.link import Link
 from kvtierd.memcache.framing import LOOKUP_OPCODES
@@ -64,6 +65,21 @@ def summarize(links: Sequence[Link], now: float) -> ActivitySummary:
         loaded_at=max((a.loaded_at for a in activities), default=-math.inf),
         replicated_at=max((a.replicated_at for a in activities), default=-math.inf),
     )
+
+
+def describe_activity(requests_in_flight: int, summaries: Sequence[ActivitySummary]) -> str:
+    """Says why links are not quiet. ``summaries`` is empty while a relay process has not reported."""
+    if requests_in_flight:
+        return f"{counted(requests_in_flight, 'request')} in flight"
+    if not summaries:
+        return "a relay process has not reported"
+    if any(s.in_flight for s in summaries):
+        return "a provider has not confirmed a change of its list of keys"
+    if any(s.plain for s in summaries):
+        return "a client's traffic is not understood, so its end cannot be seen"
+    if any(s.unfinished_traffic_at is not None for s in summaries):
+        return "a client has not finished a save or load"
+    return "the traffic has not paused for long enough"
 
 
 def is_drained(summaries: Sequence[ActivitySummary]) -> bool:

@@ -280,11 +280,11 @@ class Commands:
         finally:
             self._quiescing = False
             service.end_drain("quiesce")
-        in_flight = service.requests_in_flight
+        activity = service.describe_activity(now)
         self._end_quiesce(former_mode)
         raise EndpointError(
-            f"not quiet within {now - started:.1f} s: {in_flight} requests in flight",
-            hint="try again with more time, or stop without it and let the pool be purged",
+            f"not quiet within {now - started:.1f} s: {activity}",
+            hint="try again with more time; a stop of the MetaService without a quiesce counts as a crash",
             code="endpoint.not-quiet",
         )
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from kvtierd.base.tasks import Background, spawn
 from kvtierd.endpoint.access_log import AccessLog
-from kvtierd.endpoint.activity import ActivitySummary, is_drained, summarize
+from kvtierd.endpoint.activity import ActivitySummary, describe_activity, is_drained, summarize
 from kvtierd.endpoint.admission import AdmissionControl, NotAdmitted, Signal
 from kvtierd.endpoint.config import EndpointConfig, load_config, wants_gate
 from kvtierd.endpoint.control import DRAIN_SECONDS, CommandServer
@@ -352,6 +352,10 @@ class EndpointService:
         """Whether all links are quiet (see ``ActivitySummary``). Poll it: relay processes report for the next call."""
         summaries = self._summaries(now)
         return bool(summaries) and all(s.is_quiet(started, quiet_seconds, settled_seconds) for s in summaries)
+
+    def describe_activity(self, now: float) -> str:
+        """Says what keeps the links from being quiet."""
+        return describe_activity(self.requests_in_flight, self._summaries(now))
 
     def replicated_at(self, now: float) -> float:
         """When a provider last answered a change of its list of keys."""

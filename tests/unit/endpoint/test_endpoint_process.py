@@ -192,7 +192,7 @@ async def test_quiesce_gives_up_and_serves_again(rig: Rig) -> None:
     client = await Client.connect(rig.meta)
     await client.greeted()
     await rig.fake.freeze_in_call(client, exist(1))
-    with pytest.raises(EndpointError, match="1 requests in flight") as caught:
+    with pytest.raises(EndpointError, match="1 request in flight") as caught:
         await rig.control.quiesce(0.3)
     assert caught.value.stable_code == "endpoint.not-quiet"
     assert (await rig.control.status())["mode"] == "serve"

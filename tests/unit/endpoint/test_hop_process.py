@@ -389,7 +389,7 @@ async def test_the_masters_quiesce_releases_and_counts_the_calls_of_peers(
     await pair["a"].control.serve()
     assert answer_of(await client.frame()) == 0
     await pair.fake.freeze_in_call(client, exist(4))
-    with pytest.raises(EndpointError, match="1 requests in flight"):
+    with pytest.raises(EndpointError, match="1 request in flight"):
         await pair["a"].control.quiesce(0.2)
     pair.fake.frozen = False
     client.writer.close()

@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from kvtierd.endpoint.activity import is_drained, summarize
+from kvtierd.endpoint.activity import ActivitySummary, describe_activity, is_drained, summarize
 from kvtierd.endpoint.clients import ClientProcess, Identity
 from kvtierd.endpoint.relay.actions import (
     LOAD_WAIT_SECONDS,
@@ -198,3 +198,16 @@ def test_drains_overlap_and_each_expires_without_its_daemon():
     state.drains = {"first": 10.0, "second": 20.0}
     modes = [(state.expire(now), state.link_mode) for now in (9.0, 10.0, 20.0)]
     assert modes == [(False, Mode.DRAIN), (True, Mode.DRAIN), (True, Mode.SERVE)]
+
+
+@pytest.mark.parametrize(
+    ("fields", "words"),
+    [
+        ({"in_flight": 1}, "list of keys"),
+        ({"plain": True}, "not understood"),
+        ({"unfinished_traffic_at": 1.0}, "save or load"),
+        ({}, "not paused"),
+    ],
+)
+def test_links_without_requests_say_why_they_are_not_quiet(fields, words):
+    assert words in describe_activity(0, [ActivitySummary(taken_at=1.0, **fields)])

@@ -123,7 +123,7 @@ async def test_modes_and_epochs_apply_in_every_process(master: Master) -> None:
     await master.control.serve()
     for client in clients:
         await master.fake.freeze_in_call(client, exist(2))
-        with pytest.raises(EndpointError, match="1 requests in flight"):
+        with pytest.raises(EndpointError, match="1 request in flight"):
             await master.control.quiesce(0.3, quiet_seconds=0)
         master.fake.frozen = False
         await client.frame()
