@@ -223,29 +223,25 @@ class TierKeeper:
             return False
         return True
 
-    async def purge(self) -> float:
+    async def purge(self, *, keys_can_return: bool = True) -> float:
         """Empties the pool when the loads and saves under way have ended. Returns how long the removal took.
 
+        ``keys_can_return``: an endpoint that has missed the purge would let the providers replay their keys.
+
         Raises:
-            MemcacheError: the MetaService refused, or did not answer in time.
+            MemcacheError: the MetaService refused, or it or the endpoint did not answer in time.
         """
         async with self._one_purge:
             if self._endpoint is None or self.view.phase != "serving":
-                return await self._remove_all()
+                # During a recovery every endpoint takes replays, with or without the reuse gate.
+                return await self._remove_all(keys_can_return=True)
             was_serving = await _mode_of(self._endpoint) == "serve"
             # ``quiesce`` takes this number before its first await, so no await may come before the call.
             our_quiesce_number = self._quiesces_begun + 1
             try:
                 quiet = await self.quiesce()
-                # A block on its way to an SSD outlives the purge, and is read in place of its key's next value.
-                has_written_to_ssds = bool(await self._flushed())
-                if has_written_to_ssds and not (quiet and await self._wait_for_flushes()):
-                    raise MemcacheError(
-                        "the pool was not purged: writes to its SSDs did not end",
-                        hint="try again, or restart the pool holders, which empties their disks",
-                        code="memcache.purge",
-                    )
-                return await self._remove_all()
+                await self._wait_for_ssds(quiet=quiet)
+                return await self._remove_all(keys_can_return=keys_can_return)
             finally:
                 # A stop of the MetaService may have quiesced the endpoint too, before or during the purge, or a
                 # recovery may have begun. Either needs the endpoint closed, so only our own quiesce is ended.
@@ -254,6 +250,26 @@ class TierKeeper:
                 only_by_us = was_serving and self._quiesces_begun == our_quiesce_number
                 if is_quiesced and only_by_us and self.view.phase == "serving":
                     await self._endpoint.serve()
+
+    async def _wait_for_ssds(self, *, quiet: bool) -> None:
+        """Raises ``MemcacheError`` if a block may still be on its way to an SSD of any node.
+
+        It would outlive the purge, and be read in place of its key's next value.
+        """
+        written_blocks = await self._flushed()
+        if written_blocks is None:
+            raise MemcacheError(
+                "the pool was not purged: the MetaService does not answer",
+                why="only its metrics tell whether blocks are on their way to SSDs, where they would outlive the purge",
+                hint="try again when kvtierctl status shows it as ready",
+                code="memcache.purge",
+            )
+        if written_blocks and not (quiet and await self._wait_for_flushes()):
+            raise MemcacheError(
+                "the pool was not purged: writes to its SSDs did not end",
+                hint="try again, or restart the pool holders, which empties their disks",
+                code="memcache.purge",
+            )
 
     async def _flushed(self) -> int | None:
         """How many blocks this MetaService has written to SSDs; ``None`` if it does not answer."""
@@ -272,12 +288,30 @@ class TierKeeper:
                 return True
         return False
 
-    async def _remove_all(self) -> float:
-        started = time.monotonic()
-        replays_may_go_on = self.view.phase == "recovering"
-        if self._endpoint is not None and "gate" in await self._endpoint.status():
+    async def _forget_keys(self, *, keys_can_return: bool) -> bool:
+        """Has the endpoint keep the present keys out of later replays, and returns whether it does."""
+        if self._endpoint is None:
+            return False
+        try:
+            if "gate" not in await self._endpoint.status():
+                return False  # it is from before 0.4.0
             await self._endpoint.forget_keys()
-            replays_may_go_on = False
+        except KvtierError as error:
+            if not keys_can_return:
+                return False
+            raise MemcacheError(
+                "the pool was not purged: without the endpoint, its providers would bring their keys back",
+                why=error.message,
+                hint="kvtierctl restart endpoint, then try again",
+                code="memcache.purge",
+            ) from error
+        return True
+
+    async def _remove_all(self, *, keys_can_return: bool) -> float:
+        started = time.monotonic()
+        is_recovering = self.view.phase == "recovering"
+        keys_are_forgotten = await self._forget_keys(keys_can_return=keys_can_return)
+        replays_may_go_on = is_recovering and not keys_are_forgotten
         await self.removal.run(replays_may_go_on=replays_may_go_on)
         self.purge_began_seconds = started
         self.purged_seconds = time.monotonic()

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 from kvtierd.base.tasks import suppressed
 from kvtierd.endpoint.control import MAX_QUIESCE_SECONDS, EndpointControl
-from kvtierd.errors import KvtierError, UnitError
+from kvtierd.errors import KvtierError, MemcacheError, UnitError
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.node.assembly import make_toolchain, purge_script
 from kvtierd.node.state import Node
-from kvtierd.plan.crash_cost import why_crash_purges
+from kvtierd.plan.crash_cost import why_crash_purges, why_no_gate
 from kvtierd.plan.docker import IMAGE_PYTHON, container_of, exec_argv
 from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
@@ -144,11 +144,27 @@ class PoolLink:
         """
         if self.keeper is None:
             raise UnitError("no MetaService runs on this node", code="unit.missing")
+        membership = self._node.membership
+        # The target of a switchover runs a MetaService too, but an empty one, whose purge would succeed.
+        if membership.clustered and membership.master not in {"", membership.name}:
+            raise MemcacheError(
+                "the pool was not purged: this node is not the master",
+                hint=f"run kvtierctl purge --yes on {membership.master}",
+                code="memcache.purge",
+            )
         keeper = self.keeper
         async with self.drains.at_master(MAX_QUIESCE_SECONDS + MAX_PURGE_SECONDS):
-            seconds = await keeper.purge()
+            seconds = await keeper.purge(keys_can_return=self._keys_outlive_endpoint())
         self._node.events.add("warning", "tier.purged", f"the pool was emptied by {by} ({seconds:.1f} s)")
         return seconds
+
+    def _keys_outlive_endpoint(self) -> bool:
+        """Whether a new endpoint accepts the providers' lists of keys. Without the reuse gate it normally discards them."""
+        plan = self._node.plan
+        settings = self._node.settings
+        if plan is None or not settings.pool.purge_on_unclean:
+            return True
+        return why_no_gate(settings, plan.memcache_version) is None
 
     def why_crash_purges(self) -> str | None:
         """Why this node keeps the pool from outliving a crash of the MetaService, as the master or as a follower."""

@@ -8,6 +8,7 @@ import signal
 
 import pytest
 
+from kvtierd.errors import KvtierError
 from tests.support import full_pool
 from tests.support.demo_node import endpoint_status, units
 from tests.support.full_pool import client_of, event_kinds, pool_node
@@ -30,6 +31,26 @@ def test_blocks_outlive_crashes_and_a_cut_but_not_a_purge():
         full_pool.kill_metaservice(node)
         full_pool.wait_until_usable(client)
         assert purged.isdisjoint(full_pool.listed_keys(node))
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("setting", ["reuse_gate = false", ""])
+def test_a_purge_without_the_endpoint_lasts_or_is_refused(setting):
+    with pool_node("256MiB", setting) as node, client_of(node) as client:
+        client.fill(prefix="old", count=2000, size=4096)
+        old_keys = set(full_pool.listed_keys(node))
+        node.client.control_unit("endpoint", "ACTION_STOP", 60)
+        if setting:
+            node.client.purge()
+        else:
+            with pytest.raises(KvtierError, match="restart endpoint"):
+                node.client.purge()
+        node.client.control_unit("endpoint", "ACTION_RESTART", 60)
+        full_pool.wait_until_usable(client)
+        if not setting:
+            assert old_keys & set(full_pool.listed_keys(node)), "the providers have brought them back"
+            node.client.purge()
+        assert old_keys.isdisjoint(full_pool.listed_keys(node))
 
 
 @pytest.mark.cluster

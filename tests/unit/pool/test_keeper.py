@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
 
 from kvtierd.base.events import EventLog
-from kvtierd.errors import MemcacheError
+from kvtierd.errors import EndpointError, MemcacheError
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.model import MetaAddress, NodePlan
 from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import TierMachine, TierView
+from tests.support.node_lab import make_node, make_pool, set_settings
 
 ADDRESS = MetaAddress(
     client_meta_url="tcp://127.0.0.1:1", client_config_store_url="tcp://127.0.0.1:2",
@@ -46,6 +48,46 @@ def test_a_purge_that_the_meta_service_refuses_blames_no_interpreter(tmp_path):
     with pytest.raises(MemcacheError, match="exit 1: refused") as raised:
         asyncio.run(keeper(tmp_path, "sh", "-c", "echo refused >&2; exit 1").purge())
     assert not raised.value.hint
+
+
+def purging_keeper(tmp_path, endpoint, phase="serving"):
+    made = keeper(tmp_path, endpoint=endpoint)
+    made._machine.view = TierView("joinable", (), phase)
+    made.removal = AsyncMock()
+    return made
+
+
+@pytest.mark.parametrize(
+    ("pool_settings", "phase", "is_purged"),
+    [
+        ({"reuse_gate": False}, "serving", True),
+        ({"reuse_gate": False}, "recovering", False),
+        ({"reuse_gate": False, "purge_on_unclean": False}, "serving", False),
+        ({}, "serving", False),
+    ],
+)
+async def test_a_purge_does_without_the_endpoint_unless_the_keys_would_return(
+    tmp_path, monkeypatch, pool_settings, phase, is_purged
+):
+    monkeypatch.setattr(MetaClient, "metrics_text", AsyncMock(return_value=""))
+    down = AsyncMock(side_effect=EndpointError("no answer"))
+    tier = purging_keeper(tmp_path, SimpleNamespace(status=down, quiesce=down), phase)
+    node = make_node(tmp_path, plan=NodePlan(node="n", series="A3", memcache_version="1.3.0"))
+    set_settings(node, pool={"dram": 1 << 30, **pool_settings})
+    with contextlib.nullcontext() if is_purged else pytest.raises(MemcacheError, match="restart endpoint"):
+        await make_pool(node, tier).purge("an operator")
+    assert tier.removal.run.called == is_purged
+
+
+async def test_unanswered_metrics_do_not_mean_that_nothing_goes_to_ssds(tmp_path, monkeypatch):
+    monkeypatch.setattr(MetaClient, "metrics_text", AsyncMock(side_effect=MemcacheError("no answer")))
+    endpoint = AsyncMock()
+    endpoint.status.side_effect = lambda: {"mode": "quiesce" if endpoint.quiesce.called else "serve"}
+    tier = purging_keeper(tmp_path, endpoint)
+    with pytest.raises(MemcacheError, match="SSDs"):
+        await tier.purge()
+    tier.removal.run.assert_not_called()
+    endpoint.serve.assert_awaited_once()
 
 
 def metrics(evicted=5, running=0, removed=0):
