@@ -62,10 +62,10 @@ class Restart:
 
     def describe(self) -> str:
         """Describes the request in one line: who asked, why, for what kind of restart, and how far it has come."""
-        drained = "drained" if self.drain else "not drained"
+        manner = "with a drain first" if self.drain else "without a drain"
         state = "under way" if self.state == "running" else self.state
         detail = f": {self.detail}" if self.detail else ""
-        return f"{self.unit}: asked by {self.requester} ({self.reason}), {drained}; {state}{detail}"
+        return f"{self.unit}: asked by {self.requester} ({self.reason}), {manner}; {state}{detail}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

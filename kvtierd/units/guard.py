@@ -75,7 +75,11 @@ def watch(path: str, unit_pid: int, until: float, notify: str) -> None:
     while os.getppid() == unit_pid:
         left_seconds = until - boottime_seconds()
         if left_seconds <= 0:
-            print("kvtierd-guard: the lease has ended: killing the unit", file=sys.stderr, flush=True)
+            print(
+                "kvtierd-guard: this node holds no lease as the master: killing the unit",
+                file=sys.stderr,
+                flush=True,
+            )
             os.kill(unit_pid, signal.SIGKILL)
             return
         time.sleep(min(left_seconds, POLL_SECONDS))

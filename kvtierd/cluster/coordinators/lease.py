@@ -378,7 +378,7 @@ class LeaseCoordinator:
 
     def _lost(self, effect: LeaseLost) -> None:
         self._term = None
-        self._why_lost = f"it is no longer the master: {effect.why}"
+        self._why_lost = f"its term has ended: {effect.why}"
         self._network.leader_cache.withdraw()
         self._notify()
 

@@ -176,7 +176,7 @@ class Keeper:
         if new_deadline is not None:
             self.guard_until = new_deadline
         if boottime_seconds() >= self.guard_until:
-            self.add_note("its guard killed it: the lease has ended")
+            self.add_note("its guard killed it: this node holds no lease as the master")
             self.mark_end_requested()
             self.begin_killing(now, grace=0.0)
 
