@@ -24,7 +24,7 @@ GROUPS = {
         "start": ("units:start", "Start units."),
         "stop": ("units:stop", "Stop units."),
         "restart": ("units:restart", "Restart units."),
-        "drain": ("units:drain", "Stop an engine when it is idle."),
+        "drain": ("units:drain", "Turn traffic away from an engine, then stop it."),
         "import": ("import_engines:import_engines", "Make settings from a running engine or its script."),
         "conf": ("conf:conf_app", "Check configuration files."),
         "plan": ("plan:plan", "Show the planned units, files and memory."),

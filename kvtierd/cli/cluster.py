@@ -15,14 +15,17 @@ from kvtierd.cli.common import (
     connect,
     print_json,
     print_text,
+    was_given,
 )
 from kvtierd.cli.completion import node_names
 from kvtierd.control.messages import message_dict
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.errors import UsageError
+from kvtierd.errors import ClusterError, UsageError
 from kvtierd.quantities import format_duration
 
 MAX_WAIT_SECONDS = 600
+# Up to 0.3.0, a daemon reports a failed switchover only by these words, also when another node has won.
+OLD_FAILURE_NOTE = "does not serve yet"
 
 
 def peers(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
@@ -63,17 +66,25 @@ def switchover(
 ) -> None:
     """Hand mastership over to another node; run it on the master. Engines keep running and cached blocks are kept.
 
+    Exit 1 unless that node is the master and serves within the time. A note says so if the cached blocks were lost.
+
     JSON: epoch, seconds, note.
     """
-    source = context.get_parameter_source("wait")
-    is_default = source is not None and source.name == "DEFAULT"
+    max_wait_seconds = wait if was_given(context, "wait") else MAX_WAIT_SECONDS
     with connect(settings, socket) as client:
-        reply = client.switchover(node, MAX_WAIT_SECONDS if is_default else wait, stall_seconds=wait)
+        reply = client.switchover(node, wait, max_wait_seconds)
+    if OLD_FAILURE_NOTE in reply.note:
+        raise ClusterError(
+            f"this node has stepped down, but {node} does not serve as the master",
+            hint="kvtierctl peers shows who the master is, and kvtierctl status there what it waits for",
+            code="cluster.not-serving",
+        )
     if as_json:
         print_json(message_dict(reply))
-    else:
-        note = f" {reply.note}" if reply.note else ""
-        print_text(f"{node} is the master, epoch {reply.epoch}, after {reply.seconds:.1f} s.{note}")
+        return
+    print_text(f"{node} is the master, epoch {reply.epoch}, after {reply.seconds:.1f} s.")
+    if reply.note:
+        print_text(f"note: {reply.note}")
 
 
 def promote(

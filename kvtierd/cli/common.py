@@ -39,6 +39,12 @@ chosen: dict[str, Path | None] = {"settings": None, "socket": None}
 final_warnings: set[str] = set()
 
 
+def was_given(context: typer.Context, parameter: str) -> bool:
+    """Whether the operator has given this option, even if with its default value."""
+    source = context.get_parameter_source(parameter)
+    return source is not None and source.name != "DEFAULT"
+
+
 def settings_path(option: Path | None) -> tuple[Path, bool]:
     """The settings file to use, and whether somebody named it."""
     explicit_file = option or chosen["settings"]

@@ -11,7 +11,15 @@ from typing import Annotated, Any
 
 import typer
 
-from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_raw, print_text
+from kvtierd.cli.common import (
+    JsonOption,
+    SettingsOption,
+    SocketOption,
+    connect,
+    print_raw,
+    print_text,
+    was_given,
+)
 from kvtierd.cli.completion import unit_names
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import UsageError
@@ -46,9 +54,8 @@ def events(
     JSON, one object per line: id, at (unix seconds), severity (info, warning, error), kind, unit, message, node.
     """
     start = 0.0 if since is None else parse_since(since, time.time())
-    source = ctx.get_parameter_source("last")
     # --since lifts the default limit, but not a --last that the operator has given.
-    if since and source is not None and source.name == "DEFAULT":
+    if since and not was_given(ctx, "last"):
         last = 0
     with connect(settings, socket) as client:
         if unit or since:

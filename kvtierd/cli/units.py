@@ -66,10 +66,7 @@ def start(
         ids = _resolve(client, [unit, *more], wait) if more else _all_units(client, wait)
         _start_each(client, ids, 0.0)  # at once, since they wait for one another
         # The second round is there to wait for each unit.
-        units = _start_each(client, ids, wait)
-        # One that was ready may have ended, or been stopped by somebody else, while the others were starting.
-        now = {reported.id: reported for reported in client.status().units}
-        units = [reported if reported.standby else now.get(reported.id, reported) for reported in units]
+        units = _as_they_are_now(client, _start_each(client, ids, wait))
     _show_all(units, as_json, wanted={"ready"} if wait > 0 else set())
 
 
@@ -107,7 +104,11 @@ def restart(
         finally:
             if remaining:
                 final_warnings.add(f"not restarted: {', '.join(remaining)}")
-    _show_all(units, as_json, wanted={"ready"} if wait > 0 else set())
+        wanted = {"ready"}
+        if all(restarted.state == "ready" for restarted in units):
+            units = _as_they_are_now(client, units)
+            wanted.add("degraded")  # a later restart, as of the MetaService, can cause that for a moment
+    _show_all(units, as_json, wanted=wanted if wait > 0 else set())
 
 
 def stop(
@@ -133,6 +134,7 @@ def stop(
         if more:
             ids = _resolve(client, [unit, *more], wait)
             units = [client.control_unit(unit_id, "ACTION_STOP", wait).unit for unit_id in ids]
+            units = _as_they_are_now(client, units)
         else:
             _planned_status(client, wait)  # waits until the daemon knows its units
             units = list(client.stop_all(wait).units)
@@ -156,9 +158,9 @@ def drain(
     ] = 60.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Wait until an engine is idle, then stop it and report aborted requests.
+    """Turn new requests away from an engine, let the running ones finish, then stop it and report aborted requests.
 
-    With a gateway in the settings it is taken out of that first. Remove it from any other load balancer yourself.
+    Only a gateway in the settings turns requests away. Remove the engine from any other load balancer yourself.
 
     JSON: as start, and note.
     """
@@ -192,6 +194,12 @@ def _start_each(client: ControlClient, ids: list[str], wait_seconds: float) -> l
             if error.stable_code != "unit.unknown":
                 raise
     return units
+
+
+def _as_they_are_now(client: ControlClient, units: list[pb.Unit]) -> list[pb.Unit]:
+    """Asks again: a unit may have crashed, or been started or stopped, while the later ones were waited for."""
+    now = {unit.id: unit for unit in client.status().units}
+    return [unit if unit.standby else now.get(unit.id, unit) for unit in units]
 
 
 def _planned_status(client: ControlClient, wait_seconds: float) -> pb.StatusReply:

@@ -17,7 +17,7 @@ from kvtierd.errors import DaemonUnreachableError, KvtierError
 
 CALL_SECONDS = 5.0
 STREAM_SECONDS = 30.0  # unless the request says to follow
-# Deadlines of the RPCs that need more than CALL_SECONDS. The request's wait_seconds is added.
+# Deadlines of the RPCs that need more than CALL_SECONDS. The request's longest wait is added.
 SLOW_CALL_SECONDS = {
     "Reload": 600.0,  # hundreds of GiB of hugepages take minutes
     "PreviewApply": 600.0,
@@ -61,7 +61,7 @@ class ControlClient(ClientMethods):
         seconds = SLOW_CALL_SECONDS.get(rpc, self._call_seconds)
         if isinstance(request, pb.ControlUnitRequest) and request.action == request.ACTION_DRAIN:
             seconds = DRAIN_STOP_SECONDS
-        seconds += max(0.0, getattr(request, "wait_seconds", 0.0))
+        seconds += max(0.0, getattr(request, "wait_seconds", 0.0), getattr(request, "max_wait_seconds", 0.0))
         try:
             return getattr(self._stub, rpc)(request, timeout=seconds)
         except grpc.RpcError as error:

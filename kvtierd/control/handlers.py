@@ -26,7 +26,7 @@ log = structlog.get_logger(__name__)
 
 SERVICE = pb.DESCRIPTOR.services_by_name["Control"]
 # In every request, a field with one of these names is clamped between zero and its limit.
-FIELD_LIMITS = {"wait_seconds": 3600.0, "lines": 10_000}
+FIELD_LIMITS = {"wait_seconds": 3600.0, "max_wait_seconds": 3600.0, "lines": 10_000}
 
 Context = grpc.aio.ServicerContext[Any, Any]
 Handler = Callable[..., Any]

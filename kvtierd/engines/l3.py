@@ -63,13 +63,16 @@ class L3Control:
         result = "attached" if on else "detached"
         instance = self._instance(spec.id)
 
-        async def send(call: HttpCall) -> bytes:
-            # The engine may restart while the switch waits for an idle moment. The call must not reach the new instance.
+        def check_same_instance() -> None:
             if self._instance(spec.id) != instance:
                 raise UnitError(
                     f"{spec.id} restarted meanwhile: it has its L3 as at every start",
                     code="engine.restarted",
                 )
+
+        async def send(call: HttpCall) -> bytes:
+            # The engine may restart while the switch waits for an idle moment. The call must not reach the new instance.
+            check_same_instance()
             return await ask(spec, call, timeout_seconds=CALL_SECONDS)
 
         async def sample() -> EngineObservation | None:
@@ -84,6 +87,8 @@ class L3Control:
                         self._pool.drains.while_leaving(spec, wait_seconds + CALL_SECONDS)
                     )
                 done = await switch(spec.id, calls, send, sample, deadline_seconds=wait_seconds)
+            # The end of the drain takes time too, and the answer must be true of the engine that runs now.
+            check_same_instance()
         except UnitError as error:
             why = f" ({error.why})" if error.why else ""
             node.events.add(

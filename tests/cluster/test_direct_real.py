@@ -83,6 +83,7 @@ def test_clients_follow_a_switchover_and_a_lost_host_without_a_restart() -> None
         assert not restarted(lab, before, "ab"), lab.told()
         assert "cluster.clients-led" in kinds(lab, "a")
         assert "tier.purged" in kinds(lab, "b"), "without endpoints nothing could be quiesced"
+        assert "the cached blocks are lost" in done.stdout
         wait_until(lambda: hits(lab, "a", "b"), 40, lab.told)
         print(f"hits after a switchover: {time.monotonic() - began:.1f} s")
 

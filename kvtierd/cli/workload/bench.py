@@ -9,7 +9,15 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 
-from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_json, print_text
+from kvtierd.cli.common import (
+    JsonOption,
+    SettingsOption,
+    SocketOption,
+    connect,
+    print_json,
+    print_text,
+    was_given,
+)
 from kvtierd.cli.completion import EngineArgument, engine_names
 from kvtierd.cli.progress import progress
 from kvtierd.errors import UsageError
@@ -162,7 +170,6 @@ def run(
         deadline=deadline,
     )
     display = progress(quiet=as_json)
-    source = context.get_parameter_source("trace_block")
     request = RunRequest(
         dataset=dataset,
         output=output,
@@ -171,7 +178,7 @@ def run(
         limit=limit,
         label=label or output.name,
         # The option's default is never used: without --trace-block, None has the size detected.
-        trace_block_tokens=None if source is None or source.name == "DEFAULT" else trace_block,
+        trace_block_tokens=trace_block if was_given(context, "trace_block") else None,
         time_unit=None if time_unit is None else time_unit.value,
         chars_per_token=chars_per_token,
         extra=_fields(extra),

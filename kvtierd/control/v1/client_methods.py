@@ -53,8 +53,8 @@ class ClientMethods:
     def cluster_status(self) -> pb.ClusterStatusReply:
         return self._call("ClusterStatus", pb.ClusterStatusRequest())
 
-    def switchover(self, node: str | None = None, wait_seconds: float | None = None, stall_seconds: float | None = None) -> pb.SwitchoverReply:
-        return self._call("Switchover", pb.SwitchoverRequest(node=node, wait_seconds=wait_seconds, stall_seconds=stall_seconds))
+    def switchover(self, node: str | None = None, wait_seconds: float | None = None, max_wait_seconds: float | None = None) -> pb.SwitchoverReply:
+        return self._call("Switchover", pb.SwitchoverRequest(node=node, wait_seconds=wait_seconds, max_wait_seconds=max_wait_seconds))
 
     def promote(self, force: bool | None = None) -> pb.PeersReply:
         return self._call("Promote", pb.PromoteRequest(force=force))

@@ -264,14 +264,14 @@ class ClusterStatusReply(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., mode: _Optional[str] = ..., master: _Optional[str] = ..., epoch: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[ClusterTier, _Mapping]]] = ..., pool_capacity_bytes: _Optional[int] = ..., pool_used_bytes: _Optional[int] = ..., at: _Optional[float] = ...) -> None: ...
 
 class SwitchoverRequest(_message.Message):
-    __slots__ = ("node", "wait_seconds", "stall_seconds")
+    __slots__ = ("node", "wait_seconds", "max_wait_seconds")
     NODE_FIELD_NUMBER: _ClassVar[int]
     WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
-    STALL_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    MAX_WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
     node: str
     wait_seconds: float
-    stall_seconds: float
-    def __init__(self, node: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., stall_seconds: _Optional[float] = ...) -> None: ...
+    max_wait_seconds: float
+    def __init__(self, node: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., max_wait_seconds: _Optional[float] = ...) -> None: ...
 
 class SwitchoverReply(_message.Message):
     __slots__ = ("epoch", "seconds", "note")

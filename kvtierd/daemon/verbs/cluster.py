@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.events import ClusterEvents
+from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.membership import CONTACT_SECONDS, Membership
 from kvtierd.cluster.peers.facts import differences
 from kvtierd.cluster.peers.heartbeat import SMALL_CLUSTER
@@ -15,11 +15,14 @@ from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError
 from kvtierd.node.state import Node
+from kvtierd.plan.memcache_limits import why_meta_restart_empties
 from kvtierd.pool.failover.mastership import Mastership
 from kvtierd.pool.failover.switchover import Switchover, SwitchoverSteps
 from kvtierd.pool.link import PoolLink
 
 POLL_SECONDS = 0.01
+MIN_WAIT_SECONDS = 1.0  # for the new master, even if the handover has used up the time
+EVENTS_SECONDS = 3.0  # for the new master's events
 PREPARE_SECONDS = 40.0  # for the start of the target's MetaService
 # At most ``cluster.peers.wire.MAX_PERMIT_SECONDS``, or the target refuses the request.
 PERMIT_SECONDS = 60.0  # how long the target of a switchover may run its MetaService before it is the master
@@ -126,49 +129,77 @@ class ClusterVerbs:
     @verb("Switchover")
     @shielded
     async def switchover(
-        self, node: str, wait_seconds: float, stall_seconds: float = 0.0
+        self, node: str, wait_seconds: float, max_wait_seconds: float = 0.0
     ) -> pb.SwitchoverReply:
         # Shielded, so that an operator who disconnects does not leave the handover half done.
-        return await self._hand_over(node, wait_seconds, stall_seconds if stall_seconds > 0 else math.inf)
+        return await self._hand_over(node, max(wait_seconds, max_wait_seconds), stall_seconds=wait_seconds)
 
     async def _hand_over(self, to: str, wait_seconds: float, stall_seconds: float) -> pb.SwitchoverReply:
-        """Gives mastership to another node gracefully.
+        """Gives mastership to another node gracefully, and returns when that node serves.
 
         Raises:
             ClusterError: this is not the master, or the other is not fit for it; nothing has changed then.
+                After the handover: ``cluster.no-successor``, ``cluster.other-master`` or ``cluster.not-serving``.
         """
         membership = self._taking_part()
         await self._check_target(to)
         began = time.monotonic()
         node = self._node
+        old_epoch = membership.leadership.epoch
         # Its MetaService first: starting one takes seconds, in which nobody would have hits.
-        await membership.network.prepare(to, membership.leadership.epoch, PERMIT_SECONDS, PREPARE_SECONDS)
+        await membership.network.prepare(to, old_epoch, PERMIT_SECONDS, PREPARE_SECONDS)
         await Switchover(node, self._pool, self._mastership, self._steps, to).run()
-        node.events.add("info", "cluster.switchover", f"mastership was given to {to}")
-        ends_at = max(began + wait_seconds, time.monotonic() + 1.0)
-        served = await self._wait_until_served(to, ends_at, stall_seconds)
-        view = membership.view
-        return pb.SwitchoverReply(
-            epoch=view.epoch if view is not None else 0,
-            seconds=time.monotonic() - began,
-            note="" if served else f"{to} does not serve yet; kvtierctl status there says why",
-        )
+        ends_at = max(began + wait_seconds, time.monotonic() + MIN_WAIT_SECONDS)
+        view = await self._wait_until_served(old_epoch, ends_at, max(stall_seconds, MIN_WAIT_SECONDS))
+        seconds = time.monotonic() - began
+        note = await self._note_on_lost_blocks(view.master) if view is not None else ""
+        if view is None or view.master != to or not view.served_life:
+            error = _switchover_error(to, view, note)
+            node.events.add("warning", "cluster.switchover", error.message_with_reason())
+            raise error
+        outcome = f"mastership was given to {to}"
+        node.events.add("info", "cluster.switchover", f"{outcome}; {note}" if note else outcome)
+        return pb.SwitchoverReply(epoch=view.epoch, seconds=seconds, note=note)
 
-    async def _wait_until_served(self, master: str, ends_at: float, stall_seconds: float) -> bool:
+    async def _wait_until_served(
+        self, old_epoch: int, ends_at: float, stall_seconds: float
+    ) -> ClusterView | None:
+        """Waits until the master of a later epoch serves, whoever it is. Returns its last view, if there is one."""
         progress = ""
         progress_at = time.monotonic()
         while True:
             now = time.monotonic()
             view = self._node.membership.view
-            if view is not None and view.master == master:
+            if view is not None and view.epoch <= old_epoch:
+                view = None
+            if view is not None:
                 if view.served_life:
-                    return True
+                    return view
                 if view.tier_progress != progress:
                     progress = view.tier_progress
                     progress_at = now
             if now >= min(ends_at, progress_at + stall_seconds):
-                return False
+                return view
             await asyncio.sleep(POLL_SECONDS)
+
+    async def _note_on_lost_blocks(self, master: str) -> str:
+        """Says so if the pool has lost its blocks under the new master. Its events tell of a purge, in every release."""
+        network = self._node.membership.network
+        if why := why_meta_restart_empties(network.facts().memcache_version, is_purged=False):
+            return f"the cached blocks are lost: {why}"
+        if master == network.node:  # it was elected again
+            events = self._node.events.last()
+        else:
+            try:
+                events = await network.link(master).events(0, 0, EVENTS_SECONDS)
+            except ClusterError as error:
+                return f"whether the cached blocks were kept is not known: {error.message}"
+        for event in reversed(events):
+            if event.kind == "cluster.master":
+                break  # what came before belongs to an earlier term
+            if event.kind == "tier.purged":
+                return f"the cached blocks are lost: {event.message}"
+        return ""
 
     async def _check_target(self, to: str) -> None:
         membership = self._taking_part()
@@ -247,3 +278,27 @@ class ClusterVerbs:
                 code="cluster.none",
             )
         return self._node.membership
+
+
+def _switchover_error(to: str, view: ClusterView | None, note_on_blocks: str) -> ClusterError:
+    """Describes a handover after which ``to`` does not serve. ``view`` is that of the new master, if there is one."""
+    if view is None:
+        return ClusterError(
+            f"this node has stepped down for {to}, but no new master is known yet",
+            hint="kvtierctl peers shows who is elected, or what the election lacks",
+            code="cluster.no-successor",
+        )
+    blocks = f"; {note_on_blocks}" if note_on_blocks else ""
+    if view.master != to:
+        return ClusterError(
+            f"the switchover to {to} failed: {view.master} is the master, epoch {view.epoch}{blocks}",
+            why=f"{to} did not take the role in time, or lost it again",
+            hint=f"see kvtierctl events --cluster; to try again, run kvtierctl switchover {to} on {view.master}",
+            code="cluster.other-master",
+        )
+    return ClusterError(
+        f"{to} has taken over in epoch {view.epoch}, but does not serve yet{blocks}",
+        why=view.tier_progress,
+        hint=f"kvtierctl status on {to} says what it waits for",
+        code="cluster.not-serving",
+    )

@@ -23,6 +23,7 @@ from kvtierd.errors import KvtierError, PlanError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.apply import STOP_ORDER
 from kvtierd.node.detached import OPERATOR
+from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.plan.engine import API_VERSION
 from kvtierd.plan.memcache_limits import why_meta_restart_empties
@@ -56,6 +57,23 @@ def _is_outcome(action: _Action, before: UnitView | None, view: UnitView) -> boo
     if view.state in {UnitState.FAILED, UnitState.STOPPED}:
         return view.since_unix_seconds != before.since_unix_seconds
     return action == _Action.START or view.instance != before.instance
+
+
+def _not_restarted_error(restart: Restart) -> UnitError:
+    """Describes a restart that has not stopped the old process."""
+    if restart.pending:
+        return UnitError(
+            f"{restart.unit} has not been restarted yet",
+            why="its old process still runs, so that the work under way can finish",
+            hint=f"the restart goes on; kvtierctl why {restart.unit} shows how far it is",
+            code="unit.not-restarted",
+        )
+    return UnitError(
+        f"{restart.unit} was not restarted",
+        why=restart.detail,
+        hint=f"see kvtierctl why {restart.unit}",
+        code="unit.not-restarted",
+    )
 
 
 class NodeVerbs:
@@ -139,6 +157,7 @@ class NodeVerbs:
 
         Raises:
             UnitError: ``unit.restart-waits``: the restart's turn has not come within the time; it stays queued.
+                ``unit.not-restarted``: the process that is ready is still the old one.
         """
         node = self._node
         unit_id = node.resolve(unit)
@@ -165,7 +184,9 @@ class NodeVerbs:
             standby = (
                 action == _Action.START and view.state is UnitState.STOPPED and self._is_standby(unit_id)
             )
-            if settled or held or standby or time.monotonic() >= deadline:
+            is_old_process = view.state is UnitState.READY and not _is_outcome(action, before, view)
+            was_given_up = restart is not None and restart.state == "failed" and is_old_process
+            if settled or held or standby or was_given_up or time.monotonic() >= deadline:
                 if restart is not None and is_queued and restart.detail:
                     raise UnitError(
                         f"{unit_id} has not been restarted yet",
@@ -173,6 +194,9 @@ class NodeVerbs:
                         hint=f"the restart stays queued; kvtierctl restart --force {unit_id} does it now",
                         code="unit.restart-waits",
                     )
+                # An engine stays ready while it is drained, and every caller would take that for success.
+                if restart is not None and is_old_process and wait_seconds > 0:
+                    raise _not_restarted_error(restart)
                 answer = unit_message(view, node.remark(view))
                 answer.standby = standby
                 return answer

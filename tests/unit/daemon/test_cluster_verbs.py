@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
 
+from kvtierd.base.events import Event
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.facts import NodeFacts
-from kvtierd.errors import ClusterError
+from kvtierd.errors import ClusterError, MemcacheError
 from kvtierd.plan.units import META_ID
 from tests.support.mentions import raises_code
 from tests.support.node_lab import (
@@ -34,10 +36,10 @@ async def test_a_switchover_goes_in_order(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("keys_a_poll", "wait_seconds", "serves"), [(1, 600, True), (0, 600, False), (1, 100, False)]
+    ("keys_a_poll", "max_wait_seconds", "serves"), [(1, 600, True), (0, 600, False), (1, 100, False)]
 )
 async def test_a_switchover_waits_for_as_long_as_the_replay_advances(
-    tmp_path, monkeypatch, keys_a_poll, wait_seconds, serves
+    tmp_path, monkeypatch, keys_a_poll, max_wait_seconds, serves
 ):
     cluster = FakeCluster(tmp_path)
     clock = mock.Mock(return_value=0)
@@ -50,8 +52,64 @@ async def test_a_switchover_waits_for_as_long_as_the_replay_advances(
     cluster.node.membership.coordinator.hand_over = replay_for_a_second
     monkeypatch.setattr("kvtierd.daemon.verbs.cluster.time", mock.Mock(monotonic=clock))
     monkeypatch.setattr("kvtierd.daemon.verbs.cluster.asyncio", mock.Mock(sleep=replay_for_a_second))
-    reply = await cluster.verbs.switchover("b", wait_seconds, 60)
-    assert ("does not serve yet" not in reply.note) == serves
+    with contextlib.nullcontext() if serves else raises_code(ClusterError, "cluster.not-serving"):
+        await cluster.verbs.switchover("b", 60, max_wait_seconds)
+
+
+def events_of(*kinds):
+    return [Event(number, 0.0, "info", kind, "", "as it says") for number, kind in enumerate(kinds)]
+
+
+@pytest.mark.parametrize(
+    ("view", "code", "words"),
+    [
+        (
+            ClusterView(5, "c", served_life="2f"),
+            "other-master",
+            "c is the master, epoch 5; the cached blocks are lost",
+        ),
+        (ClusterView(5, "c"), "other-master", "c is the master"),
+        (ClusterView(5, "a", served_life="2f"), "other-master", "a is the master"),
+        (ClusterView(5, "b"), "not-serving", "does not serve yet"),
+        (ClusterView(4, "a", served_life="1e"), "no-successor", "no new master"),
+    ],
+)
+async def test_a_switchover_fails_unless_its_target_serves(tmp_path, monkeypatch, view, code, words):
+    monkeypatch.setattr("kvtierd.daemon.verbs.cluster.MIN_WAIT_SECONDS", 0)
+    cluster = FakeCluster(tmp_path)
+    cluster.peer_events.return_value = events_of("cluster.master", "tier.purged")
+
+    async def hand_over(_):
+        cluster.newest = view
+
+    cluster.node.membership.coordinator.hand_over = hand_over
+    with raises_code(ClusterError, f"cluster.{code}", words):
+        await cluster.verbs.switchover("b", 0)
+    (event,) = cluster.node.events.last()
+    assert event.severity == "warning"
+    assert words in event.message
+
+
+@pytest.mark.parametrize(
+    ("answer", "note"),
+    [
+        (
+            events_of("cluster.master", "tier.purged", "tier.joinable"),
+            "the cached blocks are lost: as it says",
+        ),
+        (events_of("tier.purged", "cluster.master", "tier.joinable"), ""),
+        (ClusterError("no answer"), "whether the cached blocks were kept is not known: no answer"),
+    ],
+)
+async def test_a_switchover_tells_of_a_purge_by_the_new_master(tmp_path, answer, note):
+    cluster = FakeCluster(tmp_path)
+    cluster.peer_events.side_effect = [answer]
+    assert (await cluster.verbs.switchover("b", 5.0)).note == note
+
+
+async def test_a_follower_does_not_purge_its_own_meta_service(tmp_path):
+    with pytest.raises(MemcacheError, match="purge --yes on b"):
+        await FakeCluster(tmp_path, master=False).pool.purge("an operator")
 
 
 async def test_a_target_whose_meta_service_does_not_come_up_costs_nothing(tmp_path: Path) -> None:

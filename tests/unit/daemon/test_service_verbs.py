@@ -1,12 +1,18 @@
 """What an operator's request counts as answered by."""
 
 import dataclasses
+from unittest import mock
 
 import pytest
 
-from kvtierd.daemon.verbs.service import _is_outcome
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.verbs.service import NodeVerbs, _is_outcome
+from kvtierd.errors import UnitError
+from kvtierd.node.restart_queue import Restart
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
+from tests.support.mentions import raises_code
+from tests.support.node_lab import make_node
 
 BEFORE = UnitView(
     id="u", kind="engine", name="e", state=UnitState.FAILED, reason="", pid=None, since_unix_seconds=1.0, restarts=0,
@@ -34,3 +40,24 @@ def now(**changes):
 )
 def test_a_state_from_before_the_request_is_not_its_outcome(action, seen, news):
     assert _is_outcome(action, BEFORE, seen) is news
+
+
+@pytest.mark.parametrize(
+    ("state", "detail", "wait_seconds", "words"),
+    [
+        ("running", "", 1e-9, "not been restarted yet"),
+        ("waiting", "", 1e-9, "not been restarted yet"),
+        ("failed", "no drain", 3600, "was not restarted"),
+    ],
+)
+async def test_an_old_process_that_is_still_ready_is_no_restart(tmp_path, state, detail, wait_seconds, words):
+    unit = "kvtier-engine-e"
+    parts = {name: mock.Mock() for name in ("pool", "gateway", "operations", "l3", "reload", "preview")}
+    parts["operations"].restart.return_value = Restart(unit, "operator", "", state=state, detail=detail)
+    status = mock.Mock(settings_watch=mock.AsyncMock(note=""))
+    verbs = NodeVerbs(make_node(tmp_path, unit), status=status, **parts)
+    restart = pb.ControlUnitRequest.ACTION_RESTART
+    with raises_code(UnitError, "unit.not-restarted", words):
+        await verbs.control_unit(unit, restart, wait_seconds, force=False)
+    without_waiting = await verbs.control_unit(unit, restart, 0, force=False)
+    assert without_waiting.unit.state == "ready"

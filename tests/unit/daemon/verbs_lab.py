@@ -36,6 +36,7 @@ class FakeCluster:
             n: NodeFacts(n, memcache_version="1.3.0", world_size=16, role="follower") for n in "bcd"
         }
         self.quiet = True
+        self.peer_events = mock.AsyncMock(return_value=[])
         self.view = TierView()
         self.unprepared = False
         self.newest = ClusterView(4, "a" if master else "b", since_unix_seconds=1000.0)
@@ -47,7 +48,8 @@ class FakeCluster:
         self.node = make_node(directory, META_ID)
         set_settings(self.node, cluster=cluster)
         links = {
-            n: SimpleNamespace(facts=f, clock=SimpleNamespace(seconds=0.25)) for n, f in self.facts.items()
+            n: SimpleNamespace(facts=f, clock=SimpleNamespace(seconds=0.25), events=self.peer_events)
+            for n, f in self.facts.items()
         }
         coordinator = {"mode": cluster["mode"], "hand_over": self.hand_over, "promote": self.promote}
         if cluster["mode"] != "standalone":

@@ -166,3 +166,13 @@ async def test_what_cannot_be_written_down_is_said(node, tmp_path, engine):
     reply = await control(node).switch("e", on=False, wait_seconds=5)
     assert "will not know it" in reply.note
     assert "detached by an operator" in node.remark(node.view(ID))
+
+
+async def test_an_engine_that_restarts_after_its_answer_is_not_called_detached(node, engine):
+    async def restart():
+        node.supervisor.change(ID, instance="2")
+
+    engine.answer = restart
+    with pytest.raises(UnitError) as refused:
+        await control(node).switch("e", on=False, wait_seconds=5)
+    assert refused.value.stable_code == "engine.restarted"
