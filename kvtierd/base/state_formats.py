@@ -99,6 +99,11 @@ GATEWAY_WORKERS = StateFormat(
     holds="the engines that each node last reported for the gateway",
     when_lost="engines are listed again when their nodes have proven and reported them",
 )
+CHANGES = StateFormat(
+    "changes.json",
+    holds="what each engine has last served with, and the changes that have failed here and on peers",
+    when_lost="what runs counts as good, and this node's failed changes hold no other engine back",
+)
 IDENTITIES = StateFormat(
     "identities.json",
     holds="fingerprints of weight files, and the identity in each engine's keys",

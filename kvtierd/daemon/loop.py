@@ -18,6 +18,9 @@ from kvtierd import __version__
 from kvtierd.base.events import EventLog
 from kvtierd.base.tasks import Background, repeat, seconds_to_tick, suppressed, surviving
 from kvtierd.base.wording import counted
+from kvtierd.changes.attempts import Attempts
+from kvtierd.changes.hold import ChangeHold
+from kvtierd.changes.starts import EngineStarts
 from kvtierd.cluster.certificates.identity import own_name
 from kvtierd.cluster.coordination import facts_of, make_coordination
 from kvtierd.cluster.peers.facts import NodeFacts
@@ -125,12 +128,17 @@ class NodeDaemon:
         self._curve = CurveFeed(node, pool)
 
         identities = Identities(node.state, node.events.damaged)
+        self._attempts = Attempts(node, identities)
+        self._hold = ChangeHold(node, self._attempts, identities)
+        self._starts = EngineStarts(node, self._attempts, identities)
         self._loads = LoadCheck(node, identities, self._report_wrong_blocks)
-        self._keys = KeyKeeper(node, identities, self._loads)
+        self._keys = KeyKeeper(node, identities, self._loads, self._starts.old_keys)
         self._engines = engines = EngineMonitor(node, pool)
         l3 = L3Control(node, pool, engines.scraper, identities)
         self._whole = MultiHostEngines(node)
-        self._gateway = gateway = GatewayMembership(node, self._why_unfit, engines.hangs.suspicion)
+        self._gateway = gateway = GatewayMembership(
+            node, self._why_unfit, engines.hangs.suspicion, self._starts.old_worker
+        )
         self._gates = Gates(node, pool, mastership, gateway.local, make_start_checks(node), self._fit)
 
         self._healer = Healer(node, pool, self._keys, engines.lines.failed_loads, self._why_healing_waits)
@@ -161,6 +169,7 @@ class NodeDaemon:
             self._whole,
             policy.decisions,
             self._healer.problems,
+            start_notes=self._starts.notes,
         )
         cluster = ClusterVerbs(node, pool, mastership, self._switchover)
         self._cluster_status = ClusterStatusVerbs(status, cluster.peers)
@@ -177,6 +186,8 @@ class NodeDaemon:
             choice.backend,
             gate=self._why_not_start,
             stop_gate=self._why_not_stop,
+            choose=self._choose,
+            expected=self._expected,
             prepare=self._prepare,
             around_stop=self._around_stop,
             explain_crash=self._explain_crash,
@@ -190,6 +201,7 @@ class NodeDaemon:
             routing=lambda: self._gateway,
             constraints=lambda: self._controller.restart_constraints() if self._controller else NO_BUDGET,
             other_parts=lambda restart: self._whole.why_not_restart(restart),  # noqa: PLW0108 - built later
+            changes=lambda: self._hold,
         )
         return Node(
             settings_file=settings_file,
@@ -340,6 +352,8 @@ class NodeDaemon:
             looping.cancel()
         # Background work is cancelled before the components that it calls are closed.
         self._restarter.cancel()
+        self._hold.cancel()
+        self._attempts.cancel()
         self._whole.cancel()
         self._pool.drains.cancel()
         self._loads.cancel()
@@ -403,6 +417,7 @@ class NodeDaemon:
         await self._mastership.round()
         self._healer.round()  # an engine that starts after a healing must not count as having missed it
         await self.node.supervisor.step_if_needed(self._gates.pool_wait.units(plan))
+        self._attempts.round(plan)
         self._fit.round()
         self._gates.cards.observe(self._observer.npus)
         self._loads.round()
@@ -419,6 +434,7 @@ class NodeDaemon:
         self._run_policy()
         self._restart_record.round(plan)
         # After the components that queue restarts, so that these can begin in the same round.
+        self._hold.round(plan)
         self._restarter.round(self._controller)
         self._gateway.round()  # a restart may have asked for its turn
 
@@ -509,6 +525,7 @@ class NodeDaemon:
             engine_parts=self._gates.pool_wait.parts.own,
             engine_keys=self._keys.own,
             part_runs=self._whole.own,
+            attempts=self._attempts.history.own,
             incidents=self._healer.incidents.all,
         )
         if self._controller is None:
@@ -529,9 +546,15 @@ class NodeDaemon:
         why = cards or self._whole.why_not_start(spec.id)
         return why or self._gates.why_not(spec, views) or self._ssd.why_not_start(spec)
 
+    async def _choose(self, spec: UnitSpec) -> UnitSpec:
+        return await self._starts.choose(spec)
+
+    def _expected(self, spec: UnitSpec) -> UnitSpec:
+        return self._starts.expected(spec)
+
     async def _prepare(self, spec: UnitSpec) -> UnitSpec:
         await asyncio.to_thread(homes.prepare_home, self.node.settings.paths.state, spec)
-        return await self._keys.prepare(spec)
+        return await self._keys.prepare(self._starts.redirect(spec))
 
     @contextlib.asynccontextmanager
     async def _around_stop(self, spec: UnitSpec) -> AsyncIterator[None]:

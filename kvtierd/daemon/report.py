@@ -58,6 +58,7 @@ class NodeState:
     suspended_units: Collection[str] = ()
     other_parts: Mapping[str, Mapping[str, PartRun | None]] = dataclasses.field(default_factory=dict)
     pending_restarts: Collection[str] = ()
+    halted_restarts: Mapping[str, str] = dataclasses.field(default_factory=dict)
     units_by_client_pid: Mapping[int, str] = dataclasses.field(default_factory=dict)
     planned: bool = True  # the first attempt to plan is over
     decisions: Decisions = Decisions()
@@ -264,6 +265,7 @@ def status_message(state: NodeState) -> pb.StatusReply:
         tiers=state.tiers,
         units=[_unit_in_status(view, state) for view in views],
         planning=expects_units and not views,
+        halted_restarts=[pb.HaltedRestart(unit=unit, why=why) for unit, why in state.halted_restarts.items()],
         pending_restarts=sorted(state.pending_restarts),
         clients=_clients(state.endpoint, views, state.units_by_client_pid),
         hugepages=_hugepages(plan, state.hugepages),

@@ -14,7 +14,7 @@ from kvtierd.daemon.operations import UnitOperations
 from kvtierd.engines.drain import DRAIN_SECONDS
 from kvtierd.errors import KvtierError
 from kvtierd.gateway.membership import GatewayMembership
-from kvtierd.node.restart_queue import AUTOMATIC, Restart, others_in_group
+from kvtierd.node.restart_queue import Restart, others_in_group
 from kvtierd.node.state import Node
 from kvtierd.policy.controller import PolicyController
 from kvtierd.pool.link import PoolLink
@@ -132,7 +132,7 @@ class Restarter:
                 if restart.state == "running":
                     reason = STOP_REASONS.get(restart.requester, restart.reason)
                     log.debug("restart.stopping", unit=unit, reason=reason)
-                    node.supervisor.request_restart(unit, reason, automatic=restart.requester in AUTOMATIC)
+                    node.supervisor.request_restart(unit, reason, automatic=restart.automatic)
         except KvtierError as error:
             restart.end("failed", error.message)
             node.events.add("warning", "engine.restart-failed", error.message, unit=unit)

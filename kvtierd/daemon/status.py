@@ -39,6 +39,7 @@ class StatusCollector:
         backend_note: Why the units' backend is not the one that the settings ask for, or "".
         exporter_problem: Returns why the metrics server does not listen, or "".
         wrong_blocks: Returns the problems about caches that may hold wrong blocks.
+        start_notes: Returns which engines were started while their change was held back.
     """
 
     node: Node
@@ -56,6 +57,7 @@ class StatusCollector:
     multi_host: MultiHostEngines
     decisions: Callable[[], Decisions]
     wrong_blocks: Callable[[], list[str]]
+    start_notes: Callable[[], list[str]] = list
     started_unix_seconds: float = dataclasses.field(default_factory=time.time)
 
     def read(self) -> NodeState:
@@ -84,6 +86,7 @@ class StatusCollector:
             suspended_units={view.id for view in views if node.supervisor.is_suspended(view.id)},
             other_parts={view.id: self.multi_host.others(view.id) for view in views},
             pending_restarts={restart.unit for restart in node.restarts.requests if restart.pending},
+            halted_restarts={restart.unit: restart.detail for restart in node.restarts.halted()},
             units_by_client_pid={pid: c.unit for c in self.pool.recovery.clients.values() for pid in c.pids},
             planned=node.planned,
             decisions=self.decisions(),
@@ -137,6 +140,7 @@ class StatusCollector:
         notes = [
             *filter(None, [self.settings_watch.note]),
             *self.restart_record.notes(),
+            *self.start_notes(),
             *self.node.membership.notes(),
         ]
         if (plan := self.node.plan) is None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from kvtierd.base.tasks import Job
 from kvtierd.cluster.peers.facts import OLD_KEYS, EngineKeys, key_notes
@@ -43,12 +43,22 @@ PARTNER_DIFFERS = (
 class KeyKeeper:
     """``prepare`` is called before each start, and ``round`` in each round of the daemon.
 
+    Args:
+        old_keys: Returns where an engine's weights are if it runs with old ones while a change is held back.
+
     Attributes:
         own: The keys of this node's engines, for its heartbeats.
         notes: Which engines share no blocks, and whose keys may clash.
     """
 
-    def __init__(self, node: Node, identities: Identities, loads: LoadCheck) -> None:
+    def __init__(
+        self,
+        node: Node,
+        identities: Identities,
+        loads: LoadCheck,
+        old_keys: Callable[[str], KeyPlan | None] = lambda _: None,
+    ) -> None:
+        self._old_keys = old_keys
         self.own: tuple[EngineKeys, ...] = ()
         self.notes: list[str] = []
         self._problems: list[str] = []
@@ -111,7 +121,7 @@ class KeyKeeper:
             needs_first_read = keys.running == OLD_KEYS and spec.id not in self._checks
             if spec.kv_keys and (needs_first_read or self._differing_versions(spec) or self._is_ahead(spec)):
                 job = self._checks.setdefault(spec.id, Job(f"keys of {spec.id}"))
-                job.start(self._check, spec, spec.kv_keys)
+                job.start(self._check, spec, self._old_keys(spec.id) or spec.kv_keys)
 
     async def _read(self, spec: UnitSpec, key_plan: KeyPlan) -> dict[int, SampledWeights]:
         """The engine's weights by version. Only partners have a use for version 1."""
@@ -189,7 +199,7 @@ class KeyKeeper:
             # No KV is wrong meanwhile, so it can wait for its turn and finish its requests.
             return Restart(spec.id, "recovery", reason, cause="keys")
         # It may store KV under the keys of other weights, so no constraint holds this restart back.
-        return Restart(spec.id, "recovery", reason, drain=False, force=True)
+        return Restart(spec.id, "recovery", reason, drain=False, force=True, needs_change=True)
 
     def _version_for(self, spec: UnitSpec) -> int:
         """The version of the keys that the engine gets if it starts now."""

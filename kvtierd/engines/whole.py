@@ -199,7 +199,7 @@ class MultiHostEngines:
     def _waiting_requester(self, unit: str) -> str:
         """Who has asked for the unit's oldest waiting restart, or "". A follower passes that on to its head."""
         for restart in self._node.restarts.requests:
-            if restart.unit == unit and restart.state == "waiting":
+            if restart.unit == unit and restart.state == "waiting" and not restart.held:
                 return restart.requester
         return ""
 

@@ -56,14 +56,20 @@ class GatewayMembership:
     Args:
         unfit: Returns why a running engine cannot serve, else "".
         suspect: Returns why it may be hung, else "".
+        old_worker: Returns its entry if it was started with older settings than the plan's.
 
     Attributes:
         local: The gateway's side on this node.
     """
 
     def __init__(
-        self, node: Node, unfit: Callable[[str], str], suspect: Callable[[str], str] = lambda _: ""
+        self,
+        node: Node,
+        unfit: Callable[[str], str],
+        suspect: Callable[[str], str] = lambda _: "",
+        old_worker: Callable[[str], Worker | None] = lambda _: None,
     ) -> None:
+        self._old_worker = old_worker
         self._node = node
         self.local = LocalGateway(node)
         self._unfit = unfit
@@ -136,11 +142,12 @@ class GatewayMembership:
 
     def _planned_worker(self, plan: GatewayPlan, view: UnitView) -> Worker | str:
         node = self._node
-        template = plan.workers.get(view.id)
+        old_worker = self._old_worker(view.id)
+        template = old_worker or plan.workers.get(view.id)
         spec = node.plan.unit(view.id) if node.plan else None
         if template is None or spec is None:
             return plan.excluded.get(view.id, "it is not in the settings")
-        if node.supervisor.running_spec(spec).ports != spec.ports:
+        if old_worker is None and node.supervisor.running_spec(spec).ports != spec.ports:
             return "it runs at the address of older settings; kvtierctl apply restarts it"
         return template.model_copy(update={"id": f"{template.id}/{view.instance}"})
 

@@ -6,6 +6,7 @@ A thread that waits for a mount cannot be cancelled and keeps the daemon from en
 from __future__ import annotations
 
 import errno
+import os
 import sys
 from typing import NamedTuple
 
@@ -24,6 +25,7 @@ class PathAnswer(NamedTuple):
     error_number: int
     modified_ns: int
     text: str
+    real_path: str  # without links
 
     @property
     def missing(self) -> bool:
@@ -48,5 +50,5 @@ async def look_at(
         why = f"no answer within {seconds:g} s; check its mount" if result.timed_out else result.describe()
         raise HostError(f"{path} cannot be read: {why}", code="host.path-silent")
     first_line, _, text = result.stdout.partition("\n")
-    error_number, modified_ns = map(int, first_line.split())
-    return PathAnswer(error_number, modified_ns, text)
+    error_number, modified_ns, real_path = first_line.split(" ")
+    return PathAnswer(int(error_number), int(modified_ns), text, os.fsdecode(bytes.fromhex(real_path)))

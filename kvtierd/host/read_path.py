@@ -1,7 +1,8 @@
 """A program that looks at one path, so that a mount that hangs holds up only this process.
 
 Its arguments are the path, how many bytes to read at most, and optionally the uid, gid and groups to read as. It prints
-a line with the error number (0 for none) and the time of the last change in nanoseconds, and then the file's content.
+a line with the error number (0 for none), the time of the last change in nanoseconds and the real path in hexadecimal,
+and then the file's content.
 """
 
 from __future__ import annotations
@@ -32,9 +33,10 @@ def main() -> None:
     try:
         modified_ns, content = read(path, int(max_bytes))
     except OSError as error:
-        print(error.errno, 0)
+        print(error.errno, 0, "")
     else:
-        sys.stdout.buffer.write(b"0 %d\n%s" % (modified_ns, content))
+        real_path = os.fsencode(os.path.realpath(path)).hex().encode()
+        sys.stdout.buffer.write(b"0 %d %s\n%s" % (modified_ns, real_path, content))
 
 
 if __name__ == "__main__":

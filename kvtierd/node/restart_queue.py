@@ -35,6 +35,8 @@ class Restart:
         needs_turn: It waits only for its turn among the nodes behind the gateway.
         before: The unit when this was asked for.
         flush_first, flushed: A flush of the drained engine may take the place of the restart, and whether it has.
+        held, halted: It would change an engine and waits for another that changes; and that other one has failed.
+        needs_change: Although it is automatic, the engine must get its planned weights even if they are held back.
     """
 
     unit: str
@@ -51,6 +53,18 @@ class Restart:
     needs_turn: bool = False
     flush_first: bool = False
     flushed: bool = False
+    held: bool = False
+    halted: bool = False
+    needs_change: bool = False
+
+    @property
+    def automatic(self) -> bool:
+        return self.requester in AUTOMATIC
+
+    @property
+    def overrides_hold(self) -> bool:
+        """Whether it brings a change that has failed elsewhere. An automatic restart normally leaves that out."""
+        return self.force and (self.needs_change or not self.automatic)
 
     @property
     def pending(self) -> bool:
@@ -102,6 +116,19 @@ class Routing(Protocol):
         """Why this node may not restart a listed engine now; ``None`` when it may."""
 
 
+class Changes(Protocol):
+    """What the queue needs to know of changes to engines; see ``kvtierd.changes.hold``."""
+
+    def why_held(self, restart: Restart) -> str | None:
+        """Why the change that this restart brings must wait for another engine."""
+
+    def why_not_its_turn(self, restart: Restart) -> str | None:
+        """Asks for the turn among the engines that change. Call it only if nothing else on this node holds it back."""
+
+    def runs_old_revision(self, unit: str) -> bool:
+        """Whether the engine's last start has left out a change that was held back."""
+
+
 class RestartQueue:
     """The pending requests in order of arrival, and each unit's last finished ones.
 
@@ -111,6 +138,7 @@ class RestartQueue:
         routing: Returns the gateways in front of the engines, or ``None``.
         constraints: Returns what else holds restarts back now.
         other_parts: Returns why an engine's parts on other nodes hold its restart back, or ``None``.
+        changes: Returns what holds changes back, or ``None``.
     """
 
     def __init__(
@@ -120,7 +148,9 @@ class RestartQueue:
         routing: Callable[[], Routing | None],
         constraints: Callable[[], Constraints],
         other_parts: Callable[[Restart], str | None],
+        changes: Callable[[], Changes | None] = lambda: None,
     ) -> None:
+        self._changes = changes
         self._other_parts = other_parts
         self._get_routing = routing
         self._constraints = constraints
@@ -174,14 +204,22 @@ class RestartQueue:
         """The requests that wait for more than their turn, which comes by itself after another restart or start."""
         units = self._units()
         routing = self._routing
+        halted = self.halted()
         if any(r.state == "running" for r in self.requests):
-            return []
+            return halted
         for unit in units.values():
             joins_gateway = routing is not None and routing.is_joining(unit.id)
             if unit.state is UnitState.STARTING or joins_gateway:
-                return []
-        waiting = [r for r in self.requests if r.state == "waiting" and r.detail and not r.needs_turn]
-        return [r for r in waiting if not (r.before and r.before.group in self._constraints().busy_groups)]
+                return halted
+        waiting = [
+            r for r in self.requests if r.state == "waiting" and r.detail and not (r.needs_turn or r.held)
+        ]
+        busy_groups = self._constraints().busy_groups if waiting else ()
+        return halted + [r for r in waiting if not (r.before and r.before.group in busy_groups)]
+
+    def halted(self) -> list[Restart]:
+        """The requests that wait because a change has failed on another engine."""
+        return [r for r in self.requests if r.state == "waiting" and r.halted]
 
     def step(self, now_seconds: float) -> Iterator[Restart]:
         """The restarts to carry out now. Charge each to the budget before taking the next."""
@@ -199,11 +237,7 @@ class RestartQueue:
             stopping = unit.state is UnitState.STOPPING and restart.requester != "operator"
             under_way = any(r.state == "running" and _same_instance(r, unit) for r in self.requests)
             shares_a_stop = not restart.force and (stopping or under_way)
-            restart.detail = "" if shares_a_stop else (self.why_wait(restart) or "")
-            is_decided = shares_a_stop or restart.force or bool(restart.detail)
-            restart.needs_turn = not is_decided and self._is_listed(unit.id)
-            if restart.needs_turn and self._routing is not None:
-                restart.detail = self._routing.why_not_our_turn() or ""
+            restart.detail = self._why_not_begin(restart, shares_a_stop=shares_a_stop) or ""
             if restart.detail:
                 continue
             restart.state = "running"
@@ -214,6 +248,29 @@ class RestartQueue:
             if not shares_a_stop:
                 yield restart
 
+    def _why_not_begin(self, restart: Restart, *, shares_a_stop: bool) -> str | None:
+        """Also sets ``held`` and ``needs_turn``, by which the turns are asked for."""
+        changes = self._changes()
+        restart.held = False
+        restart.needs_turn = False
+        if restart.force:
+            return None
+        if changes is not None and (why := changes.why_held(restart)):
+            restart.held = True
+            return why
+        if shares_a_stop:
+            return None
+        if why := self.why_wait(restart):
+            return why
+        # Always in this order, or two nodes could each have one turn and wait for the other.
+        if changes is not None and (why := changes.why_not_its_turn(restart)):
+            restart.held = True
+            return why
+        restart.needs_turn = self._is_listed(restart.unit)
+        if restart.needs_turn and self._routing is not None:
+            return self._routing.why_not_our_turn()
+        return None
+
     def why_wait(self, restart: Restart) -> str | None:
         """Returns why the restart may not begin now, or ``None`` if it may."""
         units = self._units()
@@ -221,7 +278,7 @@ class RestartQueue:
         unit = units.get(restart.unit)
         if unit is None or restart.force:
             return None
-        if constraints.paused and restart.requester in AUTOMATIC:
+        if constraints.paused and restart.automatic:
             return "the node is paused; kvtierctl resume"
         if why := self._other_parts(restart):
             return why
@@ -326,6 +383,10 @@ class RestartQueue:
         fixed = restart.cause != DISCONNECTED or bool(self._connected(unit))
         return fixed and unit.serving and not _same_instance(restart, unit)
 
+    def _lacks_its_change(self, restart: Restart) -> bool:
+        changes = self._changes()
+        return changes is not None and not restart.automatic and changes.runs_old_revision(restart.unit)
+
     def _finish_if_over(self, restart: Restart, unit: UnitView | None, now_seconds: float) -> None:
         if unit is None or restart.before is None:
             restart.end("dropped", "there is no such unit")
@@ -335,6 +396,11 @@ class RestartQueue:
         new_instance = unit.pid is not None and not _same_instance(restart, unit)
         if unit.state is UnitState.STOPPED and (state_changed or restart.requester != "operator"):
             restart.end("dropped", "it is stopped")
+        elif new_instance and self._lacks_its_change(restart):
+            # It keeps ``serving``, so that it does not jump the queue as an engine that is down.
+            restart.before = dataclasses.replace(unit, serving=restart.before.serving)
+            restart.state = "waiting"
+            self._unproven = [r for r in self._unproven if r is not restart]
         elif restart.state == "waiting":
             if new_instance:
                 restart.end("done", "it was restarted meanwhile")

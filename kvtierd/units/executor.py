@@ -55,6 +55,7 @@ class UnitExecutor:
         wake: asyncio.Event,
         wanted: Callable[[Managed], bool],
         emit: Callable[[str, LifecycleEvent], None],
+        choose: Callable[[UnitSpec], Awaitable[UnitSpec]] | None,
         prepare: Callable[[UnitSpec], Awaitable[UnitSpec]] | None,
         around_stop: AroundStop,
     ) -> None:
@@ -67,6 +68,7 @@ class UnitExecutor:
         self._wake = wake
         self._wanted = wanted
         self._emit = emit
+        self._choose = choose
         self._prepare = prepare
         self._around_stop = around_stop
         self._start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
@@ -77,8 +79,7 @@ class UnitExecutor:
         try:
             match action:
                 case StartProcess():
-                    # Saved before ``_prepare`` replaces ``spec``, so that what is stored is the plan's version.
-                    self._set_started_spec(managed, spec)
+                    managed.started_for = spec.digest
                     spec = await self._prepared(managed, spec)
                     async with self._start_slots:
                         managed.process = await self._backend.start(spec)
@@ -106,11 +107,13 @@ class UnitExecutor:
             self._wake.set()
 
     async def _prepared(self, managed: Managed, spec: UnitSpec) -> UnitSpec:
-        if self._prepare is None:
-            return spec
         managed.preparing = spec
         try:
-            return await self._prepare(spec)
+            if self._choose is not None:
+                spec = await self._choose(spec)
+            # Saved before ``_prepare`` fills in its details, so that what is stored is a plan's version.
+            self._set_started_spec(managed, spec)
+            return spec if self._prepare is None else await self._prepare(spec)
         finally:
             managed.preparing = None
 
@@ -196,6 +199,7 @@ class UnitExecutor:
                 managed.restart_requested = reason
                 managed.in_place_declined = True  # until ``execute`` starts a new process
                 return
+            managed.started_for = spec.digest
             self._set_started_spec(managed, spec)
             # After ``_set_started_spec``: this gives the same process the digest of the new ``started_spec``.
             managed.set_process(process)

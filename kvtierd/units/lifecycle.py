@@ -40,6 +40,7 @@ STOP_RETRY_SECONDS = 2.0
 NEVER_READY = "it cannot become ready"
 # The details of what a unit waits for, such as a state, are in brackets. They change without an event.
 _DETAILS = re.compile(r"\([^()]*\)")
+_VERDICT = re.compile(r"; (?:trying again cannot help|gave up after)")  # as ``_Pass.fail`` words it
 
 
 def advance(spec: UnitSpec, status: UnitStatus, sample: UnitSample) -> Transition:
@@ -364,7 +365,7 @@ class _Pass:
             verdict = "trying again cannot help" if fatal else f"gave up after {failures} failures in a row"
             # UnitView.advised relies on this advice being in the reason of every failed unit.
             reason = f"{reason}; {verdict}: {advice(self.spec, reason, hint)}"
-            self.update(failed_digest=self.run_spec.digest)
+            self.update(failed_digest=self.sample.started_for or self.run_spec.digest)
             self.enter(UnitState.FAILED, reason)
             self.emit("failed", reason, "error")
         else:
@@ -436,6 +437,11 @@ class _Pass:
 
     def done(self, action: Action | None = None) -> Transition:
         return Transition(self.status, action, tuple(self.events))
+
+
+def without_advice(reason: str) -> str:
+    """The cause in the reason of a failed unit."""
+    return _VERDICT.split(reason)[0]
 
 
 def without_details(reason: str) -> str:

@@ -54,6 +54,7 @@ class Managed:
     stopped_for_now: bool = False
     suspended: str = ""  # why the node's cluster role does not need it now
     started_spec: UnitSpec | None = None
+    started_for: str = ""  # the plan's digest at the last start, which may have used an older specification
     port_check: PortOwnerCheck = dataclasses.field(default_factory=PortOwnerCheck)
     container: ContainerWatch | None = None  # of the last run that was in one
     port_conflict: str | None = None

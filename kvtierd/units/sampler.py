@@ -43,7 +43,9 @@ class Sampler:
         wanted: Callable[[Managed], bool],
         running_units: Callable[[], RunningUnits],
         explain_crash: ExplainCrash | None,
+        expected: Callable[[UnitSpec], UnitSpec],
     ) -> None:
+        self._expected = expected
         self._backend = backend
         self._problems = problems
         self._clock = clock
@@ -93,7 +95,7 @@ class Sampler:
         refused = any("address already in use" in line.lower() for line in managed.output)
         return await asyncio.to_thread(
             managed.port_check.conflict,
-            managed.spec,
+            self._expected(managed.spec),
             None,
             any_address=refused,
             running=self._running_units(),

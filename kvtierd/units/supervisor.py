@@ -65,6 +65,8 @@ class Supervisor:
         state_dir: Where the operator's stops and the specifications of started units are kept; ``None``: nowhere.
         wall_clock: Unix seconds.
         stop_gate: Why a unit that is no longer wanted should not get its stop signal yet, or ``None``.
+        choose: Called first at each start, and returns the planned specification or an older one to start instead.
+        expected: Returns what ``choose`` is likely to return, for the start gate and the check of ports.
         prepare: Called before each start of a unit, and returns what to start; ``None``: there is nothing to prepare.
         around_stop: Entered before each stop signal, and left when the unit has ended. A kill does not pass it.
         explain_crash: Called with an ended run and its last lines; returns the first error of its crash, or "".
@@ -79,6 +81,8 @@ class Supervisor:
         gate: Gate = after_units_ready,
         extra_checks: Mapping[UnitKind, ExtraCheck] | None = None,
         stop_gate: Callable[[str], str | None] = lambda _unit_id: None,
+        choose: Callable[[UnitSpec], Awaitable[UnitSpec]] | None = None,
+        expected: Callable[[UnitSpec], UnitSpec] = lambda spec: spec,
         prepare: Callable[[UnitSpec], Awaitable[UnitSpec]] | None = None,
         around_stop: AroundStop = lambda _spec: contextlib.nullcontext(),
         explain_crash: ExplainCrash | None = None,
@@ -91,6 +95,7 @@ class Supervisor:
         self._wall_clock = wall_clock
         self._rng = rng or random.Random()
         self._gate = gate
+        self._expected = expected
         self._stop_gate = stop_gate
         self._on_event = on_event
         self._intents = StopIntents(state_dir)
@@ -113,6 +118,7 @@ class Supervisor:
             wanted=self._wanted,
             running_units=self._running_units,
             explain_crash=explain_crash,
+            expected=expected,
         )
         self._executor = UnitExecutor(
             backend=self._backend,
@@ -124,6 +130,7 @@ class Supervisor:
             wake=self._wake,
             wanted=self._wanted,
             emit=self._emit,
+            choose=choose,
             prepare=prepare,
             around_stop=around_stop,
         )
@@ -385,7 +392,7 @@ class Supervisor:
 
         start_gate = None
         if desired_run and not managed.running:
-            start_gate = self._why_not_start(spec)
+            start_gate = self._why_not_start(self._expected(spec))
         stop_gate = None
         if not desired_run or managed.status.cause is Cause.WANTED:
             stop_gate = self._stop_gate(spec.id) or self._still_used_by(spec.id)
@@ -400,6 +407,7 @@ class Supervisor:
             gate=start_gate,
             port_conflict=managed.port_conflict,
             spec_digest=managed.spec_digest,
+            started_for=managed.started_for,
             run_spec=managed.spec_to_probe(),
             stop_gate=stop_gate,
             problems=tuple(self._problems.of(spec.id).values()),

@@ -110,6 +110,7 @@ class UnitSample:
     gate: str | None = None
     port_conflict: str | None = None
     spec_digest: str = ""  # of the planned specification, if the caller has it at hand
+    started_for: str = ""  # the planned digest at the last start, if this daemon made it
     run_spec: UnitSpec | None = None
     stop_gate: str | None = None
     problems: tuple[str, ...] = ()

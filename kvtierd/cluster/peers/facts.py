@@ -144,6 +144,21 @@ class Incident:
         return (self.number, self.opened_by)
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class Attempt:
+    """An engine's restart with a change, until it serves with it; peers.proto explains the fields, which are also stored."""
+
+    id: str
+    node: str
+    unit: str
+    stage: str
+    services: tuple[str, ...] = ()
+    revision: str = ""
+    change: str = ""
+    cause: str = ""
+    serves_with: str = ""
+
+
 class OwnRank(NamedTuple):
     """A pool rank and the local unit that owns it."""
 
@@ -211,6 +226,7 @@ class NodeFacts:
     members_run: bool = False
     meta_runs: bool = False
     incidents: tuple[Incident, ...] = ()
+    attempts: tuple[Attempt, ...] = ()
     why_crash_purges: str | None = None
 
 

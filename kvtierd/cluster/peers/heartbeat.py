@@ -66,6 +66,11 @@ class Heartbeat:
         """Sends a heartbeat to these peers and caches their views. Returns those that replied."""
         return set(await self._exchange(names, timeout_seconds))
 
+    async def ask_facts(self) -> dict[str, NodeFacts]:
+        """Sends a heartbeat to all peers. Each answer was made after that peer had got this node's facts."""
+        replies = await self._exchange(list(self._links), HELLO_SECONDS)
+        return {name: reply.facts for name, reply in replies.items()}
+
     async def ask_summaries(self, total_seconds: float) -> dict[str, pb.NodeSummary | None]:
         """Asks all peers for their summaries, and returns those that came in time. ``None``: the peer is too old."""
         names = sorted(self._links, key=lambda name: bool(self._links[name].problem))  # lost ones last

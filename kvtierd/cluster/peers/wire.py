@@ -24,6 +24,7 @@ from kvtierd.cluster.election.messages import (
 from kvtierd.cluster.leadership import ClusterView, PoolRank
 from kvtierd.cluster.peers.facts import (
     MAX_INCIDENTS,
+    Attempt,
     EngineFacts,
     EngineKeys,
     EnginePart,
@@ -47,6 +48,8 @@ MAX_SETTINGS = 128
 MAX_RANKS = 1024  # the largest world_size
 MAX_HOLDERS = 64  # added ones, of a node
 MAX_ENGINES = 64  # of a node
+MAX_ATTEMPTS = 512  # of a node; above what ``changes.history`` keeps for that many engines
+MAX_SERVICES = 16
 MAX_PROBLEMS = 8  # in a node's summary
 MAX_TIERS = 8
 MAX_TOKENS = 2**50  # of a node, so that the sum of all fits its field
@@ -304,7 +307,20 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         members_run=facts.members_run,
         meta_runs=facts.meta_runs,
         why_crash_purges=facts.why_crash_purges,
+        attempts=[_attempt_to_wire(attempt) for attempt in facts.attempts],
         incidents=[_incident_to_wire(incident) for incident in facts.incidents],
+    )
+
+
+def _attempt_to_wire(attempt: Attempt) -> pb.Attempt:
+    return pb.Attempt(
+        id=attempt.id,
+        unit=attempt.unit,
+        stage=attempt.stage,
+        services=attempt.services,
+        change=attempt.change,
+        cause=attempt.cause,
+        serves_with=attempt.serves_with,
     )
 
 
@@ -425,7 +441,24 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
         why_crash_purges=text("why_crash_purges", wire.why_crash_purges)
         if wire.HasField("why_crash_purges")
         else None,
+        attempts=tuple(
+            _attempt_from_wire(wire.node, attempt)
+            for attempt in bounded("attempts", wire.attempts, MAX_ATTEMPTS)
+        ),
         incidents=tuple(map(_incident_from_wire, bounded("incidents", wire.incidents, MAX_INCIDENTS))),
+    )
+
+
+def _attempt_from_wire(node: str, wire: pb.Attempt) -> Attempt:
+    return Attempt(
+        id=text("id", wire.id),
+        node=node,
+        unit=text("unit", wire.unit),
+        stage=text("stage", wire.stage),
+        services=tuple(text("service", name) for name in bounded("services", wire.services, MAX_SERVICES)),
+        change=text("change", wire.change),
+        cause=text("cause", wire.cause),
+        serves_with=text("serves_with", wire.serves_with),
     )
 
 

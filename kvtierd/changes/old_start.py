@@ -1,0 +1,137 @@
+"""Rewrites an engine's old command so that it loads what it loaded before. Pure.
+
+Since that start, links may have been switched, the image's tag moved, and generated files replaced.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from pathlib import PurePosixPath
+from typing import NamedTuple
+
+from kvtierd.changes.revision import Revision, pool_id
+from kvtierd.plan.model import FileSpec, KeyPlan, NodePlan, UnitSpec
+
+_SERVED_NAME = "--served-model-name"
+
+
+class OldStart(NamedTuple):
+    """How to start an old revision.
+
+    Attributes:
+        moved: For each path of its weights that leads elsewhere now, where it led.
+        files: By the path that the engine read, the file to write in its place.
+        has_served_names: Its driver knows the option that names the model for clients.
+    """
+
+    revision: Revision
+    moved: Mapping[str, str]
+    files: Mapping[str, FileSpec]
+    has_served_names: bool = True
+
+    def redirect(self, spec: UnitSpec) -> UnitSpec:
+        """Rewrites the revision's specification, or its variant with L3 off. The digest stays."""
+        paths = self._weight_paths() | {path: file.path for path, file in self.files.items()}
+        argv = _redirected_argv(spec.argv, paths)
+        served_name = self.revision.served_name
+        name_was_the_path = served_name in paths and not any(word.startswith(_SERVED_NAME) for word in argv)
+        if name_was_the_path and self.has_served_names:
+            argv += [_SERVED_NAME, served_name]
+        if self.revision.image:
+            argv = self._in_old_image(argv)
+        return spec.model_copy(
+            update={
+                "argv": tuple(argv),
+                "env": {name: _redirected(value, paths) for name, value in spec.env.items()},
+                "kv_keys": spec.kv_keys and redirected_keys(spec.kv_keys, paths),
+                "planned_digest": spec.digest,
+            }
+        )
+
+    def unnamed_weights(self) -> list[str]:
+        """The moved paths that are not in the command. The engine would load new weights under the old ones' keys."""
+        spec = self.revision.spec
+        link = spec.kv_keys.link if spec.kv_keys else None
+        words = [*spec.env.values(), *(link or ()), *spec.argv]
+        unnamed = []
+        for path, real_path in self.moved.items():
+            names = dict.fromkeys(self._names_of(path), real_path)
+            if _redirected_argv(tuple(words), names) == words:
+                unnamed.append(path)
+        return unnamed
+
+    def _weight_paths(self) -> dict[str, str]:
+        return {name: real_path for path, real_path in self.moved.items() for name in self._names_of(path)}
+
+    def _names_of(self, path: str) -> list[str]:
+        """A path of the host, and where the operator's mounts show it in the container."""
+        names = [path]
+        for mount in self.revision.mounts:
+            source, target, *_ = mount.split(":")
+            if PurePosixPath(path).is_relative_to(source):
+                names.append(str(target / PurePosixPath(path).relative_to(source)))
+        return names
+
+    def _in_old_image(self, argv: list[str]) -> list[str]:
+        # ``plan.docker`` writes: WRAPPER -- run OPTION... -- IMAGE COMMAND...
+        image_at = argv.index(self.revision.image, argv.index("run"))
+        options = argv[: image_at - 1]
+        for real_path in self.moved.values():
+            is_mounted = any(word.split(":")[1:2] == [real_path] for word in options)
+            if not is_mounted:
+                options += ["-v", f"{real_path}:{real_path}:ro"]
+        return [*options, "--", self.revision.contents.image, *argv[image_at + 1 :]]
+
+
+def old_files(revision: Revision, plan: NodePlan) -> dict[str, FileSpec]:
+    """The files of a revision that the plan lacks or has with another content. See ``OldStart.files``."""
+    planned = {file.path: file for file in plan.files}
+    # MemCache's file must fit the pool that runs. Without an endpoint, a failover also rewrites it.
+    needs_current_conf = revision.pool != pool_id(plan) or plan.direct is not None
+    files = {}
+    for file in revision.files or ():
+        path = PurePosixPath(file.path)
+        if file.path not in planned:
+            files[file.path] = file
+        elif file != planned[file.path] and not (path.name.startswith("mmc-local") and needs_current_conf):
+            # In the same directory, which a container has mounted.
+            copy = path.with_name(f"old-{revision.spec.name}-{path.name}")
+            files[file.path] = file.model_copy(update={"path": str(copy)})
+    return files
+
+
+def redirected_keys(keys: KeyPlan, paths: Mapping[str, str]) -> KeyPlan:
+    """The plan of keys that reads the weights at other paths."""
+
+    def redirected(weights: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(paths.get(path, path) for path in weights)
+
+    return keys.model_copy(
+        update={
+            "weights": redirected(keys.weights),
+            "option_file": _redirected(keys.option_file, paths),
+            "link": keys.link and (keys.link[0], _redirected(keys.link[1], paths)),
+            "version_1": keys.version_1 and (redirected(keys.version_1[0]), keys.version_1[1]),
+        }
+    )
+
+
+def _redirected_argv(argv: tuple[str, ...], paths: Mapping[str, str]) -> list[str]:
+    words = []
+    option = ""
+    for word in argv:
+        if word.startswith("--"):
+            option, _, _ = word.partition("=")
+        # Clients know the model by that name, even if it looks like a path.
+        words.append(word if option == _SERVED_NAME else _redirected(word, paths))
+    return words
+
+
+def _redirected(text: str, paths: Mapping[str, str]) -> str:
+    """Replaces each path, also at the start of a longer one, in JSON, after NAME= and in a mount."""
+    if not paths:
+        return text
+    longest_first = "|".join(map(re.escape, sorted(paths, key=len, reverse=True)))
+    pattern = rf"""(?<![^\s"'=:,@])(?:{longest_first})(?![^\s"':,/])"""
+    return re.sub(pattern, lambda match: paths[match[0]], text)

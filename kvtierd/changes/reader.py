@@ -1,0 +1,96 @@
+"""Asks the host which weights and image an engine would get, and whether the old ones are still there."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+from kvtierd.base.secrets.files import read_secret
+from kvtierd.base.tasks import suppressed
+from kvtierd.changes.old_start import OldStart, old_files, redirected_keys
+from kvtierd.changes.revision import UNREADABLE, Contents, Revision
+from kvtierd.errors import HostError
+from kvtierd.host.containers import image_id
+from kvtierd.host.mounted_paths import look_at
+from kvtierd.node.carry_out import sync_files
+from kvtierd.node.identities import Identities
+from kvtierd.plan.docker import wrapper_options
+from kvtierd.plan.model import SECRET_MARK, FileSpec, NodePlan
+
+GONE = "engine.old-revision-gone"
+
+
+async def with_contents(revision: Revision, identities: Identities) -> Revision:
+    """Reads what the revision's paths and tag stand for now."""
+    real_paths: dict[str, str] = {}
+    weights = UNREADABLE if revision.weights.weights else ""
+    if revision.weights.weights:
+        with suppressed(f"find the weights of {revision.spec.id}", HostError):
+            real_paths = await _real_paths(revision.weights.weights)
+            sampled = await identities.read(revision.weights, revision.spec.user)
+            weights = sampled.weights or UNREADABLE
+    image = await _image_id(revision, revision.image)
+    contents = Contents(real_paths=real_paths, weights=weights, image=image)
+    return revision.model_copy(update={"contents": contents})
+
+
+async def prepare_old_start(revision: Revision, plan: NodePlan, identities: Identities) -> OldStart:
+    """Checks that all of an old revision is still there, and writes its files.
+
+    Raises:
+        KvtierError: something is gone, or a file cannot be written.
+    """
+    contents = revision.contents
+    if revision.files is None or not contents.readable:
+        raise HostError("kvtierd has no complete record of what it ran with", code=GONE)
+    if await _image_id(revision, contents.image) == UNREADABLE:
+        raise HostError(f"its old image {contents.image} is gone", code=GONE)
+    now = await _real_paths(contents.real_paths)
+    moved = {path: real_path for path, real_path in contents.real_paths.items() if now.get(path) != real_path}
+    await _check_weights(revision, moved, identities)
+    start = OldStart(revision, moved, old_files(revision, plan))
+    if unnamed := start.unnamed_weights():
+        raise HostError(f"{unnamed[0]} leads to other weights, and its command does not name it", code=GONE)
+    await asyncio.to_thread(_write_files, start)
+    return start
+
+
+async def _check_weights(revision: Revision, moved: dict[str, str], identities: Identities) -> None:
+    old_paths = set(revision.contents.real_paths.values())
+    if not old_paths:
+        return
+    # With a weights_id nothing is sampled, so only this shows that they have been removed.
+    all_exist = set((await _real_paths(old_paths)).values()) == old_paths
+    sampled = await identities.read(redirected_keys(revision.weights, moved), revision.spec.user)
+    if not all_exist or sampled.weights != revision.contents.weights:
+        raise HostError(f"its old weights in {', '.join(sorted(old_paths))} are gone", code=GONE)
+
+
+async def _real_paths(paths: Iterable[str]) -> dict[str, str]:
+    """Paths that do not exist are left out."""
+    answers = {path: await look_at(path) for path in paths}
+    return {path: answer.real_path for path, answer in answers.items() if answer.real_path}
+
+
+async def _image_id(revision: Revision, image: str) -> str:
+    if not image:
+        return ""
+    docker = wrapper_options(revision.spec.argv).get("--docker", "docker")
+    found = UNREADABLE
+    with suppressed(f"find the image of {revision.spec.id}", HostError):
+        found = await asyncio.to_thread(image_id, image, docker, revision.spec.user)
+    return found  # noqa: RET504 - the block may end early
+
+
+def _write_files(start: OldStart) -> None:
+    sync_files(tuple(_with_secret_of(path, file) for path, file in start.files.items()))
+
+
+def _with_secret_of(original: str, copy: FileSpec) -> FileSpec:
+    """The daemon's calls to the engine take their key from the original, so a copy needs the same."""
+    if copy.secret:
+        with suppressed(f"read the key in {original}", OSError, ValueError):
+            copy = copy.model_copy(
+                update={"content": copy.content.replace(SECRET_MARK, read_secret(original))}
+            )
+    return copy
