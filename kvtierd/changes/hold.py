@@ -1,7 +1,8 @@
 """Holds back the restarts that would change an engine: they go one at a time, and stop when one has failed.
 
 No node decides for the others, so this works without a master or a gateway. An engine announces that it asks for the
-turn, and takes it if no peer's answer to that announcement shows a rival. Of two that ask at once, at least one sees the other.
+turn, and takes it if no peer's answer to that announcement shows a rival. Of two that ask at once,
+at least one sees the other.
 """
 
 from __future__ import annotations

@@ -82,13 +82,8 @@ class EngineStarts:
         return redirected_keys(old.spec.kv_keys, old.contents.real_paths)
 
     def notes(self) -> list[str]:
-        notes = [f"{unit_name(unit)}: {text}" for unit, text in self._gone.items() if self._node.view(unit)]
-        for unit in self._attempts.history.engines:
-            if self._old_revision(unit):
-                notes.append(
-                    f"{unit_name(unit)} was last started with its earlier settings, weights and image, since a change was held back"
-                )
-        return notes
+        """Names the engines that could not start with what they ran with."""
+        return [f"{unit_name(unit)}: {text}" for unit, text in self._gone.items() if self._node.view(unit)]
 
     def _old_revision(self, unit: str) -> Revision | None:
         engine = self._attempts.history.engines.get(unit)

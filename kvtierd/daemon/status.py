@@ -39,7 +39,7 @@ class StatusCollector:
         backend_note: Why the units' backend is not the one that the settings ask for, or "".
         exporter_problem: Returns why the metrics server does not listen, or "".
         wrong_blocks: Returns the problems about caches that may hold wrong blocks.
-        start_notes: Returns which engines were started while their change was held back.
+        start_notes: Returns which engines had to start with a change that was held back.
     """
 
     node: Node

@@ -11,6 +11,7 @@ from kvtierd.base.secrets.redact import Redactor, secrets_in
 from kvtierd.base.tasks import next_tick
 from kvtierd.errors import KvtierError
 from kvtierd.plan.docker import container_of
+from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import UnitBackend, UnitProcess
 from kvtierd.units.container_watch import ContainerWatch
 from kvtierd.units.diagnosis import START_LINES

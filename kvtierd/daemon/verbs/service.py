@@ -177,8 +177,11 @@ class NodeVerbs:
             view = node.view(unit_id)
             if view is None:
                 raise UnitError(f"{unit_id} is gone", code="unit.unknown")
-            settled = self._has_settled(action, before, view)
             is_queued = restart is not None and restart.state == "waiting"
+            # A crash may bring a new process that lacks the change for which this restart waits.
+            is_held = restart is not None and is_queued and restart.held
+            settled = self._has_settled(action, before, view) and not is_held
+            is_halted = restart in node.restarts.halted()
             # Waiting does not help a unit whose port is taken or that only the master runs, so both end the wait.
             held = view.port_held and action != _Action.STOP and not is_queued
             standby = (
@@ -186,7 +189,7 @@ class NodeVerbs:
             )
             is_old_process = view.state is UnitState.READY and not _is_outcome(action, before, view)
             was_given_up = restart is not None and restart.state == "failed" and is_old_process
-            if settled or held or standby or was_given_up or time.monotonic() >= deadline:
+            if settled or held or standby or was_given_up or is_halted or time.monotonic() >= deadline:
                 if restart is not None and is_queued and restart.detail:
                     raise UnitError(
                         f"{unit_id} has not been restarted yet",

@@ -19,7 +19,10 @@ def daemon(directory, *units):
 def interrupted(tmp_path):
     """The directory of a daemon that ended in an apply."""
     node, record, _ = daemon(tmp_path)
+    first = node.queue_restart(Restart(A, "settings", "changed"))
     node.queue_restart(Restart(B, "settings", "changed"))
+    record.round(node.plan)
+    first.end("failed", "")
     node.supervisor.change(A, automatic_restarts=2)
     record.round(node.plan)
     assert record.notes() == [Mentions("under way", B)]
@@ -32,9 +35,19 @@ def test_an_apply_goes_on_when_the_units_with_the_new_settings_are_up(interrupte
     for state in ("starting", "backoff", "failed"):
         node.supervisor.change(A, state=state)
         record.round(node.plan)
-        assert (resumed, record.notes()) == ([], [Mentions("under way", B)])
+        assert resumed == []
+        note = Mentions("under way", B) if state == "starting" else Mentions("goes on when", A)
+        assert record.notes()[0] == note
     node.supervisor.change(A, state="ready")
     record.round(node.plan)
+    record.round(node.plan)
+    assert resumed == [node.plan]
+
+
+def test_an_apply_does_not_wait_for_a_unit_that_it_has_not_restarted(interrupted):
+    node, record, resumed = daemon(interrupted)
+    node.supervisor.change(B, stale=True)
+    node.supervisor.show("kvtier-engine-unrelated", "failed", pid=None)
     record.round(node.plan)
     assert resumed == [node.plan]
 

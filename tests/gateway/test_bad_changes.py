@@ -1,0 +1,227 @@
+"""Bad changes on all of three nodes under load: one engine is lost, no request fails, and there is a way back."""
+
+import contextlib
+import itertools
+import os
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.e2e.model_files import write_model
+from tests.support.cluster_lab import Cluster
+from tests.support.gateway_clients import Load, errors, reference_texts
+from tests.support.gateway_lab import kvtierctl, unused_ports, wait_for_workers
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
+
+ENGINE = "engine-ref"
+# Python runs it before the engine's own code.
+BAD_LIBRARY = """import os, sys, time
+if sys.orig_argv[1:3] == ["-m", "kvtierd_refengine.server"]:
+    time.sleep(float(os.environ["LOAD_SECONDS"]))
+    print("RuntimeError: NPU out of memory", flush=True)
+    os._exit(1)
+"""
+# The engine's new settings, or None for new weights; and what the other nodes must quote.
+BAD_CHANGES = {
+    "exits-at-once": ('env.PYTHONMALLOC = "jemalloc"', "PYTHONMALLOC"),
+    "fails-late": ('env = { PYTHONPATH = "<lab>", LOAD_SECONDS = "6" }', "NPU out of memory"),
+    "never-ready": (
+        'env = { PYTHONPATH = "<lab>", LOAD_SECONDS = "9999" }\nready_within = "5s"',
+        "not ready",
+    ),
+    "truncated-weights": (None, "model.safetensors"),
+}
+
+
+class Lab(Cluster):
+    """The nodes share their weights, as over NFS."""
+
+    def __init__(self, *, gateway):
+        super().__init__(3, net=53)
+        self.gateway = gateway
+        self.link = self.memory / "model"
+        self.numbers = itertools.count(100)
+        (self.memory / "sitecustomize.py").write_text(BAD_LIBRARY)
+        write_model(self.memory / "good")
+        write_model(self.memory / "truncated", tuned=True)
+        os.truncate(self.memory / "truncated/model.safetensors", 5000)
+        self.link_to("good")
+        port, metrics_port = unused_ports(2, *self.nodes.values())
+        self.url = f"http://127.0.0.1:{port}"
+        for name, node in self.nodes.items():
+            (node.directory / "conf.d").mkdir()
+            text = f'model = "{self.link}"\nhost = "{self.addresses[name]}"\n'
+            if gateway:
+                text += f'[gateway]\nnodes = ["a"]\nport = {port}\nmetrics_port = {metrics_port}\n'
+            self.drop_in(node, "lab", text)
+
+    def drop_in(self, node, name, text):
+        text = text.replace("<lab>", str(self.memory))
+        (node.directory / f"conf.d/{name}.toml").write_text(f'[[engine]]\nname = "ref"\n{text}\n')
+
+    def link_to(self, directory):
+        self.link.with_name("next").symlink_to(directory)
+        self.link.with_name("next").rename(self.link)
+
+    def texts(self, node):
+        return reference_texts(f"http://{self.addresses[node.name]}:{node.engine_port}", str(self.link))
+
+    def pids(self):
+        return {name: node.pid(ENGINE) for name, node in self.nodes.items()}
+
+    def change(self, node, settings):
+        if settings is None:
+            node.kvtierctl("restart", ENGINE)
+        else:
+            self.drop_in(node, "change", settings)
+            kvtierctl(node, "apply")
+
+    def change_all(self, settings, *, together):
+        """Returns the node whose engine is lost, and the two that are halted."""
+        if settings is None:
+            self.link_to("truncated")
+        with ThreadPoolExecutor(3 if together else 1) as threads:
+            list(threads.map(lambda node: self.change(node, settings), self.nodes.values()))
+        wait_until(lambda: len(self.halted()) == 2, 90, self.told, 0.3)
+        halted = self.halted()
+        (first,) = (node for node in self.nodes.values() if node not in halted)
+        return first, halted
+
+    def halted(self):
+        return [node for node in self.nodes.values() if node.status().halted_restarts]
+
+    def wait_ready(self, node, old_pid=0):
+        def is_ready():
+            unit = node.unit(ENGINE)
+            return unit and unit.state == "ready" and unit.pid != old_pid
+
+        wait_until(is_ready, 90, self.told, 0.3)
+
+    def settle(self):
+        def is_idle():
+            return not any(node.status().pending_restarts for node in self.nodes.values())
+
+        wait_until(is_idle, 120, self.told, 0.3)
+        self.wait_well()
+        assert not any(node.unit(ENGINE).stale for node in self.nodes.values())
+        if self.gateway:
+            wait_for_workers(self["a"], 3)
+
+    def assert_a_good_change_goes_through(self):
+        before = self.pids()
+        text = f"args.max-queue = {next(self.numbers)}"
+        for node in self.nodes.values():
+            self.drop_in(node, "good", text)
+        with ThreadPoolExecutor(3) as threads:
+            verb = ("apply", "--wait", "--window", "0")
+            list(threads.map(lambda node: kvtierctl(node, *verb), self.nodes.values()))
+        self.settle()
+        assert not before.items() & self.pids().items()
+
+    def requests(self):
+        return Load(self.url, self.texts(self["a"]), clients=2, pause_seconds=0.2, model=str(self.link))
+
+
+@contextlib.contextmanager
+def running_lab(*, gateway):
+    with Lab(gateway=gateway) as lab:
+        lab.settle()
+        yield lab
+
+
+def assert_still_halted(lab, halted, pids):
+    time.sleep(6)  # longer than a waiting restart takes to look again
+    assert lab.halted() == halted, lab.told()
+    assert all(node.pid(ENGINE) == pids[node.name] for node in halted)
+
+
+@pytest.fixture(scope="class")
+def lab():
+    with running_lab(gateway=True) as running:
+        yield running
+
+
+class TestBehindAGateway:
+    @pytest.mark.parametrize("order", ["in-turn", "at-once"])
+    @pytest.mark.parametrize("kind", BAD_CHANGES)
+    def test_a_bad_change_costs_one_engine(self, lab, kind, order, record_property):
+        settings, cause = BAD_CHANGES[kind]
+        before = lab.pids()
+        with lab.requests() as load:
+            load.wait_for_more(4)
+            first, halted = lab.change_all(settings, together=order == "at-once")
+            for node in halted:
+                status = node.kvtierctl("status")
+                assert status.returncode == 1
+                for words in (f"{ENGINE} on {first.name}", cause, "kvtierctl rollback", "--force"):
+                    assert words in " ".join(status.stdout.split())
+
+            if settings is None:
+                assert_still_halted(lab, halted, before)
+                lab.link_to("good")
+                kvtierctl(first, "restart", ENGINE)
+            else:
+                kvtierctl(first, "rollback")
+                lab.wait_ready(first)
+                assert_still_halted(lab, halted, before)
+                for node in halted:
+                    kvtierctl(node, "rollback")
+            lab.settle()
+            lost = [name for name, pid in lab.pids().items() if pid != before[name]]
+            assert lost == [first.name]
+            lab.assert_a_good_change_goes_through()
+            load.wait_for_more(4)
+        failed = errors(load.answers)
+        figures = f"{len(lost)} engine lost, {len(failed)} of {len(load.answers)} requests failed"
+        record_property(f"bad change, {kind}, {order}", figures)
+        assert failed == [], lab.told()
+
+    def test_a_crash_brings_the_old_engine_back_and_force_shows_the_harm(self, lab):
+        """The model's name and the weights behind the old name both change."""
+        expected = lab.texts(lab["a"])
+        first, (second, third) = lab.change_all('model = "<lab>/truncated"', together=True)
+        lab.link_to("truncated")
+        assert f"{ENGINE} on {first.name}" in " ".join(kvtierctl(second, "apply", "--dry-run").split())
+        pid = second.pid(ENGINE)
+        os.kill(pid, signal.SIGKILL)
+        lab.wait_ready(second, pid)
+        wait_for_workers(lab["a"], 2)
+        assert lab.halted() == [second, third]
+
+        assert third.kvtierctl("restart", "--force", ENGINE).returncode == 1
+        assert reference_texts(lab.url, str(lab.link)) == expected
+        assert second.kvtierctl("restart", "--force", ENGINE).returncode == 1
+        with Load(lab.url, expected, clients=1, model=str(lab.link)) as load:
+            load.wait_for_more(1)
+        assert len(errors(load.answers)) == len(load.answers)
+
+
+def test_without_a_gateway_the_hold_outlasts_the_daemons_and_ends_when_the_change_works():
+    with running_lab(gateway=False) as lab:
+        before = lab.pids()
+        first, halted = lab.change_all('model = "<lab>/forgotten"', together=True)
+        wait_until(lambda: first.unit(ENGINE).state == "failed", 60, lab.told)
+        for node in lab.nodes.values():
+            node.stop_daemon(signal.SIGKILL)
+        for node in halted:
+            node.start_daemon()
+        wait_until(lambda: all(node.status().halted_restarts for node in halted), 90, lab.told, 0.3)
+        first.start_daemon()
+        wait_until(first.status, 60, first.log)
+        assert_still_halted(lab, halted, before)
+
+        for node in lab.nodes.values():
+            lab.change(node, 'model = "<lab>/good"')
+        lab.settle()
+        assert not before.items() & lab.pids().items()
+
+        before = lab.pids()
+        first, halted = lab.change_all(BAD_CHANGES["fails-late"][0], together=False)
+        (lab.memory / "sitecustomize.py").unlink()
+        kvtierctl(first, "restart", ENGINE)
+        lab.settle()
+        assert not before.items() & lab.pids().items()
