@@ -23,6 +23,7 @@ from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import KvtierError, StateError
 from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
 from kvtierd.gateway.placeholders import Placeholders
+from kvtierd.gateway.smg import SmgDriver
 from kvtierd.gateway.wire import confirmation_to_wire, report_from_wire
 from kvtierd.gateway.workers import Confirmation, WorkerReport, count_engines, restart_turn, worker_list
 from kvtierd.node.state import Node
@@ -69,6 +70,8 @@ class LocalGateway:
         self._asking = Job("gateway workers")
         self._last_answer = Confirmation(running=False)
         self.placeholders = Placeholders()
+        # Whether the file may have placeholders that end with the gateway.
+        self._lists_launchers_ports = False
 
     @property
     def name(self) -> str:
@@ -105,9 +108,20 @@ class LocalGateway:
         entries = (entry for report in self.reports.values() for entry in report.engines)
         return {e.served_name for e in entries if e.served_name and (e.role != "both") == plan.disaggregated}
 
+    @property
+    def pid(self) -> int | None:
+        """The gateway's main process, if one runs on this node."""
+        view = self._node.view(self._plan.unit or "") if self._plan else None
+        return view.pid if view else None
+
     def why_not_start(self) -> str | None:
         """Returns why the gateway may not start yet."""
-        return self._write_problem or None
+        if self._write_problem:
+            return self._write_problem
+        if self._lists_launchers_ports:
+            # Anybody may have taken them since, and would get prompts and the clients' key.
+            return "waits until the ports of its last run have left its list of workers"
+        return None
 
     async def accept_from_peer(self, sender: str, request: pb.ReportWorkersRequest) -> pb.ReportWorkersReply:
         """``accept`` for a call of another node. Raises ``ClusterError`` if the report is malformed."""
@@ -199,10 +213,16 @@ class LocalGateway:
             # The roles may have changed, and nothing was restarted yet.
             (workers, self._excluded) = choose(disaggregated=not plan.disaggregated)
             served_names = set()
-        workers = [
-            *workers,
-            *await self.placeholders.beside(workers, served_names, disaggregated=plan.disaggregated),
-        ]
+        if view is None:
+            served_names = set()  # the supervisor has yet to see this plan
+        launcher = view if plan.driver == SmgDriver.name else None
+        placeholders = await self.placeholders.beside(
+            workers, served_names, launcher, disaggregated=plan.disaggregated
+        )
+        workers = [*workers, *placeholders]
+        # Set before the write and cleared after it, so that no gateway starts in between.
+        has_launchers_ports = launcher is not None and bool(placeholders)
+        self._lists_launchers_ports |= has_launchers_ports
         # Before the file is written, or ``_remove_unlisted`` could take a new worker for a foreign one.
         self._note_listed(name for worker in workers for name in (worker.id, worker.url))
         try:
@@ -214,6 +234,9 @@ class LocalGateway:
             if not await asyncio.to_thread(holds, plan.workers_file, data, mode=0o644):
                 await asyncio.to_thread(write_even_if_full, plan.workers_file, data, mode=0o644)
             self._write_problem = ""
+            if self._lists_launchers_ports and not has_launchers_ports:
+                self._lists_launchers_ports = False
+                self._node.supervisor.wake()
         except KvtierError as error:
             self._write_problem = error.message_with_reason()
         except Exception as error:  # noqa: BLE001 - the driver is plugin code
@@ -232,8 +255,7 @@ class LocalGateway:
         return driver
 
     async def _ask(self, plan: GatewayPlan) -> None:
-        view = self._node.view(plan.unit or "")
-        if view is None or view.pid is None:
+        if self.pid is None:
             self._last_answer = Confirmation(running=False)
             return
         try:

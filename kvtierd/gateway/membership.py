@@ -83,6 +83,7 @@ class GatewayMembership:
         self._withdrawn: list[tuple[str, str]] = []  # instances, once for each step that holds them out
         self._drained: set[tuple[str, str]] = set()  # those of ``_withdrawn`` whose drain has ended
         self._stops: dict[tuple[str, str], asyncio.Task[None]] = {}  # by instance
+        self._gateway_pid: int | None = None  # on this node, in the last round
         self._closed = False
 
     @property
@@ -113,7 +114,10 @@ class GatewayMembership:
         for name in self._recipient_names() - self._recipients.keys():
             recipient = self._recipients[name] = _Recipient()
             recipient.task = spawn(f"keep {name} informed of engines", self._keep_reporting(name))
-        if (before, claim) != (self._entries, self._claim):
+        # The placeholders end with the gateway, and this node's report has the list written again.
+        earlier_gateway_pid = self._gateway_pid
+        self._gateway_pid = self.local.pid
+        if (before, claim) != (self._entries, self._claim) or earlier_gateway_pid != self._gateway_pid:
             for recipient in self._recipients.values():
                 recipient.wake.set()
 
@@ -179,7 +183,8 @@ class GatewayMembership:
 
     def _pause_seconds(self, answer: Confirmation) -> float:
         unconfirmed = [unit for unit, entry in self._entries.items() if not answer.confirms(entry)]
-        if any(map(self._is_recent, unconfirmed)):
+        awaits_launcher = self._gateway_pid is not None and self.local.placeholders.awaits_launcher
+        if awaits_launcher or any(map(self._is_recent, unconfirmed)):
             return POLL_SECONDS
         if unconfirmed or self._claim or answer.problem:
             return RETRY_SECONDS

@@ -2,34 +2,44 @@
 
 A gateway answers 404 for a model without workers, which clients take as final. It registers only a worker that passes a
 health check, so each placeholder is a small server on loopback that does, and refuses every request.
+
+Whoever has a listed port gets prompts and the clients' key, and the list outlasts a crash of the daemon. So the servers run
+in the gateway's launcher. The daemon runs them only for a gateway that cannot: a plugin's, or one that 0.3.0 or an earlier
+release has started.
 """
 
 from __future__ import annotations
 
 import asyncio
-import functools
-import logging
 from collections.abc import Sequence, Set
 
-from aiohttp import web
+from pydantic import TypeAdapter
 
 from kvtierd.base.tasks import suppressed
+from kvtierd.gateway.placeholder_servers import MAX_MODELS, PlaceholderServers
 from kvtierd.plan.addresses import LOOPBACK
 from kvtierd.plan.gateway import Worker
+from kvtierd.units.in_place import ask_main_process
+from kvtierd.units.unit_state import UnitState
+from kvtierd.units.views import UnitView
 
-MAX_MODELS = 64
-RETRY_AFTER_SECONDS = 5
-_SILENT = logging.Logger(__name__, logging.CRITICAL)  # any local user can send a malformed request
+LAUNCHER_SECONDS = 1.0  # the list of engines waits meanwhile
+MAX_ANSWER_BYTES = 128 * 1024
 
 
 class Placeholders:
-    """One server for each model that has been without an engine. It stays open, so that nobody else gets its port.
+    """Decides which placeholders are listed, and has their servers opened.
 
     A placeholder stays listed until the gateway routes to an engine of its model, or there would be a 404 between the two.
+
+    Attributes:
+        awaits_launcher: One is missing because the launcher has only just been started.
     """
 
     def __init__(self) -> None:
-        self._servers: dict[str, asyncio.Server] = {}
+        self.awaits_launcher = False
+        self._own_servers = PlaceholderServers()
+        self._launcher_pid: int | None = None  # for which ``_workers`` were opened
         self._workers: dict[str, Worker] = {}  # by served name
         # ``_listed`` holds the served names whose placeholder is in the list that kvtierd writes. ``_routable`` holds the
         # ids of the workers that the gateway last reported as ready, which lags behind that list.
@@ -39,10 +49,17 @@ class Placeholders:
         self._closed = False
 
     async def beside(
-        self, engines: Sequence[Worker], known: Set[str], *, disaggregated: bool
+        self, engines: Sequence[Worker], known: Set[str], launcher: UnitView | None, *, disaggregated: bool
     ) -> list[Worker]:
-        """The placeholders to list with these engines, for the served names in ``known``."""
+        """The placeholders to list with these engines, for the served names in ``known``.
+
+        ``launcher`` is the gateway's unit if ``run_smg.py`` is its command, whether it runs or not.
+        """
         # Calls must not overlap, or a name could get two servers. ``LocalGateway`` calls this under its write lock.
+        launcher_pid = launcher.pid if launcher else None
+        if launcher_pid != self._launcher_pid:
+            self._launcher_pid = launcher_pid
+            self._workers = {}  # their ports were freed when the last launcher ended
         self._engines = engines
         without_engine = known - {engine.served_name for engine in engines}
         not_taken_over = (known & self._listed) - self._served()
@@ -50,11 +67,14 @@ class Placeholders:
         # An engine whose name is not known may have any, and must not share it with a placeholder.
         if self._closed or not all(engine.served_name for engine in engines):
             wanted = set()
-        for name in sorted(wanted - self._workers.keys())[: MAX_MODELS - len(self._workers)]:
-            # If no port or descriptor is left, the engines must still be listed.
-            with suppressed(f"open a placeholder for {name}", OSError):
-                await self._open(name)
+        if missing := sorted(wanted - self._workers.keys())[: MAX_MODELS - len(self._workers)]:
+            # The engines must be listed even if this fails.
+            with suppressed("open placeholders", OSError, ValueError):
+                ports = await self._open(missing, launcher)
+                self._workers |= {name: _worker(name, ports[name]) for name in missing if name in ports}
         self._listed = set(wanted & self._workers.keys())
+        is_starting = launcher is not None and launcher.state is UnitState.STARTING
+        self.awaits_launcher = is_starting and self._listed != wanted
         role = {"role": "decode" if disaggregated else "both"}
         return [self._workers[name].model_copy(update=role) for name in sorted(self._listed)]
 
@@ -77,33 +97,27 @@ class Placeholders:
         return bool(self._listed & self._served())
 
     def close(self) -> None:
-        """Closes the servers; none is listed from now on."""
+        """Closes the daemon's own servers; no placeholder is listed from now on."""
         self._closed = True
-        for server in self._servers.values():
-            server.close()
+        self._own_servers.close()
 
     def _served(self) -> set[str]:
         return {engine.served_name for engine in self._engines if engine.id in self._routable}
 
-    async def _open(self, name: str) -> None:
-        handler = web.Server(functools.partial(_answer, name), access_log=None, logger=_SILENT)
-        server = self._servers[name] = await asyncio.get_running_loop().create_server(handler, LOOPBACK, 0)
-        port = server.sockets[0].getsockname()[1]
-        self._workers[name] = Worker(
-            id=f"no-engine-{port}", url=f"http://{LOOPBACK}:{port}", served_name=name
-        )
+    async def _open(self, names: list[str], launcher: UnitView | None) -> dict[str, int]:
+        """The ports of those names that have a server now."""
+        if launcher is None:
+            return await self._own_servers.open(names)
+        if launcher.pid is None:
+            return {}
+        try:
+            async with asyncio.timeout(LAUNCHER_SECONDS):
+                answer = await ask_main_process(launcher.pid, "placeholders", names, MAX_ANSWER_BYTES)
+        except ConnectionRefusedError:
+            # A launcher opens that socket before its gateway answers. One that has started without it is an older one.
+            return await self._own_servers.open(names) if launcher.started else {}
+        return TypeAdapter(dict[str, int]).validate_json(answer)
 
 
-async def _answer(name: str, request: web.BaseRequest) -> web.Response:
-    if request.method == "GET" and request.path == "/v1/models":
-        return web.json_response(
-            {"object": "list", "data": [{"id": name, "object": "model", "owned_by": "vllm"}]}
-        )
-    if request.method == "GET":
-        return web.Response(status=200 if request.path == "/health" else 404)
-    error = {
-        "message": f"no engine serves {name} now",
-        "type": "service_unavailable",
-        "code": "no_available_workers",
-    }
-    return web.json_response({"error": error}, status=503, headers={"Retry-After": str(RETRY_AFTER_SECONDS)})
+def _worker(name: str, port: int) -> Worker:
+    return Worker(id=f"no-engine-{port}", url=f"http://{LOOPBACK}:{port}", served_name=name)

@@ -1,7 +1,8 @@
 """Runs SMG with keys read from files, and replaces it without closing its ports. Usage: ``run_smg.py CONFIG``.
 
 The main process owns the listening sockets and runs SMG in a child. On a request from ``kvtierd.units.in_place`` it
-starts a second child and, once that accepts connections, lets the first finish its requests.
+starts a second child and, once that accepts connections, lets the first finish its requests. It also runs the servers of
+``kvtierd.gateway.placeholders``, so that their ports are held for as long as SMG may send prompts there.
 
 SMG neither inherits a socket nor sets SO_REUSEPORT, and it listens before it knows its workers. So a child starts it on
 temporary loopback ports, waits for the workers, and then swaps the shared sockets in.
@@ -12,13 +13,15 @@ file as its child, so the child's arguments and the use of its channel must stay
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ctypes
+import importlib.util
 import json
 import os
 import re
 import resource
-import select
+import selectors
 import signal
 import socket
 import stat
@@ -38,7 +41,7 @@ KEEP_ALIVE_SECONDS = 600.0  # how long a replaced server takes requests on its o
 MAX_OLD_SERVERS = 4  # that do so
 MAX_MESSAGE_BYTES = 65536
 LOOPBACK = "127.0.0.1"
-# ``kvtierd.units.in_place`` expects this word, and the name of the launcher's control socket.
+# ``kvtierd.units.in_place`` expects this word, and the names of the launcher's control sockets.
 OK = "ok"
 _EPOLL_CTL_ADD = 1
 _EPOLL_CTL_DEL = 2
@@ -85,19 +88,73 @@ def _listen(host: str, port: int) -> socket.socket:
     return listener
 
 
+def _readable(sockets: list[socket.socket], timeout_seconds: float | None) -> list[object]:
+    """Unlike ``select``, this takes descriptors above 1023, which connections to the placeholders can lead to."""
+    with selectors.PollSelector() as selector:
+        for sock in sockets:
+            selector.register(sock, selectors.EVENT_READ)
+        return [key.fileobj for key, _ in selector.select(timeout_seconds)]
+
+
+def _control_socket(purpose: str) -> socket.socket:
+    control = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    name = f"\0kvtierd-{purpose}-{os.getpid()}"
+    try:
+        control.bind(name)
+    except OSError:  # any user can take a name that can be foreseen
+        control.bind(f"{name}-{os.urandom(16).hex()}")
+    control.listen()
+    return control
+
+
+def _read_request(peer: socket.socket) -> Any:
+    """Raises ``OSError`` or ``ValueError`` unless it is JSON from root or from this user."""
+    # An abstract socket has no permissions, so the kernel is asked who calls: pid, uid and gid, 4 bytes each.
+    _, uid, _ = struct.unpack("3I", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    if uid not in {0, os.geteuid()}:
+        raise PermissionError
+    peer.settimeout(2)
+    return json.loads(peer.recv(MAX_MESSAGE_BYTES))
+
+
+def _load_sibling(name: str) -> Any:
+    """A module in this file's directory, which is not on ``sys.path``."""
+    spec = importlib.util.spec_from_file_location(name, Path(__file__).with_name(f"{name}.py"))
+    assert spec is not None  # it is a source file
+    assert spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+async def _serve_placeholders(control: socket.socket, servers: Any) -> NoReturn:
+    """Answers each list of served names with the ports of their placeholders.
+
+    It has a thread of its own, since the main thread waits while a child starts, and the child waits for its workers.
+    """
+    # A signal that this thread took would not interrupt the main thread's wait.
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGINT})
+    control.setblocking(False)
+    while True:
+        with contextlib.suppress(OSError, ValueError, TypeError):
+            peer, _ = await asyncio.get_running_loop().sock_accept(control)
+            with peer:
+                ports = await servers.open(_read_request(peer))
+                peer.send(json.dumps(ports).encode())
+        await asyncio.sleep(0)  # nothing above waits while callers are queued
+
+
 class Launcher:
     """The main process. A child reports on its channel how its start went, and drains when the channel is closed."""
 
     def __init__(self, argv: list[str]) -> None:
         self._addresses = _addresses(argv[-1])
+        servers = _load_sibling("placeholder_servers").PlaceholderServers()
+        # Before the gateway can answer: kvtierd takes one that runs without this socket for an older release's.
+        placeholders = _serve_placeholders(_control_socket("placeholders"), servers)
+        threading.Thread(target=asyncio.run, args=(placeholders,), daemon=True).start()
         self._listeners = [_listen(*address) for address in self._addresses]
-        self._control = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        name = f"\0kvtierd-restart-{os.getpid()}"
-        try:
-            self._control.bind(name)
-        except OSError:  # any user can take a name that can be foreseen
-            self._control.bind(f"{name}-{os.urandom(16).hex()}")
-        self._control.listen()
+        self._control = _control_socket("restart")
         self._draining: list[subprocess.Popen[bytes]] = []
         self._child, self._channel = self._start(argv)
 
@@ -105,9 +162,7 @@ class Launcher:
         """Serves restart requests until SIGTERM or the end of the current child."""
         try:
             while True:
-                readable, _, _ = select.select(
-                    [self._channel, self._control], [], [], 1 if self._draining else None
-                )
+                readable = _readable([self._channel, self._control], 1 if self._draining else None)
                 self._draining = [child for child in self._draining if child.poll() is None]
                 # The child has already reported its start, so its channel becomes readable only when it fails or ends.
                 if self._channel in readable:
@@ -129,12 +184,7 @@ class Launcher:
                     child.wait()  # bounded by the unit's stop timeout
 
     def _answer(self, peer: socket.socket) -> None:
-        # An abstract socket has no permissions, so the kernel is asked who calls: pid, uid and gid, 4 bytes each.
-        _, uid, _ = struct.unpack("3I", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-        if uid not in {0, os.geteuid()}:
-            return
-        peer.settimeout(2)
-        argv = json.loads(peer.recv(MAX_MESSAGE_BYTES))
+        argv = _read_request(peer)
         try:
             if _addresses(argv[-1]) != self._addresses:
                 return  # no answer: kvtierd stops and starts the unit
@@ -166,7 +216,7 @@ class Launcher:
             raise StartError(f"{argv[0]} cannot be run: {error.strerror}; check [gateway] python") from None
         answer = f"SMG did not start within {START_SECONDS:g} s"
         try:
-            if select.select([channel], [], [], START_SECONDS)[0]:
+            if _readable([channel], START_SECONDS):
                 answer = channel.recv(MAX_MESSAGE_BYTES).decode(errors="replace")
         except SystemExit:  # SIGTERM; the child serves nobody yet
             child.kill()

@@ -8,6 +8,7 @@ server keeps running. Without an answer the unit is stopped and started.
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import re
 import socket
@@ -33,12 +34,9 @@ async def restart_in_place(spec: UnitSpec, pid: int) -> bool:
     Raises:
         UnitError: ``unit.restart-failed``: the new server did not start, and the old one still serves.
     """
-    loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(spec.readiness.deadline_seconds):
-            with await asyncio.to_thread(_connect, pid) as peer:
-                await loop.sock_sendall(peer, json.dumps(spec.argv).encode())
-                answer = await loop.sock_recv(peer, MAX_ANSWER_BYTES)
+            answer = await ask_main_process(pid, "restart", spec.argv, MAX_ANSWER_BYTES)
     except OSError:  # including the timeout
         return False
     if answer not in {b"", b"ok"}:
@@ -49,9 +47,24 @@ async def restart_in_place(spec: UnitSpec, pid: int) -> bool:
     return bool(answer)
 
 
-def _connect(pid: int) -> socket.socket:
+async def ask_main_process(pid: int, purpose: str, request: object, max_answer_bytes: int) -> bytes:
+    """Sends JSON to the process's socket ``kvtierd-PURPOSE-PID``, and returns the answer. The caller sets the deadline.
+
+    Raises:
+        ConnectionRefusedError: The process has no such socket.
+        OSError: It may have one, but cannot be asked now.
+    """
+    loop = asyncio.get_running_loop()
+    with await asyncio.to_thread(_connect, pid, purpose) as peer:
+        await loop.sock_sendall(peer, json.dumps(request).encode())
+        return await loop.sock_recv(peer, max_answer_bytes)
+
+
+def _connect(pid: int, purpose: str) -> socket.socket:
     """Any user can make a socket with such a name, so the kernel is asked who listens. The caller closes the socket."""
-    names = re.findall(rb" @(kvtierd-restart-%d(?:-\w+)?)\n" % pid, Path("/proc/net/unix").read_bytes())
+    pattern = rb" @(kvtierd-%b-%d(?:-\w+)?)\n" % (purpose.encode(), pid)
+    names = re.findall(pattern, Path("/proc/net/unix").read_bytes())
+    backlog_full = False
     for name in dict.fromkeys(names):
         peer = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
         connect_errno = peer.connect_ex(b"\0" + name)
@@ -59,5 +72,6 @@ def _connect(pid: int) -> socket.socket:
             listener, _, _ = struct.unpack("3I", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
             if listener == pid:
                 return peer
+        backlog_full |= connect_errno == errno.EAGAIN
         peer.close()
-    raise ConnectionRefusedError
+    raise BlockingIOError if backlog_full else ConnectionRefusedError

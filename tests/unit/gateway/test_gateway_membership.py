@@ -1,5 +1,6 @@
 """A node's engines, its restart queue and the worker file. The gateway's answers are mocked."""
 
+import itertools
 import json
 import types
 from unittest import mock
@@ -187,3 +188,55 @@ async def test_reports_go_on_after_a_failure(lab, monkeypatch):
         await until(tasks.repeated_failures)
     await lab.reach("in", "in")
     assert tasks.repeated_failures() == []
+
+
+@pytest.fixture
+def launcher(lab, monkeypatch):
+    """The launcher's answers, on a node whose only model has no engine."""
+    answers = mock.AsyncMock(return_value=b'{"m": 1001}')
+    monkeypatch.setattr("kvtierd.gateway.placeholders.ask_main_process", answers)
+    monkeypatch.setattr(gateway, "REPORT_SECONDS", 3600)
+    monkeypatch.setattr(gateway, "RETRY_SECONDS", 3600)
+    plan = lab.node.plan.gateway
+    workers = {unit: worker.model_copy(update={"served_name": "m"}) for unit, worker in plan.workers.items()}
+    change_plan(lab.node, gateway=plan.model_copy(update={"workers": workers}))
+    for unit in (A, B):
+        lab.node.supervisor.show(unit, "backoff", run="2", pid=None)
+    return answers
+
+
+async def test_no_gateway_starts_with_the_ports_of_its_last_launcher(lab, launcher):
+    await lab.reach("out", "out")
+    await until(lambda: lab.written() == ["no-engine-1001"])
+    lab.node.supervisor.show(GATEWAY, "backoff", pid=None)
+    assert "ports of its last run" in lab.gateway.local.why_not_start()
+    lab.gateway.round()
+    await until(lambda: lab.gateway.local.why_not_start() is None)
+    assert lab.written() == []
+
+    launcher.side_effect = [ConnectionRefusedError, ConnectionRefusedError, b'{"m": 1002}']
+    lab.node.supervisor.show(GATEWAY, "starting", run="2", pid=2)
+    lab.gateway.round()
+    await until(lab.written)
+    assert lab.written() == ["no-engine-1002"]
+
+
+@pytest.mark.parametrize(
+    ("answer", "listed"), [(ConnectionRefusedError, 1), (BlockingIOError, 0), (TimeoutError, 0), (b"[", 0)]
+)
+async def test_the_daemon_stands_in_only_for_a_launcher_without_placeholders(lab, launcher, answer, listed):
+    launcher.side_effect = itertools.repeat(answer)
+    lab.gateway.round()
+    await until(lambda: "a/1" not in lab.written())
+    assert len(lab.written()) == listed
+
+
+async def test_a_plugins_gateway_has_the_daemons_placeholders_from_its_start(lab, launcher):
+    lab.node.plugins.gateways["other"] = SmgDriver()
+    change_plan(lab.node, gateway=lab.node.plan.gateway.model_copy(update={"driver": "other"}))
+    lab.node.supervisor.show(GATEWAY, "backoff", pid=None)
+    lab.gateway.round()
+    await until(lambda: "a/1" not in lab.written())
+    assert len(lab.written()) == 1
+    assert lab.gateway.local.why_not_start() is None
+    launcher.assert_not_called()
