@@ -99,6 +99,36 @@ def open_directory(path: str, *, make: bool = False) -> Iterator[int]:
         os.close(directory)
 
 
+def entries_below(path: str, dir_fd: int | None = None) -> Iterator[tuple[str, int, os.stat_result]]:
+    """All that is below a directory, deepest first: its path from there, its directory's descriptor, and its ``lstat``.
+
+    Neither ``path`` nor anything below it is followed if it is a link, and what cannot be read is left out. ``os.fwalk``
+    and ``shutil.rmtree`` open a name before they know what it is, so a pipe blocks them for ever on some versions of Python.
+    """
+    with contextlib.suppress(OSError, RecursionError):
+        directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=dir_fd)
+        try:
+            for name in os.listdir(directory):
+                with contextlib.suppress(OSError):  # removed meanwhile
+                    status = os.lstat(name, dir_fd=directory)
+                    if stat.S_ISDIR(status.st_mode):
+                        for below, parent, its_status in entries_below(name, directory):
+                            yield f"{name}/{below}", parent, its_status
+                    yield name, directory, status
+        finally:
+            os.close(directory)
+
+
+def remove_tree(path: str, dir_fd: int | None = None) -> None:
+    """Removes a directory with its content, as far as possible. Anything else of that name stays."""
+    for below, parent, status in entries_below(path, dir_fd):
+        remove = os.rmdir if stat.S_ISDIR(status.st_mode) else os.unlink
+        with contextlib.suppress(OSError):
+            remove(os.path.basename(below), dir_fd=parent)
+    with contextlib.suppress(OSError):
+        os.rmdir(path, dir_fd=dir_fd)
+
+
 def _walk(path: str, visited: list[os.stat_result], *, follow: bool = True, make: bool = False) -> int:
     """Resolves a path to an ``O_PATH`` descriptor and appends the ``stat`` of each component to ``visited``."""
     with contextlib.suppress(OSError):

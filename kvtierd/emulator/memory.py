@@ -15,6 +15,7 @@ import os
 import stat
 from pathlib import Path
 
+from kvtierd.base.openat import remove_tree
 from kvtierd.errors import EmulatorError
 
 SHM = Path("/dev/shm")  # noqa: S108 - where MemCache looks
@@ -101,10 +102,8 @@ def cleanup(root: Path) -> None:
 
 
 def _remove(name: Path) -> None:
-    import shutil  # here, since it would slow every launch down
-
     directory = _follow_own_link(name)
-    shutil.rmtree(directory, ignore_errors=True)  # which leaves a stranger's link alone
+    remove_tree(str(directory))  # which leaves a stranger's link or pipe alone
     if directory != name:
         with contextlib.suppress(OSError):
             name.unlink()

@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import stat
 from collections.abc import Iterator
 from pathlib import Path
 
 from kvtierd.base.accounts import file_owner
-from kvtierd.base.openat import make_directory, open_directory
+from kvtierd.base.openat import entries_below, make_directory, open_directory, remove_tree
 from kvtierd.base.tasks import suppressed
 from kvtierd.errors import HostError
 from kvtierd.plan.docker import container_of
@@ -52,7 +51,7 @@ def prepare_home(state_dir: str, unit: UnitSpec, max_cache_bytes: int = MAX_CACH
     if sum(status.st_size for name in CACHES for _, status in _files(home, name)) > max_cache_bytes:
         for name in CACHES:
             with contextlib.suppress(OSError), _parent(home, name) as parent:
-                shutil.rmtree(Path(name).name, dir_fd=parent, ignore_errors=True)
+                remove_tree(Path(name).name, parent)
 
 
 def trim_logs(state_dir: str, max_bytes: int = MAX_LOG_BYTES) -> None:
@@ -93,13 +92,10 @@ def _parent(home: str, name: str) -> Iterator[int]:
 
 def _files(home: str, name: str) -> Iterator[tuple[str, os.stat_result]]:
     """The regular files below this directory of a home, with their paths from the home."""
-    with contextlib.suppress(OSError, RecursionError), _parent(home, name) as parent:
-        for below, _, files, directory in os.fwalk(Path(name).name or ".", dir_fd=parent):
-            for file in files:
-                with contextlib.suppress(OSError):
-                    status = os.stat(file, dir_fd=directory, follow_symlinks=False)
-                    if stat.S_ISREG(status.st_mode):
-                        yield str(Path(name).parent / below / file), status
+    with contextlib.suppress(OSError), _parent(home, name) as parent:
+        for below, _, status in entries_below(Path(name).name or ".", parent):
+            if stat.S_ISREG(status.st_mode):
+                yield str(Path(name, below)), status
 
 
 def _open_files() -> set[tuple[int, int]]:

@@ -60,3 +60,31 @@ def test_nothing_behind_a_link_is_deleted(tmp_path, home, link, file):
     prepare_home(str(tmp_path), UNIT, max_cache_bytes=0)
     assert other.exists()
     assert not (home / ".triton").exists()
+
+
+@pytest.mark.parametrize("name", ["extra-info", "ascend", "ascend/log/run", "kernel_meta", ".triton/cache"])
+@pytest.mark.parametrize("linked", [False, True])
+def test_a_pipe_is_never_opened(tmp_path, home, monkeypatch, name, linked):
+    write(home / ".triton/a")
+    (home / name).parent.mkdir(parents=True, exist_ok=True)
+    os.mkfifo(home / ("pipe" if linked else name))
+    if linked:
+        (home / name).symlink_to(home / "pipe")
+    would_block = []
+    real_open = os.open
+
+    def open_without_blocking(path, flags, *args, **kwargs):
+        descriptor = real_open(path, flags | os.O_NONBLOCK, *args, **kwargs)
+        if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
+            would_block.append(path)
+        return descriptor
+
+    monkeypatch.setattr(os, "open", open_without_blocking)
+    os.close(os.open(home / name, os.O_RDONLY))  # the control: an open that does not ask for a directory
+    assert would_block.pop() == home / name
+
+    trim_logs(str(tmp_path), max_bytes=0)
+    assert home_logs(str(tmp_path)) == []
+    prepare_home(str(tmp_path), UNIT, max_cache_bytes=0)
+    assert would_block == []
+    assert not (home / ".triton").exists()
