@@ -318,8 +318,10 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         peer_streams.append(over)
         for older in peer_streams[:-STREAMS_PER_PEER]:
             older.set()
+        link = self._links[peer]
         try:
-            while not over.is_set():
+            # A reload that removes the peer, or gives its name to another address, takes its link away.
+            while not over.is_set() and self._links.get(peer) is link:
                 # Read before the write, so that ``changed`` returns at once for a view that comes during it.
                 entry = self._leader_cache.entry
                 try:

@@ -495,6 +495,25 @@ async def test_only_a_peers_newest_streams_stay_open(secure):
         call.cancel()
 
 
+@pytest.mark.parametrize("name_is_reused", [False, True])
+async def test_a_removed_peer_gets_no_further_view(secure, monkeypatch, name_is_reused):
+    monkeypatch.setattr(module, "HEARTBEAT_SECONDS", 10 * PATIENCE_SECONDS)
+    calls = {}
+    for name in "bc":
+        request = pb.WatchRequest(cluster=CLUSTER, sender=name)
+        calls[name] = secure.caller(name).stub.WatchView(request, timeout=PATIENCE_SECONDS)
+        await views_of(calls[name], 1)
+    settings = secure.network.settings
+    remaining = tuple(peer for peer in settings.peers if peer.name != "b")
+    await secure.network.change_peers(settings.model_copy(update={"peers": remaining}))
+    if name_is_reused:
+        await secure.network.change_peers(settings)
+    secure.network.leader_cache.publish(ClusterView(3, "a"))
+    assert await calls["b"].read() is grpc.aio.EOF
+    assert (await calls["c"].read()).epoch == 3
+    calls["c"].cancel()
+
+
 async def test_a_watcher_that_goes_away_leaves_nothing_behind(secure):
     call = secure.caller("b").stub.WatchView(
         pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=PATIENCE_SECONDS
