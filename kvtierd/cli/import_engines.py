@@ -142,8 +142,10 @@ def _write(output: Path, text: str, result: ImportResult) -> list[str]:
             output.parent if output.parent.name == DROP_IN_DIRECTORY else output.parent / DROP_IN_DIRECTORY
         )
         files[directory / f"{output.stem}_secrets.toml"] = (toml_text({"engine": secrets}), 0o600, "")
+    # Only its owner can read a process's environment, and not every secret in it can be recognised.
+    from_process = any(engine.found.pid for engine in result.engines)
     # The settings are written last, so that they never exist without their secrets.
-    files[output] = (text, 0o644, "")
+    files[output] = (text, 0o600 if from_process else 0o644, "")
     created: list[Path] = []
     try:
         for path, (content, mode, user) in files.items():

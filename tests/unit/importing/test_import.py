@@ -1,6 +1,7 @@
 """kvtierctl import, from a file or a process to settings whose plan runs the same engine."""
 
 import json
+import os
 import random
 import shlex
 import stat
@@ -236,6 +237,25 @@ def test_a_running_engine_without_what_its_shell_has_set(run, tmp_path):
     engine = next(e for e in tomllib.loads(result["settings"])["engine"] if e["name"] == "running-now")
     assert (engine["python"], engine["port"], engine["devices"]) == (sys.executable, 8123, [5])
     assert engine["env"] == {"OWN": "1", "PATH": "/own/bin:$PATH"}
+
+
+def test_settings_with_a_processes_environment_are_private(run, tmp_path, request):
+    umask = os.umask(0o022)
+    request.addfinalizer(lambda: os.umask(umask))
+    (tmp_path / "vllm").write_text("import sys; print(flush=True); sys.stdin.read()")
+    webhook = "https://chat.example/T0/B0/abcdef"
+    argv = [sys.executable, str(tmp_path / "vllm"), "serve", str(tmp_path / "notifying"), "--port", "8124"]
+    env = {"NOTIFY": webhook, "ASCEND_RT_VISIBLE_DEVICES": "6"}
+    with subprocess.Popen(argv, env=env, stdin=-1, stdout=-1) as process:
+        process.stdout.readline()
+        run(options=("--output", str(tmp_path / "process.toml")))
+    run(f"NOTIFY={webhook} vllm serve /m", options=("--output", str(tmp_path / "script.toml")))
+    modes = {
+        file.name: stat.S_IMODE(file.stat().st_mode)
+        for file in tmp_path.rglob("*.toml")
+        if webhook in file.read_text()
+    }
+    assert modes == {"process.toml": 0o600, "script.toml": 0o644}
 
 
 def in_container_with_all_cards(*selections):
