@@ -233,6 +233,7 @@ def test_quick_verbs_import_only_what_they_need(daemon, words, allowed):
 
 @pytest.mark.parametrize("verb", ["start", "stop", "restart"])
 def test_several_units_are_all_resolved_before_any_is_touched(daemon, verb):
+    daemon.state_at_end = "stopped" if verb == "stop" else "ready"
     assert (daemon.run(verb, "qwen", "mtea")[0], daemon.controlled) == (2, [])
     code, out, _ = daemon.run(verb, "qwen", "meta", QWEN, "--json")
     assert (code, [unit["id"] for unit in json.loads(out)]) == (0, [QWEN, META])
