@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import os
 import tempfile
+import tomllib
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from kvtierd.base.files import write_atomic
+from kvtierd.base.openat import opener
 from kvtierd.cli.common import (
     DEFAULT_SETTINGS,
     JsonOption,
@@ -22,7 +26,7 @@ from kvtierd.cluster.certificates.bundle import NodeBundle
 from kvtierd.errors import ClusterError, HostError
 from kvtierd.host.view import SystemRunner
 from kvtierd.settings import Settings, load_settings
-from kvtierd.settings.load import check_settings
+from kvtierd.settings.load import check_drop_in, check_settings
 from kvtierd.settings.sources import DROP_IN_DIRECTORY, drop_ins
 
 SYSTEMCTL_SECONDS = 120.0
@@ -34,7 +38,11 @@ def join(
         Path, typer.Argument(metavar="BUNDLE", help="This host's bundle, from kvtierctl certs bundle.")
     ],
     force: Annotated[
-        bool, typer.Option("--force", help="Replace settings that have engines or a cluster of their own.")
+        bool,
+        typer.Option(
+            "--force",
+            help="Replace settings that have engines, a cluster or mistakes, and drop-ins of the same name.",
+        ),
     ] = False,
     start: Annotated[bool, typer.Option(help="Enable and start kvtierd.service afterwards.")] = True,
     settings: SettingsOption = None,
@@ -42,7 +50,8 @@ def join(
 ) -> None:
     """Check a bundle against this host and the peers that run, install its settings and certificates, and start kvtierd.
 
-    Files that it replaces are kept as FILE.before-join. Drop-ins of this host stay. With --settings nothing is started.
+    Settings, key and certificates that it replaces are kept as FILE.before-join. Drop-ins of this host stay, unless
+    the bundle has one of the same name and --force is given. With --settings nothing is started.
 
     JSON: cluster, node, settings, saved, trusted_by (the peers that answered), started.
     """
@@ -61,14 +70,16 @@ def join(
     if not force:
         _refuse_to_replace(target, bundle, wanted)
     trusted_by = bundle.check(wanted, ask_peers=True)
-    bundle.install_certificates(wanted.cluster.tls)  # the first change to this host: checks belong above
+    tls = wanted.cluster.tls
+    contents = {target.parent / name: text for name, text in files.items()}
+    contents |= {Path(tls.ca): bundle.ca, Path(tls.key): bundle.key, Path(tls.cert): bundle.certificate}
+    # The first change to this host: checks belong above. Nothing is replaced until all copies are made.
+    saved = [_keep_copy(path) for path, text in contents.items() if _differs(path, text)]
+    bundle.install_certificates(tls)
     # In ``bundle.private``, the empty name stands for the main settings file.
     private = {f"{DROP_IN_DIRECTORY}/{name}" if name else target.name for name in bundle.private}
-    saved = []
     for name, text in files.items():
-        backup = _replace(target.parent / name, text.encode(), private=name in private)
-        if backup:
-            saved.append(backup)
+        _install(target.parent / name, text, private=name in private)
     # kvtierd.service reads only the default settings file.
     started = start and target == DEFAULT_SETTINGS
     if started:
@@ -116,30 +127,81 @@ def _settings_with(target: Path, files: dict[str, str]) -> Settings:
 
 def _refuse_to_replace(target: Path, bundle: NodeBundle, wanted: Settings) -> None:
     """Raises ``ClusterError`` if the host has settings of its own, unlike the file that the package brings."""
-    present = check_settings(target)[0]
-    if present is None or present == wanted or not (present.engine or present.cluster.peers):
-        return
-    if present.cluster.peers:
-        bundle.check_cluster(present)
-    raise ClusterError(
-        f"{target} has other settings than the bundle; nothing was changed",
+    present, problems = check_settings(target)
+    if present is None:
+        # A join that was interrupted leaves the bundle's own file, perhaps without the drop-ins that make it valid.
+        if _differs(target, bundle.settings or "") and not _is_dispensable(target):
+            raise _settings_exist(f"{target} has settings that cannot be read", why=problems[0].message)
+    elif present != wanted and (present.engine or present.cluster.peers):
+        if present.cluster.peers:
+            bundle.check_cluster(present)
+        raise _settings_exist(f"{target} has other settings than the bundle")
+    for name, text in bundle.drop_ins.items():
+        drop_in = target.parent / DROP_IN_DIRECTORY / name
+        if _differs(drop_in, text):
+            raise _settings_exist(f"{drop_in} has other settings than the bundle's drop-in of that name")
+
+
+def _is_dispensable(file: Path) -> bool:
+    """Whether a settings file, without its drop-ins, has no mistake, no engine and no peers."""
+    _, problems = check_drop_in(file)
+    if problems:
+        return False
+    tables = tomllib.loads(file.read_text(encoding="utf-8-sig"))
+    return not tables.get("engine") and not tables.get("cluster", {}).get("peers")
+
+
+def _settings_exist(what: str, why: str = "") -> ClusterError:
+    return ClusterError(
+        f"{what}; nothing was changed",
+        why=why,
         hint="--force replaces them and keeps a copy; to renew only the certificate: kvtierctl certs install",
         code="bundle.settings-exist",
     )
 
 
-def _replace(path: Path, content: bytes, *, private: bool) -> str:
-    """Writes the file, with mode 0600 if ``private``. Returns where its former content is kept, or ""."""
-    mode = 0o644
-    backup = ""
-    if path.is_file():
-        if path.read_bytes() == content:
-            return ""
-        mode = path.stat().st_mode & 0o777
-        backup = f"{path}{SAVED_SUFFIX}"
-        write_atomic(backup, path.read_bytes(), mode=mode)
-    write_atomic(path, content, mode=0o600 if private else mode)
-    return backup
+def _read(path: Path) -> bytes | None:
+    """The content of a file that may be replaced; ``None`` if there is none."""
+    try:
+        with open(path, "rb", opener=opener) as file:
+            return file.read()
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise HostError(
+            f"{path} cannot be read, so no copy of it can be kept: {error.strerror}",
+            hint="run it as root, or move that file away",
+            code="bundle.not-saved",
+        ) from None
+
+
+def _differs(path: Path, text: str) -> bool:
+    """Whether the file exists with another content."""
+    return _read(path) not in {None, text.encode()}
+
+
+def _keep_copy(path: Path) -> str:
+    """Copies the file to FILE.before-join, and returns that path. The copy of an earlier join gets a number."""
+    backup = Path(f"{path}{SAVED_SUFFIX}")
+    if _read(backup) not in {None, _read(path)}:
+        numbered = (Path(f"{backup}.{number}") for number in itertools.count(1))
+        _copy(backup, next(name for name in numbered if not name.exists()))
+    _copy(path, backup)
+    return str(backup)
+
+
+def _copy(source: Path, destination: Path) -> None:
+    """The copy is as private as the original."""
+    status = source.stat()
+    owner = (status.st_uid, status.st_gid) if os.geteuid() == 0 else None
+    write_atomic(destination, _read(source) or b"", mode=status.st_mode & 0o777, owner=owner)
+
+
+def _install(path: Path, text: str, *, private: bool) -> None:
+    """Writes the file unless it has this text. It keeps its mode, or gets 0600 if ``private``."""
+    if _read(path) != text.encode():
+        mode = path.stat().st_mode & 0o777 if path.exists() else 0o644
+        write_atomic(path, text.encode(), mode=0o600 if private else mode)
 
 
 def _systemctl(verb: str) -> None:

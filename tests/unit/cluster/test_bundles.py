@@ -4,6 +4,7 @@ import datetime
 import json
 import os
 import stat
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +12,7 @@ from kvtierd.cli import main
 from kvtierd.cluster.certificates import authority
 from kvtierd.cluster.certificates.identity import check_identity
 from kvtierd.settings import load_settings
+from kvtierd.settings.load import check_settings
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.usefixtures("quick_keys")
@@ -130,6 +132,75 @@ def test_settings_of_the_hosts_own_are_replaced_only_by_force(hosts):
     assert hosts.run("certs", "install", hosts.bundle(), "-s", hosts.target)["node"] == "a"
     assert "3GiB" in hosts.target.read_text()
     assert hosts.run("join", hosts.bundle(), "--force", "-s", hosts.target)["saved"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        b'[[engine]]\nname = "e"\nplugin = "refengine"\nprot = 8101\n',
+        b'[[engines]]\nname = "e"\n',
+        b'[[engine]]\nname = "e"\n',
+        b"[[engine]\n",
+        b"\xff\xff",
+    ],
+)
+def test_settings_that_cannot_be_read_are_replaced_only_by_force(hosts, text):
+    hosts.target.write_bytes(text)
+    file = hosts.bundle()
+    assert hosts.refused("join", file)["code"] == "bundle.settings-exist"
+    (saved,) = hosts.run("join", file, "--force", "-s", hosts.target)["saved"]
+    assert Path(saved).read_bytes() == text
+
+
+def test_a_drop_in_that_is_valid_only_with_the_bundle_needs_no_force(hosts):
+    hosts.target.write_text('[pool]\ndram = "32GiB"\n')
+    (hosts.etc / "conf.d/mode.toml").write_text('[cluster]\nmode = "lease"\n')
+    assert check_settings(hosts.target)[0] is None
+    assert hosts.run("join", hosts.bundle(), "-s", hosts.target)["node"] == "a"
+
+
+def test_an_interrupted_join_can_be_repeated(hosts, tmp_path):
+    (tmp_path / "conf.d").mkdir()
+    (tmp_path / "conf.d/e.toml").write_text('[cluster]\n[[engine]]\nname = "e"\nplugin = "refengine"\n')
+    hosts.source.write_text(hosts.source.read_text() + '[[engine]]\nname = "e"\nport = 8101\n')
+    hosts.target.write_text(hosts.source.read_text())
+    assert check_settings(hosts.target)[0] is None
+    assert hosts.run("join", hosts.bundle(), "-s", hosts.target)["saved"] == []
+
+
+def test_a_drop_in_of_the_same_name_is_replaced_only_by_force(hosts, tmp_path):
+    (tmp_path / "conf.d").mkdir()
+    (tmp_path / "conf.d/size.toml").write_text('[pool]\ndram = "2GiB"\n')
+    (hosts.etc / "conf.d/size.toml").write_text('[pool]\ndram = "3GiB"\n')
+    file = hosts.bundle()
+    assert "conf.d/size.toml" in hosts.refused("join", file)["message"]
+    (saved,) = hosts.run("join", file, "--force", "-s", hosts.target)["saved"]
+    assert "3GiB" in Path(saved).read_text()
+    assert load_settings(hosts.target).pool.dram == 2 << 30
+
+
+def test_the_old_key_and_certificates_are_kept_also_over_a_second_join(hosts):
+    (hosts.etc / "tls").mkdir()
+    modes = {"ca.pem": 0o644, "node.key": 0o600, "node.pem": 0o644}
+    for name, mode in modes.items():
+        (hosts.etc / "tls" / name).write_text(f"old {name}")
+        (hosts.etc / "tls" / name).chmod(mode)
+    file = hosts.bundle()
+    saved = map(Path, hosts.run("join", file, "-s", hosts.target)["saved"])
+    assert [(path.name, path.read_text(), stat.S_IMODE(path.stat().st_mode)) for path in saved] == [
+        (f"{name}.before-join", f"old {name}", mode) for name, mode in modes.items()
+    ]
+    (hosts.etc / "tls/node.key").write_text("another key")
+    hosts.run("join", file, "-s", hosts.target)
+    copies = sorted(hosts.etc.glob("tls/node.key.before-join*"))
+    assert [path.read_text() for path in copies] == ["another key", "old node.key"]
+    assert {stat.S_IMODE(path.stat().st_mode) for path in copies} == {0o600}
+
+
+def test_nothing_is_replaced_if_a_copy_cannot_be_kept(hosts):
+    hosts.target.write_text('[pool]\ndram = "32GiB"\n')
+    Path(f"{hosts.target}.before-join").mkdir()
+    assert hosts.refused("join", hosts.bundle())["code"] == "bundle.not-saved"
 
 
 def test_an_expired_bundle_is_refused(hosts, monkeypatch):
