@@ -109,6 +109,11 @@ IDENTITIES = StateFormat(
     holds="fingerprints of weight files, and the identity in each engine's keys",
     when_lost="the files are read again, and an engine needs a restart before its L3 can be attached",
 )
+GOOD_SETTINGS = StateFormat(
+    "good-settings.json",
+    holds="the last settings that proved good, with their drop-ins",
+    when_lost="a rollback can return only to settings that prove good from then on",
+)
 
 # In [paths] runtime, gone after a reboot
 STOPPED = StateFormat(

@@ -58,9 +58,12 @@ def errors_as(
         raise error_type(error.message, why=error.why, hint=error.hint, code=chosen) from None
 
 
-def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES) -> str:
-    """The whole text, with CRLF as LF. Zero bytes are an error here: a part of the document may be lost."""
-    source = TextSource(path, CHUNK_BYTES)
+def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES, content: bytes | None = None) -> str:
+    """The whole text, with CRLF as LF. Zero bytes are an error here: a part of the document may be lost.
+
+    ``content`` is read in place of the file.
+    """
+    source = TextSource(path, CHUNK_BYTES, content=content)
     data = bytearray()
     for block in source.blocks():
         data += block

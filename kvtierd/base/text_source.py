@@ -6,6 +6,7 @@ import codecs
 import contextlib
 import functools
 import importlib
+import io
 import itertools
 import re
 import shlex
@@ -62,9 +63,15 @@ class TextFileError(KvtierError):
 
 
 class TextSource:
-    """The decompressed bytes of one file, and the advice for converting it."""
+    """The decompressed bytes of one file, and the advice for converting it.
 
-    def __init__(self, path: Path, block_bytes: int, progress: Progress | None = None) -> None:
+    ``content`` is read in place of the file.
+    """
+
+    def __init__(
+        self, path: Path, block_bytes: int, progress: Progress | None = None, content: bytes | None = None
+    ) -> None:
+        self._content = content
         self._block_bytes = block_bytes
         self._path = path
         self._progress = progress
@@ -119,7 +126,7 @@ class TextSource:
         path = self._path
         position = 0
         try:
-            with path.open("rb") as stream:
+            with path.open("rb") if self._content is None else io.BytesIO(self._content) as stream:
                 while block := stream.read(self._block_bytes):
                     yield block
                     position += len(block)

@@ -30,6 +30,7 @@ GROUPS = {
         "plan": ("plan:plan", "Show the planned units, files and memory."),
         "apply": ("apply:apply", "Apply the settings and restart changed units."),
         "reload": ("apply:reload", "Apply the settings without restarts."),
+        "rollback": ("apply:rollback", "Return to earlier settings that proved good."),
         "doctor": ("doctor:doctor", "Check this host and its settings."),
         "inventory": ("inventory:inventory", "Show this host's hardware and software."),
         "support-bundle": ("support_bundle:support_bundle", "Collect diagnostics, without secrets."),

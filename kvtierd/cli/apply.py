@@ -1,10 +1,11 @@
-"""kvtierctl apply and reload: put changed settings into effect."""
+"""kvtierctl apply, reload and rollback: put changed settings into effect, or take them back."""
 
 from __future__ import annotations
 
 import dataclasses
 import math
 import sys
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -16,6 +17,7 @@ from kvtierd.errors import DaemonUnreachableError, KvtierError, UsageError
 from kvtierd.quantities import format_size
 
 if TYPE_CHECKING:
+    from kvtierd.cli.rollback.steps import Rollback
     from kvtierd.cli.rollout.verdict import Thresholds
     from kvtierd.control.client import ControlClient
     from kvtierd.control.v1 import control_pb2 as pb
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
 _BLOCKS = {"kept": "kept in the pool", "partly_lost": "PARTLY LOST", "lost": "LOST, all that this node holds"}
 _WAIT_PANEL = "With --wait"
 _DAY_SECONDS = 86400
+_FAILED_VERDICTS = {"bad", "unproven"}
 
 
 def _wait_option(metavar: str, text: str, low: float, high: float) -> Any:
@@ -37,6 +40,10 @@ def apply(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before emptying the pool.")] = False,
     wait: Annotated[bool, typer.Option("--wait", help="Wait until the node is proven good or not.")] = False,
+    take_back: Annotated[
+        bool,
+        typer.Option("--rollback", help='Roll back if the verdict is "bad".', rich_help_panel=_WAIT_PANEL),
+    ] = False,
     timeout: Annotated[
         float, _wait_option("SECONDS", "Time for all units to become ready.", 1, _DAY_SECONDS)
     ] = 1800,
@@ -63,16 +70,19 @@ def apply(
     unless --yes or --json is given; exit 1 when the answer is no.
 
     With --wait it measures the traffic, applies, waits for the units and compares failed requests, TTFT and hit rate with
-    before. Exit 1 when the verdict is "bad" or "unproven"; the new settings stay in force.
+    before. Exit 1 when the verdict is "bad" or "unproven"; the new settings stay in force, unless --rollback takes
+    bad ones back.
 
     JSON: changed_files, new_units, removed_units, stale_units (restarted now), changed_down_units, cached_blocks ("kept",
     "partly_lost", "lost"), cached_blocks_why, pool_before_bytes, pool_after_bytes, failing_requests, notes,
     known_notes (those that the earlier plan had too), dry_run. With --wait also
     verdict ("good", "bad", "unproven", "ready", "unchanged"), why, checks [{name, result, detail, before, after, limit}],
-    thresholds.
+    thresholds. After a rollback also rollback: what rollback --wait prints, or {error}.
     """
     _check_usage(context)
     with connect(settings, socket, needs_settings=True) as client:
+        if take_back:
+            _check_way_back(settings, socket)
         announced_lines: list[str] = []
         if not dry_run and not as_json:
             announced_lines = _announce(client, may_ask=not yes and _on_terminal())
@@ -83,7 +93,14 @@ def apply(
             limits = Thresholds(
                 timeout, window, warmup, min_requests, max_failure_increase, max_ttft_ratio, max_hit_rate_drop
             )
-            raise typer.Exit(_apply_and_wait(client, limits, announced_lines, as_json=as_json))
+            report = _apply_and_wait(client, limits, announced_lines, as_json=as_json, record=True)
+            if take_back and report["verdict"] == "bad":
+                report["rollback"] = _take_back_bad(settings, socket, timeout, as_json=as_json)
+            elif report["why"] and not as_json:
+                print_text("the settings stay in force; kvtierctl rollback takes the last change back")
+            if as_json:
+                print_json(report)
+            raise typer.Exit(1 if report["verdict"] in _FAILED_VERDICTS else 0)
         reply = client.preview_apply() if dry_run else client.reload(restart_changed=True)
     if as_json:
         print_json(message_dict(reply))
@@ -115,6 +132,80 @@ def reload(settings: SettingsOption = None, socket: SocketOption = None, as_json
         print_text("to restart what changed: kvtierctl apply")
 
 
+def rollback(
+    context: typer.Context,
+    settings: SettingsOption = None,
+    socket: SocketOption = None,
+    show_list: Annotated[bool, typer.Option("--list", help="Only list the settings that are kept.")] = False,
+    to: Annotated[
+        int | None, typer.Option(metavar="ID", help="Return to these settings of the list.")
+    ] = None,
+    last_good: Annotated[
+        bool, typer.Option("--last-good", help="Keep the last change if it has proved good.")
+    ] = False,
+    state: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR", help="State directory of a daemon that is down; default: from the settings."
+        ),
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    wait: Annotated[bool, typer.Option("--wait", help="Wait until the units are ready.")] = False,
+    timeout: Annotated[
+        float, _wait_option("SECONDS", "Time for all units to become ready.", 1, _DAY_SECONDS)
+    ] = 1800,
+    as_json: JsonOption = False,
+) -> None:
+    """Take back the last change of the settings: restore the files that proved good before it, and apply them.
+
+    First shows the difference and the cost. The files that it replaces are kept beside them. A second rollback goes no
+    further back; --to does. On a terminal it asks before it empties the pool or leaves settings that proved good.
+
+    Exit 1 when weights, an image's tag or the voters are left for you to take back, or with --wait when the units do not
+    get ready. If the daemon is down, it restores the files and exits with 3.
+
+    JSON: to, changed (false if those settings were in the files and in force), settings_files [{path, action, kept_as}],
+    file_differences [{key, old, new}], not_taken_back, and the fields of apply. With --list: in_force (an id, or null if
+    those settings have not proved good), entries [{id, at, changes (against the newest)}], newest first.
+    """
+    from kvtierd.cli.rollback.steps import Rollback, listing
+    from kvtierd.cli.rollback.store import open_history
+
+    _check_usage(context)
+    if show_list and (to is not None or last_good or wait):
+        raise UsageError("--list only lists", hint="leave out --to, --last-good and --wait")
+    if to is not None and last_good:
+        raise UsageError("--to and --last-good both choose the settings", hint="leave one out")
+    with open_history(settings, socket, state) as store:
+        if show_list:
+            report, lines = listing(store)
+            if as_json:
+                print_json(report)
+            else:
+                print_text(*lines)
+            return
+        way_back = Rollback(store, to=to, last_good=last_good)
+        if not as_json:
+            print_text(*way_back.announcement(_cost(way_back.preview)))
+        if dry_run:
+            if as_json:
+                print_json(message_dict(way_back.preview) | way_back.report())
+            else:
+                print_text("dry run: nothing was changed")
+            return
+        may_ask = not yes and not as_json and _on_terminal()
+        if may_ask and way_back.question and not typer.confirm(way_back.question):
+            raise KvtierError("not rolled back: nothing was changed", code="rollback.declined")
+        report = _roll_back(way_back, store.client, timeout if wait else 0, as_json=as_json)
+    if as_json:
+        print_json(report)
+    elif way_back.leftovers:
+        print_text('the way back is not complete: follow the lines that begin with "not taken back"')
+    if way_back.leftovers or report.get("verdict") in _FAILED_VERDICTS:
+        raise typer.Exit(1)
+
+
 def _check_usage(context: typer.Context) -> None:
     # The keys are the names of the parameters of ``apply``.
     given = context.params
@@ -127,37 +218,101 @@ def _check_usage(context: typer.Context) -> None:
                 raise UsageError(f"{option.opts[0]} must be a number")
             if given[option.name] != option.default and not given["wait"]:
                 raise UsageError(f"{option.opts[0]} needs --wait")
-    if 0 < given["window"] < 1:
+    if 0 < given.get("window", 0) < 1:
         raise UsageError("--window must be 0, or at least 1 second")
 
 
 def _apply_and_wait(
-    client: ControlClient, limits: Thresholds, announced_lines: list[str], *, as_json: bool
-) -> int:
-    """Returns the exit code."""
+    client: ControlClient, limits: Thresholds, announced_lines: list[str], *, as_json: bool, record: bool
+) -> dict[str, Any]:
+    """Returns the fields for --json. With ``record``, the verdict counts for the history of good settings."""
     from kvtierd.cli.progress import progress
+    from kvtierd.cli.rollout.record import change_number, record_verdict
     from kvtierd.cli.rollout.verdict import RolloutResult, RolloutVerdict
     from kvtierd.cli.rollout.watch import RolloutWatch
 
     with progress(quiet=as_json) as say:
         watch = RolloutWatch(client, limits, say)
         reply = watch.apply()
+        change = change_number(client) if record and watch.has_changed else None
         if not as_json:
             # An empty message removes the progress line before other text is printed.
             say("")
             _print_applied(reply, announced_lines)
         verdict, checks = watch.wait()
+    if change is not None:
+        record_verdict(client, change, verdict)
     decisive = RolloutResult.FAIL if verdict == RolloutVerdict.BAD else RolloutResult.UNKNOWN
     why = "; ".join(f"{check.name}: {check.detail}" for check in checks if check.result == decisive)
-    if as_json:
-        report = {"verdict": verdict, "why": why, "checks": [dataclasses.asdict(check) for check in checks]}
-        print_json(message_dict(reply) | report | {"thresholds": dataclasses.asdict(limits)})
-    else:
+    if not as_json:
         print_text(*(f"{check.result:<9}{check.name:<18}{check.detail}" for check in checks))
         print_text(f"verdict: {verdict}")
-        if why:
-            print_text("the settings stay in force; to go back, restore the old file and run kvtierctl apply")
-    return 1 if verdict in {RolloutVerdict.BAD, RolloutVerdict.UNPROVEN} else 0
+    report = {"verdict": verdict, "why": why, "checks": [dataclasses.asdict(check) for check in checks]}
+    return message_dict(reply) | report | {"thresholds": dataclasses.asdict(limits)}
+
+
+def _check_way_back(settings: Path | None, socket: Path | None) -> None:
+    """Raises before anything is applied if this user, or this daemon, could not roll back."""
+    from kvtierd.cli.rollback.store import open_history
+
+    with open_history(settings, socket) as store:
+        if store.client is not None and not store.history.entries:
+            warn("no settings have proved good on this node yet, so --rollback has none to return to")
+
+
+def _take_back_bad(
+    settings: Path | None, socket: Path | None, wait_seconds: float, *, as_json: bool
+) -> dict[str, Any]:
+    from kvtierd.cli.rollback.steps import Rollback
+    from kvtierd.cli.rollback.store import open_history
+
+    try:
+        with open_history(settings, socket) as store:
+            way_back = Rollback(store, last_good=True)
+            if not as_json:
+                print_text("", *way_back.announcement(_cost(way_back.preview)))
+            return _roll_back(way_back, store.client, wait_seconds, as_json=as_json)
+    except KvtierError as error:
+        if not as_json:
+            raise
+        return {"error": error.as_dict()}  # the verdict must be printed all the same
+
+
+def _roll_back(
+    way_back: Rollback, client: ControlClient | None, wait_seconds: float, *, as_json: bool
+) -> dict[str, Any]:
+    """Restores the files and applies them. Returns the fields for --json."""
+    from kvtierd.cli.rollout.verdict import Thresholds
+
+    kept_lines = way_back.restore_files()
+    if not as_json:
+        print_text("", *kept_lines)
+    if client is None:
+        raise DaemonUnreachableError(
+            "the files are restored, but neither planned nor applied, because kvtierd does not run",
+            hint="systemctl start kvtierd, then kvtierctl apply",
+            code="rollback.not-applied",
+        )
+    announced_lines = _cost(way_back.preview)
+    try:
+        if wait_seconds:
+            # The traffic before a rollback is no measure, so only the units are waited for.
+            limits = Thresholds(wait_seconds, 0, 0, 1, 0, 1, 0)
+            report = _apply_and_wait(client, limits, announced_lines, as_json=as_json, record=False)
+            del report["thresholds"]
+            return report | way_back.report()
+        reply = client.reload(restart_changed=True)
+    except KvtierError as error:
+        error.message = f"the files are restored, but the rollback is not finished: {error.message}"
+        error.hint = "; ".join(filter(None, (error.hint, "then run kvtierctl rollback again")))
+        raise
+    if not as_json:
+        _print_applied(reply, announced_lines)
+        if reply.stale_units or reply.changed_down_units or reply.new_units or reply.removed_units:
+            print_text(
+                "this is still under way: kvtierctl status shows how far it is; rollback --wait waits for it"
+            )
+    return message_dict(reply) | way_back.report()
 
 
 def _print_applied(reply: pb.ReloadReply, announced_lines: list[str]) -> None:

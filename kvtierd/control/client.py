@@ -21,6 +21,9 @@ STREAM_SECONDS = 30.0  # unless the request says to follow
 SLOW_CALL_SECONDS = {
     "Reload": 600.0,  # hundreds of GiB of hugepages take minutes
     "PreviewApply": 600.0,
+    "PreviewRollback": 600.0,
+    "SaveHistory": 30.0,  # this and the next wait for the disk
+    "ReportVerdict": 30.0,
     "ResetPolicy": 300.0,
     "SwitchL3": 120.0,  # the pool is drained, and the engine joins or leaves it after the wait
     "Purge": 660.0,  # it goes on for as long as it makes progress

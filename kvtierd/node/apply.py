@@ -50,7 +50,8 @@ from kvtierd.plan.units import META_ID, engine_id
 from kvtierd.plan.upgrade import accept_earlier_forms
 from kvtierd.plugins import PluginSet, load_plugins
 from kvtierd.quantities import format_size
-from kvtierd.settings import Settings, load_settings
+from kvtierd.settings import Settings
+from kvtierd.settings.copies import FileCopy, load_and_copy, load_copies
 from kvtierd.units.unit_state import UnitState
 
 # Must list every ``UnitKind`` of ``plan.model``: ``restart_changed`` looks each unit's kind up here.
@@ -100,6 +101,7 @@ class SettingsApplier:
         self._reported: set[str] = set()  # problems that already have an event
         self.seen_dies: int | None = None
         self._requested = node.settings  # as read at the start or by the last reload
+        self._requested_copies: tuple[FileCopy, ...] = ()
         self._gaps = 0  # of the plan in force, see _Candidate
         self._reserved_early = False
 
@@ -155,20 +157,25 @@ class SettingsApplier:
             node = self.node
             with self._shown_in_status():
                 node.plugins = await asyncio.to_thread(load_plugins)  # one may have been installed meanwhile
-                self._requested = await self._read_settings()
+                self._requested, self._requested_copies = await self._read_settings()
                 if node.witness and await asyncio.to_thread(is_witness, self._requested):
                     node.settings = self._requested  # it has no plan, but follows the list of peers
+                    node.settings_copies = self._requested_copies
                     return pb.ReloadReply()
                 new = await self._new_plan(
                     self._requested, node.plugins, None, restart_changed=restart_changed
                 )
                 return await self._accept(new, restart_changed=restart_changed)
 
-    async def preview(self) -> pb.ReloadReply:
-        """What ``reload`` with restarts would do now; changes nothing. Raises as ``reload`` does."""
+    async def preview(self, copies: tuple[FileCopy, ...] = ()) -> pb.ReloadReply:
+        """What ``reload`` with restarts would do now; changes nothing. Raises as ``reload`` does.
+
+        ``copies`` are read in place of the settings files.
+        """
         async with self._reload_lock:
             plugins = await asyncio.to_thread(load_plugins)
-            new = await self._new_plan(await self._read_settings(), plugins, None, restart_changed=True)
+            settings, _ = await self._read_settings(copies)
+            new = await self._new_plan(settings, plugins, None, restart_changed=True)
             await self._check(new, restart_changed=True)
             files = await asyncio.to_thread(sync_files, new.plan.files, dry_run=True)
             reply = self._describe(new.settings, new.plan, files)
@@ -330,13 +337,18 @@ class SettingsApplier:
                 code="plan.needs-apply",
             )
 
-    async def _read_settings(self) -> Settings:
-        settings = await asyncio.to_thread(load_settings, self.node.settings_file)
+    async def _read_settings(
+        self, copies: tuple[FileCopy, ...] = ()
+    ) -> tuple[Settings, tuple[FileCopy, ...]]:
+        if copies:
+            settings = await asyncio.to_thread(load_copies, self.node.settings_file, copies)
+        else:
+            settings, copies = await asyncio.to_thread(load_and_copy, self.node.settings_file)
         if settings.paths != self.node.settings.paths:
             raise PlanError(
                 "[paths] cannot change while kvtierd runs", hint="kvtierctl stop --all, then restart kvtierd"
             )
-        return settings
+        return settings, copies
 
     async def _new_plan(
         self,
@@ -498,6 +510,8 @@ class SettingsApplier:
         node.joined = node.pool_members()
         self._handle_ssd_changes(new)
         node.settings = settings
+        if settings is self._requested:  # an adjustment keeps the settings, also after a refused reload
+            node.settings_copies = self._requested_copies
         node.plan = plan
         node.adjusted = new.adjusted
         self._gaps = new.gaps

@@ -20,6 +20,7 @@ from kvtierd.plan.model import NodePlan, PoolPlan
 from kvtierd.plan.units import resolve_unit
 from kvtierd.plugins import PluginSet
 from kvtierd.settings import Settings
+from kvtierd.settings.copies import FileCopy
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.supervisor import Supervisor
 from kvtierd.units.views import UnitView
@@ -48,6 +49,7 @@ class Node:
 
     Attributes:
         settings_file, settings: Where the settings are, and what was last accepted.
+        settings_copies: The files that ``settings`` were made from; none until this daemon has accepted any.
         restarts: The queue of restart requests.
         witness: It only votes for a master; it has no plan and runs nothing.
         plan: The plan in force, ``None`` until there is one.
@@ -68,6 +70,7 @@ class Node:
     supervisor: Supervisor
     restarts: RestartQueue
     witness: bool = False
+    settings_copies: tuple[FileCopy, ...] = ()
     plan: NodePlan | None = None
     plan_state: PlanState = PlanState.NOT_TRIED
     plan_problem: str = ""

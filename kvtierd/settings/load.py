@@ -87,6 +87,14 @@ def load_settings(file: Path, environment: Mapping[str, str] | None = None) -> S
     return settings
 
 
+def load_contents(file: Path, contents: Mapping[Path, bytes]) -> Settings:
+    """As ``load_settings``, if the file and its drop-ins were exactly those of ``contents``."""
+    settings, problems = _check(file, sorted(contents.keys() - {file}), None, contents=contents)
+    if settings is None or problems:
+        raise InvalidSettingsError(problems)
+    return settings
+
+
 def check_settings(
     file: Path, environment: Mapping[str, str] | None = None
 ) -> tuple[Settings | None, tuple[SettingsProblem, ...]]:
@@ -110,14 +118,19 @@ def check_drop_in(
 
 
 def _check(
-    file: Path, later_files: list[Path], environment: Mapping[str, str] | None, *, partial: bool = False
+    file: Path,
+    later_files: list[Path],
+    environment: Mapping[str, str] | None,
+    *,
+    partial: bool = False,
+    contents: Mapping[Path, bytes] | None = None,
 ) -> tuple[Settings | None, tuple[SettingsProblem, ...]]:
     """Corrections serve the hints only: settings that needed one are never returned."""
     environment = os.environ if environment is None else environment
     drafts: dict[str, Draft] = {}
     problems: list[SettingsProblem] = []
     for path in (file, *later_files):
-        draft, file_problems = _read(path)
+        draft, file_problems = _read(path, contents[path] if contents else None)
         problems += file_problems
         if draft is not None:
             drafts[str(path)] = draft
@@ -292,11 +305,11 @@ class _Merged:
                 self._merge(("engine", position), into[position], engine, file, lines, ("engine", index))
 
 
-def _read(file: Path) -> tuple[Draft | None, list[SettingsProblem]]:
+def _read(file: Path, content: bytes | None) -> tuple[Draft | None, list[SettingsProblem]]:
     """The file with its syntax corrected, if that is possible, and a problem for each line that needed it."""
     name = str(file)
     try:
-        text = read_text(file, max_bytes=MAX_FILE_BYTES)
+        text = read_text(file, max_bytes=MAX_FILE_BYTES, content=content)
     except TextFileError as error:
         code = _FILE_CODES.get(error.kind, "unreadable-file")
         message = error.problem

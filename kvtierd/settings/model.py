@@ -17,6 +17,7 @@ from kvtierd.settings.gateway import GatewaySettings
 from kvtierd.settings.observe import ObserveSettings
 from kvtierd.settings.policy import PolicySettings
 from kvtierd.settings.section import AbsolutePath, Duration, Port, RunnerSettings, Section, Size, UnitName
+from kvtierd.settings.sources import DEFAULT_STATE_DIRECTORY
 
 
 class NodeSettings(Section):
@@ -58,7 +59,9 @@ class NodeSettings(Section):
 class PathsSettings(Section):
     """[paths]: the directories that kvtierd writes to."""
 
-    state: AbsolutePath = Field("/var/lib/kvtierd", description="directory for state that survives a reboot")
+    state: AbsolutePath = Field(
+        DEFAULT_STATE_DIRECTORY, description="directory for state that survives a reboot"
+    )
     runtime: AbsolutePath = Field(
         "/run/kvtierd", description="directory for sockets and process records, which do not survive a reboot"
     )

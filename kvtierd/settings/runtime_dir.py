@@ -24,7 +24,12 @@ _PAIR = re.compile(r"""(?:^|[.{,])\s*["']?(\w+)["']?[\s=:]+(?:"([^"]*)|'([^']*)|
 
 
 def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
-    """The runtime directory that these settings intend; ``None`` if it cannot be determined.
+    """The runtime directory that these settings intend; ``None`` if it cannot be determined."""
+    return find_directory(file, environment, "runtime", DEFAULT_RUNTIME_DIRECTORY)
+
+
+def find_directory(file: Path, environment: Mapping[str, str], name: str, default: str) -> Path | None:
+    """The directory that these settings intend for a key of ``[paths]``; ``None`` if it cannot be determined.
 
     Reads line by line and accepts misspelled names. Falling back to the default because of a typo in this very key,
     or for a file that holds no settings at all, could send ``stop`` to another daemon.
@@ -45,16 +50,16 @@ def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
             if header := _HEADER.match(line):
                 section = header[1] or header[2]
                 if _resembles(section, "pool"):  # the one section that all settings have
-                    directory = directory or DEFAULT_RUNTIME_DIRECTORY
+                    directory = directory or default
             elif not line.lstrip().startswith("#") and not section.startswith("engine"):
                 for key, *forms in _PAIR.findall(line.partition(" #")[0]):
                     value = "".join(forms)
-                    if _resembles(key, "runtime") and (value.startswith("/") or _resembles(section, "paths")):
+                    if _resembles(key, name) and (value.startswith("/") or _resembles(section, "paths")):
                         directory = value or "."
                 key = line.partition("=")[0].partition("#")[0]
-                if not key.isascii() and "runtime" in key and section != "meta":
+                if not key.isascii() and name in key and section != "meta":
                     directory = "."  # a full-width sign or an invisible character hides the value
-    directory = environment.get("KVTIERD_PATHS__RUNTIME") or directory
+    directory = environment.get(f"KVTIERD_PATHS__{name.upper()}") or directory
     return Path(directory) if directory.startswith("/") else None
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 DROP_IN_DIRECTORY = "conf.d"
 MAX_FILE_BYTES = 1024 * 1024
 RESERVED_ENVIRONMENT = frozenset({"KVTIERD_SETTINGS", "KVTIERD_SOCKET"})
+DEFAULT_STATE_DIRECTORY = "/var/lib/kvtierd"
 DEFAULT_RUNTIME_DIRECTORY = "/run/kvtierd"
 
 

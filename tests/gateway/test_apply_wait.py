@@ -57,9 +57,12 @@ def test_changes_of_the_engine_and_of_the_gateway(capsys):
             assert [worker.state for worker in node.status().gateway.workers] == ["in"]
             code, output = apply("[gateway]", '[gateway]\npolicy = "round_robin"', "--json")
             assert (code, "gateway_failures" in passed(output)) == (0, True), output
-            code, output = apply('"1MiB"', '"1MiB", max-model-len = 64')
+            good = node.settings.read_text()
+            code, output = apply('"1MiB"', '"1MiB", max-model-len = 64', "--rollback")
             print(output)
             assert (code, "verdict: bad" in output) == (1, True)
+            assert (output.splitlines()[-1], node.settings.read_text()) == ("verdict: ready", good)
+            complete("127.0.0.1", port, model="refengine", prompt="one prefix " * 30, max_tokens=1)
         finally:
             stop.set()
             client.join()

@@ -182,6 +182,21 @@ def test_a_reload_is_taken_or_refused_and_said(host: Host, started: dict[str, in
     assert host.pids() == started
 
 
+def test_a_rollback_restores_files_that_the_sandbox_cannot_write(
+    host: Host, started: dict[str, int], client: None
+) -> None:
+    file = "/etc/kvtierd/kvtierd.toml"
+    rights = host.run("stat", "--format", "%a %U %G", file)
+    host.run("sh", "-c", f"echo 'pool = 5' >> {file}")
+    report = json.loads(host.guest.run("kvtierctl", "rollback", "--wait", "--timeout", "60", "--json").stdout)
+    (change,) = report["settings_files"]
+    assert "pool = 5" in host.run("cat", change["kept_as"])
+    host.run("cmp", "/mnt/kvtierd.toml", file)
+    assert host.run("stat", "--format", "%a %U %G", file) == rights
+    assert host.run("stat", "--format", "%a %U", "/var/lib/kvtierd/good-settings.json").strip() == "600 root"
+    assert host.pids() == started
+
+
 def test_an_upgrade_and_a_downgrade_leave_units_and_settings(
     host: Host, started: dict[str, int], client: None
 ) -> None:

@@ -143,18 +143,22 @@ def check_failures(
         )
     base = before.failure_rate or 0.0
     limit = base + limits.max_failure_increase
-    worse = after.failure_rate > limit and (after.failed or 0) >= base * after.requests + MIN_FAILURES
     detail = (
         f"{before.failed or 0} of {before.requests} -> {after.failed} of {after.requests} (limit {limit:.1%})"
     )
-    return RolloutCheck(
-        name,
-        RolloutResult.FAIL if worse else RolloutResult.PASS,
-        detail,
-        before.failure_rate,
-        after.failure_rate,
-        limit,
-    )
+    check = RolloutCheck(name, RolloutResult.PASS, detail, before.failure_rate, after.failure_rate, limit)
+    is_over_limit = after.failure_rate > limit
+    if is_over_limit and (after.failed or 0) >= base * after.requests + MIN_FAILURES:
+        return dataclasses.replace(check, result=RolloutResult.FAIL)
+    if not after.served:
+        return _unknown(check, "no request was served")
+    if is_over_limit and after.requests < limits.min_requests:
+        return _unknown(check, "too few requests to tell")
+    if is_over_limit:
+        return dataclasses.replace(
+            check, detail=f"{detail}: a rise by fewer than {MIN_FAILURES} requests may be chance"
+        )
+    return check
 
 
 def judge_traffic(

@@ -81,6 +81,11 @@ class RolloutWatch:
         self._change = self._client.reload(restart_changed=True)
         return self._change
 
+    @property
+    def has_changed(self) -> bool:
+        """Whether ``apply`` has changed anything that a verdict could be about."""
+        return _changes(self._change)
+
     def wait(self) -> tuple[RolloutVerdict, list[RolloutCheck]]:
         """The verdict and its checks."""
         plan = self._plan()

@@ -29,6 +29,15 @@ class ClientMethods:
     def preview_apply(self) -> pb.ReloadReply:
         return self._call("PreviewApply", pb.PreviewApplyRequest())
 
+    def save_history(self, returning_to: int | None = None) -> pb.HistoryReply:
+        return self._call("SaveHistory", pb.SaveHistoryRequest(returning_to=returning_to))
+
+    def report_verdict(self, change: int | None = None, bad: bool | None = None) -> pb.HistoryReply:
+        return self._call("ReportVerdict", pb.ReportVerdictRequest(change=change, bad=bad))
+
+    def preview_rollback(self, to: int | None = None) -> pb.ReloadReply:
+        return self._call("PreviewRollback", pb.PreviewRollbackRequest(to=to))
+
     def events(self, follow: bool | None = None, last: int | None = None, cluster: bool | None = None) -> Iterator[pb.Event]:
         return self._stream("Events", pb.EventsRequest(follow=follow, last=last, cluster=cluster))
 

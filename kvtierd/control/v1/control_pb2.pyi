@@ -648,6 +648,34 @@ class GetPlanReply(_message.Message):
     plan_json: str
     def __init__(self, plan_json: _Optional[str] = ...) -> None: ...
 
+class SaveHistoryRequest(_message.Message):
+    __slots__ = ("returning_to",)
+    RETURNING_TO_FIELD_NUMBER: _ClassVar[int]
+    returning_to: int
+    def __init__(self, returning_to: _Optional[int] = ...) -> None: ...
+
+class ReportVerdictRequest(_message.Message):
+    __slots__ = ("change", "bad")
+    CHANGE_FIELD_NUMBER: _ClassVar[int]
+    BAD_FIELD_NUMBER: _ClassVar[int]
+    change: int
+    bad: bool
+    def __init__(self, change: _Optional[int] = ..., bad: _Optional[bool] = ...) -> None: ...
+
+class HistoryReply(_message.Message):
+    __slots__ = ("state_directory", "change")
+    STATE_DIRECTORY_FIELD_NUMBER: _ClassVar[int]
+    CHANGE_FIELD_NUMBER: _ClassVar[int]
+    state_directory: str
+    change: int
+    def __init__(self, state_directory: _Optional[str] = ..., change: _Optional[int] = ...) -> None: ...
+
+class PreviewRollbackRequest(_message.Message):
+    __slots__ = ("to",)
+    TO_FIELD_NUMBER: _ClassVar[int]
+    to: int
+    def __init__(self, to: _Optional[int] = ...) -> None: ...
+
 class PreviewApplyRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

@@ -54,6 +54,21 @@ class ControlStub:
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.PreviewApplyRequest.SerializeToString,
                 response_deserializer=kvtierd_dot_v1_dot_control__pb2.ReloadReply.FromString,
                 _registered_method=True)
+        self.SaveHistory = channel.unary_unary(
+                '/kvtierd.v1.Control/SaveHistory',
+                request_serializer=kvtierd_dot_v1_dot_control__pb2.SaveHistoryRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_control__pb2.HistoryReply.FromString,
+                _registered_method=True)
+        self.ReportVerdict = channel.unary_unary(
+                '/kvtierd.v1.Control/ReportVerdict',
+                request_serializer=kvtierd_dot_v1_dot_control__pb2.ReportVerdictRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_control__pb2.HistoryReply.FromString,
+                _registered_method=True)
+        self.PreviewRollback = channel.unary_unary(
+                '/kvtierd.v1.Control/PreviewRollback',
+                request_serializer=kvtierd_dot_v1_dot_control__pb2.PreviewRollbackRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_control__pb2.ReloadReply.FromString,
+                _registered_method=True)
         self.Events = channel.unary_stream(
                 '/kvtierd.v1.Control/Events',
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.EventsRequest.SerializeToString,
@@ -169,6 +184,27 @@ class ControlServicer:
     def PreviewApply(self, request, context):
         """What Reload with restart_changed would do; changes nothing. A call of its own, because an older daemon would
         ignore a new field of ReloadRequest and apply.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SaveHistory(self, request, context):
+        """Brings good-settings.json up to date. kvtierctl reads that file itself, since it has the settings' secrets.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReportVerdict(self, request, context):
+        """Records the verdict of `apply --wait`. Settings whose verdict is bad leave the history.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PreviewRollback(self, request, context):
+        """What PreviewApply would say if the settings files were those of an entry of the history.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -309,6 +345,21 @@ def add_ControlServicer_to_server(servicer, server):
             'PreviewApply': grpc.unary_unary_rpc_method_handler(
                     servicer.PreviewApply,
                     request_deserializer=kvtierd_dot_v1_dot_control__pb2.PreviewApplyRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_control__pb2.ReloadReply.SerializeToString,
+            ),
+            'SaveHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.SaveHistory,
+                    request_deserializer=kvtierd_dot_v1_dot_control__pb2.SaveHistoryRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_control__pb2.HistoryReply.SerializeToString,
+            ),
+            'ReportVerdict': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportVerdict,
+                    request_deserializer=kvtierd_dot_v1_dot_control__pb2.ReportVerdictRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_control__pb2.HistoryReply.SerializeToString,
+            ),
+            'PreviewRollback': grpc.unary_unary_rpc_method_handler(
+                    servicer.PreviewRollback,
+                    request_deserializer=kvtierd_dot_v1_dot_control__pb2.PreviewRollbackRequest.FromString,
                     response_serializer=kvtierd_dot_v1_dot_control__pb2.ReloadReply.SerializeToString,
             ),
             'Events': grpc.unary_stream_rpc_method_handler(
@@ -504,6 +555,87 @@ class Control:
             target,
             '/kvtierd.v1.Control/PreviewApply',
             kvtierd_dot_v1_dot_control__pb2.PreviewApplyRequest.SerializeToString,
+            kvtierd_dot_v1_dot_control__pb2.ReloadReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SaveHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Control/SaveHistory',
+            kvtierd_dot_v1_dot_control__pb2.SaveHistoryRequest.SerializeToString,
+            kvtierd_dot_v1_dot_control__pb2.HistoryReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportVerdict(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Control/ReportVerdict',
+            kvtierd_dot_v1_dot_control__pb2.ReportVerdictRequest.SerializeToString,
+            kvtierd_dot_v1_dot_control__pb2.HistoryReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PreviewRollback(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Control/PreviewRollback',
+            kvtierd_dot_v1_dot_control__pb2.PreviewRollbackRequest.SerializeToString,
             kvtierd_dot_v1_dot_control__pb2.ReloadReply.FromString,
             options,
             channel_credentials,

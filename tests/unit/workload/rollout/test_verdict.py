@@ -10,6 +10,7 @@ from kvtierd.cli.rollout.readiness import check_routing, check_units, crashed
 from kvtierd.cli.rollout.verdict import (
     Thresholds,
     WindowTraffic,
+    check_failures,
     gateway_traffic,
     judge_traffic,
     sum_traffic,
@@ -62,6 +63,21 @@ CASES = {
 @pytest.mark.parametrize(("before", "windows", "expected"), CASES.values(), ids=CASES)
 def test_traffic(before, windows, expected):
     assert judged(before, windows) == expected
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "result", "remark"),
+    [
+        (window(5), window(0, failed=2), "unknown", "no request was served"),
+        (window(0, failed=50), window(0, failed=50), "unknown", "no request was served"),
+        (window(5), window(3, failed=2), "unknown", "too few"),
+        (USUAL, window(failed=2), "pass", "may be chance"),
+        (window(5), window(5), "pass", "0 of 5 -> 0 of 5"),
+    ],
+)
+def test_a_row_of_failures_agrees_with_its_figures(before, after, result, remark):
+    check = check_failures("failed_requests", before, after, LIMITS)
+    assert (check.result, remark in check.detail) == (result, True)
 
 
 def test_an_emptied_pool_excuses_only_what_a_low_hit_rate_explains():
@@ -178,6 +194,7 @@ def test_a_crash_is_noticed_but_a_moved_master_is_none():
         ("--wait --json", 3),
         ("--wait --dry-run", 2),
         ("--window 5", 2),
+        ("--rollback", 2),
         ("--wait --max-ttft-ratio nan", 2),
         ("--wait --window 0.1", 2),
     ],

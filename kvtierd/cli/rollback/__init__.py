@@ -1,0 +1,1 @@
+"""Returns a node to settings that proved good: ``kvtierctl rollback``."""

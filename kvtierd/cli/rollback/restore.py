@@ -1,0 +1,124 @@
+"""Puts copies of settings files back in place. Every file that is replaced or removed stays under another name."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import fcntl
+import os
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Literal
+
+from kvtierd.base.files import aside_name, replacing, write_atomic
+from kvtierd.base.openat import open_directory, strict_opener
+from kvtierd.errors import SettingsError, StateError
+from kvtierd.settings.copies import ACL_ATTRIBUTE, FileCopy, contents_of, present_contents
+
+LOCK_SECONDS = 30.0
+
+
+@dataclasses.dataclass(slots=True)
+class FileChange:
+    """What a rollback does to one file. ``kept_as`` is the new name of what was there, once that is set aside."""
+
+    path: Path
+    action: Literal["restore", "remove"]
+    kept_as: Path | None = None
+
+
+def file_changes(main_file: Path, copies: Sequence[FileCopy]) -> list[FileChange]:
+    """What ``restore`` would do now."""
+    present = present_contents(main_file)
+    wanted = contents_of(main_file, copies)
+    changes = [FileChange(path, "restore") for path in wanted if present.get(path) != wanted[path]]
+    return changes + [FileChange(path, "remove") for path in present if path not in wanted]
+
+
+def restore(main_file: Path, copies: Sequence[FileCopy]) -> list[FileChange]:
+    """Makes the settings files equal to the copies, and returns what it did. A link is replaced, never written through.
+
+    Raises:
+        SettingsError: ``rollback.not-written``.
+    """
+    by_path = {copy.path(main_file): copy for copy in copies}
+    try:
+        with _locked(main_file.parent):
+            changes = file_changes(main_file, copies)
+            # All that needs space is done within this block. The new files get their names only at its end.
+            with contextlib.ExitStack() as staged:
+                for change in changes:
+                    if change.action == "restore":
+                        _stage(staged, change.path, by_path[change.path])
+                for change in changes:
+                    change.kept_as = _keep(change.path)
+            for change in changes:
+                if change.action == "remove":
+                    _remove(change.path)
+    except (OSError, StateError) as error:
+        cause = error.__cause__ or error
+        raise SettingsError(
+            f"the settings in {main_file.parent} cannot be restored; nothing was applied, and no file is lost",
+            why=str(cause),
+            hint="free space there, or make the files writable, and run the same command again",
+            code="rollback.not-written",
+        ) from error
+    return changes
+
+
+@contextlib.contextmanager
+def _locked(path: Path) -> Iterator[None]:
+    """Keeps out the rollback of another node that shares these files."""
+    deadline = time.monotonic() + LOCK_SECONDS
+    with open_directory(str(path), make=True) as directory:
+        # Any user can hold this lock, and some file systems have none. Neither may block the way back.
+        with contextlib.suppress(OSError):
+            while time.monotonic() < deadline:
+                try:
+                    fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                except BlockingIOError:
+                    time.sleep(0.05)
+        yield
+
+
+def _stage(staged: contextlib.ExitStack, path: Path, copy: FileCopy) -> None:
+    mode = copy.mode
+    with contextlib.suppress(OSError):
+        mode &= path.stat().st_mode | 0o700  # a file that was made more private since then stays so
+    if os.geteuid() == 0:
+        owner = (copy.uid, copy.gid)
+    elif copy.gid in {os.getegid(), *os.getgroups()}:
+        owner = (os.geteuid(), copy.gid)
+    else:
+        owner = (os.geteuid(), os.getegid())
+        mode &= ~0o070  # those rights were for another group
+    stream = staged.enter_context(replacing(path, mode=mode, owner=owner))
+    if copy.acl:
+        os.setxattr(stream.fileno(), ACL_ATTRIBUTE, copy.acl)
+        os.fchmod(stream.fileno(), 0o600)  # the ACL has opened it before it has its group
+    stream.write(copy.content)
+    stream.flush()
+    os.fsync(stream.fileno())
+
+
+def _keep(path: Path) -> Path | None:
+    """Gives the file a second name, which does not end in .toml. Its rights stay, and a link stays a link."""
+    if not os.path.lexists(path):
+        return None
+    kept = aside_name(path, "replaced", time.time())
+    with open_directory(str(path.parent)) as directory:
+        try:
+            os.link(path.name, kept.name, src_dir_fd=directory, dst_dir_fd=directory, follow_symlinks=False)
+        except PermissionError:  # the file is another user's, or the file system has no hard links
+            with open(path, "rb", opener=strict_opener) as stream:
+                write_atomic(kept, stream.read(), mode=0o600)
+        os.fsync(directory)
+    return kept
+
+
+def _remove(path: Path) -> None:
+    with open_directory(str(path.parent)) as directory:
+        os.unlink(path.name, dir_fd=directory)
+        os.fsync(directory)

@@ -1,0 +1,166 @@
+"""The history of the settings that proved good on this node, and which of them a rollback returns to. Pure."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final, Self
+
+from pydantic import field_validator
+
+from kvtierd.plan.record import Record
+from kvtierd.settings import Settings
+from kvtierd.settings.copies import FileCopy, contents_of
+
+MAX_ENTRIES: Final = 10
+MAX_BAD: Final = 50
+MAX_CONTENT_BYTES: Final = 8 * 1024 * 1024  # in base64, it must stay below ``state_file.MAX_BYTES``
+
+
+class Loaded(Record):
+    """What the names in an engine's settings stood for at its start.
+
+    Attributes:
+        paths: Where each path of its weights led.
+        images: The id of its image, by the image's name.
+        weights_id: Changes with the content of its weights; "" if it is not known.
+    """
+
+    paths: dict[str, str] = {}  # noqa: RUF012
+    images: dict[str, str] = {}  # noqa: RUF012
+    weights_id: str = ""
+
+
+class GoodSettings(Record):
+    """Settings with which every unit ran and was ready.
+
+    Attributes:
+        id: Counts the entries of this node. ``History.with_good`` sets it.
+        digest: See ``digest_of``.
+        units: The digest of each unit's specification.
+        engines: By unit.
+    """
+
+    id: int = 0
+    at_unix_seconds: float
+    digest: str
+    files: tuple[FileCopy, ...]
+    units: dict[str, str] = {}  # noqa: RUF012
+    engines: dict[str, Loaded] = {}  # noqa: RUF012
+
+    @field_validator("files")
+    @classmethod
+    def _begin_with_the_main_file(cls, files: tuple[FileCopy, ...]) -> tuple[FileCopy, ...]:
+        if not files or files[0].drop_in:
+            raise ValueError("the main file is missing")
+        return files
+
+
+class History(Record):
+    """The content of ``good-settings.json``.
+
+    Attributes:
+        settings_file: Whose history it is. It is only compared: nothing is written to a path from this record.
+        entries: In the order in which they last proved good.
+        in_force: The digest of the settings that the daemon last accepted.
+        change: Counts the changes of ``in_force``, so that a verdict can say which one it is about.
+        bad: The digests of the settings whose last verdict was "bad".
+        returned_to: The entry that the last change was taken back to, until the next change; else 0.
+        voters: Those that the daemon goes by.
+        weights_ids: By unit, ``Loaded.weights_id`` of its last start, even if that has failed.
+    """
+
+    settings_file: str = ""
+    entries: tuple[GoodSettings, ...] = ()
+    last_id: int = 0
+    in_force: str = ""
+    change: int = 0
+    bad: tuple[str, ...] = ()
+    returned_to: int = 0
+    voters: tuple[str, ...] = ()
+    weights_ids: dict[str, str] = {}  # noqa: RUF012
+
+    def entry(self, entry_id: int) -> GoodSettings | None:
+        return next((entry for entry in self.entries if entry.id == entry_id), None)
+
+    @property
+    def entry_in_force(self) -> GoodSettings | None:
+        """``None`` if the settings in force have not proved good."""
+        return next((entry for entry in reversed(self.entries) if entry.digest == self.in_force), None)
+
+    def with_in_force(self, digest: str) -> Self:
+        """After the daemon has accepted these settings."""
+        if digest == self.in_force:
+            return self
+        history = self.model_copy(update={"in_force": digest, "change": self.change + 1})
+        known = history.entry_in_force
+        target = self.entry(self.returned_to)
+        if target is not None and target.digest == digest:
+            return history
+        if self.entry_in_force is None and known is not None:
+            return history.returning_to(known.id)  # a failed change was taken back by hand
+        return history.returning_to(0)
+
+    def returning_to(self, entry_id: int) -> Self:
+        """After a rollback has begun."""
+        return self.model_copy(update={"returned_to": entry_id})
+
+    def with_good(self, new: GoodSettings) -> Self:
+        """After every unit was ready with these settings. Those that are already known keep their id."""
+        if new.digest in self.bad:
+            return self
+        known = next((e for e in self.entries if (e.digest, e.engines) == (new.digest, new.engines)), None)
+        new = new.model_copy(update={"id": known.id if known else self.last_id + 1})
+        is_newest = known is not None and known is self.entries[-1]
+        if is_newest:
+            new = new.model_copy(update={"at_unix_seconds": self.entries[-1].at_unix_seconds})
+        entries = [*(entry for entry in self.entries if entry is not known), new][-MAX_ENTRIES:]
+        while sum(len(copy.content) for entry in entries for copy in entry.files) > MAX_CONTENT_BYTES:
+            del entries[0]
+        returned_to = self.returned_to if is_newest or new.id == self.returned_to else 0
+        last_id = max(self.last_id, new.id)
+        return self.model_copy(
+            update={"entries": tuple(entries), "last_id": last_id, "returned_to": returned_to}
+        )
+
+    def with_verdict(self, change: int, *, is_bad: bool) -> Self:
+        """After ``apply --wait`` has judged a change."""
+        if change != self.change:
+            return self  # somebody has applied other settings meanwhile, and the verdict is not about those
+        bad = tuple(digest for digest in self.bad if digest != self.in_force)
+        if not is_bad:
+            return self.model_copy(update={"bad": bad})
+        entries = tuple(entry for entry in self.entries if entry.digest != self.in_force)
+        return self.model_copy(update={"bad": (*bad, self.in_force)[-MAX_BAD:], "entries": entries})
+
+    def before_last_change(
+        self, main_file: Path, present: Mapping[Path, bytes | None]
+    ) -> GoodSettings | None:
+        """The entry that takes the last change back, given the content that the settings files have now."""
+        if returned_to := self.entry(self.returned_to):
+            return returned_to  # so a second rollback finishes the first, and goes no further
+        if not self.entries:
+            return None
+        newest = self.entries[-1]
+        if newest.digest != self.in_force:
+            return newest
+        previous = self.entries[-2] if len(self.entries) > 1 else None
+        versions = [contents_of(main_file, entry.files) for entry in self.entries[-2:]]
+        # A file that is back at its previous version is no new edit: a node that shares it has restored it.
+        for path in {*present, *versions[-1]}:
+            if all(present.get(path, "absent") != version.get(path, "absent") for version in versions):
+                return newest
+        return previous
+
+
+def digest_of(settings: Settings) -> str:
+    """The same for settings that differ only in comments or layout. Keep it as private as the settings."""
+    values = json.dumps(settings.model_dump(exclude_unset=True), sort_keys=True, default=str)
+    return hashlib.sha256(values.encode()).hexdigest()
+
+
+def voters_of(settings: Settings) -> tuple[str, ...]:
+    """Sorted; none in a mode without elections."""
+    return tuple(sorted(settings.cluster.voters)) if settings.cluster.mode == "lease" else ()

@@ -1,0 +1,107 @@
+"""Notices when the settings in force have proved good, and keeps their history in the state directory."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import GOOD_SETTINGS
+from kvtierd.base.tasks import Job, suppressed, write_in_thread
+from kvtierd.errors import StateError
+from kvtierd.node.good_settings import GoodSettings, History, Loaded, digest_of, voters_of
+from kvtierd.node.state import Node
+from kvtierd.plan.model import UnitSpec
+from kvtierd.units.unit_state import UnitState
+
+RETRY_SECONDS = 10.0  # after a write has failed
+
+
+class HistoryKeeper:
+    """``round`` is called in each round of the daemon.
+
+    Args:
+        loaded: Returns what an engine was last started with.
+    """
+
+    def __init__(self, node: Node, loaded: Callable[[UnitSpec], Loaded]) -> None:
+        self._node = node
+        self._loaded = loaded
+        self._file = StateFile(node.state / GOOD_SETTINGS.name, GOOD_SETTINGS, node.events.damaged)
+        self._saved = self._file.load(History.from_stored, History())
+        self.history = self._saved
+        self.job = Job("save the settings that proved good")
+        self._writing = asyncio.Lock()
+        self._seen: object = None
+        self._retry_at_seconds = 0.0
+
+    def round(self) -> None:
+        """Updates the history if the node has changed, and saves it in the background."""
+        node = self._node
+        units = [(view.id, view.state, view.instance, view.stale) for view in node.supervisor.views()]
+        seen = (node.settings_copies, node.plan, units)
+        if seen != self._seen:
+            self._seen = seen
+            self._observe()
+        if self.history is not self._saved and time.monotonic() >= self._retry_at_seconds:
+            self.job.start(self._try_to_save)
+
+    async def update(self, change: Callable[[History], History] = lambda history: history) -> None:
+        """Brings the history up to date, changes it and saves it. Raises ``StateError``."""
+        self._observe()
+        self.history = change(self.history)
+        self._observe()  # settings that are no longer bad may have proved good
+        await self._save()
+
+    async def _try_to_save(self) -> None:
+        self._retry_at_seconds = time.monotonic() + RETRY_SECONDS
+        with suppressed("save the good settings", StateError):  # the status reports a full directory
+            await self._save()
+            self._retry_at_seconds = 0.0
+
+    async def _save(self) -> None:
+        async with self._writing:  # or an older history could be written last
+            history = self.history
+            if history != self._saved:
+                await write_in_thread(self._file.write, history.model_dump(mode="json"))
+            self._saved = history
+
+    def _observe(self) -> None:
+        node = self._node
+        if not node.settings_copies:
+            return  # this daemon has not accepted any settings yet
+        units = node.plan.units if node.plan is not None else ()
+        engines = {unit.id: self._loaded(unit) for unit in units if unit.kind == "engine"}
+        facts = {
+            "settings_file": str(node.settings_file),
+            "voters": self.history.voters if node.membership.outdated else voters_of(node.settings),
+            "weights_ids": {unit: loaded.weights_id for unit, loaded in engines.items()},
+        }
+        self.history = self.history.with_in_force(digest_of(node.settings)).model_copy(update=facts)
+        pool_waits = node.plan is not None and node.plan.pool.pending_bytes
+        if pool_waits or node.membership.outdated or not all(map(self._has_proved, units)):
+            return
+        good = GoodSettings(
+            at_unix_seconds=time.time(),
+            digest=self.history.in_force,
+            files=node.settings_copies,
+            units={unit.id: unit.digest for unit in units},
+            engines=engines,
+        )
+        self.history = self.history.with_good(good)
+
+    def _has_proved(self, unit: UnitSpec) -> bool:
+        supervisor = self._node.supervisor
+        view = supervisor.view(unit.id)
+        if view is None:
+            return False
+        if view.state is UnitState.STOPPED:
+            is_standby = unit.kind != "engine" and supervisor.is_suspended(unit.id)
+            return is_standby or any(self._ran_before(unit, entry) for entry in self.history.entries)
+        # Not ``view.stale``: that is of the old plan until the supervisor's next step.
+        return view.ready and unit.accepts(supervisor.running_digests().get(unit.id, ""))
+
+    def _ran_before(self, unit: UnitSpec, entry: GoodSettings) -> bool:
+        has_same_weights = unit.kind != "engine" or entry.engines.get(unit.id) == self._loaded(unit)
+        return has_same_weights and unit.accepts(entry.units.get(unit.id, ""))

@@ -1,0 +1,395 @@
+"""kvtierctl rollback with the daemon's real planning, history and control socket. Only the units are stand-ins."""
+
+import asyncio
+import errno
+import json
+import os
+import stat
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from kvtierd.base.files import DirectoryLock
+from kvtierd.cli import main
+from kvtierd.cli.rollback import leftovers
+from kvtierd.control.handlers import handlers_of
+from kvtierd.control.server import ControlServer
+from kvtierd.daemon.verbs.history import HistoryVerbs
+from kvtierd.errors import SettingsError
+from kvtierd.node import host_plan
+from kvtierd.node.good_settings import MAX_ENTRIES, GoodSettings, History, Loaded
+from kvtierd.node.history_keeper import HistoryKeeper
+from kvtierd.settings import Settings
+from kvtierd.settings.copies import FileCopy
+from tests.support.node_lab import change_plan, make_applier, unit_spec
+from tests.unit.node.apply_lab import emulated_node, write_settings
+
+META = "kvtier-meta-main"
+ENGINE = "kvtier-engine-a"
+
+
+class Lab:
+    """Its settings differ in evict_high, which is 90 at first."""
+
+    def __init__(self, node, capsys):
+        self.node = node
+        self.file = node.settings_file
+        self.drop_in = self.file.parent / "conf.d/more.toml"
+        self.drop_in.parent.mkdir()
+        node.runtime.mkdir()
+        self.stored = node.state / "good-settings.json"
+        self.capsys = capsys
+        self.loaded = Loaded()
+        self.applier = make_applier(node)
+        self.keeper = HistoryKeeper(node, lambda _: self.loaded)
+        handlers = handlers_of(HistoryVerbs(node, self.keeper, self.applier)) | {
+            "Reload": self.applier.reload
+        }
+        self.server = ControlServer(handlers, node.runtime / "kvtierd.sock")
+
+    async def apply(self, high=None, *, proves=True):
+        if high:
+            write_settings(self.file, high=high)
+        await self.applier.reload(True)
+        await self.round(restart=proves)
+
+    async def round(self, *, restart=True):
+        if restart:
+            self.node.supervisor.run(self.node.plan.units)
+        self.keeper.round()
+        await self.keeper.job.wait()
+
+    async def text(self, *options):
+        def run():
+            with pytest.raises(SystemExit) as ended:
+                main(["rollback", "--settings", str(self.file), *options])
+            return ended.value.code
+
+        self.capsys.readouterr()
+        return await asyncio.to_thread(run), self.capsys.readouterr().out
+
+    async def rollback(self, *options, code=0):
+        ended, output = await self.text("--json", *options)
+        assert ended == code, output
+        return json.loads(output)
+
+    async def refusal(self, *options, code=1):
+        before = (self.files(), self.high)
+        error = (await self.rollback(*options, code=code))["error"]
+        assert (self.files(), self.high) == before
+        return error
+
+    def files(self):
+        paths = [*self.file.parent.iterdir(), *self.drop_in.parent.iterdir()]
+        return {path: path.read_bytes() for path in paths if path.is_file()}
+
+    @property
+    def high(self):
+        return self.node.settings.pool.evict_high
+
+    @property
+    def ids(self):
+        return [entry.id for entry in self.keeper.history.entries]
+
+
+@pytest.fixture(scope="module")
+def first_inventory():
+    """Taking one is slow, and the host does not change."""
+    real = host_plan.inventory_of_this_host
+    taken = []
+
+    async def take_once(*arguments):
+        if not taken:
+            taken.append(await real(*arguments))
+        return taken[0]
+
+    return take_once
+
+
+@pytest.fixture
+async def lab(monkeypatch, capsys, first_inventory):
+    monkeypatch.setattr(host_plan, "inventory_of_this_host", first_inventory)
+    monkeypatch.delenv("KVTIERD_SOCKET", raising=False)
+    with tempfile.TemporaryDirectory() as directory:  # short enough for a socket
+        made = Lab(emulated_node(Path(directory), monkeypatch), capsys)
+        await made.apply()
+        await made.server.start()
+        yield made
+        await made.server.close()
+
+
+async def test_the_bytes_that_were_loaded_come_back_and_the_replaced_files_stay(lab):
+    exact = b"\xef\xbb\xbf# a comment\r\n[pool]\r\nevict_low = 50\r\n"
+    lab.drop_in.write_bytes(exact)
+    lab.drop_in.chmod(0o640)
+    await lab.apply(proves=False)
+    good = lab.files()
+    lab.drop_in.unlink()  # before the units are ready
+    await lab.round()
+    added = lab.drop_in.with_name("added.toml")
+    added.write_text("[pool]\nevict_low = 40\n")
+    lab.file.chmod(0o600)
+    await lab.apply(80, proves=False)
+    bad = lab.files()
+
+    code, output = await lab.text("--dry-run")
+    assert (code, output.count("pool.evict_high: 80 -> 90"), lab.files()) == (0, 1, bad)
+    changes = (await lab.rollback())["settings_files"]
+    kept = {Path(c["kept_as"]): bad[Path(c["path"])] for c in changes if c["kept_as"]}
+    assert (len(kept), lab.files(), lab.high) == (2, good | kept, 90)
+    assert [stat.S_IMODE(p.stat().st_mode) for p in (lab.drop_in, lab.file, lab.stored)] == [
+        0o640,
+        0o600,
+        0o600,
+    ]
+
+
+async def test_a_restart_that_only_waits_is_withdrawn(lab):
+    await lab.apply(80, proves=False)
+    assert [r.unit for r in lab.node.restarts.requests if r.pending] == [META]
+    assert (await lab.rollback())["stale_units"] == []
+    assert not any(r.pending for r in lab.node.restarts.requests)
+
+
+async def test_a_good_change_is_taken_back_once_and_ids_lead_anywhere(lab):
+    await lab.apply(80)
+    await lab.apply(70)
+    steps = [
+        ("--last-good", False, 70),
+        ("", True, 80),
+        ("", False, 80),
+        ("--to 1", True, 90),
+        ("--to 3", True, 70),
+    ]
+    for options, changed, high in steps:
+        assert ((await lab.rollback(*options.split()))["changed"], lab.high) == (changed, high)
+        await lab.round()
+    listed = await lab.rollback("--list")
+    assert (listed["in_force"], listed["entries"][1]["changes"]) == (3, ["pool.evict_high: 70 -> 90"])
+
+
+async def test_a_failed_change_that_was_undone_by_hand_is_not_taken_back_twice(lab):
+    await lab.apply(80)
+    await lab.apply(70, proves=False)
+    await lab.apply(80)
+    assert not (await lab.rollback())["changed"]
+
+
+@pytest.mark.parametrize("edit", ["holders = 2\n", "[[["])
+async def test_an_edit_that_was_never_applied_is_the_last_change(lab, edit):
+    await lab.apply(80)
+    good = lab.file.read_text()
+    lab.file.write_text(good + edit)
+    await lab.rollback()
+    assert (lab.file.read_text(), lab.high) == (good, 80)
+
+
+@pytest.mark.parametrize("proves", [False, True])
+async def test_a_shared_drop_in_that_another_node_has_restored(lab, proves):
+    lab.drop_in.write_text("[pool]\nevict_high = 80\n")
+    await lab.apply(proves=proves)
+    lab.drop_in.unlink()
+    assert ((await lab.rollback())["settings_files"], lab.high) == ([], 90)
+
+
+async def test_what_proves_settings(lab):
+    await lab.apply(80, proves=False)
+    lab.node.supervisor.run(lab.node.plan.units)
+    for state in ("starting", "degraded", "failed", "stopped"):
+        lab.node.supervisor.change(META, state=state)
+        await lab.round(restart=False)
+        assert lab.ids == [1], state
+    lab.node.supervisor.change(META, state="ready")
+    lab.node.supervisor.change("kvtier-pool-0", state="stopped")  # the change does not touch it
+    await lab.round(restart=False)
+    assert lab.ids == [1, 2]
+
+
+async def test_a_bad_verdict_lasts_until_a_good_one(lab):
+    await lab.apply(80)
+    change = lab.keeper.history.change
+    await HistoryVerbs(lab.node, lab.keeper, lab.applier).report_verdict(change, bad=True)
+    lab.keeper = HistoryKeeper(lab.node, lambda _: Loaded())  # the next daemon
+    verbs = HistoryVerbs(lab.node, lab.keeper, lab.applier)
+    lab.drop_in.write_text("# a comment makes them no better\n")
+    await lab.apply()
+    assert lab.ids == [1]
+    await verbs.report_verdict(change, bad=False)
+    assert lab.ids == [1, 3]
+    await lab.apply(90)
+    await verbs.report_verdict(change, bad=True)  # it comes late, and is not about these
+    assert lab.ids == [3, 1]
+
+
+async def test_no_earlier_settings(lab):
+    assert (await lab.refusal())["code"] == "rollback.no-earlier"
+    assert (await lab.refusal("--to", "7"))["code"] == "rollback.no-such-id"
+
+
+async def test_earlier_settings_that_no_longer_plan(lab, monkeypatch):
+    await lab.apply(80)
+    real = host_plan.inventory_of_this_host
+
+    async def with_less_memory(*arguments):
+        inventory = await real(*arguments)
+        return inventory.model_copy(update={"memory_total_bytes": 1 << 20})
+
+    monkeypatch.setattr(host_plan, "inventory_of_this_host", with_less_memory)
+    error = await lab.refusal()
+    assert (error["code"], "the plan is refused" in error["why"]) == ("rollback.refused", True)
+
+
+async def two_changed_files(lab):
+    """Returns the files as they were."""
+    lab.drop_in.write_text("[pool]\nevict_low = 50\n")
+    await lab.apply()
+    good = lab.files()
+    lab.drop_in.write_text("[pool]\nevict_low = 40\n")
+    await lab.apply(80)
+    return good
+
+
+async def test_a_disk_that_fills_at_the_second_file_changes_none(lab, monkeypatch):
+    await two_changed_files(lab)
+
+    def fsync(descriptor):
+        if lab.drop_in.name in Path(f"/proc/self/fd/{descriptor}").readlink().name:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    assert "No space left" in (await lab.refusal())["why"]
+
+
+async def test_a_rollback_that_ends_between_two_files_is_finished_by_the_next(lab, monkeypatch):
+    good = await two_changed_files(lab)
+    replaced = lab.files()
+    real = os.replace
+
+    def replace(source, target, **directories):
+        if target == lab.file.name:
+            raise KeyboardInterrupt
+        real(source, target, **directories)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "replace", replace)
+        assert (await lab.text())[0] == 130
+    assert (lab.files()[lab.drop_in], lab.files()[lab.file], lab.high) == (
+        good[lab.drop_in],
+        replaced[lab.file],
+        80,
+    )
+    await lab.rollback()
+    assert good.items() <= lab.files().items()
+    assert set(replaced.values()) <= set(lab.files().values())
+
+
+async def test_a_daemon_that_is_down_and_settings_that_do_not_parse(lab):
+    await lab.apply(80)
+    good = lab.file.read_text()
+    await lab.server.close()
+    lab.file.write_text(good + "[[[")
+    hung_daemon = DirectoryLock(lab.node.state)
+    hung_daemon.acquire()
+    assert "does not answer" in (await lab.refusal(code=3))["message"]
+    hung_daemon.release()
+    for _ in range(2):
+        assert (await lab.rollback(code=3))["error"]["code"] == "rollback.not-applied"
+        assert lab.file.read_text() == good
+    lab.file.unlink()
+    assert (await lab.refusal())["code"] == "rollback.no-state"
+    await lab.rollback("--state", str(lab.node.state), code=3)
+    assert lab.file.read_text() == good
+
+
+async def test_the_history_cannot_name_other_paths_or_come_from_others(lab):
+    await two_changed_files(lab)
+    stored = lab.stored.read_text()
+    for old, new, code in [
+        ("more.toml", "../other.toml", "state.damaged"),
+        ("more.toml", str(lab.file.with_name("other.toml")), "state.damaged"),
+        ("more.toml", "more.sh", "state.damaged"),
+        ('"mode": ', '"mode": 2', "state.damaged"),
+        ("/s.toml", "/other.toml", "rollback.other-file"),
+    ]:
+        lab.stored.write_text(stored.replace(old, new))
+        assert (await lab.refusal())["code"] == code
+    lab.stored.write_text(stored)
+    lab.stored.chmod(0o666)
+    assert (await lab.refusal())["code"] == "rollback.not-owner"
+    lab.stored.chmod(0o600)
+    await lab.rollback()
+
+
+async def test_a_link_is_kept_and_not_written_through(lab):
+    private = lab.file.parent / "private"
+    private.mkdir(0o700)
+    (private / "real").write_text("[pool]\nevict_low = 50\n")
+    lab.drop_in.symlink_to(private / "real")
+    await lab.apply()
+    (private / "real").write_text("edited")
+    (change,) = (await lab.rollback())["settings_files"]
+    assert Path(change["kept_as"]).readlink().read_text() == "edited"
+    assert lab.drop_in.lstat().st_mode == stat.S_IFREG | 0o600
+
+
+async def test_changed_weights_are_named_and_cost_no_earlier_change(lab, tmp_path):
+    (tmp_path / "v1").mkdir()
+    link = tmp_path / "model"
+    lab.loaded = Loaded(paths={str(link): str(tmp_path / "v1")}, weights_id="1")
+    await lab.apply(80, proves=False)
+    change_plan(lab.node, units=(*lab.node.plan.units, unit_spec(ENGINE)))
+    await lab.round()
+    link.symlink_to("v1")
+    assert (await lab.rollback("--dry-run"))["to"] == 1
+    lab.loaded = Loaded(weights_id="2")
+    lab.node.supervisor.change(ENGINE, state="failed")
+    report = await lab.rollback("--dry-run")
+    assert (report["to"], "other weights" in report["not_taken_back"][0]) == (2, True)
+    link.unlink()
+    link.symlink_to("v2")
+    (sentence,) = (await lab.rollback(code=1))["not_taken_back"]
+    assert (f"ln -sfn {tmp_path}/v1 {link}" in sentence, lab.high) == (True, 80)
+
+
+def entry(digest="", **fields):
+    copy = FileCopy(drop_in="", content=b"", mode=0o600, uid=0, gid=0)
+    return GoodSettings(at_unix_seconds=0, digest=digest, files=(copy,), **fields)
+
+
+def test_a_moved_tag_is_named(monkeypatch):
+    monkeypatch.setattr(leftovers, "image_id", lambda _: "sha256:2")
+    ran_with = entry(engines={ENGINE: Loaded(images={"moved:1": "sha256:1", "same:1": "sha256:2"})})
+    (sentence,) = leftovers.changed_engines(History(), ran_with)
+    assert "docker tag sha256:1 moved:1" in sentence
+
+
+def test_an_earlier_weights_id_needs_its_link_back_first(tmp_path):
+    link = tmp_path / "model"
+    older, newer = (
+        entry(engines={ENGINE: Loaded(paths={str(link): str(tmp_path / v)})}) for v in ("v1", "v2")
+    )
+    engine = {"name": "a", "plugin": "refengine", "port": 8000, "model": str(link), "weights_id": "v1"}
+    settings = Settings(pool={"dram": 1 << 30}, engine=[engine])
+    link.symlink_to("v2")
+    assert not leftovers.is_moved_back(newer, older)
+    with pytest.raises(SettingsError, match="answer wrongly"):
+        leftovers.refuse_wrong_weights_id(older, settings)
+    link.unlink()
+    link.symlink_to("v1")
+    assert leftovers.is_moved_back(newer, older)
+    leftovers.refuse_wrong_weights_id(older, settings)
+
+
+def test_other_voters_are_named():
+    peers = [{"name": name, "address": f"127.0.0.{number}"} for number, name in enumerate("cba", 1)]
+    settings = Settings(pool={"dram": 1 << 30}, cluster={"mode": "lease", "peers": peers})
+    assert leftovers.changed_voters(History(voters=tuple("abc")), settings) == []
+    assert "voters accept --removed d " in leftovers.changed_voters(History(voters=tuple("abd")), settings)[0]
+
+
+def test_only_the_last_entries_are_kept():
+    history = History()
+    for number in range(MAX_ENTRIES + 2):
+        history = history.with_good(entry(str(number)))
+    assert [kept.id for kept in history.entries] == list(range(3, MAX_ENTRIES + 3))
