@@ -33,6 +33,7 @@ from kvtierd.daemon.export.server import MetricsServer
 from kvtierd.daemon.export.status import Surroundings
 from kvtierd.daemon.gates import Gates, make_start_checks
 from kvtierd.daemon.heap import keep_heap_trimmed
+from kvtierd.daemon.history_keeper import HistoryKeeper
 from kvtierd.daemon.notify import ServiceManager
 from kvtierd.daemon.operations import UnitOperations
 from kvtierd.daemon.restarts import Restarter
@@ -41,6 +42,7 @@ from kvtierd.daemon.status import StatusCollector
 from kvtierd.daemon.storage import StorageWatch
 from kvtierd.daemon.verbs.cluster import ClusterVerbs
 from kvtierd.daemon.verbs.cluster_status import ClusterStatusVerbs
+from kvtierd.daemon.verbs.history import HistoryVerbs
 from kvtierd.daemon.verbs.logs import LogVerbs
 from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.daemon.verbs.service import NodeVerbs
@@ -135,6 +137,7 @@ class NodeDaemon:
         self._keys = KeyKeeper(node, identities, self._loads, self._starts.old_keys)
         self._engines = engines = EngineMonitor(node, pool)
         l3 = L3Control(node, pool, engines.scraper, identities)
+        self._history = HistoryKeeper(node, self._attempts.history)
         self._whole = MultiHostEngines(node)
         self._gateway = gateway = GatewayMembership(
             node, self._why_unfit, engines.hangs.suspicion, self._starts.old_worker
@@ -228,7 +231,8 @@ class NodeDaemon:
             reload=self._reload,
             preview=self._applier.preview,
         )
-        return units, cluster, policy, LogVerbs(self.node, cluster.events)
+        history = HistoryVerbs(self.node, self._history, self._applier)
+        return units, cluster, policy, history, LogVerbs(self.node, cluster.events)
 
     # -- start and stop
 
@@ -362,6 +366,7 @@ class NodeDaemon:
         self._healer.quarantine.job.cancel()
         self._cluster_status.job.cancel()
         self._tasks.cancel()
+        await self._history.job.close()
         await self._metrics_server.close()
         if self._controller is not None:
             await self._controller.close()
@@ -410,6 +415,7 @@ class NodeDaemon:
         if plan is None:
             await self.node.supervisor.step(None)
             self._restarter.round(None)
+            self._history.round()
             return
         await self._switchover.delay_round()
         # Mastership suspends or resumes the MetaService, and the supervisor's step acts on that. The
@@ -425,6 +431,7 @@ class NodeDaemon:
         self._healer.round()
         self._whole.round(plan)
         self._ssd.round()
+        self._history.round()
         self._gateway.round()
         await self._tier.round(steady=self._is_steady())
         self._engines.round(plan)

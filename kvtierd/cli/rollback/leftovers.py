@@ -92,7 +92,7 @@ def _moved_link(path: str, earlier_target: str) -> str:
     change = f"{path} leads to {target}, and led to {earlier_target}"
     if not os.access(earlier_target, os.F_OK) or earlier_target == path:
         return f"{change}, where those weights no longer are; bring them back"
-    if os.path.lexists(path) and Path(path).is_symlink():
+    if os.path.islink(Path(path)):  # noqa: PTH114 - Path.is_symlink can raise
         return f"{change}; run {shlex.join(['ln', '-sfn', earlier_target, str(Path(path))])}"
     return f"{change}; make it lead there again"
 

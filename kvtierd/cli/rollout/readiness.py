@@ -54,6 +54,18 @@ def check_units(
     return RolloutCheck("units", RolloutResult.PASS, f"{len(units)} ready")
 
 
+def halted(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> RolloutCheck | None:
+    """An unknown check if a failed change of another engine halts a restart, so that waiting would not help."""
+    reasons = {restart.unit: restart.why for restart in now.halted_restarts}
+    watched = watched_units(before, change, now)
+    others = [unit for unit in watched if unit.id not in reasons]
+    # The change may be failing on this very node, and the verdict is then "bad".
+    if any(unit.state in {"starting", "stopping", "backoff"} for unit in others):
+        return None
+    details = [f"{unit.id} was not restarted: {reasons[unit.id]}" for unit in watched if unit.id in reasons]
+    return RolloutCheck("units", RolloutResult.UNKNOWN, "; ".join(details)) if details else None
+
+
 def check_routing(engines: set[str], now: pb.StatusReply) -> RolloutCheck:
     """Passes when the gateway routes to these engines of this node."""
     workers = {w.unit: w for w in now.gateway.workers if w.node == now.node}

@@ -15,6 +15,7 @@ from kvtierd.cli.rollout.readiness import (
     check_routing,
     check_units,
     crashed,
+    halted,
     watched_units,
 )
 from kvtierd.cli.rollout.verdict import (
@@ -90,7 +91,7 @@ class RolloutWatch:
         """The verdict and its checks."""
         plan = self._plan()
         status, checks = self._wait_ready(plan)
-        if verdict_of(checks) == RolloutVerdict.BAD or not _changes(self._change):
+        if verdict_of(checks) != RolloutVerdict.GOOD or not _changes(self._change):
             # The second argument is the verdict only if all checks have passed.
             return verdict_of(checks, RolloutVerdict.UNCHANGED), checks
         if not self._limits.window_seconds:
@@ -112,7 +113,7 @@ class RolloutWatch:
         ), checks + traffic
 
     def _wait_ready(self, plan: NodePlan) -> tuple[pb.StatusReply, list[RolloutCheck]]:
-        """Polls until the checks are decided. UNKNOWN means "not yet" here, and becomes FAIL at the timeout."""
+        """Polls until the checks are decided, or a restart is halted. Any other UNKNOWN becomes FAIL at the timeout."""
         deadline = time.monotonic() + self._limits.timeout_seconds
         workers = set(plan.gateway.workers if plan.gateway else ())
         while True:
@@ -124,6 +125,8 @@ class RolloutWatch:
             last = checks[-1]  # a check is added only when those before it have passed
             if last.result != RolloutResult.UNKNOWN:
                 return status, checks
+            if not_tried := halted(self._before, self._change, status):
+                return status, [not_tried]
             if time.monotonic() >= deadline:
                 detail = f"after {self._limits.timeout_seconds:g} s, {last.detail}"
                 return status, [*checks[:-1], RolloutCheck(last.name, RolloutResult.FAIL, detail)]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.history_keeper import HistoryKeeper
 from kvtierd.errors import SettingsError
 from kvtierd.node.apply import SettingsApplier
-from kvtierd.node.history_keeper import HistoryKeeper
 from kvtierd.node.state import Node
 
 

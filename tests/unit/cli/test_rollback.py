@@ -11,15 +11,17 @@ from pathlib import Path
 import pytest
 
 from kvtierd.base.files import DirectoryLock
+from kvtierd.changes.history import ChangeHistory
+from kvtierd.changes.revision import Contents, Revision
 from kvtierd.cli import main
 from kvtierd.cli.rollback import leftovers
 from kvtierd.control.handlers import handlers_of
 from kvtierd.control.server import ControlServer
+from kvtierd.daemon.history_keeper import HistoryKeeper
 from kvtierd.daemon.verbs.history import HistoryVerbs
 from kvtierd.errors import SettingsError
 from kvtierd.node import host_plan
 from kvtierd.node.good_settings import MAX_ENTRIES, GoodSettings, History, Loaded
-from kvtierd.node.history_keeper import HistoryKeeper
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy
 from tests.support.node_lab import change_plan, make_applier, unit_spec
@@ -40,9 +42,9 @@ class Lab:
         node.runtime.mkdir()
         self.stored = node.state / "good-settings.json"
         self.capsys = capsys
-        self.loaded = Loaded()
+        self.changes = ChangeHistory()
         self.applier = make_applier(node)
-        self.keeper = HistoryKeeper(node, lambda _: self.loaded)
+        self.keeper = HistoryKeeper(node, self.changes)
         handlers = handlers_of(HistoryVerbs(node, self.keeper, self.applier)) | {
             "Reload": self.applier.reload
         }
@@ -210,7 +212,7 @@ async def test_a_bad_verdict_lasts_until_a_good_one(lab):
     await lab.apply(80)
     change = lab.keeper.history.change
     await HistoryVerbs(lab.node, lab.keeper, lab.applier).report_verdict(change, bad=True)
-    lab.keeper = HistoryKeeper(lab.node, lambda _: Loaded())  # the next daemon
+    lab.keeper = HistoryKeeper(lab.node, lab.changes)  # the next daemon
     verbs = HistoryVerbs(lab.node, lab.keeper, lab.applier)
     lab.drop_in.write_text("# a comment makes them no better\n")
     await lab.apply()
@@ -336,13 +338,14 @@ async def test_a_link_is_kept_and_not_written_through(lab):
 async def test_changed_weights_are_named_and_cost_no_earlier_change(lab, tmp_path):
     (tmp_path / "v1").mkdir()
     link = tmp_path / "model"
-    lab.loaded = Loaded(paths={str(link): str(tmp_path / "v1")}, weights_id="1")
+    contents = Contents(real_paths={str(link): str(tmp_path / "v1")}, weights="1")
+    lab.changes.of(ENGINE).serves(Revision(spec=unit_spec(ENGINE), contents=contents), "1")
     await lab.apply(80, proves=False)
     change_plan(lab.node, units=(*lab.node.plan.units, unit_spec(ENGINE)))
     await lab.round()
     link.symlink_to("v1")
     assert (await lab.rollback("--dry-run"))["to"] == 1
-    lab.loaded = Loaded(weights_id="2")
+    lab.changes.of(ENGINE).starting = Revision(spec=unit_spec(ENGINE), contents=Contents(weights="2"))
     lab.node.supervisor.change(ENGINE, state="failed")
     report = await lab.rollback("--dry-run")
     assert (report["to"], "other weights" in report["not_taken_back"][0]) == (2, True)

@@ -2,6 +2,7 @@
 
 import dataclasses
 import math
+from unittest import mock
 
 import pytest
 
@@ -17,9 +18,11 @@ from kvtierd.cli.rollout.verdict import (
     traffic_between,
     verdict_of,
 )
+from kvtierd.cli.rollout.watch import RolloutWatch
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
+from kvtierd.plan.model import NodePlan
 from kvtierd.plugins import load_plugins
 
 LIMITS = Thresholds(1800, 60, 120, 30, 0.01, 1.5, 0.1)  # the third window is the first after the warm-up
@@ -163,6 +166,21 @@ def test_units_that_another_reload_has_just_planned_are_waited_for():
     check = check_units(nothing, unchanged, nothing, ["e"])
     assert (check.result, check.detail) == ("unknown", "e has not started")
     assert check_units(nothing, unchanged, status(), ["e"]).result == "pass"
+
+
+@pytest.mark.parametrize(("other_state", "expected"), [("ready", "unproven"), ("backoff", "bad")])
+def test_a_halted_restart_is_unproven_unless_the_change_fails_here(other_state, expected):
+    now = status(stale=True)
+    now.halted_restarts.add(unit="e", why="it has failed on b")
+    now.units.add(id="other", state=other_state)
+    client = mock.Mock()
+    client.status.side_effect = [status(), now]
+    client.reload.return_value = pb.ReloadReply(stale_units=["e"], new_units=["other"])
+    client.get_plan().plan_json = NodePlan(node="a", master="a", series="emulated").model_dump_json()
+    watch = RolloutWatch(client, dataclasses.replace(LIMITS, timeout_seconds=0, window_seconds=0), print)
+    watch.apply()
+    verdict, (check,) = watch.wait()
+    assert (verdict, "it has failed on b" in check.detail) == (expected, expected == "unproven")
 
 
 def test_a_unit_that_had_failed_before():

@@ -8,7 +8,9 @@ from collections.abc import Callable
 
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import GOOD_SETTINGS
-from kvtierd.base.tasks import Job, suppressed, write_in_thread
+from kvtierd.base.tasks import Job, suppressed, surviving, write_in_thread
+from kvtierd.changes.history import ChangeHistory
+from kvtierd.changes.revision import UNREADABLE
 from kvtierd.errors import StateError
 from kvtierd.node.good_settings import GoodSettings, History, Loaded, digest_of, voters_of
 from kvtierd.node.state import Node
@@ -22,12 +24,12 @@ class HistoryKeeper:
     """``round`` is called in each round of the daemon.
 
     Args:
-        loaded: Returns what an engine was last started with.
+        changes: Knows the weights and image that each engine was started with.
     """
 
-    def __init__(self, node: Node, loaded: Callable[[UnitSpec], Loaded]) -> None:
+    def __init__(self, node: Node, changes: ChangeHistory) -> None:
         self._node = node
-        self._loaded = loaded
+        self._changes = changes
         self._file = StateFile(node.state / GOOD_SETTINGS.name, GOOD_SETTINGS, node.events.damaged)
         self._saved = self._file.load(History.from_stored, History())
         self.history = self._saved
@@ -40,10 +42,12 @@ class HistoryKeeper:
         """Updates the history if the node has changed, and saves it in the background."""
         node = self._node
         units = [(view.id, view.state, view.instance, view.stale) for view in node.supervisor.views()]
-        seen = (node.settings_copies, node.plan, units)
+        recorded_runs = [engine.good_instance for engine in self._changes.engines.values()]
+        seen = (node.settings_copies, node.plan, units, recorded_runs)
         if seen != self._seen:
             self._seen = seen
-            self._observe()
+            with surviving("keep the settings that proved good"):  # the rest of the round must go on
+                self._observe()
         if self.history is not self._saved and time.monotonic() >= self._retry_at_seconds:
             self.job.start(self._try_to_save)
 
@@ -99,8 +103,20 @@ class HistoryKeeper:
         if view.state is UnitState.STOPPED:
             is_standby = unit.kind != "engine" and supervisor.is_suspended(unit.id)
             return is_standby or any(self._ran_before(unit, entry) for entry in self.history.entries)
+        if unit.kind == "engine" and self._changes.of(unit.id).good_instance != view.instance:
+            return False  # the weights of this run are still being read
         # Not ``view.stale``: that is of the old plan until the supervisor's next step.
         return view.ready and unit.accepts(supervisor.running_digests().get(unit.id, ""))
+
+    def _loaded(self, unit: UnitSpec) -> Loaded:
+        """Of the engine's last start, even if that has failed."""
+        engine = self._changes.of(unit.id)
+        revision = engine.starting or engine.good
+        if revision is None:
+            return Loaded()
+        contents = revision.contents
+        images = {} if contents.image in {"", UNREADABLE} else {revision.image: contents.image}
+        return Loaded(paths=contents.real_paths, images=images, weights_id=contents.weights)
 
     def _ran_before(self, unit: UnitSpec, entry: GoodSettings) -> bool:
         has_same_weights = unit.kind != "engine" or entry.engines.get(unit.id) == self._loaded(unit)
