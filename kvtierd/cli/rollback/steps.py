@@ -92,7 +92,8 @@ class Rollback:
 
     def restore_files(self) -> list[str]:
         """Returns lines that say where the replaced files are."""
-        self._store.begin_return(self._entry.id)
+        if self.changes_settings or self.leftovers:  # else the last change is still there to be taken back
+            self._store.begin_return(self._entry.id)
         self._files = restore(self._store.main_file, self._entry.files)
         return [f"replaced file    kept as {change.kept_as}" for change in self._files if change.kept_as]
 

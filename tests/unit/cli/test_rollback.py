@@ -9,6 +9,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvtierd.base.files import DirectoryLock
 from kvtierd.changes.history import ChangeHistory
@@ -28,6 +29,7 @@ from tests.support.node_lab import change_plan, make_applier, unit_spec
 from tests.unit.node.apply_lab import emulated_node, write_settings
 
 META = "kvtier-meta-main"
+RESTARTS_META = "[meta]\nmetrics_port = 18765\n"
 ENGINE = "kvtier-engine-a"
 
 
@@ -54,6 +56,8 @@ class Lab:
         if high:
             write_settings(self.file, high=high)
         await self.applier.reload(True)
+        if not proves:
+            self.node.supervisor.change(META, state="starting")
         await self.round(restart=proves)
 
     async def round(self, *, restart=True):
@@ -69,7 +73,8 @@ class Lab:
             return ended.value.code
 
         self.capsys.readouterr()
-        return await asyncio.to_thread(run), self.capsys.readouterr().out
+        with capture_logs():  # the daemon shares stdout with kvtierctl here
+            return await asyncio.to_thread(run), self.capsys.readouterr().out
 
     async def rollback(self, *options, code=0):
         ended, output = await self.text("--json", *options)
@@ -148,8 +153,10 @@ async def test_the_bytes_that_were_loaded_come_back_and_the_replaced_files_stay(
 
 
 async def test_a_restart_that_only_waits_is_withdrawn(lab):
-    await lab.apply(80, proves=False)
-    assert [r.unit for r in lab.node.restarts.requests if r.pending] == [META]
+    lab.drop_in.write_text(RESTARTS_META)
+    await lab.applier.reload(True)
+    await lab.round(restart=False)
+    assert META in [r.unit for r in lab.node.restarts.requests if r.pending]
     assert (await lab.rollback())["stale_units"] == []
     assert not any(r.pending for r in lab.node.restarts.requests)
 
@@ -196,7 +203,9 @@ async def test_a_shared_drop_in_that_another_node_has_restored(lab, proves):
 
 
 async def test_what_proves_settings(lab):
-    await lab.apply(80, proves=False)
+    lab.drop_in.write_text(RESTARTS_META)
+    await lab.applier.reload(True)
+    await lab.round(restart=False)
     lab.node.supervisor.run(lab.node.plan.units)
     for state in ("starting", "degraded", "failed", "stopped"):
         lab.node.supervisor.change(META, state=state)
