@@ -1,89 +1,194 @@
-# Rolls out new settings one host at a time. The first host that is not proven good gets its old settings back,
-# and the rollout stops there. docs/operator.md explains the verdicts. It needs only ansible-core.
-# If it is interrupted, or the old settings do not start either, kvtierd.toml.before-rollout stays on the host,
-# and the next run stops there until you remove it.
+# Rolls out settings, weights and images one host at a time; the hosts of one engine go together. The first host that
+# is not proven good gets its old settings and weights back, and the rollout stops there. rollback.yml takes it back
+# on the others. It needs ansible-core and the rest of this directory. README.md lists the variables.
 #
 #   ansible-playbook -i inventory.ini rollout.yml -e kvtierd_template=$PWD/kvtierd.toml
-#
-# kvtierd_template    the new settings; a Jinja template, so it may use host variables
-# kvtierd_settings    the file on the host
-# kvtierd_wait_args   a list of options for kvtierctl apply --wait, such as ["--window", "120"]
-# kvtierd_accept      the verdicts that let the rollout go on; add unproven to go on past idle hosts
-# kvtierd_ctl         the command kvtierctl, as a list
-- name: Roll out kvtierd's settings
+#   ansible-playbook -i inventory.ini rollout.yml -e '{kvtierd_weights: {/data/weights/qwen3: qwen3-v2}}'
+- name: Prepare the rollout
   hosts: kvtierd
-  serial: 1
   any_errors_fatal: true
   gather_facts: false
-  vars:
-    settings: "{{ kvtierd_settings | default('/etc/kvtierd/kvtierd.toml') }}"
-    saved: "{{ settings }}.before-rollout"
-    accept: "{{ kvtierd_accept | default(['good', 'unchanged', 'ready']) }}"
-    apply: >-
-      {{ kvtierd_ctl | default(['kvtierctl']) + ['--settings', settings, 'apply', '--wait', '--json']
-         + kvtierd_wait_args | default([]) }}
+  vars_files: tasks/variables.yml
+  module_defaults: &defaults
+    kvtierd_host:
+      settings: "{{ settings }}"
+      ctl: "{{ ctl }}"
+      wait_args: "{{ wait_args }}"
   tasks:
-    - name: Look for an unfinished rollout
-      ansible.builtin.stat:
-        path: "{{ saved }}"
-      register: unfinished
-
-    - name: Check that the rollout can start
+    - name: Check the options
       ansible.builtin.assert:
-        that: kvtierd_template is defined and not unfinished.stat.exists
+        that:
+          - >-
+            kvtierd_template is defined or kvtierd_drop_ins is defined or kvtierd_remove_drop_ins is defined
+            or kvtierd_weights is defined
+          - rollout_links is mapping
+          - kvtierd_drop_ins | default([]) | reject('search', '[.]toml([.]j2)?$') | list == []
+          - kvtierd_remove_drop_ins | default([]) | reject('match', '[^/.][^/]*[.]toml$') | list == []
         quiet: true
         fail_msg: >-
-          {% if kvtierd_template is undefined %}Name the new settings with -e kvtierd_template=FILE.{% else %}An
-          earlier rollout did not finish here. To undo it, copy {{ saved }} over {{ settings }} and run
-          kvtierctl apply. In either case remove {{ saved }}.{% endif %}
+          Name the new settings with -e kvtierd_template=FILE, or give any of -e '{kvtierd_drop_ins: [FILE.toml],
+          kvtierd_remove_drop_ins: [NAME.toml], kvtierd_weights: {LINK: TARGET}}'.
 
-    - name: Save the settings
-      ansible.builtin.command:
-        argv: [cp, -p, --, "{{ settings }}", "{{ saved }}"]
-      changed_when: false
+    - name: Check that the rollout can start
+      kvtierd_host:
+        step: survey_rollout
+        given:
+          weights: "{{ rollout_links }}"
+      register: survey
+      check_mode: false
 
-    - name: Change the host
+    - name: Check that the links are in use
+      ansible.builtin.assert:
+        that: item in surveys | map(attribute='used_links') | flatten
+        quiet: true
+        fail_msg: No engine of these hosts loads {{ item }}. Name the link as the engine's model does.
+      loop: "{{ rollout_links | list }}"
+
+    - name: Pull the images that are missing
+      kvtierd_host:
+        step: pull
+        given:
+          client: "{{ kvtierd_container_client | default('docker') }}"
+          image: "{{ item }}"
+      loop: "{{ [kvtierd_images | default([])] | flatten }}"
+      timeout: 3600
+
+    - name: Note when the rollout began
+      ansible.builtin.set_fact:
+        rollout_began: "{{ now().timestamp() }}"
+      run_once: true
+
+    - name: Find the order
+      ansible.builtin.import_tasks: tasks/turns.yml
+      vars:
+        hosts_in_order: "{{ ansible_play_hosts }}"
+
+- name: Roll out the change
+  hosts: kvtierd_in_turns
+  serial: "{{ turn_sizes }}"
+  any_errors_fatal: true
+  gather_facts: false
+  vars_files: tasks/variables.yml
+  module_defaults: *defaults
+  vars:
+    drop_in_directory: "{{ settings | dirname }}/conf.d"
+    # What has failed on any host of this turn; empty while all is well.
+    failures: >-
+      {%- for host in ansible_play_batch -%}
+      {%- for step in ['written', 'made', 'added', 'removed', 'checked', 'switched', 'restarted', 'applied'] -%}
+      {%- set outcome = hostvars[host][step] | default({}) -%}
+      {%- for result in outcome.results | default([outcome]) if result is failed %} {{ host }}: {{ result.msg }}
+      {%- endfor -%}
+      {%- endfor -%}
+      {%- endfor -%}
+  tasks:
+    - name: Save the settings and links
+      kvtierd_host:
+        step: begin
+        given:
+          rollout: "{{ rollout_began }}"
+          survey: "{{ survey }}"
+          weights: "{{ rollout_links }}"
+
+    # Errors are collected instead of rescued, because all hosts of the turn must go back if one has failed.
+    - name: Change the hosts
+      ignore_errors: "{{ not ansible_check_mode }}"
+      when: not failures
       block:
         - name: Write the new settings
           ansible.builtin.template:  # keeps the file's owner and mode
             src: "{{ kvtierd_template }}"
             dest: "{{ settings }}"
             follow: true
+          register: written
+          when: kvtierd_template is defined
 
-        - name: Apply them and wait for the verdict
-          ansible.builtin.command:
-            argv: "{{ apply }}"
-          register: applied
-          vars:
-            verdict: "{{ (applied.stdout | default('{}', true) | from_json).verdict | default('error') }}"
-          changed_when: verdict != 'unchanged'
-          failed_when: verdict not in accept
-          when: not ansible_check_mode
+        - name: Make the directory of the drop-ins
+          ansible.builtin.file:
+            path: "{{ drop_in_directory }}"
+            state: directory
+            mode: go-w
+          register: made
+          when: kvtierd_drop_ins is defined
 
-      rescue:
-        - name: Restore the settings
-          ansible.builtin.copy:
-            src: "{{ saved }}"
-            dest: "{{ settings }}"
-            remote_src: true
+        - name: Write the drop-ins
+          ansible.builtin.template:
+            src: "{{ item }}"
+            dest: "{{ drop_in_directory }}/{{ file_name }}"
             follow: true
+            owner: "{{ survey.access.owner if is_new else omit }}"
+            group: "{{ survey.access.group if is_new else omit }}"
+            mode: "{{ survey.access.mode if is_new else omit }}"
+          vars:
+            file_name: "{{ item | basename | regex_replace('[.]j2$', '') }}"
+            is_new: "{{ file_name not in survey.drop_ins }}"
+          loop: "{{ kvtierd_drop_ins | default([]) }}"
+          register: added
 
-        - name: Apply the old settings and wait until the units are ready
-          ansible.builtin.command:
-            argv: "{{ apply + ['--window', '0'] }}"
-          register: restored
+        - name: Remove drop-ins
+          ansible.builtin.file:
+            path: "{{ drop_in_directory }}/{{ item }}"
+            state: absent
+          loop: "{{ kvtierd_remove_drop_ins | default([]) }}"
+          register: removed
 
-    - name: Remove the saved settings
-      ansible.builtin.file:
-        path: "{{ saved }}"
-        state: absent
-      changed_when: false
+        # A refusal by apply itself would come after a link is switched, or while other hosts wait for this one.
+        - name: Check the new settings
+          kvtierd_host:
+            step: check
+            given:
+              engines: "{{ survey.engines }}"
+          register: checked
+          when: survey.engines | length > 0 or ansible_play_batch | length > 1
 
-    - name: Stop the rollout
-      ansible.builtin.fail:
-        msg: >-
-          {{ inventory_hostname }} runs its old settings again, and later hosts were not changed.
-          {{ report.why | default(report.error.message) | default(ansible_failed_result.msg) }}
-      vars:
-        report: "{{ applied.stdout | default('{}', true) | from_json }}"
-      when: restored is defined
+        - name: Switch the links to the new weights
+          kvtierd_host:
+            step: switch
+            given:
+              engines: "{{ survey.engines }}"
+          register: switched
+          when: survey.engines | length > 0
+
+        - name: Restart the engines with the new weights
+          kvtierd_host:
+            step: restart
+            given:
+              pids: "{{ switched.pids }}"
+          register: restarted
+          throttle: 1  # the restart of one part restarts the others
+          when: switched.pids is defined
+
+        - name: Apply the settings and wait for the verdict
+          kvtierd_host:
+            step: apply
+            given:
+              accept: "{{ kvtierd_accept | default(['good', 'unchanged', 'ready']) }}"
+              alone: "{{ ansible_play_batch | length == 1 }}"
+          register: applied
+
+    - name: Go back
+      when: failures | default('', true) | length > 0
+      block:
+        - name: Take the change back
+          ansible.builtin.include_tasks: tasks/take-back.yml
+
+        - name: Stop the rollout
+          ansible.builtin.fail:
+            msg: >-
+              {{ inventory_hostname }} runs its old settings again, and later hosts were not changed.
+              rollback.yml takes the change back on earlier hosts. It failed on{{ failures }}
+
+    - name: Keep the way back
+      kvtierd_host:
+        step: finish
+
+- name: End the rollout
+  hosts: kvtierd_in_turns
+  gather_facts: false
+  vars_files: tasks/variables.yml
+  module_defaults: *defaults
+  tasks:
+    - name: Note that it has reached all hosts
+      kvtierd_host:
+        step: mark_reached_all_hosts
+      when: groups.kvtierd | difference(ansible_play_hosts) | length == 0

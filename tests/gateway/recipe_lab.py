@@ -5,13 +5,16 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
+from tests.gateway.ansible_lab import ANSIBLE, PLAYBOOKS, ansible_environment, write_inventory
 from tests.support.cluster_lab import Cluster
 from tests.support.gateway_lab import edit_settings, unused_ports, wait_for_workers
 from tests.support.releases import CHECKOUT
+from tests.support.stand_in_docker import StandInDocker
 from tests.support.waiting import wait_until
 
 PAGE = (CHECKOUT / "docs/recipes.md").read_text()
@@ -28,6 +31,9 @@ IN_THE_LAB = {
     # There is no NPU.
     r'plugin = "vllm-ascend"': ENGINE,
     r"devices = .*": "",
+    # There are no containers, so an image is a variable, which restarts the engine likewise.
+    r"image = ": "env.IMAGE = ",
+    r"ansible-playbook -i inventory.ini": f"{ANSIBLE} -i hosts.json",
     # tests/host/test_quickstart.py imports an engine that runs, in a container.
     r"kvtierctl import": "kvtierctl import serve.sh",
     r"scp (\S+) root@(\S+):": r"cp \1 <lab>/\2/",
@@ -58,6 +64,7 @@ nodes = ["host-a"]
 [[engine]]
 name = "a"
 model = "/data/weights/qwen3"
+image = "registry.example.com/vllm-memcache:1"
 {ENGINE}
 args.prefix-cache = "off"  # so every hit is one of the pool
 """
@@ -81,7 +88,8 @@ class Hosts(Cluster):
         port, metrics_port, self.spare_port = unused_ports(3, *self.nodes.values())
         self.url = f"http://127.0.0.1:{port}"
         self.weights = self.memory / "weights"
-        (self.memory / "ca").mkdir()
+        shutil.copytree(PLAYBOOKS, self.memory / "ca")
+        self.docker = StandInDocker(self.memory)
         for name, node in self.nodes.items():
             own = node.settings.read_text().partition("[[engine]]")[0].replace('dram = "64MiB"\n', "")
             own = own.replace(f'name = "{node.name}"', f'name = "{name}"')
@@ -103,6 +111,13 @@ class Hosts(Cluster):
         """The cluster that the page begins with."""
         (self.memory / "ca/kvtierd.toml").write_text(self._translate(SETTINGS))
         self.members, self.voters = ["host-a", "host-b", "host-c"], ["host-a", "host-b", "host-c"]
+        # test_rollout.py has the verdicts on traffic, which take minutes.
+        write_inventory(
+            self.memory / "ca",
+            [self[name] for name in self.members],
+            kvtierd_window=0,
+            kvtierd_container_client=self.docker.path,
+        )
         self.type("ca$ kvtierctl certs init . && kvtierctl -s kvtierd.toml certs bundle")
         for name in self.members:
             self.type(f"ca$ scp {name}.bundle root@{name}:")
@@ -117,12 +132,13 @@ class Hosts(Cluster):
 
     def follow(self, mark: str, bundle_options: str = "") -> None:
         """Does what the page's blocks with this mark say."""
+        by_playbook = any("ansible-playbook" in text for _, text in blocks(mark))
         for language, text in blocks(mark):
             if language == "toml":
                 host, file = re.match(r"# (\S+): (\S+)", text).groups()
                 Path(self._translate(file, host)).write_text(self._translate(text, host))
             elif language == "diff":
-                self._patch(self._translate(text))
+                self._patch(self._translate(text), [] if by_playbook else self.members)
             else:
                 for line in text.splitlines():
                     self.type(line.replace("certs bundle", f"certs bundle {bundle_options}"))
@@ -154,6 +170,7 @@ class Hosts(Cluster):
 
     def _shell(self, host: str, script: str) -> subprocess.CompletedProcess[str]:
         env = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        env |= ansible_environment(self.memory / "ca")
         if host in self.nodes:
             env["KVTIERD_SETTINGS"] = str(self[host].settings)
         return subprocess.run(
@@ -168,9 +185,9 @@ class Hosts(Cluster):
             text = text.replace("<host>", str(self[host].directory))
         return text.replace("<lab>", str(self.memory)).replace("<spare port>", str(self.spare_port))
 
-    def _patch(self, diff: str) -> None:
+    def _patch(self, diff: str, hosts: list[str]) -> None:
         old, new = ("".join(row[1:] for row in diff.splitlines(True) if row[0] != other) for other in "+-")
-        for name in self.members:
+        for name in hosts:
             edit_settings(self[name], old, new)
         copy = self.memory / "ca/kvtierd.toml"
         copy.write_text(copy.read_text().replace(old, new))

@@ -10,12 +10,14 @@ import time
 import uuid
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.e2e.model_files import write_model
+from tests.gateway.ansible_lab import needs_ansible
 from tests.gateway.recipe_lab import ENGINE, PAGE, Hosts, blocks
 from tests.support.gateway_clients import Load, ask, errors, reference_texts
-from tests.support.gateway_lab import smg_process
+from tests.support.gateway_lab import edit_settings, smg_process
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
@@ -109,6 +111,10 @@ def assert_one_hosts_share_is_lost(lab, prompts):
     assert 0 < len(lost(lab, prompts)) < 0.7 * BLOCKS
 
 
+def engines(lab):
+    return [psutil.Process(lab[host].pid("engine-a")) for host in lab.members]
+
+
 def peers(lab):
     return {peer["name"]: (peer["role"], peer["voter"]) for peer in lab.json("host-a", "peers")["peers"]}
 
@@ -140,6 +146,7 @@ def test_move_in():
         assert (answer.status, answer.error) == (200, "")
 
 
+@needs_ansible
 class TestWithPoolHolders:
     placement = "standalone"
 
@@ -151,6 +158,40 @@ class TestWithPoolHolders:
             lab.follow("add-engine")
             assert ask(lab.url, "hello", model=coder).error == ""
         assert (lab.restarted(before), lost(lab, prompts)) == (set(), [])
+
+    def test_change_a_setting_everywhere_and_roll_back(self, lab, no_request_fails):
+        copy = lab.memory / "ca/kvtierd.toml"
+        old = copy.read_text()
+        with no_request_fails():
+            lab.follow("setting")
+            assert all("2048" in engine.cmdline() for engine in engines(lab))
+            lab.follow("roll-back")
+        assert not any("2048" in engine.cmdline() for engine in engines(lab))
+        copy.write_text(old)
+
+    def test_roll_back_by_hand(self, lab, no_request_fails):
+        old = lab["host-b"].settings.read_text()
+        edit_settings(lab["host-b"], 'name = "a"\n', 'name = "a"\nenv.BY_HAND = "1"\n')
+        with no_request_fails():
+            lab.type("host-b# kvtierctl apply --wait --window 0")
+            lab.follow("roll-back-by-hand")
+        assert lab["host-b"].settings.read_text() == old
+        assert not any("BY_HAND" in engine.environ() for engine in engines(lab))
+
+    def test_truncated_weights_stop_at_the_first_host(self, lab, no_request_fails):
+        before = lab.pids()
+        old = texts(lab)
+        (file,) = (lab.weights / "qwen3-v2").glob("*.safetensors")
+        whole = file.read_bytes()
+        file.write_bytes(whole[: len(whole) // 2])
+        with (
+            no_request_fails(),
+            pytest.raises(AssertionError, match=r"It failed on host-a: .* does not start"),
+        ):
+            lab.follow("weights")
+        file.write_bytes(whole)
+        assert (lab.weights / "qwen3").readlink() == Path("qwen3-v1")
+        assert (lab.restarted(before), texts(lab)) == ({("host-a", "engine-a")}, old)
 
     def test_change_weights(self, lab):
         prompts, before, old = store_blocks(lab), lab.pids(), texts(lab)
@@ -165,6 +206,14 @@ class TestWithPoolHolders:
         assert all(reference_texts(lab.engine_url(host), model(lab)) == new for host in lab.members)
         assert lab.restarted(before) == {(host, "engine-a") for host in lab.members}
         assert len(lost(lab, prompts)) == BLOCKS
+
+    def test_change_an_image(self, lab, no_request_fails):
+        image = "registry.example.com/vllm-memcache:2"
+        lab.docker.complain("image inspect", "No such image")
+        with no_request_fails():
+            lab.follow("image")
+        assert lab.docker.calls("pull") == [["pull", image]] * 3
+        assert [engine.environ()["IMAGE"] for engine in engines(lab)] == [image] * 3
 
     def test_resize_the_pool(self, lab, no_request_fails):
         prompts, before = store_blocks(lab), lab.pids()
@@ -259,6 +308,7 @@ class TestWithPoolHolders:
         assert_one_hosts_share_is_lost(lab, prompts)
 
 
+@needs_ansible
 class TestWhereEnginesHoldThePool:
     """As on A2 and A5, for the recipes whose cost differs there."""
 
@@ -279,3 +329,10 @@ class TestWhereEnginesHoldThePool:
             lab.settle(pool_mib=288, workers=4)
         assert lab.restarted(before) == {unit for unit in before if unit[1].startswith("engine-")}
         assert len(lost(lab, prompts)) == BLOCKS
+
+    def test_change_weights_by_hand(self, lab):
+        before = lab.pids()
+        old = texts(lab)
+        lab.follow("weights-by-hand")
+        assert texts(lab) != old
+        assert lab.restarted(before) == {("host-a", "engine-a")}

@@ -1,4 +1,4 @@
-"""examples/ansible/rollout.yml with the real ansible-core, on a cluster in network namespaces under load."""
+"""examples/ansible/rollout.yml and rollback.yml with the real ansible-core. test_recipes.py runs them behind a gateway."""
 
 from __future__ import annotations
 
@@ -6,18 +6,21 @@ import contextlib
 import json
 import os
 import subprocess
-import sys
 import threading
-from pathlib import Path
 
 import pytest
 
 from kvtierd.errors import KvtierError
+from tests.cluster.spanning_plugin import MODULE
+from tests.e2e.model_files import write_model
+from tests.gateway.ansible_lab import ANSIBLE, PLAYBOOKS, ansible_environment, needs_ansible, write_inventory
 from tests.support.cluster_lab import Cluster
+from tests.support.gateway_clients import reference_texts
+from tests.support.gateway_lab import edit_settings
 from tests.support.netns_lab import NetLab, why_not
+from tests.support.real_tier import install_plugin
+from tests.support.stand_in_docker import StandInDocker
 
-PLAYBOOK = Path(__file__).parents[2] / "examples/ansible/rollout.yml"
-ANSIBLE = os.environ.get("ANSIBLE_PLAYBOOK", "")
 # Short windows on a shared machine are noisy, so TTFT gets a wide limit.
 WAIT = ["--window", "5", "--warmup", "5", "--min-requests", "2", "--max-ttft-ratio", "4", "--timeout", "120"]
 PROMPT = "every request has the same long prefix " * 12
@@ -26,7 +29,7 @@ TINY = 'preset = "tiny", l1 = "640KiB"'
 pytestmark = [
     pytest.mark.real,
     pytest.mark.timeout(600),
-    pytest.mark.skipif(not ANSIBLE, reason="needs ANSIBLE_PLAYBOOK, which make test-gateway sets"),
+    needs_ansible,
 ]
 
 
@@ -38,6 +41,8 @@ def lab():
         cluster.wait_well(180)
         for node in cluster.living():
             node.settings.chmod(0o640)
+        linked = cluster["b"].settings
+        linked.symlink_to(linked.rename(linked.with_name("target.toml")))
         yield cluster
 
 
@@ -61,10 +66,6 @@ def load(*nodes):
             thread.join()
 
 
-def kvtierctl(node):
-    return [*node.hosts.enter(node.number), sys.executable, "-m", "kvtierd.cli"]
-
-
 def settings(lab):
     return {node.name: node.settings.read_text() for node in lab.living()}
 
@@ -78,31 +79,34 @@ def with_env(text, line):
 
 
 def roll_out(lab, directory, new, *options):
-    """Runs the playbook with these settings by host; returns its exit code and output."""
-    hosts = {
-        name: {"kvtierd_settings": str(lab[name].settings), "kvtierd_ctl": kvtierctl(lab[name]), "text": text}
-        for name, text in new.items()
-    }
-    shared = {
-        "ansible_connection": "local",
-        "ansible_python_interpreter": sys.executable,
-        "ansible_pipelining": True,
-        "ansible_remote_tmp": str(directory / "remote"),
-        "kvtierd_template": str(directory / "settings.j2"),
-        "kvtierd_wait_args": WAIT,
-    }
-    (directory / "settings.j2").write_text("{{ text }}")
-    (directory / "hosts.json").write_text(json.dumps({"kvtierd": {"hosts": hosts, "vars": shared}}))
+    """Runs rollout.yml with these settings by host; returns its exit code and output."""
+    template = directory / "settings.j2"
+    template.write_text("{{ texts[inventory_hostname] }}")
+    nodes = [lab[name] for name in new]
+    return play("rollout.yml", nodes, directory, *options, kvtierd_template=template, texts=new)
+
+
+def roll_back(lab, directory, *options):
+    return play("rollback.yml", lab.living(), directory, *options)
+
+
+def play(playbook, nodes, directory, *options, **variables):
+    write_inventory(directory, nodes, kvtierd_wait_args=WAIT, **variables)
     done = subprocess.run(
-        [ANSIBLE, "-v", "-i", directory / "hosts.json", PLAYBOOK, *options],
-        env=os.environ | {"ANSIBLE_HOME": str(directory), "LC_ALL": "C.UTF-8"},
+        [ANSIBLE, "-v", "-i", directory / "hosts.json", PLAYBOOKS / playbook, *options],
+        env=os.environ | ansible_environment(directory),
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=500, check=False,
     )  # fmt: skip
     print(done.stdout)
-    return done.returncode, done.stdout.replace('\\"', '"')
+    return done.returncode, done.stdout
+
+
+def why_stopped(output):
+    return output.partition("TASK [Stop the rollout]")[2].partition("fatal:")[2]
 
 
 def assert_clean(lab):
+    assert lab["b"].settings.is_symlink()
     for node in lab.living():
         assert not node.client.preview_apply().stale_units
         assert node.inside(lambda node=node: node.ask(PROMPT)).usage
@@ -130,8 +134,13 @@ def test_an_engine_that_does_not_start_stops_the_rollout_at_its_host(lab, tmp_pa
     with load(lab["a"], lab["b"]):
         code, output = roll_out(lab, tmp_path, new)
     assert (code, settings(lab)) == (2, old | {"a": new["a"]})
-    assert "does not start" in output.partition("TASK [Stop the rollout]")[2]
+    assert "does not start" in why_stopped(output)
     assert engine_pids(lab)["c"] == pids["c"]
+    assert_clean(lab)
+
+    pids = engine_pids(lab)
+    assert (roll_back(lab, tmp_path)[0], settings(lab)) == (0, old)
+    assert {name for name, _ in pids.items() - engine_pids(lab).items()} == {"a"}
     assert_clean(lab)
 
 
@@ -149,8 +158,9 @@ def test_the_first_host_is_restored_and_no_other_is_touched(lab, tmp_path, args,
     with load(*([lab["a"]] if verdict == "bad" else [])):
         code, output = roll_out(lab, tmp_path, {n: text.replace(TINY, args) for n, text in old.items()})
     assert (code, settings(lab)) == (2, old)
-    assert (f'"verdict": "{verdict}"' if verdict else '{"error":') in output
-    assert why in output.partition("TASK [Stop the rollout]")[2].partition("fatal:")[2]
+    assert (f'"verdict": "{verdict}"' if verdict else "kvtierctl apply:") in output
+    assert why in why_stopped(output)
+    assert ('"rollback": {' in output) == (verdict == "bad")
     assert {name for name, _ in pids.items() - engine_pids(lab).items()} == ({"a"} if verdict else set())
     assert_clean(lab)
 
@@ -167,3 +177,116 @@ def test_nothing_changes_on_a_rerun_in_check_mode_or_after_an_interrupted_run(la
     assert saved.read_text() == "the last good settings"
     saved.unlink()
     assert (settings(lab), engine_pids(lab)) == (old, pids)
+
+
+def test_drop_ins_go_back_rollout_by_rollout(lab, tmp_path):
+    source = tmp_path / "note.toml.j2"
+    source.write_text("# {{ inventory_hostname }}")
+    nodes = [lab["c"]]
+    drop_in = lab["c"].directory / "conf.d/note.toml"
+    assert play("rollout.yml", nodes, tmp_path, kvtierd_drop_ins=[source])[0] == 0
+    assert (drop_in.read_text(), drop_in.stat().st_mode & 0o777) == ("# c", 0o640)
+    assert play("rollout.yml", nodes, tmp_path, kvtierd_remove_drop_ins=["note.toml"])[0] == 0
+    code, output = play("rollback.yml", nodes, tmp_path, "--check")
+    assert (code, drop_in.exists()) == (0, False)
+    assert f"To be restored: {drop_in}" in output
+    for _ in range(2):  # the second changes nothing
+        assert (play("rollback.yml", nodes, tmp_path)[0], drop_in.read_text()) == (0, "# c")
+    assert (play("rollback.yml", nodes, tmp_path, kvtierd_earlier=True)[0], drop_in.exists()) == (0, False)
+
+
+def test_a_rollout_that_ended_half_way_is_taken_back(lab, tmp_path):
+    old = settings(lab)
+    new = {"a": with_env(old["a"], 'HALF = "1"')}
+    # Both apply and the way back fail on this option.
+    assert roll_out(lab, tmp_path, new, "-e", "{kvtierd_wait_args: [--timeout, 0]}")[0] == 2
+    lab["a"].settings.write_text(new["a"])  # as if it had ended before it restored the file
+    code, output = roll_out(lab, tmp_path, new)
+    assert (code, "To undo it, run rollback.yml" in output) == (2, True)
+    assert (roll_back(lab, tmp_path)[0], settings(lab)) == (0, old)
+    assert_clean(lab)
+
+
+def test_an_image_that_cannot_be_pulled_changes_no_host_and_no_tag_moves(lab, tmp_path):
+    docker = StandInDocker(tmp_path)
+    docker.complain("image inspect engine:2", "No such image")
+    docker.complain("pull", "manifest unknown")
+    variables = {"kvtierd_images": ["engine:1", "engine:2"], "kvtierd_container_client": str(docker.path)}
+    old = settings(lab)
+    code, output = roll_out(lab, tmp_path, {"a": old["a"] + "# new"}, "-e", json.dumps(variables))
+    assert (code, settings(lab), docker.calls("pull")) == (2, old, [["pull", "engine:2"]])
+    assert "engine:2 cannot be pulled: manifest unknown" in output
+
+
+@pytest.fixture(scope="class")
+def parts(tmp_path_factory):
+    """Both hosts read the weights through one link, as on a shared mount."""
+    directory = tmp_path_factory.mktemp("parts")
+    install_plugin(directory, "parts", MODULE)
+    cluster = Cluster(2, 'mode = "static"\nmaster = "a"', net=36)
+    write_model(cluster.memory / "v1")
+    write_model(cluster.memory / "v2", tuned=True)
+    (cluster.memory / "model").symlink_to("v1")
+    for node in cluster.nodes.values():
+        edit_settings(node, 'plugin = "refengine"', f'plugin = "parts"\nmodel = "{cluster.memory}/model"')
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(directory))
+        with cluster:
+            cluster.wait_well(180)
+            yield cluster
+
+
+class TestAnEngineOverTwoHosts:
+    def texts(self, parts):
+        model = str(parts.memory / "model")
+        return [reference_texts(f"http://127.0.0.1:{node.engine_port}", model) for node in parts.living()]
+
+    def switch(self, parts, directory, link, target, *options):
+        weights = {str(parts.memory / link): target}
+        return play("rollout.yml", parts.living(), directory, *options, kvtierd_weights=weights)
+
+    @pytest.mark.parametrize(
+        ("link", "target", "why"),
+        [
+            ("modle", "v2", "No engine of these hosts loads"),
+            ("model", "v3", "v3 does not exist"),
+            ("model", "v2", "Add --forks 2"),
+        ],
+    )
+    def test_mistakes_change_nothing(self, parts, tmp_path, link, target, why):
+        code, output = self.switch(parts, tmp_path, link, target, "--forks", "1")
+        assert (code, os.readlink(parts.memory / "model")) == (2, "v1")
+        assert why in output.partition("TASK [Check that the rollout can start]")[2]
+
+    def test_one_host_asks_for_the_restart_that_brings_new_weights(self, parts, tmp_path):
+        old = self.texts(parts)
+        code, output = self.switch(parts, tmp_path, "model", "v2")
+        assert (code, output.count('"restarted": ["kvtier-engine-ref"]')) == (0, 1)
+        assert old[0] not in self.texts(parts)
+        assert roll_back(parts, tmp_path)[0] == 0
+        assert self.texts(parts) == old
+
+    def test_both_hosts_go_back_if_one_fails(self, parts, tmp_path):
+        old = settings(parts)
+        new = {name: text.replace(TINY, f"{TINY}, max-queue = 9") for name, text in old.items()}
+        pids = engine_pids(parts)
+        code, output = roll_out(parts, tmp_path, new | {"b": "not toml"}, "-e", "kvtierd_window=0")
+        assert (code, settings(parts), engine_pids(parts)) == (2, old, pids)
+        assert "It failed on b: kvtierctl apply:" in why_stopped(output)
+
+    def test_settings_reach_both_at_once_and_new_weights_need_a_new_weights_id(self, parts, tmp_path):
+        new = {
+            n: text.replace('"parts"', '"parts"\nweights_id = "one"') for n, text in settings(parts).items()
+        }
+        assert roll_out(parts, tmp_path, new, "-e", "kvtierd_window=0")[0] == 0
+        assert not any(node.unit("engine-ref").stale for node in parts.living())
+        pids = engine_pids(parts)
+        code, output = self.switch(parts, tmp_path, "model", "v2")
+        assert (code, os.readlink(parts.memory / "model"), engine_pids(parts)) == (2, "v1", pids)
+        assert "would keep weights_id 'one'" in why_stopped(output)
+
+        old = self.texts(parts)
+        weights = json.dumps({"kvtierd_weights": {str(parts.memory / "model"): "v2"}})
+        newer = {name: text.replace('"one"', '"two"') for name, text in new.items()}
+        assert roll_out(parts, tmp_path, newer, "-e", weights)[0] == 0
+        assert old[0] not in self.texts(parts)

@@ -1,0 +1,8 @@
+# What both playbooks derive from the operator's variables.
+settings: "{{ kvtierd_settings | default('/etc/kvtierd/kvtierd.toml') }}"
+rollout_links: "{{ kvtierd_weights | default({}) }}"
+window_args: "{{ ['--window', kvtierd_window] if kvtierd_window is defined else [] }}"
+wait_args: "{{ (kvtierd_wait_args | default([]) + window_args) | map('string') | list }}"
+ctl: "{{ kvtierd_ctl | default(['kvtierctl']) }}"
+surveys: "{{ ansible_play_hosts | map('extract', hostvars, 'survey') | list }}"
+turn_sizes: "{{ groups.kvtierd_in_turns | default([]) | map('extract', hostvars, 'rollout_sizes') | first | default(1) }}"
