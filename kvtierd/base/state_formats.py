@@ -15,6 +15,11 @@ PLAN = StateFormat(
     when_lost="units that run go on as they are until there is a new plan",
     numbered=False,
 )
+APPLIED_SETTINGS = StateFormat(
+    "applied-settings.json",
+    holds="the settings that the units run with and their last changes, with secrets masked",
+    when_lost="apply and why name only later changes",
+)
 HUGEPAGES = StateFormat(
     "hugepages.json",
     holds="how many hugepages kvtierd has added on this host",

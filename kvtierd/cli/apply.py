@@ -10,11 +10,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvtierd.base.wording import merged_notes
+from kvtierd.cli.apply_text import cost_lines, dry_run_lines, outcome_lines
 from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_json, print_text, warn
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import DaemonUnreachableError, KvtierError, UsageError
-from kvtierd.quantities import format_size
 
 if TYPE_CHECKING:
     from kvtierd.cli.rollback.steps import Rollback
@@ -22,7 +21,6 @@ if TYPE_CHECKING:
     from kvtierd.control.client import ControlClient
     from kvtierd.control.v1 import control_pb2 as pb
 
-_BLOCKS = {"kept": "kept in the pool", "partly_lost": "PARTLY LOST", "lost": "LOST, all that this node holds"}
 _WAIT_PANEL = "With --wait"
 _DAY_SECONDS = 86400
 _FAILED_VERDICTS = {"bad", "unproven"}
@@ -65,8 +63,8 @@ def apply(
 ) -> None:
     """Apply the settings to this host, restarting the units that changed.
 
-    First shows which units restart, whether cached blocks are lost and which requests fail. It returns while the restarts
-    go on. On a terminal it asks before the pool is emptied,
+    First shows which settings changed, which units restart, whether cached blocks are lost and which requests fail. It
+    returns while the restarts go on. On a terminal it asks before the pool is emptied,
     unless --yes or --json is given; exit 1 when the answer is no.
 
     With --wait it measures the traffic, applies, waits for the units and compares failed requests, TTFT and hit rate with
@@ -74,7 +72,8 @@ def apply(
     bad ones back.
 
     JSON: changed_files, new_units, removed_units, stale_units (restarted now), changed_down_units, cached_blocks ("kept",
-    "partly_lost", "lost"), cached_blocks_why, pool_before_bytes, pool_after_bytes, failing_requests, notes,
+    "partly_lost", "lost"), cached_blocks_why, pool_before_bytes, pool_after_bytes, failing_requests,
+    changed_settings [{key, old, new}], key_changes, other_engines, halted_restarts, not_serving, notes,
     known_notes (those that the earlier plan had too), dry_run. With --wait also
     verdict ("good", "bad", "unproven", "ready", "unchanged"), why, checks [{name, result, detail, before, after, limit}],
     thresholds. After a rollback also rollback: what rollback --wait prints, or {error}.
@@ -105,10 +104,11 @@ def apply(
     if as_json:
         print_json(message_dict(reply))
     elif dry_run:
-        print_text(*_cost(reply) or ["the host is as planned"], "dry run: nothing was changed")
+        print_text(*dry_run_lines(reply))
     else:
         _print_applied(reply, announced_lines)
-        if reply.stale_units or reply.new_units or reply.removed_units:
+        has_restarts = len(reply.stale_units) > len(reply.halted_restarts)
+        if has_restarts or reply.new_units or reply.removed_units:
             print_text(
                 "this is still under way: kvtierctl status shows how far it is; apply --wait waits for it"
             )
@@ -127,7 +127,7 @@ def reload(settings: SettingsOption = None, socket: SocketOption = None, as_json
     if as_json:
         print_json(message_dict(reply))
         return
-    print_text(*_outcome(reply, "restart needed  "), *_notes(reply))
+    print_text(*outcome_lines(reply, "restart needed"))
     if reply.stale_units:
         print_text("to restart what changed: kvtierctl apply")
 
@@ -187,7 +187,7 @@ def rollback(
             return
         way_back = Rollback(store, to=to, last_good=last_good)
         if not as_json:
-            print_text(*way_back.announcement(_cost(way_back.preview)))
+            print_text(*way_back.announcement(cost_lines(way_back.preview)))
         if dry_run:
             if as_json:
                 print_json(message_dict(way_back.preview) | way_back.report())
@@ -270,7 +270,7 @@ def _take_back_bad(
         with open_history(settings, socket) as store:
             way_back = Rollback(store, last_good=True)
             if not as_json:
-                print_text("", *way_back.announcement(_cost(way_back.preview)))
+                print_text("", *way_back.announcement(cost_lines(way_back.preview)))
             return _roll_back(way_back, store.client, wait_seconds, as_json=as_json)
     except KvtierError as error:
         if not as_json:
@@ -293,7 +293,7 @@ def _roll_back(
             hint="systemctl start kvtierd, then kvtierctl apply",
             code="rollback.not-applied",
         )
-    announced_lines = _cost(way_back.preview)
+    announced_lines = cost_lines(way_back.preview)
     try:
         if wait_seconds:
             # The traffic before a rollback is no measure, so only the units are waited for.
@@ -316,7 +316,7 @@ def _roll_back(
 
 
 def _print_applied(reply: pb.ReloadReply, announced_lines: list[str]) -> None:
-    print_text(*_outcome(reply, "unit restarting "), *(n for n in _notes(reply) if n not in announced_lines))
+    print_text(*outcome_lines(reply, "unit restarting", announced_lines))
 
 
 def _on_terminal() -> bool:
@@ -333,50 +333,9 @@ def _announce(client: ControlClient, *, may_ask: bool) -> list[str]:
         elif may_ask or isinstance(error, DaemonUnreachableError):
             raise
         return []  # a refusal comes again from apply itself, which also leaves it in status
-    lines = _cost(preview)
+    lines = cost_lines(preview)
     if lines:
         print_text(*lines, "")
     if may_ask and preview.cached_blocks == "lost" and not typer.confirm("Empty the pool and apply?"):
         raise KvtierError("not applied: nothing was changed", code="apply.declined")
     return lines
-
-
-def _cost(reply: pb.ReloadReply) -> list[str]:
-    """Empty when nothing would change."""
-    lists = {
-        "restarts": reply.stale_units,
-        "starts": reply.new_units,
-        "stops": reply.removed_units,
-        "changed but down": reply.changed_down_units,
-    }
-    if not any(lists.values()) and not reply.changed_files:
-        return []
-    rows = {"restarts": "no unit"} | {label: ", ".join(units) for label, units in lists.items() if units}
-    rows["files to write"] = str(len(reply.changed_files))
-    if reply.pool_before_bytes != reply.pool_after_bytes:
-        rows["pool"] = f"{format_size(reply.pool_before_bytes)} -> {format_size(reply.pool_after_bytes)}"
-    why = f": {reply.cached_blocks_why}" if reply.cached_blocks_why else ""
-    rows["cached blocks"] = _BLOCKS.get(reply.cached_blocks, reply.cached_blocks) + why
-    table = [*rows.items()]
-    for number, text in enumerate(reply.failing_requests or ["none"]):
-        table.append(("" if number else "failed requests", text))
-    return ["what apply costs:", *(f"  {label:<18}{text}" for label, text in table), *_notes(reply)]
-
-
-def _outcome(reply: pb.ReloadReply, stale_label: str) -> list[str]:
-    lines = [f"file written     {path}" for path in reply.changed_files]
-    lines += [f"unit added       {unit}" for unit in reply.new_units]
-    lines += [f"unit removed     {unit}" for unit in reply.removed_units]
-    lines += [f"{stale_label} {unit}" for unit in reply.stale_units]
-    lines += [
-        f"unit changed     {unit} (down; its next start uses the new command line and files)"
-        for unit in reply.changed_down_units
-    ]
-    if reply.pool_pending:
-        lines.append("not in force     the pool's new size; the note says what brings it")
-    return lines or ["nothing changed: the host is as planned"]
-
-
-def _notes(reply: pb.ReloadReply) -> list[str]:
-    """Only what is new; kvtierctl plan shows all notes."""
-    return [f"note: {note}" for note in merged_notes(n for n in reply.notes if n not in reply.known_notes)]

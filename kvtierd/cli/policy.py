@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvtierd.base.wording import state_sentence
+from kvtierd.cli.apply_text import setting_lines
 from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
@@ -34,6 +35,9 @@ if TYPE_CHECKING:
     from kvtierd.control.v1 import control_pb2 as pb
     from kvtierd.policy.simulate import Replay
 
+_LONG_CLAUSE_CHARS = 60
+_QUOTED_CHARS = 36
+
 policy_app = typer.Typer(
     help="Show, reset or simulate the policy for automatic actions.",
     no_args_is_help=True,
@@ -50,14 +54,19 @@ def why(
     ] = "",
     settings: SettingsOption = None,
     socket: SocketOption = None,
-    last: Annotated[int, typer.Option("--last", "-n", min=1, max=500, help="Actions to show.")] = 10,
+    last: Annotated[
+        int, typer.Option("--last", "-n", min=1, max=500, help="Actions, and changes of settings, to show.")
+    ] = 10,
     all_rules: Annotated[bool, typer.Option("--all", "-a", help="Include inactive rules.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Explain a unit's state and why kvtierd does or does not act: rule evaluations and recent actions.
 
+    It also names the settings that were changed last.
+
     JSON: unit, state, reason; rules [{rule, about, state, sees, verdict, next_in_seconds, would}]; actions [{id, at, ended,
-    rule, target, what, why, precondition, state, outcome, undo, node, step}]; events; restarts; workers as in status.
+    rule, target, what, why, precondition, state, outcome, undo, node, step}]; events; restarts; workers as in status;
+    settings_changes [{at, settings [{key, old, new}]}].
     """
     with connect(settings, socket) as client:
         reply = client.why(unit, last=last)
@@ -67,21 +76,48 @@ def why(
     print_text(*fitted(why_lines(reply, all_rules=all_rules)))
 
 
+class _Repeats:
+    """Shortens long clauses that were printed before, such as the error that each try of a unit ends with."""
+
+    def __init__(self) -> None:
+        self._printed: list[str] = []
+
+    def shortened(self, message: str) -> str:
+        """The message with only the beginning of each such clause."""
+        clauses = []
+        for clause in message.split("; "):
+            repeated = max((earlier for earlier in self._printed if earlier in clause), key=len, default="")
+            if repeated:
+                beginning = textwrap.shorten(repeated, _QUOTED_CHARS, placeholder=" ...")
+                clauses.append(clause.replace(repeated, f"{beginning} (as above)"))
+            else:
+                clauses.append(clause)
+            if len(clause) >= _LONG_CLAUSE_CHARS:
+                self._printed.append(clause)
+        return "; ".join(clauses)
+
+
 def why_lines(reply: pb.WhyReply, *, all_rules: bool) -> list[str]:
     """The text of ``kvtierctl why``."""
     lines = []
+    repeats = _Repeats()
     if reply.unit:
-        lines.append(state_sentence(reply.unit, reply.state, reply.reason))
-        lines += [f"  {_when(e.at)}  {e.message}" for e in reply.events] or [
+        lines.append(state_sentence(reply.unit, reply.state, repeats.shortened(reply.reason)))
+        lines += [f"  {_when(e.at)}  {repeats.shortened(e.message)}" for e in reply.events] or [
             "  nothing happened to it lately"
         ]
+        lines.append("")
+    if reply.settings_changes:
+        lines.append("changed settings:")
+        for change in reply.settings_changes:
+            lines += [f"  {_when(change.at)}  {line}" for line in setting_lines(change.settings)]
         lines.append("")
     if reply.workers:
         lines.append("gateway:")
         lines += [state_sentence(f"  {w.unit} on {w.node}", w.state, w.reason) for w in reply.workers]
         lines.append("")
     if reply.restarts:
-        lines += ["restarts:", *(f"  {line}" for line in reply.restarts), ""]
+        lines += ["restarts:", *(f"  {repeats.shortened(line)}" for line in reply.restarts), ""]
     shown = [r for r in reply.rules if all_rules or r.state in {"holds", "between"}]
     lines.append("what the rules see now:")
     for rule in shown:
@@ -93,7 +129,7 @@ def why_lines(reply: pb.WhyReply, *, all_rules: bool) -> list[str]:
     if not shown:
         quiet = len(reply.rules)
         lines.append(f"  nothing to act on ({quiet} evaluated; --all shows them)" if quiet else "  nothing")
-    lines += ["", "what was done:"]
+    lines += ["", "what the rules have done:"]
     for action in reply.actions:
         lines.append(f"  {_when(action.at)}  {action.what}: {action.state}")
         lines.append(f"    because {action.rule}: {action.why}")

@@ -70,7 +70,7 @@ from kvtierd.node.state import Node
 from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.engine import EngineDriver
-from kvtierd.plan.model import UnitSpec
+from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.plugins import load_plugins
 from kvtierd.policy.actions import NodeActions
@@ -116,7 +116,9 @@ class NodeDaemon:
         self.node = node = self._make_node(settings_file, settings, choice, witness=witness)
 
         self._pool = pool = PoolLink(node)
-        self._applier = SettingsApplier(node, pool.follow_plan, self._workers_in)
+        self._applier = SettingsApplier(
+            node, pool.follow_plan, self._all_workers, self._refresh_workers, self._why_halted
+        )
         self._restart_record = RestartRecord(node, self._applier.restart_changed)
         self._storage = StorageWatch(node)
         self._settings_watch = SettingsWatch(node)
@@ -471,8 +473,14 @@ class NodeDaemon:
     def _exporter_problem(self) -> str:
         return self._metrics_server.problem
 
-    def _workers_in(self) -> list[pb.GatewayWorker]:
-        return self._gateway.workers_in()
+    async def _why_halted(self, settings: Settings, plan: NodePlan, units: list[str]) -> dict[str, str]:
+        return await self._hold.preview(settings, plan, units)
+
+    async def _refresh_workers(self) -> None:
+        await self._gateway.refresh()
+
+    def _all_workers(self) -> list[pb.GatewayWorker]:
+        return self._gateway.all_workers()
 
     def _pause_seconds(self) -> float:
         if self._is_steady():

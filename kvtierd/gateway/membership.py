@@ -33,6 +33,7 @@ from kvtierd.units.views import UnitView, placeholder_spec
 
 CONFIRM_SECONDS = 5.0  # the longest that a step waits for the gateways
 CALL_SECONDS = 3.0
+REFRESH_SECONDS = 1.0
 POLL_SECONDS = 0.2
 # Also the pause between reports while this node claims a turn, so it must stay well below ``local.CLAIM_SECONDS``.
 RETRY_SECONDS = 1.0
@@ -393,14 +394,28 @@ class GatewayMembership:
             counts=[count._asdict() for count in counts],
         )
 
-    def workers_in(self) -> list[pb.GatewayWorker]:
-        """The engines of all nodes that the gateways route to. Of some, only model and role may be known."""
+    async def refresh(self) -> None:
+        """Asks the gateways now, since at rest their answers are seconds old. It waits only briefly for a silent one."""
+        began_seconds = time.monotonic()
+        gateways = self._gateways().values()
+        for gateway in gateways:
+            gateway.wake.set()
+        while time.monotonic() - began_seconds < REFRESH_SECONDS:
+            if all(gateway.asked_seconds >= began_seconds for gateway in gateways):
+                return
+            await asyncio.sleep(POLL_SECONDS / 4)
+
+    def all_workers(self) -> list[pb.GatewayWorker]:
+        """The engines of all nodes as the gateways see them. Of some, only model, role and state may be known."""
         status = self.status() or pb.Gateway()
-        workers = [worker for worker in status.workers if worker.state == "in"]
+        workers = list(status.workers)
         for count in status.counts:
-            listed_count = sum((worker.model, worker.role) == (count.model, count.role) for worker in workers)
-            # The counts include the engines named above. A negative difference adds nothing.
-            workers += [pb.GatewayWorker(model=count.model, role=count.role)] * (count.routed - listed_count)
+            # The counts include the engines that are known by name. A negative difference adds nothing.
+            named = [w for w in status.workers if (w.model, w.role) == (count.model, count.role)]
+            in_count = count.routed - sum(worker.state == "in" for worker in named)
+            for number in range(count.engines - len(named)):
+                state = "in" if number < in_count else "out"
+                workers.append(pb.GatewayWorker(model=count.model, role=count.role, state=state))
         return workers
 
     def explain(self, unit: str) -> list[pb.GatewayWorker]:

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import dataclasses
 import sys
+import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from kvtierd import __version__
@@ -22,6 +23,7 @@ from kvtierd.errors import KvtierError, PlanError
 from kvtierd.host.hosts_file import check_writable
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.node.adjusted import adjustments_file, read_adjustments, write_adjustments
+from kvtierd.node.applied_settings import Revision
 from kvtierd.node.assembly import prepare_emulation
 from kvtierd.node.carry_out import (
     make_directories,
@@ -31,31 +33,32 @@ from kvtierd.node.carry_out import (
     sync_files,
     writable_program_warnings,
 )
-from kvtierd.node.ceilings import has_older_peers, running_ceilings
+from kvtierd.node.ceilings import running_ceilings
 from kvtierd.node.container_check import despite_docker
 from kvtierd.node.early_hugepages import fitting_last_plan, page_refusals
 from kvtierd.node.host_plan import plan_this_host
-from kvtierd.node.request_cost import failing_requests
+from kvtierd.node.preview import describe_change, revision_of, setting_messages
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node, PlanState
 from kvtierd.node.witness import is_witness
 from kvtierd.plan.adjustments import Adjustments
-from kvtierd.plan.changes import compare_plans
-from kvtierd.plan.crash_cost import why_crash_purges, why_no_gate
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, PoolPlan
 from kvtierd.plan.pool_wait import without_pool
-from kvtierd.plan.resize import pending_notes
 from kvtierd.plan.units import META_ID, engine_id
 from kvtierd.plan.upgrade import accept_earlier_forms
 from kvtierd.plugins import PluginSet, load_plugins
 from kvtierd.quantities import format_size
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy, load_and_copy, load_copies
+from kvtierd.settings.difference import differences
 from kvtierd.units.unit_state import UnitState
 
 # Must list every ``UnitKind`` of ``plan.model``: ``restart_changed`` looks each unit's kind up here.
 STOP_ORDER = ("engine", "gateway", "pool", "meta", "endpoint")
+HALT_CHECK_SECONDS = 10.0
+
+WhyHalted = Callable[[Settings, NodePlan, list[str]], Awaitable[dict[str, str]]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -66,6 +69,7 @@ class _Candidate:
     plan: NodePlan
     adjusted: Adjustments
     inventory: Inventory
+    revision: Revision
 
     @property
     def gaps(self) -> int:
@@ -78,7 +82,9 @@ class SettingsApplier:
 
     Args:
         on_plan: Awaited when a plan has been put in force.
-        workers_in: Returns the engines of all nodes that the gateway routes to.
+        workers: Returns the engines of all nodes, as the gateways see them.
+        refresh_workers: Brings that view up to date.
+        why_halted: Returns, for those of the given units whose restart into a plan would be halted, the reason.
 
     Attributes:
         seen_dies: How many NPUs the last attempt found; ``None`` before the first, and in emulation.
@@ -88,11 +94,15 @@ class SettingsApplier:
         self,
         node: Node,
         on_plan: Callable[[], Awaitable[None]],
-        workers_in: Callable[[], Sequence[pb.GatewayWorker]] = tuple,
+        workers: Callable[[], Sequence[pb.GatewayWorker]] = tuple,
+        refresh_workers: Callable[[], Awaitable[None]] | None = None,
+        why_halted: WhyHalted | None = None,
     ) -> None:
         self.node = node
         self._on_plan = on_plan
-        self._workers_in = workers_in
+        self._workers = workers
+        self._refresh_workers = refresh_workers
+        self._why_halted = why_halted
         # Held from planning to the end of applying, so that no other change is applied in between.
         self._reload_lock = asyncio.Lock()
         self._adjustments = adjustments_file(
@@ -159,13 +169,17 @@ class SettingsApplier:
                 node.plugins = await asyncio.to_thread(load_plugins)  # one may have been installed meanwhile
                 self._requested, self._requested_copies = await self._read_settings()
                 if node.witness and await asyncio.to_thread(is_witness, self._requested):
+                    changed = differences(node.settings, self._requested)
                     node.settings = self._requested  # it has no plan, but follows the list of peers
                     node.settings_copies = self._requested_copies
-                    return pb.ReloadReply()
+                    return pb.ReloadReply(changed_settings=setting_messages(changed))
                 new = await self._new_plan(
                     self._requested, node.plugins, None, restart_changed=restart_changed
                 )
-                return await self._accept(new, restart_changed=restart_changed)
+                reply = await self._accept(new, restart_changed=restart_changed)
+        if restart_changed:
+            await self._add_halted_restarts(new, reply)
+        return reply
 
     async def preview(self, copies: tuple[FileCopy, ...] = ()) -> pb.ReloadReply:
         """What ``reload`` with restarts would do now; changes nothing. Raises as ``reload`` does.
@@ -178,9 +192,27 @@ class SettingsApplier:
             new = await self._new_plan(settings, plugins, None, restart_changed=True)
             await self._check(new, restart_changed=True)
             files = await asyncio.to_thread(sync_files, new.plan.files, dry_run=True)
-            reply = self._describe(new.settings, new.plan, files)
+            reply = self._describe(new, files)
             reply.dry_run = True
-            return reply
+        await self._add_halted_restarts(new, reply)
+        return reply
+
+    async def _add_halted_restarts(self, new: _Candidate, reply: pb.ReloadReply) -> None:
+        """Call it without the lock: it asks the peers, and may read weights from a mount that hangs."""
+        if self._why_halted is None:
+            return
+        forced = self.node.incompatible_members(new.plan)
+        units = [unit for unit in reply.stale_units if unit not in forced]
+        try:
+            async with asyncio.timeout(HALT_CHECK_SECONDS):
+                reasons = await self._why_halted(new.settings, new.plan, units)
+        except TimeoutError:
+            reply.notes.append(
+                f"it was not found out within {HALT_CHECK_SECONDS:g} s whether a change that has failed on another"
+                " engine holds these restarts back; kvtierctl status says so once they are queued"
+            )
+            return
+        reply.halted_restarts.extend(f"{unit}: {why}" for unit, why in reasons.items())
 
     async def adjust(self, change: Callable[[Adjustments], Adjustments]) -> NodePlan:
         """Applies a change to the policy's adjustments and returns the new plan.
@@ -385,7 +417,11 @@ class SettingsApplier:
                 settings, plugins, adjusted.without_ssds(off), restart_changed=restart_changed
             )
         plan = plan.model_copy(update={"made_by": _software(plugins)})
-        return _Candidate(settings, self._accept_earlier_forms(plan, settings, adjusted), adjusted, inventory)
+        if restart_changed and self._refresh_workers is not None:
+            await self._refresh_workers()  # for the cost of the restarts; after planning, which can take long
+        revision = await asyncio.to_thread(revision_of, settings, plan, plugins)
+        plan = self._accept_earlier_forms(plan, settings, adjusted)
+        return _Candidate(settings, plan, adjusted, inventory, revision)
 
     def _accept_earlier_forms(self, plan: NodePlan, settings: Settings, adjusted: Adjustments) -> NodePlan:
         """Marks the running units that differ from ``plan`` only by an upgrade, so that they keep running."""
@@ -437,40 +473,30 @@ class SettingsApplier:
                     running[unit.id] = unit.digest
         return running
 
-    def _describe(self, settings: Settings, plan: NodePlan, files: list[str]) -> pb.ReloadReply:
-        running = self._running_digests(plan)
-        # The lists that the providers have now were kept under the settings in force.
-        is_gated = not any(
-            why_no_gate(each, plan.memcache_version) for each in (self.node.settings, settings)
+    def _describe(self, new: _Candidate, files: list[str]) -> pb.ReloadReply:
+        running = self._running_digests(new.plan)
+        return describe_change(
+            self.node,
+            new.settings,
+            new.plan,
+            new.revision,
+            running=running,
+            files=files,
+            workers=self._workers(),
         )
-        changes = compare_plans(
-            self.node.plan,
-            plan,
-            running,
-            purge_on_unclean=why_crash_purges(settings, plan.memcache_version) is not None,
-            discards_lists=settings.pool.purge_on_unclean and not is_gated,
-            follower=self.node.membership.clustered and not self.node.membership.is_master,
-        )
-        notes = pending_notes(plan.pool, older_peers=has_older_peers(self.node))
-        notes += [note.message for note in plan.notes]
-        notes += plan.ssd.problems() if plan.ssd else ()
-        together = self.node.incompatible_members(plan) if settings.has_pool else []
-        failing = failing_requests(self.node.plan, plan, changes, together, self._workers_in())
-        return pb.ReloadReply(
-            new_units=changes.new_units,
-            removed_units=changes.removed_units,
-            stale_units=changes.stale_units,
-            changed_down_units=changes.changed_down_units,
-            cached_blocks=changes.cached_blocks,
-            cached_blocks_why=changes.cached_blocks_why,
-            pool_before_bytes=changes.pool_before_bytes,
-            pool_after_bytes=changes.pool_after_bytes,
-            failing_requests=failing,
-            changed_files=files,
-            pool_pending=bool(plan.pool.pending_bytes),
-            notes=notes,
-            known_notes=[n.message for n in plan.notes if self.node.plan and n in self.node.plan.notes],
-        )
+
+    def _remember_settings(self, new: _Candidate, stale_units: Sequence[str]) -> None:
+        node = self.node
+        plan = new.plan
+        digests_before = {unit.id: unit.digest for unit in node.plan.units} if node.plan else {}
+        changed = {unit.id for unit in plan.units if digests_before.get(unit.id) != unit.digest}
+        # While a resize waits, the plan keeps the providers as they are, although their settings have changed.
+        unresized = {
+            unit.id for unit in plan.units if plan.pool.pending_bytes and plan.pool.is_provider(unit)
+        }
+        running = node.supervisor.running_digests()
+        stale = {unit: running[unit] for unit in (*stale_units, *unresized) if unit in running}
+        node.applied.put_in_force(new.revision, stale, changed | unresized, time.time())
 
     def _report_problems(self, plan: NodePlan, programs: list[str]) -> None:
         """Adds an event for each new problem with a plugin or program, not again with every reload."""
@@ -504,11 +530,12 @@ class SettingsApplier:
             await write_in_thread(write_adjustments, self._adjustments, new.adjusted)
         written = await asyncio.to_thread(sync_files, plan.files)
         await write_in_thread(save_plan, settings, plan)
-        reply = self._describe(settings, plan, written)  # before the loop acts on the new plan
+        reply = self._describe(new, written)  # before the loop acts on the new plan
         # No await from here to ``_on_plan``: other tasks must see settings, plan and adjustments change
-        # together. The first two steps read the old plan, so they come before the assignments.
+        # together. The first three steps read the old plan, so they come before the assignments.
         node.joined = node.pool_members()
         self._handle_ssd_changes(new)
+        self._remember_settings(new, reply.stale_units)
         node.settings = settings
         if settings is self._requested:  # an adjustment keeps the settings, also after a refused reload
             node.settings_copies = self._requested_copies
@@ -519,6 +546,7 @@ class SettingsApplier:
             node.plan_state = PlanState.INCOMPLETE if new.gaps else PlanState.COMPLETE
         await self._on_plan()
         node.supervisor.wake()
+        await write_in_thread(node.applied.save)
         self._report_problems(plan, await asyncio.to_thread(writable_program_warnings, plan))
         changed = len(reply.stale_units) + len(reply.changed_down_units)
         if written or changed or reply.new_units or reply.removed_units:

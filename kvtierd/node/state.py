@@ -12,6 +12,7 @@ from kvtierd.base.state_formats import L3_DETACHED
 from kvtierd.base.wording import unit_name
 from kvtierd.cluster.membership import Membership
 from kvtierd.errors import StateError
+from kvtierd.node.applied_settings import AppliedSettings
 from kvtierd.node.carry_out import HugepageState
 from kvtierd.node.detached import DetachedEngines
 from kvtierd.node.restart_queue import Restart, RestartQueue
@@ -58,6 +59,7 @@ class Node:
         joined: By unit and instance id, the pool of the earlier plan under which each member has joined.
             ``SettingsApplier`` fills it from ``pool_members`` just before it replaces the plan.
         membership: Its place in its cluster, which may be a cluster of one.
+        applied: The settings that the units run with, and the last changes.
         detached: The engines whose L3 an operator or the policy has detached.
         paused: The operator's reason for pausing the node; ``None`` when it is not paused.
     """
@@ -78,11 +80,13 @@ class Node:
     hugepages: HugepageState = dataclasses.field(default_factory=HugepageState)
     joined: dict[tuple[str, str | None], PoolPlan] = dataclasses.field(default_factory=dict)
     membership: Membership = dataclasses.field(init=False)
+    applied: AppliedSettings = dataclasses.field(init=False)
     detached: DetachedEngines = dataclasses.field(init=False)
     paused: str | None = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
         self.membership = Membership(lambda: self.settings.cluster, lambda: self.name)
+        self.applied = AppliedSettings(self.state, self.events.damaged)
         self.detached = DetachedEngines(self.state / L3_DETACHED.name, self.events.damaged)
         try:
             self.paused = (self.state / PAUSE_FILE).read_text(encoding="utf-8")

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from kvtierd.base.foreign import describe_exception
 from kvtierd.plan.engines import PlannedEngine
+from kvtierd.plan.model import HttpCall
 from kvtierd.plan.node_context import NodeContext
 from kvtierd.settings import EngineSettings, GatewaySettings
 
@@ -57,15 +58,25 @@ def served_models(
 
 
 def _names(node: NodeContext, engine: EngineSettings, local: Sequence[PlannedEngine]) -> tuple[str, ...]:
-    """By the driver's optional ``served_names``, else the name in its request for a token."""
-    names: Sequence[object] = ()
-    if served_names := getattr(node.drivers.get(engine.plugin), "served_names", None):
-        try:
-            names = tuple(served_names(engine.model, engine.args))
-        except Exception as error:  # noqa: BLE001 - a plugin may raise anything
-            problem = f"its driver's served_names() failed: {describe_exception(error)}"
-            node.remarks.note("gateway.names", f"engine {engine.name}: {problem}")
     call = next((planned.talk.generation for planned in local if planned.settings.name == engine.name), None)
-    if not names and call and call.body:
-        names = [call.body.get("model")]
+    return served_names(
+        node.drivers.get(engine.plugin), engine, call, lambda text: node.remarks.note("gateway.names", text)
+    )
+
+
+def served_names(
+    driver: object,
+    engine: EngineSettings,
+    generation: HttpCall | None,
+    warn: Callable[[str], object] = lambda _: None,
+) -> tuple[str, ...]:
+    """An engine's names for clients: by the driver's optional ``served_names``, else from its request for a token."""
+    names: Sequence[object] = ()
+    if ask_driver := getattr(driver, "served_names", None):
+        try:
+            names = tuple(ask_driver(engine.model, engine.args))
+        except Exception as error:  # noqa: BLE001 - a plugin may raise anything
+            warn(f"engine {engine.name}: its driver's served_names() failed: {describe_exception(error)}")
+    if not names and generation and generation.body:
+        names = [generation.body.get("model")]
     return tuple(name for name in names if name and isinstance(name, str))

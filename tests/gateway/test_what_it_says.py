@@ -76,6 +76,9 @@ def test_an_apply_is_a_note_until_it_is_done_also_when_the_daemon_is_killed():
         assert any("under way" in note for note in node.status().notes)
         wait_until(lambda: not node.status().notes, 180, "the restarts are done")
         wait_for_workers(node, 2)
+        change = 'engine.ref.env.CHANGED: (not set) -> "1"'
+        assert change in said
+        assert change in kvtierctl(node, "why", "engine-ref")
         assert not old & {node.pid(FIRST), node.pid(SECOND)}
         load.wait_for_more(10)
     assert [answer.error for answer in load.answers if answer.error] == []

@@ -16,6 +16,7 @@ from kvtierd.daemon.verbs.logs import event_message
 from kvtierd.errors import ActionError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.adjusted import adjustments_file, read_adjustments
+from kvtierd.node.preview import setting_messages
 from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID, pool_id
 from kvtierd.policy.controller import PolicyController
@@ -85,6 +86,10 @@ class PolicyVerbs:
         explained.sort(key=lambda e: _ORDER.get(e.state, 9))
         reply.rules.extend(_explanation(e, now) for e in explained)
         count = min(last or 10, MAX_ENTRIES)
+        for change in node.applied.changes(reply.unit)[-count:]:
+            reply.settings_changes.add(
+                at=change.at_unix_seconds, settings=setting_messages(change.differences)
+            )
         entries: list[JournaledAction] = []
         # The target "" selects the whole journal. It is read in a thread, because it waits for a lock and the disk.
         for target in about or ("",):

@@ -110,7 +110,7 @@ def test_why_line_by_line(run):
         "  host-short: little is left",
         "    not yet",
         "",
-        "what was done:",
+        "what the rules have done:",
         "  03-04 05:06:07  detach L3 from engine-one: done",
         "    because failed-loads: 50 failed",
         "    as was wanted",
@@ -120,12 +120,31 @@ def test_why_line_by_line(run):
     assert "  meta-hung (pool): it answers" in run(client, "why", "--all")[1]
 
 
+def test_why_prints_a_long_error_once_and_the_setting_that_came_before_it():
+    error = "exit 1: Fatal Python error: preconfig_init_allocator: PYTHONMALLOC: unknown allocator"
+    other = "exit 1: Fatal Python error: preconfig_init_allocator: another trouble altogether"
+    reason = f"{error}; it has failed 3 times"
+    reply = pb.WhyReply(
+        unit=ONE,
+        state="failed",
+        reason=reason,
+        events=[{"message": text} for text in (f"{error}; next try in 2.0s", other, reason)],
+        restarts=[f"{ONE}: failed: it has failed: {reason}"],
+        settings_changes=[{"settings": [{"key": "engine.one.env.PYTHONMALLOC", "new": '"jemalloc"'}]}],
+    )
+    text = "\n".join(why_lines(reply, all_rules=False))
+    assert text.count(error) == 1
+    assert "exit 1: Fatal Python error: ... (as above); next try in 2.0s" in text
+    assert other in text
+    assert 'engine.one.env.PYTHONMALLOC: (not set) -> "jemalloc"' in text
+
+
 def test_why_when_there_is_nothing_to_say():
     assert why_lines(pb.WhyReply(), all_rules=False) == [
         "what the rules see now:",
         "  nothing",
         "",
-        "what was done:",
+        "what the rules have done:",
         "  nothing",
     ]
     quiet = pb.WhyReply(unit=ONE, state="ready", rules=[pb.Explanation(rule="x", state="clear")])

@@ -67,6 +67,7 @@ async def lab(tmp_path, monkeypatch):
     monkeypatch.setattr(local_gateway, "list_workers", made.list_workers)
     monkeypatch.setattr(gateway, "POLL_SECONDS", 0.001)
     monkeypatch.setattr(gateway, "CONFIRM_SECONDS", 600)
+    monkeypatch.setattr(gateway, "REFRESH_SECONDS", 600)
     await made.reach("in", "in")
     yield made
     await made.gateway.close()
@@ -175,6 +176,12 @@ async def test_a_node_without_a_gateway_learns_how_many_engines_all_nodes_have(l
     follower.round()
     await until(lambda: follower.status().workers[0].state == "in")
     counts = [(count.model, count.routed, count.engines) for count in follower.status().counts]
+    assert [worker.state for worker in follower.all_workers() if not worker.node] == ["in", "in"]
+    lab.node.supervisor.show(B, "backoff", pid=None)
+    lab.gateway.round()
+    await lab.gateway.refresh()
+    await follower.refresh()
+    assert [worker.state for worker in follower.all_workers() if not worker.node] == ["in", "out"]
     await follower.close()
     assert counts == [("", 2, 2), ("code", 1, 2)]
     assert not lab.gateway.status().counts, "it lists them all"

@@ -1,7 +1,7 @@
 """Which requests apply says will fail."""
 
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.node.request_cost import failing_requests
+from kvtierd.node.request_cost import failing_requests, other_engines, renamed_engines
 from kvtierd.plan.changes import compare_plans
 from kvtierd.plan.model import GatewayPlan, NodePlan, Worker
 from tests.support.mentions import Mentions
@@ -24,15 +24,46 @@ def plan(models, *, changed=(), gateway=()):
     )
 
 
-def cost(before, after, *, together=(), elsewhere=(), out=()):
+def cost(before, after, *, together=(), elsewhere=(), out=(), down=(), renamed=()):
     changes = compare_plans(before, after, {u.id: u.digest for u in before.units}, purge_on_unclean=True)
     local = (
         [("n1", u, w.model) for u, w in before.gateway.workers.items() if u not in out]
         if before.gateway
         else []
     )
-    workers = [pb.GatewayWorker(node=n, unit=u, model=m, role="both") for n, u, m in (*local, *elsewhere)]
-    return failing_requests(before, after, changes, together, workers)
+    workers = [
+        pb.GatewayWorker(node=n, unit=u, model=m, role="both", state="in") for n, u, m in (*local, *elsewhere)
+    ]
+    return failing_requests(before, after, changes, together, [*workers, *down], renamed=dict(renamed))
+
+
+def worker(node, state, model="chat"):
+    return pb.GatewayWorker(node=node, unit=A, model=model, role="both", state=state)
+
+
+def test_an_engine_that_is_down_or_starting_elsewhere_takes_nothing_over():
+    one = {A: "chat"}
+    down = [worker("n2", "out"), worker("n3", "joining")]
+    assert cost(plan(one), plan(one, changed=[A]), down=down) == [Mentions("no other engine")]
+
+
+def test_other_engines_of_the_model_are_named_if_they_do_not_serve():
+    workers = [worker("n1", "in"), worker("n2", "in"), worker("n3", "out", "code")]
+    assert other_engines("n1", [A], workers) == []
+    workers.append(worker("n4", "out"))
+    assert other_engines("n1", [A], workers) == [
+        "1 of the 3 engines of chat does not serve now",
+        f"{A} on n4 is out",
+    ]
+    assert other_engines("n1", [], workers) == []
+
+
+def test_requests_for_a_name_that_is_given_up_fail():
+    assert not renamed_engines({A: ("chat",)}, {A: ("chat", "alias")})
+    renamed = renamed_engines({A: ("chat",)}, {A: ("talk",)})
+    plans = plan({A: "chat"}), plan({A: "talk"}, changed=[A])
+    assert cost(*plans, renamed=renamed) == [Mentions("for chat, from then on", "to talk")]
+    assert cost(*plans, renamed=renamed, elsewhere=[("n2", A, "chat")]) == [Mentions("once no other engine")]
 
 
 def test_none_fail_while_another_engine_of_the_model_takes_over():

@@ -1,0 +1,108 @@
+"""The text of kvtierctl apply and reload: what changes, what it costs, and what was done."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from kvtierd.base.wording import merged_notes
+from kvtierd.quantities import format_size
+
+if TYPE_CHECKING:
+    from kvtierd.control.v1 import control_pb2 as pb
+
+_BLOCKS = {"kept": "kept in the pool", "partly_lost": "PARTLY LOST", "lost": "LOST, all that this node holds"}
+
+
+def setting_lines(settings: Iterable[pb.ChangedSetting]) -> list[str]:
+    """A line for each setting, with its old and its new value."""
+    # Lazy: it compiles the patterns of secrets, which would slow the start of every command.
+    from kvtierd.settings.difference import Difference, difference_lines
+
+    return difference_lines(Difference(each.key, each.old, each.new) for each in settings)
+
+
+def cost_lines(reply: pb.ReloadReply) -> list[str]:
+    """What apply would change and cost; empty when nothing would change."""
+    units = {
+        "restarts": reply.stale_units,
+        "starts": reply.new_units,
+        "stops": reply.removed_units,
+        "changed but down": reply.changed_down_units,
+    }
+    if not (any(units.values()) or reply.changed_files or reply.changed_settings or reply.pool_pending):
+        return []
+    rows: dict[str, Sequence[str]] = {"restarts": ["no unit"], "held back": reply.halted_restarts}
+    rows |= {label: [", ".join(ids)] for label, ids in units.items() if ids}
+    rows["files to write"] = [str(len(reply.changed_files))]
+    if reply.pool_before_bytes != reply.pool_after_bytes:
+        rows["pool"] = [f"{format_size(reply.pool_before_bytes)} -> {format_size(reply.pool_after_bytes)}"]
+    elif reply.pool_pending:
+        rows["pool"] = ["its new size has to wait; the note says what brings it"]
+    rows["keys"] = reply.key_changes
+    rows["cached blocks"] = [_cached_blocks(reply)]
+    rows["other engines"] = reply.other_engines
+    rows["failed requests"] = reply.failing_requests or [_risk_to_requests(reply)]
+    lines = []
+    if reply.changed_settings:
+        lines += ["changed settings:", *(f"  {line}" for line in setting_lines(reply.changed_settings))]
+    lines.append("what apply costs:")
+    for label, texts in rows.items():
+        lines += [f"  {'' if number else label:<18}{text}" for number, text in enumerate(texts)]
+    return [*lines, *_notes(reply)]
+
+
+def dry_run_lines(reply: pb.ReloadReply) -> list[str]:
+    """The whole text of a dry run."""
+    lines = cost_lines(reply) or ["there is nothing to apply", *_notes(reply)]
+    return [*lines, *_not_serving(reply), "dry run: nothing was changed"]
+
+
+def outcome_lines(
+    reply: pb.ReloadReply, stale_label: str, announced_lines: Collection[str] = ()
+) -> list[str]:
+    """What was done. It does not repeat the settings and notes that ``cost_lines`` has announced."""
+    settings = [line for line in setting_lines(reply.changed_settings) if f"  {line}" not in announced_lines]
+    lines = [f"setting changed  {line}" for line in settings]
+    lines += [f"file written     {path}" for path in reply.changed_files]
+    lines += [f"unit added       {unit}" for unit in reply.new_units]
+    lines += [f"unit removed     {unit}" for unit in reply.removed_units]
+    halted_units = {sentence.partition(": ")[0] for sentence in reply.halted_restarts}
+    lines += [f"{stale_label:<17}{unit}" for unit in reply.stale_units if unit not in halted_units]
+    lines += [f"held back        {sentence}" for sentence in reply.halted_restarts]
+    lines += [
+        f"unit changed     {unit} (down; its next start uses the new command line and files)"
+        for unit in reply.changed_down_units
+    ]
+    if reply.pool_pending:
+        lines.append("not in force     the pool's new size; the note says what brings it")
+    if not lines:
+        lines.append(
+            "the settings are applied; no unit restarts" if reply.changed_settings else "nothing changed"
+        )
+    return [*lines, *_not_serving(reply), *(note for note in _notes(reply) if note not in announced_lines)]
+
+
+def _cached_blocks(reply: pb.ReloadReply) -> str:
+    if reply.cached_blocks == "kept" and reply.key_changes:
+        return "NOT FOUND under new keys; they stay in the pool until they are evicted"
+    fate = _BLOCKS.get(reply.cached_blocks, reply.cached_blocks)
+    return f"{fate}: {reply.cached_blocks_why}" if reply.cached_blocks_why else fate
+
+
+def _risk_to_requests(reply: pb.ReloadReply) -> str:
+    """For a change by which no request has to fail."""
+    if reply.halted_restarts:
+        return "POSSIBLE if the restart is forced: a change has already failed on another engine"
+    if reply.other_engines:
+        return "POSSIBLE: fewer engines than usual take over"
+    return "none"
+
+
+def _not_serving(reply: pb.ReloadReply) -> list[str]:
+    return [f"not serving      {sentence}" for sentence in reply.not_serving]
+
+
+def _notes(reply: pb.ReloadReply) -> list[str]:
+    """Only what is new; kvtierctl plan shows all notes."""
+    return [f"note: {note}" for note in merged_notes(n for n in reply.notes if n not in reply.known_notes)]
