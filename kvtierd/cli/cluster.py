@@ -36,7 +36,7 @@ def peers(settings: SettingsOption = None, socket: SocketOption = None, as_json:
     JSON: cluster, mode, role (of this node), epoch, master, since (unix seconds), why, view_age_seconds,
     lease_left_seconds, paused, problems; peers: name, address, voter, witness, this_node, role, epoch,
     last_contact_seconds, version, memcache_version, clock_offset_seconds, settings_digest, differences, problem,
-    uptime_seconds. null is unknown.
+    uptime_seconds, stopped (on purpose). null is unknown.
     """
     with connect(settings, socket) as client:
         reply = client.peers()

@@ -1,7 +1,8 @@
-"""kvtierctl status --cluster: one line for each node, the cluster's hit rates, and all problems."""
+"""kvtierctl status --cluster: one line for each node, the cluster's hit rates, and all problems and notes."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,8 +19,8 @@ if TYPE_CHECKING:
 
     from kvtierd.control.v1 import control_pb2 as pb
 
-MAX_ROWS = 20  # of nodes, and of problems
-_STYLES = {"ok": "green", "too-old": "yellow"}
+MAX_ROWS = 20  # of nodes, of problems, and of notes
+_STYLES = {"ok": "green", "too-old": "yellow", "stopped": "yellow"}
 
 
 def cluster_status(settings: Path | None, socket: Path | None, *, watch: bool, as_json: bool) -> None:
@@ -46,20 +47,26 @@ def render(reply: pb.ClusterStatusReply) -> RenderableType:
 
     nodes = list(reply.nodes)
     if len(nodes) > MAX_ROWS:
-        # False sorts first: the master, then this node, nodes with problems, and voters.
-        nodes.sort(
-            key=lambda node: (node.role != "master", not node.this_node, not node.problems, not node.voter)
-        )
+        nodes.sort(key=_importance)
     table = FittedTable("NODE", "ROLE", "STATE", "ENGINES READY", "POOL", right=("ENGINES READY", "POOL"))
     for node in nodes[:MAX_ROWS]:
-        state = styled(node.state.replace("-", " "), style=_STYLES.get(node.state, "bold red"))
+        shown_state = "stopped" if node.stopped else node.state
+        state = styled(shown_state.replace("-", " "), style=_STYLES.get(shown_state, "bold red"))
         table.add_row(node.name + (" *" if node.this_node else ""), role_text(node), state, *_figures(node))
     parts: list[RenderableType] = [styled(_headline(reply)), "", table]
     if hidden := nodes[MAX_ROWS:]:
-        unwell = sum(bool(node.problems) for node in hidden)
+        unwell = sum(bool(_faults(node)) for node in hidden)
         parts.append(f"and {len(hidden)} more, {unwell} of them with problems; --json lists all")
-    parts += ["", *_totals(reply), *(styled(f"! {line}", style="bold red") for line in _problems(nodes))]
+    parts += ["", *_totals(reply)]
+    parts += [styled(f"! {line}", style="bold red") for line in _cut(_merged(nodes, _faults))]
+    notes = [*reply.notes, *_merged(nodes, _notes)]
+    parts += [styled(f"note: {line}", style="yellow") for line in _cut(notes)]
     return Group(*parts)
+
+
+def _importance(node: pb.ClusterNode) -> tuple[bool, ...]:
+    """False sorts first: the master, then this node, nodes with problems, stopped ones, and voters."""
+    return (node.role != "master", not node.this_node, not _faults(node), not node.stopped, not node.voter)
 
 
 def role_text(node: pb.Peer | pb.ClusterNode) -> str:
@@ -78,6 +85,8 @@ def _headline(reply: pb.ClusterStatusReply) -> str:
 
 
 def _figures(node: pb.ClusterNode) -> tuple[str, str]:
+    if _is_taken_out(node):
+        return "-", "-"
     if not node.HasField("engines_planned"):
         return "?", "?"
     pool = format_size(node.pool_bytes)
@@ -103,13 +112,29 @@ def _totals(reply: pb.ClusterStatusReply) -> list[str]:
     return lines
 
 
-def _problems(nodes: list[pb.ClusterNode]) -> list[str]:
-    """Gives each problem one line, however many nodes have it."""
+def _is_taken_out(node: pb.ClusterNode) -> bool:
+    """Whether its kvtierd was stopped on purpose too. Its only problem then says so, and is shown as a note."""
+    return node.stopped and node.state == "no-answer"
+
+
+def _faults(node: pb.ClusterNode) -> Sequence[str]:
+    return () if _is_taken_out(node) else node.problems
+
+
+def _notes(node: pb.ClusterNode) -> Sequence[str]:
+    return node.problems if _is_taken_out(node) else node.notes
+
+
+def _merged(nodes: list[pb.ClusterNode], texts_of: Callable[[pb.ClusterNode], Sequence[str]]) -> list[str]:
+    """Gives each text one line, however many nodes have it."""
     names: dict[str, list[str]] = {}
     for node in nodes:
-        for problem in node.problems:
-            names.setdefault(problem, []).append(node.name)
-    lines = [f"{listed(having)}: {problem}" for problem, having in names.items()]
-    if len(lines) > MAX_ROWS:
-        lines[MAX_ROWS:] = [f"and {len(lines) - MAX_ROWS} more; --json lists all"]
-    return lines
+        for text in texts_of(node):
+            names.setdefault(text, []).append(node.name)
+    return [f"{listed(having)}: {text}" for text, having in names.items()]
+
+
+def _cut(lines: list[str]) -> list[str]:
+    if len(lines) <= MAX_ROWS:
+        return lines
+    return [*lines[:MAX_ROWS], f"and {len(lines) - MAX_ROWS} more; --json lists all"]

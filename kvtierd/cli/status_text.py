@@ -162,6 +162,8 @@ def _tiers(reply: pb.StatusReply, *, in_full: bool) -> FittedTable:
 def _ssd_lines(reply: pb.StatusReply, *, in_full: bool) -> list[str]:
     lines = []
     for tier in reply.tiers:
+        if tier.name == "L3" and tier.state == "unknown":
+            lines.append(f"L3: {tier.reason}")
         if tier.name == "L4" and tier.reason:
             lines.append(f"L4: {tier.reason}")
         if tier.HasField("read_share"):

@@ -13,6 +13,7 @@ import typer
 from kvtierd.base.files import DirectoryLock
 from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text
 from kvtierd.cluster.certificates.identity import own_name
+from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.coordinators.lease import elector_config
 from kvtierd.cluster.election.epoch_store import (
     SEEN_FILE,
@@ -22,6 +23,7 @@ from kvtierd.cluster.election.epoch_store import (
 )
 from kvtierd.errors import ClusterError, StateError, UsageError
 from kvtierd.settings import Settings
+from kvtierd.settings.cluster import ClusterSettings, PeerSettings
 
 CONNECT_SECONDS = 2.0
 MAX_EPOCH = 2**40
@@ -138,9 +140,7 @@ def _all_stopped(settings: Settings, node: str) -> Iterator[Path]:
         lock = DirectoryLock(state)
         # Releasing a lock that was never acquired does nothing.
         stack.callback(lock.release)
-        running = [
-            p.name for p in cluster.peers if p.voter and p.name != node and _listens(p.address, cluster.port)
-        ]
+        running = [p.name for p in cluster.peers if p.voter and p.name != node and _listens(cluster, p)]
         try:
             lock.acquire()
         except StateError as error:
@@ -158,9 +158,12 @@ def _all_stopped(settings: Settings, node: str) -> Iterator[Path]:
         yield state / "cluster"
 
 
-def _listens(address: str, port: int) -> bool:
+def _listens(cluster: ClusterSettings, peer: PeerSettings) -> bool:
+    if PeerTls(cluster).answers(peer.name, CONNECT_SECONDS):
+        return True
+    # A daemon that is frozen, or does not trust this node, still counts.
     try:
-        socket.create_connection((address, port), CONNECT_SECONDS).close()
+        socket.create_connection((peer.address, cluster.port), CONNECT_SECONDS).close()
     except OSError:
         return False
     return True

@@ -50,6 +50,7 @@ class ClusterView:
             and any value but "" means that the MetaService is open.
         pool_ranks: Members of the pool, by rank, as its MetaService sees them.
         tier_progress: How far a replay or a long purge has got, in words; "" if there is none.
+        tier_reason: Why the pool accepts no clients; "" if it does, and from a master before 0.4.
     """
 
     epoch: int
@@ -63,6 +64,7 @@ class ClusterView:
     served_life: str = ""
     pool_ranks: tuple[PoolRank, ...] = ()
     tier_progress: str = ""
+    tier_reason: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

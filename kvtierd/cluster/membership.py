@@ -203,6 +203,20 @@ class Membership:
         since = "since this kvtierd started" if never else f"for {format_duration(age_seconds)}"
         return f"the master {self.master} has not been heard of {since}"
 
+    @property
+    def why_view_is_unconfirmed(self) -> str:
+        """Why what the master has last said of the pool may no longer be true, or ""."""
+        if not self.clustered or self.is_master:
+            return ""
+        if self.master == self.name:  # a former master's own view outlasts its term
+            return "no master is known"
+        if self.silent_master:
+            return self.silent_master
+        link = self.network.links.get(self.master)
+        if link is not None and link.problem:
+            return f"the master {self.master} cannot be reached: {link.problem}"
+        return ""
+
     def state(self) -> ClusterState:
         """Role, master and epoch, for the status."""
         if not self.clustered:
@@ -226,7 +240,8 @@ class Membership:
             return []
         problems = [self.network.problem, self._coordination.security.problem]
         problems += self._certificate_lines(fatal=True)
-        if self.leadership.role == NodeRole.UNKNOWN:
+        has_no_successor = self.leadership.role == NodeRole.FOLLOWER and self.master == self.name
+        if self.leadership.role == NodeRole.UNKNOWN or has_no_successor:
             problems.append(": ".join(filter(None, ("who is the master is not known", self.leadership.why))))
         if self.is_master:
             problems += self._lost_voters()

@@ -23,7 +23,7 @@ from kvtierd.changes.hold import ChangeHold
 from kvtierd.changes.starts import EngineStarts
 from kvtierd.cluster.certificates.identity import own_name
 from kvtierd.cluster.coordination import facts_of, make_coordination
-from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.facts import Farewell, NodeFacts
 from kvtierd.cluster.peers.server import HolderChange, RpcHandlers
 from kvtierd.control.handlers import handlers_of
 from kvtierd.control.server import ControlServer
@@ -177,7 +177,7 @@ class NodeDaemon:
             start_notes=self._starts.notes,
         )
         cluster = ClusterVerbs(node, pool, mastership, self._switchover)
-        self._cluster_status = ClusterStatusVerbs(status, cluster.peers)
+        self._cluster_status = ClusterStatusVerbs(status, cluster.peers, self._attempts.history)
         self._metrics_server = MetricsServer(
             node, status.read, lambda: observer.snapshot, self._action_counts, self._surroundings
         )
@@ -346,7 +346,8 @@ class NodeDaemon:
     async def _shut_down(self, server: ControlServer) -> None:
         node = self.node
         # Units stop first: that takes rounds, and a round uses the components that are closed below.
-        if node.backend.name == "systemd" and await is_shutting_down():
+        host_shuts_down = node.backend.name == "systemd" and await is_shutting_down()
+        if host_shuts_down:
             # systemd stops the units when this daemon has ended, and not before.
             looping = self._tasks.start("keep the lease while draining", self._loop_while_stopping())
             await self._pool.drains.before_shutdown()
@@ -356,6 +357,7 @@ class NodeDaemon:
             with suppressed("stop all units", KvtierError):
                 await self._operations.stop_all(STOP_ALL_SECONDS, persist=False)
             looping.cancel()
+        await self._say_farewell(host_shuts_down=host_shuts_down)
         # Background work is cancelled before the components that it calls are closed.
         self._restarter.cancel()
         self._hold.cancel()
@@ -386,6 +388,15 @@ class NodeDaemon:
         await node.supervisor.close()
         await node.backend.close()
         node.events.add("info", "daemon.stopped", "kvtierd stopped; units that run go on")
+
+    async def _say_farewell(self, *, host_shuts_down: bool) -> None:
+        node = self.node
+        # A daemon that ends because of an error also shuts down, and must read as a fault.
+        if not self._stopping.is_set() or not node.membership.clustered:
+            return
+        nothing_runs_on = host_shuts_down or node.witness or node.is_stopped
+        with surviving("say farewell to the peers"):
+            await node.membership.network.say_farewell(Farewell.HOST if nothing_runs_on else Farewell.DAEMON)
 
     async def _loop_while_stopping(self) -> None:
         while True:

@@ -148,6 +148,14 @@ def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: flo
     return [*tiers.values(), ssd]
 
 
+def mark_pool_unknown(tiers: Sequence[pb.Tier], reason: str) -> None:
+    """Takes "ready" from the pool's tiers, for a node that has only the master's earlier word for it."""
+    for tier in tiers:
+        if tier.name in {"L3", "L4"} and tier.state == "ready":
+            tier.state = "unknown"
+            tier.reason = reason
+
+
 def _ssd_tier(snapshot: Snapshot) -> pb.Tier:
     ssd = tier_figures(snapshot)
     state, reason = tier_state(snapshot)

@@ -10,7 +10,14 @@ from kvtierd.base.secrets.redact import redact
 from kvtierd.base.tasks import TaskFailure, repeated_failures
 from kvtierd.base.wording import counted
 from kvtierd.daemon.gates import Gates
-from kvtierd.daemon.report import Decisions, NodeState, partly_stopped, tier_messages, unit_problems
+from kvtierd.daemon.report import (
+    Decisions,
+    NodeState,
+    mark_pool_unknown,
+    partly_stopped,
+    tier_messages,
+    unit_problems,
+)
 from kvtierd.daemon.storage import StorageWatch
 from kvtierd.engines.keys import KeyKeeper
 from kvtierd.engines.monitor import EngineMonitor
@@ -69,6 +76,9 @@ class StatusCollector:
         observed = self.observer.current()
         # An engine's metrics count as fresh for three scrape intervals and a margin of 2 s.
         tiers = tier_messages(observed, tier, fresh_seconds=3 * node.settings.observe.interval + 2)
+        # Only what is shown changes. The pool may work on without the master's daemon, so nothing waits for it.
+        if reason := node.membership.why_view_is_unconfirmed:
+            mark_pool_unknown(tiers, reason)
         if not node.settings.has_pool:  # an engine may still have an L3 of its own
             tiers = [message for message in tiers if message.name != "L3" or message.query_tokens]
         return NodeState(
@@ -101,6 +111,14 @@ class StatusCollector:
             started_unix_seconds=self.started_unix_seconds,
             now_unix_seconds=time.time(),
         )
+
+    def change_notes(self) -> list[str]:
+        """What is unfinished of a change on this node, for the status of the cluster."""
+        restarts = self.node.restarts
+        notes = [*filter(None, [self.settings_watch.note]), *self.restart_record.notes()]
+        among_problems = {restart.unit for restart in restarts.held_up()}
+        waiting = [r for r in restarts.requests if r.state == "waiting" and r.unit not in among_problems]
+        return notes + [f"the restart of {r.unit} waits: {r.detail}" for r in waiting if r.detail]
 
     def _problems(self, views: Sequence[UnitView]) -> list[str]:
         """All problems of the node, worst first."""

@@ -24,6 +24,7 @@ from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.supervisor import Supervisor
+from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 PAUSE_FILE = "paused"
@@ -129,6 +130,14 @@ class Node:
     def units(self) -> dict[str, UnitView]:
         """All units as last seen, by id."""
         return {view.id: view for view in self.supervisor.views()}
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether an operator has stopped all units. A MetaService on standby is stopped without one."""
+        views = [
+            view for view in self.supervisor.views() if view.pid or not self.supervisor.is_suspended(view.id)
+        ]
+        return bool(views) and all(view.state is UnitState.STOPPED for view in views)
 
     def pool_members(self) -> dict[tuple[str, str | None], PoolPlan]:
         """By unit and instance id, the pool plan under which each running member has joined.

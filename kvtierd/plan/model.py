@@ -238,6 +238,16 @@ class KeyPlan(Record):
     version_1: tuple[tuple[str, ...], str] | None = Field(default=None, exclude_if=lambda value: not value)
 
 
+class EngineSetup(Record):
+    """The settings in which an engine is compared with the others of its model. It has no secrets."""
+
+    model: str  # its served name
+    role: str = "both"
+    weights: str = ""  # [[engine]] weights_id, or else model
+    image: str = ""
+    options: dict[str, str] = Field(default_factory=dict)  # name -> a digest of the value
+
+
 class UnitSpec(Record):
     """A supervised process, complete: nothing else is needed to start it.
 
@@ -282,6 +292,7 @@ class UnitSpec(Record):
     # The digest of a process that differs from this specification only by an upgrade, and so needs no restart.
     earlier_digest: str = Field(default="", exclude_if=lambda value: not value)
     kv_keys: KeyPlan | None = Field(default=None, exclude_if=lambda value: value is None)
+    setup: EngineSetup | None = Field(default=None, exclude_if=lambda value: value is None)
     on_failed_load: FailedLoad = Field(default="unknown", exclude_if=lambda value: value == "unknown")
     planned_digest: str = Field(default="", exclude=True)  # the digest before IDENTITY_MARK was filled in
     guard_file: str | None = (
@@ -546,7 +557,7 @@ _NEW_FIELDS: Final[dict[str, Any]] = {
     "made_by": True,
     "pool": {"pending_restart", "max_rank_bytes", "next_ceilings", "shares"},
     "gateway": {"models": True, "workers": {"__all__": {"served_name", "handover"}}},
-    "units": {"__all__": {"earlier_digest", "kv_keys", "on_failed_load"}},
+    "units": {"__all__": {"earlier_digest", "kv_keys", "setup", "on_failed_load"}},
 }
 
 

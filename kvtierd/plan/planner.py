@@ -23,8 +23,10 @@ from kvtierd.plan.docker import IMAGE_CANN_HOME
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.engine_context import engine_context
 from kvtierd.plan.engine_environment import in_its_environment
+from kvtierd.plan.engine_setup import engine_setup
 from kvtierd.plan.engines import PlannedEngine, engine_unit, find_driver, plan_engine
 from kvtierd.plan.gateway import GatewayDriver
+from kvtierd.plan.gateway_models import served_names
 from kvtierd.plan.gateway_unit import plan_gateway
 from kvtierd.plan.homes import homes_directory
 from kvtierd.plan.inventory import Inventory
@@ -455,10 +457,15 @@ def _engines(
 def _engine_unit(node: NodeContext, engine: PlannedEngine, pool: PoolPlan) -> UnitSpec:
     # An engine waits for the configured holders only, not for added ones. They wait for _client_dependencies.
     holders = tuple(pool_id(i) for i in range(pool.providers)) if pool.placement == "standalone" else ()
-    return engine_unit(
+    unit = engine_unit(
         engine,
         node.toolchain,
         holders or _client_dependencies(node),
         directories=(*([node.conf_dir] if node.settings.has_pool else []), engine.context.work_dir),
         resources=engine_resources(engine.settings, node.inventory, node.remarks),
     )
+    if not engine.launch.serves_http:
+        # A further part of an engine is no replica; ``engines.part_runs`` compares it with its head.
+        return unit
+    names = served_names(node.drivers.get(engine.settings.plugin), engine.settings, engine.talk.generation)
+    return unit.model_copy(update={"setup": engine_setup(engine.settings, names[0] if names else "")})

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Sequence
 
 from kvtierd.base.tasks import suppressed
+from kvtierd.cluster.leadership import ClusterView
 from kvtierd.endpoint.control import MAX_QUIESCE_SECONDS, EndpointControl
 from kvtierd.errors import KvtierError, MemcacheError, UnitError
 from kvtierd.memcache.health import ExpectedPool
@@ -225,9 +226,17 @@ class PoolLink:
         view = membership.view
         if view is None or not membership.master:
             return TierView(reasons=(membership.leadership.why or "no master is known",))
-        reason = view.tier_progress or f"the master {view.master} says so, and its status says why"
-        reasons = () if view.tier_state == "joinable" else (reason,)
+        reasons = () if view.tier_state == "joinable" else (_masters_reason(view),)
         return TierView(view.tier_state, reasons, "serving")  # type: ignore[arg-type]
+
+
+def _masters_reason(view: ClusterView) -> str:
+    """Why the master's pool accepts no clients."""
+    if view.tier_progress:
+        return view.tier_progress
+    if view.tier_reason:
+        return f"on the master {view.master}, {view.tier_reason}"
+    return f"the master {view.master} has sent no reason; run kvtierctl status there"
 
 
 def _purge_command(settings: Settings, meta: UnitSpec) -> tuple[str, ...]:

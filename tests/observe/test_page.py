@@ -358,3 +358,29 @@ async def test_the_curve_is_solid_as_far_as_it_is_settled(tmp_path):
         assert await page.until(lines) == [33, 21]
         assert await page.complaints() == []
         (tmp_path / "curve.png").write_bytes(await page.screenshot())
+
+
+async def test_a_half_finished_change_and_stopped_hosts_are_notes(tmp_path):
+    peers = healthy_peers(4)
+    peers.peers[3].problem = "it was stopped on purpose, with its kvtierd"
+    peers.peers[3].stopped = True
+    summaries = healthy_summaries(3)
+    summaries["n1"].engines.add(model="chat", role="both", options={"args.max-model-len": "1"})
+    summaries["n2"].engines.add(model="chat", role="both")
+    summaries["n2"].notes.append("the restart of kvtier-engine-a waits: n1 restarts an engine")
+    summaries["n3"].stopped = True
+    around = Surroundings(cluster_message(peers, summaries))
+    state = full(problems=())
+    async with serving(lambda: state, lambda: around) as (_, url), browser(tmp_path) as page:
+        await page.open(url)
+        await page.until("return document.querySelectorAll('#nodes tr').length")
+        assert await page.texts("#problems li") == [
+            "the gateway has no engine for code"
+        ]  # as ``full`` has it
+        assert set(await page.texts("#notes li")) >= {
+            "note: the engines of chat differ in args.max-model-len: set (n1), not set (n2)",
+            "note: other nodes have unapplied settings or restarts to finish: n2 (see Nodes)",
+            "note: stopped on purpose: n4, n3 (see Nodes)",
+        }
+        assert await page.texts("#nodes td:nth-child(3)") == ["ok", "stopped", "ok", "stopped"]
+        assert "note: the restart of engine-a waits: n1 restarts an engine" in await page.texts("#nodes .why")

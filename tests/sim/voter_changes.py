@@ -103,14 +103,17 @@ class VoterChanges(Scenario):
         node.config = self.make(node.name, voters, lease_seconds=node.config.lease_seconds)
         return True
 
-    def _answers(self, node: Node, other: str, _port: int = 0) -> bool:
+    def _answers(self, node: Node, other: str) -> bool:
         world = self.world
         cut_off = world.blocked[node.name, other] or world.blocked[other, node.name]
         return world.nodes[other].elector is not None and not cut_off
 
     def _verb(self, node: Node, verb: Callable[..., None], **options: Any) -> KvtierError | None:
         """Runs it on that host, and returns its refusal."""
-        listens = functools.partial(self._answers, node)
+
+        def listens(_cluster, peer) -> bool:
+            return self._answers(node, peer.name)
+
         with self._state_directory(node) as file:
             settings = _settings(node.name, self.in_settings[node.name])
             paths = settings.paths.model_copy(update={"state": str(file.parents[1])})

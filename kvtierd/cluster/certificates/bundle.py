@@ -14,10 +14,11 @@ from pydantic import BaseModel, Field
 
 from kvtierd.base.files import write_atomic
 from kvtierd.base.state_file import StateFile, StateFormat
-from kvtierd.cluster.certificates.identity import check_identity, own_name, why_peer_distrusts
+from kvtierd.cluster.certificates.identity import PEER_SECONDS, check_identity, own_name, why_peer_distrusts
+from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.errors import ClusterError, StateError
 from kvtierd.settings import Settings
-from kvtierd.settings.cluster import TlsSettings
+from kvtierd.settings.cluster import ClusterSettings, PeerSettings, TlsSettings
 from kvtierd.settings.sources import drop_ins
 
 _MAKE_ONE = "make one with kvtierctl certs bundle, where the CA is"
@@ -122,7 +123,7 @@ class NodeBundle(BaseModel):
                 )
             peers = [peer for peer in cluster.peers if peer.name != node and ask_peers]
             with concurrent.futures.ThreadPoolExecutor(32) as threads:
-                answers = list(threads.map(lambda peer: why_peer_distrusts(staged.cluster, peer), peers))
+                answers = list(threads.map(lambda peer: _ask_for_trust(staged.cluster, peer), peers))
         # An answer is the reason for distrust, "" for trust, or ``None`` from a peer that was not reached.
         if refusals := [f"{peer.name}: {why}" for peer, why in zip(peers, answers, strict=True) if why]:
             raise ClusterError(
@@ -168,3 +169,10 @@ class NodeBundle(BaseModel):
             )
             self.install_certificates(tls)
             yield tls
+
+
+def _ask_for_trust(cluster: ClusterSettings, peer: PeerSettings) -> str | None:
+    """Answers as ``why_peer_distrusts``, whose bare handshake is needed only to explain a failure."""
+    if not cluster.insecure and PeerTls(cluster).answers(peer.name, PEER_SECONDS):
+        return ""
+    return why_peer_distrusts(cluster, peer)

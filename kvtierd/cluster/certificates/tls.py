@@ -11,10 +11,12 @@ import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from types import ModuleType
+from typing import Any, cast
 
 import grpc
 import structlog
+from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvtierd.cluster.certificates.identity import (
     IdentityProblem,
@@ -101,6 +103,27 @@ class PeerTls:
         Raises:
             ClusterError: ``cluster.no-such-node``; a certificate cannot be used (``certs.*``).
         """
+        return cast("grpc.aio.Channel", self._open_channel(grpc.aio, peer, port, options))
+
+    def answers(self, peer: str, timeout_seconds: float) -> bool:
+        """Whether the peer's daemon answers a health check, so that each trusts the other. It blocks.
+
+        Try this before a bare connection, which that daemon logs as a failed handshake.
+        """
+        try:
+            if not self.cluster.insecure:
+                read_identity(self.cluster.tls)  # fails without the warning that a reload would log
+            with self._open_channel(grpc, peer, None, [("grpc.use_local_subchannel_pool", 1)]) as channel:
+                health = health_pb2_grpc.HealthStub(channel)
+                health.Check(health_pb2.HealthCheckRequest(), timeout=timeout_seconds)
+        except (grpc.RpcError, ClusterError):
+            return False
+        return True
+
+    def _open_channel(
+        self, api: ModuleType, peer: str, port: int | None, options: Sequence[tuple[str, Any]]
+    ) -> Any:
+        """``api`` is ``grpc.aio``, or ``grpc`` for a channel whose calls block."""
         listed = next((p for p in self.cluster.peers if p.name == peer), None)
         if listed is None:
             raise ClusterError(f"{peer} is not among the peers", code="cluster.no-such-node")
@@ -108,11 +131,11 @@ class PeerTls:
         target = f"{host}:{port or self.cluster.port}"
         arguments: list[tuple[str, Any]] = [("grpc.enable_http_proxy", 0), *options]
         if self.cluster.insecure:
-            return grpc.aio.insecure_channel(target, options=arguments)
+            return api.insecure_channel(target, options=arguments)
         files = self._usable()
         arguments.append(("grpc.ssl_target_name_override", files.name_of(peer, self.cluster.name)))
         credentials = grpc.ssl_channel_credentials(files.ca, files.key, files.certificate)
-        return grpc.aio.secure_channel(target, credentials, options=arguments)
+        return api.secure_channel(target, credentials, options=arguments)
 
     def identify(self, auth_context: Mapping[str, Iterable[bytes]], claimed: str = "") -> str:
         """Authenticates a caller and returns its peer name.

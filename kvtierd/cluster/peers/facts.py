@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 from collections import deque
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -159,6 +160,13 @@ class Attempt:
     serves_with: str = ""
 
 
+class Farewell(enum.StrEnum):
+    """What is stopped on purpose, as a kvtierd says in its last heartbeat. One that crashes says nothing."""
+
+    HOST = "host"  # no unit runs on
+    DAEMON = "daemon"
+
+
 class OwnRank(NamedTuple):
     """A pool rank and the local unit that owns it."""
 
@@ -186,6 +194,7 @@ class NodeFacts:
         world_size: How many ranks it expects in the pool.
         max_rank_bytes: How much memory it allows a rank; 0 from a node before 0.3.
         members_run, meta_runs: Whether a member of the pool runs there, and whether a MetaService does.
+        farewell: A ``Farewell`` once its kvtierd has been told to stop, else "".
         settings_digest: Of the settings that must agree.
         shared_settings: Their values as JSON, by ``[section] key``; empty from a node before 0.3.
         role, epoch, master: Its leadership state.
@@ -225,6 +234,7 @@ class NodeFacts:
     max_rank_bytes: int = 0
     members_run: bool = False
     meta_runs: bool = False
+    farewell: str = ""
     incidents: tuple[Incident, ...] = ()
     attempts: tuple[Attempt, ...] = ()
     why_crash_purges: str | None = None

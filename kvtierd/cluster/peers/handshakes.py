@@ -1,6 +1,7 @@
 """Counts failed TLS handshakes, which gRPC does not report.
 
 They are inferred from handshakes that began (gRPC fetched the server certificate) and were not followed by a call.
+So whatever in kvtierd connects to a peer must make a call, if only a health check.
 """
 
 from __future__ import annotations

@@ -73,9 +73,17 @@ class Heartbeat:
 
     async def ask_summaries(self, total_seconds: float) -> dict[str, pb.NodeSummary | None]:
         """Asks all peers for their summaries, and returns those that came in time. ``None``: the peer is too old."""
-        names = sorted(self._links, key=lambda name: bool(self._links[name].problem))  # lost ones last
-        replies = await self._exchange(names, HELLO_SECONDS, total_seconds, wants_summary=True)
+        replies = await self._exchange(
+            self._lost_ones_last(), HELLO_SECONDS, total_seconds, wants_summary=True
+        )
         return {name: reply.summary for name, reply in replies.items()}
+
+    async def send_to_all(self, total_seconds: float) -> None:
+        """Sends a heartbeat to as many peers as the time allows."""
+        await self._exchange(self._lost_ones_last(), HELLO_SECONDS, total_seconds)
+
+    def _lost_ones_last(self) -> list[str]:
+        return sorted(self._links, key=lambda name: bool(self._links[name].problem))
 
     async def _exchange(
         self,

@@ -10,13 +10,14 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Any, TypeVar, cast
 
 import grpc
+from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.events import Event
 from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.events import events_from_wire
-from kvtierd.cluster.peers.facts import ClockOffset, NodeFacts, PoolDrain
+from kvtierd.cluster.peers.facts import ClockOffset, Farewell, NodeFacts, PoolDrain
 from kvtierd.cluster.peers.refusals import Refusals
 from kvtierd.cluster.peers.security import PeerSecurity
 from kvtierd.cluster.peers.wire import (
@@ -39,7 +40,15 @@ from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError
 
 MAX_ANSWERS = 16  # to one election message
+GREETING_SECONDS = 3600.0  # a call that fails later begins a new greeting
 Reply = TypeVar("Reply")
+
+_FAREWELLS: dict[str, str] = {
+    Farewell.HOST: "it was stopped on purpose, with its kvtierd",
+    Farewell.DAEMON: "its kvtierd was stopped on purpose, and its units run without supervision",
+}
+# The causes of ``explain`` that show, or may show, a daemon that runs. A farewell does not explain them.
+_SIGNS_OF_LIFE = frozenset({"refused", "tls", "hung-up"})
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -110,11 +119,17 @@ class PeerLink:
         self._wall = wall
         self._channel: grpc.aio.Channel | None = None
         self._methods: Any = None
+        self._greeting: grpc.aio.Call | None = None
         # The reload count of the certificates that the channel was opened with; -1 before the first channel.
         self._generation = -1
         self._max_backoff_seconds = max_backoff_seconds
         self._keepalive_seconds = keepalive_seconds
         self._metadata = ((SENDER_KEY, node),)
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether calls fail because the peer was stopped on purpose, with all its units."""
+        return self.problem == _FAREWELLS[Farewell.HOST]
 
     def record_contact(self, facts: NodeFacts | None = None) -> None:
         """Records a reply or a call from the peer."""
@@ -286,6 +301,8 @@ class PeerLink:
         channel = self._channel
         self._channel = None
         self._methods = None
+        if self._greeting is not None:
+            self._greeting.cancel()
         if channel is not None:
             await channel.close(None)
 
@@ -343,11 +360,28 @@ class PeerLink:
         self._refusals.note(self.name, "malformed-answer", error.message, what="answer refused")
         return error
 
+    def _greet_when_connected(self) -> None:
+        """Leaves a health check waiting for the connection. Its answer is of no interest.
+
+        After a failure gRPC connects again by itself, which may be long before the next heartbeat. The peer would
+        take that connection without a call for a failed handshake.
+        """
+        is_waiting = self._greeting is not None and not self._greeting.done()
+        if self._channel is None or is_waiting:
+            return
+        health = health_pb2_grpc.HealthStub(self._channel)
+        request = health_pb2.HealthCheckRequest()
+        self._greeting = health.Check(request, timeout=GREETING_SECONDS, wait_for_ready=True)
+
     def _failed(self, method: str, error: grpc.aio.AioRpcError, timeout_seconds: float) -> ClusterError:
         code, cause, why = explain(error, timeout_seconds)
         self.calls[f"{method} failed"] += 1
         if code == "cluster.refused":
             self.record_contact()
+        else:
+            self._greet_when_connected()
+        if self.facts is not None and cause not in _SIGNS_OF_LIFE:
+            why = _FAREWELLS.get(self.facts.farewell, why)
         if not (method == "WatchView" and cause == "timeout"):  # streams are reopened from time to time
             self.problem = why
             self._refusals.note(self.name, f"call-{cause}", why, what="call to a peer failed")

@@ -13,7 +13,7 @@ import structlog
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import LeadershipState, NodeRole, PeerContact
-from kvtierd.cluster.peers.facts import NodeFacts, differences
+from kvtierd.cluster.peers.facts import Farewell, NodeFacts, differences
 from kvtierd.cluster.peers.heartbeat import HELLO_SECONDS, Heartbeat, round_seconds
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import PeerLink, close_all
@@ -30,6 +30,7 @@ MAX_BACKOFF_SECONDS = 5.0
 LISTEN_AGAIN_SECONDS = 2.0
 JUST_HEARD_SECONDS = 0.05
 REACH_AGAIN_SECONDS = 0.2
+FAREWELL_SECONDS = 1.0  # for all peers together; it delays a restart of the daemon
 
 _log = structlog.get_logger(__name__)
 
@@ -67,6 +68,7 @@ class PeerNetwork:
         self.problem = ""
         self.refusals = Refusals(now)
         self._listening = False
+        self._farewell = ""
         self._started_seconds = time.monotonic()
         self._facts = facts or (lambda: NodeFacts(node))
         self._now = now
@@ -157,6 +159,11 @@ class PeerNetwork:
             tasks.create_task(self._serve())
             tasks.create_task(self.stream.run())
             tasks.create_task(self.heartbeat.run())
+
+    async def say_farewell(self, farewell: Farewell) -> None:
+        """Tells the peers that can be reached that this node's silence will be no crash."""
+        self._farewell = farewell
+        await self.heartbeat.send_to_all(FAREWELL_SECONDS)
 
     async def close(self) -> None:
         """Stops listening and disconnects. ``run`` has been cancelled before."""
@@ -264,6 +271,7 @@ class PeerNetwork:
             role=leadership.role,
             epoch=leadership.epoch,
             master=leadership.master,
+            farewell=self._farewell,
             uptime_seconds=time.monotonic() - self._started_seconds,
         )
 

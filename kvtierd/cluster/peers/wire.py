@@ -50,7 +50,7 @@ MAX_HOLDERS = 64  # added ones, of a node
 MAX_ENGINES = 64  # of a node
 MAX_ATTEMPTS = 512  # of a node; above what ``changes.history`` keeps for that many engines
 MAX_SERVICES = 16
-MAX_PROBLEMS = 8  # in a node's summary
+MAX_PROBLEMS = 8  # in a node's summary, which has at most as many notes
 MAX_TIERS = 8
 MAX_TOKENS = 2**50  # of a node, so that the sum of all fits its field
 MAX_EPOCH = 2**53
@@ -225,6 +225,7 @@ def view_to_wire(cluster: str, view: ClusterView | None, revision: int, age_seco
         why=view.why[:MAX_TEXT_CHARS],
         tier_state=view.tier_state,
         tier_progress=view.tier_progress,
+        tier_reason=view.tier_reason,
         served_life=view.served_life,
         revision=revision,
         age_seconds=age_seconds,
@@ -259,6 +260,7 @@ def view_from_wire(wire: pb.View) -> ClusterView | None:
         why=text("why", wire.why),
         tier_state=text("tier_state", wire.tier_state),
         tier_progress=text("tier_progress", wire.tier_progress),
+        tier_reason=text("tier_reason", wire.tier_reason),
         served_life=text("served_life", wire.served_life),
         pool_ranks=tuple(
             PoolRank(r.rank, text("role", r.role), r.active, r.memory_bytes) for r in wire.pool_ranks
@@ -306,6 +308,7 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         max_rank_bytes=facts.max_rank_bytes,
         members_run=facts.members_run,
         meta_runs=facts.meta_runs,
+        farewell=facts.farewell,
         why_crash_purges=facts.why_crash_purges,
         attempts=[_attempt_to_wire(attempt) for attempt in facts.attempts],
         incidents=[_incident_to_wire(incident) for incident in facts.incidents],
@@ -438,6 +441,7 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
         max_rank_bytes=wire.max_rank_bytes,
         members_run=wire.members_run,
         meta_runs=wire.meta_runs,
+        farewell=text("farewell", wire.farewell),
         why_crash_purges=text("why_crash_purges", wire.why_crash_purges)
         if wire.HasField("why_crash_purges")
         else None,
@@ -518,6 +522,15 @@ def checked_summary(wire: pb.NodeSummary) -> pb.NodeSummary:
     """Validates a node's summary. Raises ``ClusterError`` ``cluster.malformed``."""
     for problem in bounded("problems", wire.problems, MAX_PROBLEMS):
         text("problem", problem)
+    for note in bounded("notes", wire.notes, MAX_PROBLEMS):
+        text("note", note)
+    for engine in bounded("engines", wire.engines, MAX_ENGINES):
+        for name in ("unit", "model", "role", "weights", "weights_digest", "image", "image_digest"):
+            text(name, getattr(engine, name))
+        for option, digest in engine.options.items():
+            text("option", option)
+            if not digest:
+                raise malformed("an option without a digest")
     for tier in bounded("tiers", wire.tiers, MAX_TIERS):
         if max(tier.query_tokens, tier.hit_tokens) > MAX_TOKENS:
             raise malformed("an impossible number of tokens")

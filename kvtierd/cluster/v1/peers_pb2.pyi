@@ -91,7 +91,7 @@ class ElectionReply(_message.Message):
     def __init__(self, answers: _Optional[_Iterable[_Union[ElectionMessage, _Mapping]]] = ...) -> None: ...
 
 class View(_message.Message):
-    __slots__ = ("cluster", "epoch", "master", "address", "meta_service_url", "config_store_url", "since_unix_seconds", "why", "tier_state", "served_life", "revision", "age_seconds", "pool_ranks", "tier_progress")
+    __slots__ = ("cluster", "epoch", "master", "address", "meta_service_url", "config_store_url", "since_unix_seconds", "why", "tier_state", "served_life", "revision", "age_seconds", "pool_ranks", "tier_progress", "tier_reason")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     MASTER_FIELD_NUMBER: _ClassVar[int]
@@ -106,6 +106,7 @@ class View(_message.Message):
     AGE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     POOL_RANKS_FIELD_NUMBER: _ClassVar[int]
     TIER_PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    TIER_REASON_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     epoch: int
     master: str
@@ -120,7 +121,8 @@ class View(_message.Message):
     age_seconds: float
     pool_ranks: _containers.RepeatedCompositeFieldContainer[PoolRank]
     tier_progress: str
-    def __init__(self, cluster: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., address: _Optional[str] = ..., meta_service_url: _Optional[str] = ..., config_store_url: _Optional[str] = ..., since_unix_seconds: _Optional[float] = ..., why: _Optional[str] = ..., tier_state: _Optional[str] = ..., served_life: _Optional[str] = ..., revision: _Optional[int] = ..., age_seconds: _Optional[float] = ..., pool_ranks: _Optional[_Iterable[_Union[PoolRank, _Mapping]]] = ..., tier_progress: _Optional[str] = ...) -> None: ...
+    tier_reason: str
+    def __init__(self, cluster: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., address: _Optional[str] = ..., meta_service_url: _Optional[str] = ..., config_store_url: _Optional[str] = ..., since_unix_seconds: _Optional[float] = ..., why: _Optional[str] = ..., tier_state: _Optional[str] = ..., served_life: _Optional[str] = ..., revision: _Optional[int] = ..., age_seconds: _Optional[float] = ..., pool_ranks: _Optional[_Iterable[_Union[PoolRank, _Mapping]]] = ..., tier_progress: _Optional[str] = ..., tier_reason: _Optional[str] = ...) -> None: ...
 
 class PoolRank(_message.Message):
     __slots__ = ("rank", "role", "active", "memory_bytes")
@@ -143,7 +145,7 @@ class WatchRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ...) -> None: ...
 
 class NodeFacts(_message.Message):
-    __slots__ = ("node", "version", "memcache_version", "hash_seed", "world_size", "protocol", "settings_digest", "role", "epoch", "master", "uptime_seconds", "endpoint_life", "survivors_missing", "clean_epoch", "memory", "ranks", "engines", "busy_groups", "engine_parts", "engine_keys", "part_runs", "shared_settings", "max_rank_bytes", "members_run", "meta_runs", "incidents", "attempts", "why_crash_purges")
+    __slots__ = ("node", "version", "memcache_version", "hash_seed", "world_size", "protocol", "settings_digest", "role", "epoch", "master", "uptime_seconds", "endpoint_life", "survivors_missing", "clean_epoch", "memory", "ranks", "engines", "busy_groups", "engine_parts", "engine_keys", "part_runs", "shared_settings", "max_rank_bytes", "members_run", "meta_runs", "farewell", "incidents", "attempts", "why_crash_purges")
     class SharedSettingsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -176,6 +178,7 @@ class NodeFacts(_message.Message):
     MAX_RANK_BYTES_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_RUN_FIELD_NUMBER: _ClassVar[int]
     META_RUNS_FIELD_NUMBER: _ClassVar[int]
+    FAREWELL_FIELD_NUMBER: _ClassVar[int]
     INCIDENTS_FIELD_NUMBER: _ClassVar[int]
     ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     WHY_CRASH_PURGES_FIELD_NUMBER: _ClassVar[int]
@@ -204,10 +207,11 @@ class NodeFacts(_message.Message):
     max_rank_bytes: int
     members_run: bool
     meta_runs: bool
+    farewell: str
     incidents: _containers.RepeatedCompositeFieldContainer[Incident]
     attempts: _containers.RepeatedCompositeFieldContainer[Attempt]
     why_crash_purges: str
-    def __init__(self, node: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., hash_seed: _Optional[str] = ..., world_size: _Optional[int] = ..., protocol: _Optional[str] = ..., settings_digest: _Optional[str] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., endpoint_life: _Optional[str] = ..., survivors_missing: _Optional[int] = ..., clean_epoch: _Optional[int] = ..., memory: _Optional[_Union[HostMemory, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[OwnRank, _Mapping]]] = ..., engines: _Optional[_Iterable[_Union[EngineIdentity, _Mapping]]] = ..., busy_groups: _Optional[_Iterable[str]] = ..., engine_parts: _Optional[_Iterable[_Union[EnginePart, _Mapping]]] = ..., engine_keys: _Optional[_Iterable[_Union[EngineKeys, _Mapping]]] = ..., part_runs: _Optional[_Iterable[_Union[PartRun, _Mapping]]] = ..., shared_settings: _Optional[_Mapping[str, str]] = ..., max_rank_bytes: _Optional[int] = ..., members_run: _Optional[bool] = ..., meta_runs: _Optional[bool] = ..., incidents: _Optional[_Iterable[_Union[Incident, _Mapping]]] = ..., attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., why_crash_purges: _Optional[str] = ...) -> None: ...
+    def __init__(self, node: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., hash_seed: _Optional[str] = ..., world_size: _Optional[int] = ..., protocol: _Optional[str] = ..., settings_digest: _Optional[str] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., endpoint_life: _Optional[str] = ..., survivors_missing: _Optional[int] = ..., clean_epoch: _Optional[int] = ..., memory: _Optional[_Union[HostMemory, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[OwnRank, _Mapping]]] = ..., engines: _Optional[_Iterable[_Union[EngineIdentity, _Mapping]]] = ..., busy_groups: _Optional[_Iterable[str]] = ..., engine_parts: _Optional[_Iterable[_Union[EnginePart, _Mapping]]] = ..., engine_keys: _Optional[_Iterable[_Union[EngineKeys, _Mapping]]] = ..., part_runs: _Optional[_Iterable[_Union[PartRun, _Mapping]]] = ..., shared_settings: _Optional[_Mapping[str, str]] = ..., max_rank_bytes: _Optional[int] = ..., members_run: _Optional[bool] = ..., meta_runs: _Optional[bool] = ..., farewell: _Optional[str] = ..., incidents: _Optional[_Iterable[_Union[Incident, _Mapping]]] = ..., attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., why_crash_purges: _Optional[str] = ...) -> None: ...
 
 class Attempt(_message.Message):
     __slots__ = ("id", "unit", "stage", "services", "change", "cause", "serves_with")
@@ -412,7 +416,33 @@ class HelloReply(_message.Message):
     def __init__(self, facts: _Optional[_Union[NodeFacts, _Mapping]] = ..., view: _Optional[_Union[View, _Mapping]] = ..., received_unix_seconds: _Optional[float] = ..., sent_unix_seconds: _Optional[float] = ..., summary: _Optional[_Union[NodeSummary, _Mapping]] = ...) -> None: ...
 
 class NodeSummary(_message.Message):
-    __slots__ = ("engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "tiers", "problems")
+    __slots__ = ("engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "tiers", "problems", "notes", "stopped", "engines")
+    class RunningEngine(_message.Message):
+        __slots__ = ("unit", "model", "role", "weights", "weights_digest", "image", "options", "image_digest")
+        class OptionsEntry(_message.Message):
+            __slots__ = ("key", "value")
+            KEY_FIELD_NUMBER: _ClassVar[int]
+            VALUE_FIELD_NUMBER: _ClassVar[int]
+            key: str
+            value: str
+            def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+        UNIT_FIELD_NUMBER: _ClassVar[int]
+        MODEL_FIELD_NUMBER: _ClassVar[int]
+        ROLE_FIELD_NUMBER: _ClassVar[int]
+        WEIGHTS_FIELD_NUMBER: _ClassVar[int]
+        WEIGHTS_DIGEST_FIELD_NUMBER: _ClassVar[int]
+        IMAGE_FIELD_NUMBER: _ClassVar[int]
+        OPTIONS_FIELD_NUMBER: _ClassVar[int]
+        IMAGE_DIGEST_FIELD_NUMBER: _ClassVar[int]
+        unit: str
+        model: str
+        role: str
+        weights: str
+        weights_digest: str
+        image: str
+        options: _containers.ScalarMap[str, str]
+        image_digest: str
+        def __init__(self, unit: _Optional[str] = ..., model: _Optional[str] = ..., role: _Optional[str] = ..., weights: _Optional[str] = ..., weights_digest: _Optional[str] = ..., image: _Optional[str] = ..., options: _Optional[_Mapping[str, str]] = ..., image_digest: _Optional[str] = ...) -> None: ...
     class TierCounts(_message.Message):
         __slots__ = ("name", "query_tokens", "hit_tokens", "capacity_bytes", "used_bytes")
         NAME_FIELD_NUMBER: _ClassVar[int]
@@ -432,13 +462,19 @@ class NodeSummary(_message.Message):
     PLANNED_POOL_BYTES_FIELD_NUMBER: _ClassVar[int]
     TIERS_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    NOTES_FIELD_NUMBER: _ClassVar[int]
+    STOPPED_FIELD_NUMBER: _ClassVar[int]
+    ENGINES_FIELD_NUMBER: _ClassVar[int]
     engines_ready: int
     engines_planned: int
     pool_bytes: int
     planned_pool_bytes: int
     tiers: _containers.RepeatedCompositeFieldContainer[NodeSummary.TierCounts]
     problems: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[NodeSummary.TierCounts, _Mapping]]] = ..., problems: _Optional[_Iterable[str]] = ...) -> None: ...
+    notes: _containers.RepeatedScalarFieldContainer[str]
+    stopped: bool
+    engines: _containers.RepeatedCompositeFieldContainer[NodeSummary.RunningEngine]
+    def __init__(self, engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[NodeSummary.TierCounts, _Mapping]]] = ..., problems: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., stopped: _Optional[bool] = ..., engines: _Optional[_Iterable[_Union[NodeSummary.RunningEngine, _Mapping]]] = ...) -> None: ...
 
 class TakeOverRequest(_message.Message):
     __slots__ = ("cluster", "sender", "epoch")

@@ -90,6 +90,8 @@ def _from_status(status: pb.StatusReply) -> dict[str, Any]:
         "routing": _routing(status.gateway) if status.HasField("gateway") else None,
     }
     for tier in status.tiers:
+        if tier.name == "L3" and tier.state == "unknown":
+            document["tier"]["why_unknown"] = _text(tier.reason)
         if tier.name == "L4":
             document["ssd"] = message_dict(tier)
     return document
@@ -117,11 +119,17 @@ def _routing(gateway: pb.Gateway) -> dict[str, Any]:
 def _nodes(reply: pb.ClusterStatusReply) -> dict[str, Any]:
     """A long list of nodes is cut, so the master and those in trouble come first."""
     cluster = message_dict(reply)
-    nodes = sorted(cluster["nodes"], key=lambda node: (node["role"] != "master", node["state"] == "ok"))
+    nodes = sorted(
+        cluster["nodes"],
+        key=lambda node: (node["role"] != "master", node["state"] == "ok", not node["notes"]),
+    )
     cluster["nodes"] = nodes[:MAX_SHOWN]
     cluster["more_nodes"] = len(nodes[MAX_SHOWN:])
     for node in cluster["nodes"]:
         node["problems"] = _texts(node["problems"])
+        node["notes"] = _texts(node["notes"])
+    cluster["notes"] = _texts(cluster["notes"])
+    cluster["nodes_with_notes"] = [node["name"] for node in nodes if node["notes"]]
     cluster["nodes_with_problems"] = [node["name"] for node in nodes if node["problems"]]
     return cluster
 

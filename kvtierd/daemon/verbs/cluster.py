@@ -113,6 +113,7 @@ class ClusterVerbs:
             if offset is not None:
                 shown.clock_offset_seconds = offset
             shown.problem = contact.problem
+            shown.stopped = network.links[name].is_stopped
             # In a larger cluster the peers are called in turn, so only a failed call tells.
             called_often = len(network.links) <= SMALL_CLUSTER
             if called_often and not shown.problem and (contact.last_contact_seconds or 0.0) > CONTACT_SECONDS:

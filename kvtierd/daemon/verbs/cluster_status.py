@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from kvtierd import __version__
 from kvtierd.base.tasks import Job
+from kvtierd.changes.history import ChangeHistory
+from kvtierd.changes.revision import Contents
 from kvtierd.cluster.peers.events import one_line
-from kvtierd.cluster.peers.wire import MAX_PROBLEMS
+from kvtierd.cluster.peers.wire import MAX_ENGINES, MAX_MESSAGE_BYTES, MAX_PROBLEMS
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
 from kvtierd.control.handlers import verb
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.engine_differences import engine_differences
 from kvtierd.daemon.status import StatusCollector
 from kvtierd.observe.snapshot import TIERS, TierWindow, sum_engines
 from kvtierd.plan.pool import pool_holders
 from kvtierd.plan.units import pool_id
+from kvtierd.units.views import UnitView
 
 ASK_SECONDS = 8.0  # for all nodes together
-MAX_PROBLEM_CHARS = 500
+MAX_LINE_CHARS = 500
+MAX_SUMMARY_BYTES = MAX_MESSAGE_BYTES // 2  # the heartbeat that carries it needs the rest
 
 
 class ClusterStatusVerbs:
@@ -26,9 +31,13 @@ class ClusterStatusVerbs:
 
     Args:
         peers: Returns the nodes and their roles, as ``kvtierctl peers`` shows them.
+        history: Knows which weights and image each engine has started with.
     """
 
-    def __init__(self, status: StatusCollector, peers: Callable[[], pb.PeersReply]) -> None:
+    def __init__(
+        self, status: StatusCollector, peers: Callable[[], pb.PeersReply], history: ChangeHistory
+    ) -> None:
+        self._history = history
         self._status = status
         self._node = status.node
         self._peers = peers
@@ -72,23 +81,63 @@ class ClusterStatusVerbs:
         state = self._status.read()
         ready = {view.id for view in state.views if view.ready}
         engines = {unit.id for unit in state.plan.units if unit.kind == "engine"} if state.plan else set()
-        problems = [one_line(problem)[:MAX_PROBLEM_CHARS] for problem in state.problems]
-        if len(problems) > MAX_PROBLEMS:
-            more = len(problems) - MAX_PROBLEMS + 1  # the line that counts them takes a place too
-            problems[-more:] = [f"{more} more problems; kvtierctl status there lists them"]
         running = {view.id for view in state.views if view.started}
         running -= {
             e.unit for e in self._status.observer.current().engines if e.l3_detached or e.registered is False
         }
         providers = self._providers()
-        return NodeSummary(
+        summary = NodeSummary(
             engines_ready=len(engines & ready),
             engines_planned=len(engines),
             pool_bytes=sum(size_bytes for unit, size_bytes in providers.items() if unit in running),
             planned_pool_bytes=sum(providers.values()),
             tiers=[_tier_counts(tier) for tier in state.tiers],
-            problems=problems,
+            problems=_bounded_lines(state.problems, "problems"),
+            notes=_bounded_lines(self._status.change_notes(), "notes"),
+            stopped=self._node.is_stopped,
+            engines=self._running_engines()[:MAX_ENGINES],
         )
+        while summary.engines and summary.ByteSize() > MAX_SUMMARY_BYTES:
+            summary.engines.pop()
+        return summary
+
+    def _running_engines(self) -> list[NodeSummary.RunningEngine]:
+        """What each engine that has a process was started with, which may not be what the settings say now."""
+        node = self._node
+        loaded = {keys.unit: keys.loaded_v2 for keys in self._status.keys.own}
+        engines = []
+        for planned in node.plan.units if node.plan else ():
+            view = node.view(planned.id)
+            if view is None or view.pid is None:
+                continue
+            setup = node.supervisor.running_spec(planned).setup
+            if setup is None and not view.stale:
+                setup = planned.setup  # an earlier release has started it, from the same settings
+            if setup is None:
+                continue
+            contents = self._contents(view)
+            engine = NodeSummary.RunningEngine(
+                unit=planned.id,
+                model=_line(setup.model),
+                role=setup.role,
+                weights=_line(setup.weights),
+                weights_digest=loaded.get(planned.id) or contents.weights,
+                image=_line(setup.image),
+                image_digest=_line(contents.image.removeprefix("sha256:")),  # podman writes no prefix
+                options={_line(name): digest for name, digest in setup.options.items()},
+            )
+            engines.append(engine)
+        return engines
+
+    def _contents(self, view: UnitView) -> Contents:
+        """What the paths and the tag of this run stood for; empty if that is not known."""
+        engine = self._history.engines.get(view.id)
+        if engine is None:
+            return Contents()
+        revision = engine.good if engine.good_instance == view.instance else engine.starting
+        if revision is None or not revision.contents.readable:
+            return Contents()
+        return revision.contents
 
     def _providers(self) -> dict[str, int]:
         """The planned units that bring memory to the pool, each with its bytes."""
@@ -97,6 +146,18 @@ class ClusterStatusVerbs:
         sizes = {pool_id(h.name): h.dram_bytes for h in pool_holders(plan.pool, self._node.adjusted)}
         sizes |= {share.unit: share.dram_bytes for share in plan.pool.shares}
         return {unit.id: sizes[unit.id] for unit in plan.units if unit.id in sizes}
+
+
+def _line(text: str) -> str:
+    return one_line(text)[:MAX_LINE_CHARS]
+
+
+def _bounded_lines(texts: Sequence[str], what: str) -> list[str]:
+    lines = [_line(text) for text in texts]
+    if len(lines) > MAX_PROBLEMS:
+        more = len(lines) - MAX_PROBLEMS + 1  # the line that counts them takes a place too
+        lines[-more:] = [f"{more} more {what}; kvtierctl status there lists them"]
+    return lines
 
 
 def _tier_counts(tier: pb.Tier) -> NodeSummary.TierCounts:
@@ -114,6 +175,7 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | Non
     reply = pb.ClusterStatusReply(
         cluster=peers.cluster, mode=peers.mode, master=peers.master, epoch=peers.epoch
     )
+    answers: dict[str, NodeSummary] = {}  # in the order of the settings, so that the notes keep theirs
     for peer in peers.peers:
         node = reply.nodes.add(
             name=peer.name,
@@ -130,6 +192,9 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | Non
             node.planned_pool_bytes = summary.planned_pool_bytes
             node.state = "problems" if summary.problems else "ok"
             node.problems.extend(summary.problems)
+            node.notes.extend(summary.notes)
+            node.stopped = summary.stopped
+            answers[peer.name] = summary
             # The pool's size comes from the master, or from a node outside a cluster, which has no role.
             if peer.name == peers.master or not peer.role:
                 _add_pool(reply, summary)
@@ -140,7 +205,9 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | Non
             )
         else:
             node.state = "no-answer"
+            node.stopped = peer.stopped
             node.problems.append(peer.problem or f"no answer within {ASK_SECONDS:g} s")
+    reply.notes.extend(engine_differences(answers))
     reply.tiers.extend(_sum_tiers(filter(None, summaries.values())))
     return reply
 

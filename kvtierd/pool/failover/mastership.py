@@ -19,6 +19,7 @@ from kvtierd.cluster.coordination import (
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator
 from kvtierd.cluster.election.config import MAX_LEASE_SECONDS
 from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState
+from kvtierd.cluster.peers.events import one_line
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.node.state import Node
@@ -472,10 +473,19 @@ class Mastership:
                 why=leadership.why,
                 tier_state=action.tier_state,
                 tier_progress=keeper.view.progress if keeper is not None else "",
+                tier_reason=self._tier_reason(action.tier_state),
                 served_life=action.served_life,
                 pool_ranks=pool_ranks(keeper.pool) if keeper is not None else (),
             )
         )
+
+    def _tier_reason(self, published_state: str) -> str:
+        keeper = self._pool.keeper
+        if keeper is None or published_state == "joinable":
+            return ""
+        if keeper.view.state != published_state:
+            return "the MetaService has only just started"  # the keeper's reasons are from before that
+        return one_line("; ".join(keeper.view.reasons))
 
     def _report_problem(self, text: str) -> None:
         if text and text != self._problem:

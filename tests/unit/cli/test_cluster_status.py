@@ -100,3 +100,39 @@ def test_peers_on_a_follower_names_the_master_once(capsys):
     reply.role, reply.why = "follower", "n1 is the master: the settings name it"
     cluster._show(reply, as_json=False)
     assert "epoch 1; the settings name it" in capsys.readouterr().out
+
+
+def test_notes_and_stopped_units_leave_the_exit_code_and_the_states_alone(run):
+    summaries = healthy_summaries()
+    for name in ("n1", "n2"):
+        summaries[name].notes.append("the settings were edited")
+        summaries[name].engines.add(unit="kvtier-engine-a", model="chat", role="both", image=f"image:{name}")
+    summaries["n3"] = NodeSummary(engines_planned=2, stopped=True)
+    code, lines = run(healthy_peers(), summaries)
+    assert (code, lines[5]) == (0, "n3 follower stopped 0 of 2 -")
+    assert lines[-2:] == [
+        "note: the engines of chat differ in image: image:n1 (n1), image:n2 (n2)",
+        "note: n1 and n2: the settings were edited",
+    ]
+    nodes = json.loads("".join(run(healthy_peers(), summaries, "--json")[1]))["nodes"]
+    assert [(node["state"], node["stopped"]) for node in nodes] == [
+        ("ok", False),
+        ("ok", False),
+        ("ok", True),
+    ]
+
+
+def test_a_host_that_was_taken_out_reads_as_stopped_with_the_released_state_and_exit_code(run):
+    peers = healthy_peers()
+    peers.peers[2].problem = "it was stopped on purpose"
+    peers.peers[2].stopped = True
+    summaries = healthy_summaries(2)
+    code, lines = run(peers, summaries)
+    assert (code, lines[5], lines[-1]) == (
+        1,
+        "n3 follower stopped - -",
+        "note: n3: it was stopped on purpose",
+    )
+    assert not any(line.startswith("!") for line in lines)
+    node = json.loads("".join(run(peers, summaries, "--json")[1]))["nodes"][2]
+    assert (node["state"], node["stopped"]) == ("no-answer", True)

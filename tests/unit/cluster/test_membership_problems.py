@@ -6,6 +6,7 @@ import pytest
 
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.membership import CONTACT_SECONDS, Membership
+from kvtierd.cluster.peers.facts import Farewell
 from kvtierd.cluster.peers.wire import SILENCE_SECONDS
 from tests.unit.cluster.peer_lab import Lab, running
 
@@ -71,6 +72,24 @@ async def test_without_a_majority_the_reason_is_not_that_no_master_is_known(lab)
         await lab[name].stop()
     await lab.until(lambda: master.leadership.role != "master")
     assert membership_of(master).state().master == "", "its own last view does not make it the master"
+    assert "who is the master is not known" in membership_of(master).problems()[0]
     master.coordinator._why_lost = ""  # as after a restart of its daemon
     await lab.until(lambda: "lease" not in master.leadership.why)
     assert "no master is known" not in master.leadership.why
+
+
+@pytest.mark.parametrize("farewell", Farewell)
+async def test_a_farewell_explains_a_silence_but_not_a_later_crash(tmp_path, farewell):
+    lab = Lab(tmp_path, "ab", mode="static")
+    async with running(lab):
+        link = lab["a"].network.links["b"]
+        assert await lab["b"].network.reach("a", 10)
+        await lab["b"].network.say_farewell(farewell)
+        await lab["b"].stop()
+        await lab.until(lambda: "stopped on purpose" in link.problem)
+        assert link.is_stopped == (farewell is Farewell.HOST)
+        await lab["b"].start()
+        assert await lab["b"].network.reach("a", 10)
+        await lab["b"].stop()
+        await lab.until(lambda: "nothing listens there" in link.problem)
+        assert not link.is_stopped

@@ -12,6 +12,9 @@ from structlog.testing import capture_logs
 
 from kvtierd.base import tasks
 from kvtierd.base.events import Event
+from kvtierd.cli import voters
+from kvtierd.cluster.certificates import bundle
+from kvtierd.cluster.certificates.identity import why_peer_distrusts
 from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.election.messages import EpochAnswer, EpochQuery, LeaseRefusal, Reason
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
@@ -648,3 +651,43 @@ async def test_an_idle_connection_whose_peer_has_vanished_is_closed(tmp_path, mo
         with contextlib.closing(writer), contextlib.suppress(ConnectionResetError):
             writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + no_settings + settings_ack)
             assert b"timeout" in await asyncio.wait_for(reader.read(), 30)  # the reason in its GOAWAY
+
+
+# -- what kvtierd does itself is no failed handshake
+
+
+def failed_handshakes(served):
+    for _ in range(2):
+        served.network.server.handshakes.check()
+    return served.refused.get(("(unknown)", "no-handshake"), 0)
+
+
+@pytest.mark.parametrize("greets", [True, False], ids=["as it is", "control"])
+async def test_a_link_that_connects_again_between_two_heartbeats(tmp_path, ca, greets):
+    served = Served(tmp_path, ca, free_port(len(NAMES)))
+    async with served.stack, asyncio.timeout(PATIENCE_SECONDS):
+        served.stack.push_async_callback(served.network.close)
+        other = served.link_of("b")
+        link = other.links["a"]
+        if not greets:
+            link._greet_when_connected = lambda: None
+        assert await other.send_heartbeats(["a"], 5.0) == set()
+        await served.network.server.start()
+        while (state := link._channel.get_state()) != grpc.ChannelConnectivity.READY:
+            await link._channel.wait_for_state_change(state)
+        if greets:
+            await link._greeting
+        assert failed_handshakes(served) == (0 if greets else 1)
+
+
+async def test_the_probes_of_certs_install_and_voters_accept(secure):
+    cluster = secure.settings("b")
+    peer = cluster.peers[0]
+    assert await asyncio.to_thread(bundle._ask_for_trust, cluster, peer) == ""
+    assert await asyncio.to_thread(voters._listens, cluster, peer)
+    assert failed_handshakes(secure) == 0
+    assert await asyncio.to_thread(why_peer_distrusts, cluster, peer) == ""
+    assert failed_handshakes(secure) == 1, "the control: a handshake without a call"
+    stranger = secure.settings("b", ca=trustme.CA())
+    assert "CA" in await asyncio.to_thread(bundle._ask_for_trust, stranger, peer)
+    assert await asyncio.to_thread(voters._listens, stranger, peer)

@@ -9,29 +9,15 @@ import pytest
 from kvtierd.cluster.peers import heartbeat
 from kvtierd.cluster.peers.wire import MAX_PROBLEMS, checked_summary
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
-from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.verbs import cluster_status
-from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
+from kvtierd.observe.snapshot import EngineSnapshot
 from kvtierd.plan.model import PoolPlan
 from kvtierd.plan.shares import EngineShare
 from tests.support.node_lab import change_plan, make_node
 from tests.unit.cluster.peer_lab import Lab, running
+from tests.unit.daemon.summary_lab import verbs_of
 
 A, B = "kvtier-engine-a", "kvtier-engine-b"
-
-
-def verbs_of(node, problems=(), engines=()):
-    tiers = [
-        pb.Tier(name="L3", state="ready", query_tokens=8, hit_tokens=2, capacity_bytes=64, used_bytes=16)
-    ]
-    status = SimpleNamespace(
-        node=node,
-        read=lambda: SimpleNamespace(
-            plan=node.plan, views=node.supervisor.views(), problems=problems, tiers=tiers
-        ),
-        observer=SimpleNamespace(current=lambda: Snapshot(0.0, "a", engines=engines)),
-    )
-    return cluster_status.ClusterStatusVerbs(status, lambda: pb.PeersReply(mode="standalone"))
 
 
 async def test_a_single_node_shows_itself_with_what_runs_of_its_plan(tmp_path):
@@ -99,3 +85,13 @@ async def test_hundreds_of_silent_peers_neither_delay_the_answer_nor_hide_the_on
     sender = heartbeat.Heartbeat("lab", links, mock.Mock(newest=None), lambda: heartbeat.NodeFacts("a"))
     assert await sender.ask_summaries(0.2) == {"alive": "its summary"}
     assert sum(link.hello.call_count for link in links.values()) == heartbeat.MAX_CONCURRENT + 1
+
+
+def test_a_node_is_stopped_only_if_all_its_units_are(tmp_path):
+    assert not verbs_of(make_node(tmp_path)).summary().stopped
+    node = make_node(tmp_path, A, B)
+    node.supervisor.show(A, "stopped", pid=None)
+    node.supervisor.show(B, "failed", pid=None)
+    assert not verbs_of(node).summary().stopped
+    node.supervisor.show(B, "stopped", pid=None)
+    assert verbs_of(node).summary().stopped

@@ -5,14 +5,17 @@ from unittest import mock
 import pytest
 
 from kvtierd.cluster.coordination import Coordination
+from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.control.handlers import SERVICE
 from kvtierd.daemon.loop import NodeDaemon
 from kvtierd.errors import ActionError
+from kvtierd.node.restart_queue import Restart
 from kvtierd.plan.model import NodePlan
 from kvtierd.settings import Settings
 from kvtierd.units.choice import Choice
 from tests.support.mentions import raises_code
+from tests.support.node_lab import join_cluster
 
 PLAN = NodePlan(node="a", master="a", series="emulated")
 PEERS = [{"name": name, "address": f"10.0.0.{number}"} for number, name in enumerate("abc", 1)]
@@ -68,3 +71,47 @@ async def test_the_facts_for_peers_include_the_memory_once_the_policy_runs(tmp_p
         await daemon._observe()
     assert daemon._facts().memory.available_bytes > 0
     await daemon._observer.close()
+
+
+@pytest.mark.parametrize(
+    ("master", "age_seconds", "problem", "state"),
+    [
+        ("b", 1, "", "ready"),
+        ("b", 60, "", "unknown"),
+        ("b", 1, "no answer", "unknown"),
+        ("a", 1, "", "unknown"),
+    ],
+)
+def test_l3_is_ready_only_while_the_master_confirms_it(tmp_path, master, age_seconds, problem, state):
+    daemon = make_daemon(tmp_path, cluster=CLUSTER)
+    daemon.node.put_plan(PLAN)
+    cache = mock.Mock(newest=ClusterView(1, master, tier_state="joinable"), age_seconds=lambda: age_seconds)
+    links = {"b": mock.Mock(problem=problem, facts=None)}
+    join_cluster(daemon.node, LeadershipState("follower", 1, master), leader_cache=cache, links=links)
+    tiers = daemon._cluster_status._status.read().tiers
+    assert [tier.state for tier in tiers if tier.name == "L3"] == [state]
+    assert not daemon._pool.is_unready, "no engine waits because of it"
+
+
+async def test_only_a_daemon_that_was_told_to_stop_says_farewell(tmp_path):
+    daemon = make_daemon(tmp_path, cluster=CLUSTER)
+    say = mock.AsyncMock()
+    join_cluster(daemon.node, LeadershipState("follower", 1, "b"), say_farewell=say)
+    await daemon._say_farewell(host_shuts_down=False)
+    say.assert_not_called()
+    daemon._stop()
+    await daemon._say_farewell(host_shuts_down=False)
+    await daemon._say_farewell(host_shuts_down=True)
+    assert say.await_args_list == [mock.call("daemon"), mock.call("host")]
+
+
+async def test_the_summary_notes_an_edit_and_a_restart_that_waits_for_its_turn(tmp_path):
+    daemon = make_daemon(tmp_path)
+    assert daemon._cluster_status.summary().notes == []
+    daemon.node.settings_file.write_text('[pool]\ndram = "2GiB"\n')
+    await daemon._settings_watch._read()
+    restart = Restart("kvtier-engine-e", "settings", "changed", detail="b restarts one", needs_turn=True)
+    daemon.node.restarts.requests.append(restart)
+    notes = daemon._cluster_status.summary().notes
+    assert "the changes are not in force" in notes[0]
+    assert notes[-1] == "the restart of kvtier-engine-e waits: b restarts one"

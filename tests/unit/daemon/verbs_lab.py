@@ -48,7 +48,9 @@ class FakeCluster:
         self.node = make_node(directory, META_ID)
         set_settings(self.node, cluster=cluster)
         links = {
-            n: SimpleNamespace(facts=f, clock=SimpleNamespace(seconds=0.25), events=self.peer_events)
+            n: SimpleNamespace(
+                facts=f, clock=SimpleNamespace(seconds=0.25), events=self.peer_events, is_stopped=False
+            )
             for n, f in self.facts.items()
         }
         coordinator = {"mode": cluster["mode"], "hand_over": self.hand_over, "promote": self.promote}

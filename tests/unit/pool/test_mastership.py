@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,13 +14,15 @@ from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordination import LEASE_EPOCH_FILE, facts_of, held_lease
 from kvtierd.cluster.leadership import ClusterView, LeadershipState, PoolRank
 from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.wire import view_from_wire, view_to_wire
 from kvtierd.errors import ClusterError
 from kvtierd.plan.units import LEASE_FILE, META_ID
 from kvtierd.pool.client_recovery import MetaServiceState
 from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.failover.mastership import Mastership
-from kvtierd.pool.failover.reconcile import ClientsTarget
+from kvtierd.pool.failover.reconcile import ClientsTarget, Publish
 from kvtierd.pool.failover.remote_clients import RemoteClients
+from kvtierd.pool.machine import TierView
 from kvtierd.settings import Settings
 from kvtierd.units.guard_file import read_deadline, write_deadline
 from tests.support.mentions import InOrder, raises_code
@@ -347,3 +350,15 @@ async def test_a_standalone_node_is_its_own_master_and_shows_no_cluster(tmp_path
 
 def settings_digest(settings):
     return facts_of(None, settings).settings_digest
+
+
+async def test_a_follower_learns_why_the_masters_pool_is_not_ready(tmp_path: Path) -> None:
+    master = FakeCluster(tmp_path)
+    master.pool.keeper = SimpleNamespace(view=TierView("meta_up", ("the pool has\nno DRAM",)), pool=None)
+    master.mastership._publish(Publish(4, "meta_up", ""))
+    _, view = master.told.calls[-1]
+    follower = FakeCluster(tmp_path, LeadershipState("follower", 4, "a"))
+    follower.told.newest = view_from_wire(view_to_wire("lab", view, 1, 0.0))
+    assert follower.pool.tier.reasons == ("on the master a, the pool has\\nno DRAM",)
+    follower.told.newest = dataclasses.replace(view, tier_reason="")  # as 0.3 sends it
+    assert "kvtierctl status there" in follower.pool.tier.describe()

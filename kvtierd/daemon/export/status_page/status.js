@@ -92,13 +92,26 @@ function gatewayProblem(g, routing) {
   const empty = (g?.models || routing?.counts || []).filter(m => m.role && !m.routed).map(modelName).join(", ");
   return empty && "the gateway has no engine for " + empty;
 }
-function showProblems(s) {
-  const others = (s.cluster_status?.nodes_with_problems || []).filter(name => name !== s.node);
+function otherNodes(s, what, names) {
+  const others = names.filter(name => name !== s.node);
   const more = others.length > 5 ? ` and ${others.length - 5} more` : "";
-  const elsewhere = others.length && `other nodes need attention: ${others.slice(0, 5).join(", ")}${more} (see Nodes)`;
+  return others.length && `${what}: ${others.slice(0, 5).join(", ")}${more} (see Nodes)`;
+}
+function clusterNotes(s) {
+  const c = s.cluster_status;
+  if (!c) return [];
+  const stopped = c.nodes.filter(n => n.stopped).map(n => n.name);
+  return [...c.notes, otherNodes(s, "other nodes have unapplied settings or restarts to finish", c.nodes_with_notes),
+    otherNodes(s, "stopped on purpose", stopped)].filter(Boolean);
+}
+function showProblems(s) {
+  const c = s.cluster_status;
+  // The only problem of such a node says that it was stopped.
+  const takenOut = (c?.nodes || []).filter(n => n.stopped && n.state === "no-answer").map(n => n.name);
+  const elsewhere = otherNodes(s, "other nodes need attention", (c?.nodes_with_problems || []).filter(name => !takenOut.includes(name)));
   const problems = [...s.problems, gatewayProblem(s.gateway, s.routing), elsewhere].filter(Boolean);
   fill("problems", problems.map(text => el("li", text)));
-  const notes = [...s.notes.map(text => "note: " + text), ...s.ignored_figures.map(text => "ignored figure: " + text)];
+  const notes = [...s.notes.concat(clusterNotes(s)).map(text => "note: " + text), ...s.ignored_figures.map(text => "ignored figure: " + text)];
   fill("notes", notes.map(text => el("li", text)));
   $("well").hidden = problems.length > 0;
   $("well").textContent = s.cluster.role && !s.cluster_status ? "None on this node." : "None.";
@@ -110,13 +123,14 @@ function showNodes(s) {
   const partial = c?.nodes.some(n => n.engines_planned === null) ? " (without the nodes whose figures are unknown)" : "";
   $("cluster").textContent = c ? rates && `Hit rate since the engines started: ${rates}${partial}` : "The other nodes are being asked.";
   fill("nodes", (c?.nodes || []).map(n => {
-    const kind = n.witness ? " (witness)" : n.voter ? "" : " (observer)", none = n.engines_planned === null ? "?" : NONE;
+    const kind = n.witness ? " (witness)" : n.voter ? "" : " (observer)", none = n.engines_planned === null && !n.stopped ? "?" : NONE;
     const pool = bytes(n.pool_bytes) + (n.pool_bytes === n.planned_pool_bytes ? "" : " of " + bytes(n.planned_pool_bytes));
-    const problems = el("div");
-    problems.append(...n.problems.map(text => el("div", text)));
+    const state = n.stopped ? "stopped" : n.state;
+    const remarks = el("div");
+    remarks.append(...n.problems.map(text => el("div", text)), ...n.notes.map(text => el("div", "note: " + text, "warn")));
     return row([[n.name + (n.this_node ? " (here)" : ""), "w"], [(n.role || NONE) + kind, "w"],
-      [n.state.replace("-", " "), "w " + (GOOD[n.state] || "warn")], [n.engines_planned ? `${n.engines_ready} of ${n.engines_planned}` : none, "n"],
-      [n.planned_pool_bytes ? pool : none, "n"], [n.problems.length ? problems : "", "why"]]);
+      [state.replace("-", " "), "w " + (GOOD[state] || "warn")], [n.engines_planned ? `${n.engines_ready} of ${n.engines_planned}` : none, "n"],
+      [n.planned_pool_bytes ? pool : none, "n"], [remarks.hasChildNodes() ? remarks : "", "why"]]);
   }));
   $("more-nodes").textContent = c?.more_nodes ? `${c.more_nodes} more: kvtierctl status --cluster --json lists all.` : "";
 }
@@ -152,7 +166,7 @@ function showCurve(c) {
 }
 const GOOD = {ready: "ok", joinable: "ok", ok: "ok", in: "ok", failed: "bad", down: "bad", problems: "bad", "no-answer": "bad"};
 const POOL = {down: "The pool is down.", meta_up: "The MetaService is up, but the pool is not ready.",
-  pool_ready: "The pool is ready, but accepts no new clients.", joinable: "The pool is ready."};
+  pool_ready: "The pool is ready, but accepts no new clients.", joinable: "The pool is ready.", unknown: "The state of the pool is not known."};
 function showSsd(t) {
   $("ssd-box").hidden = !t;
   if (!t) return;
@@ -169,9 +183,10 @@ function show(s) {
   const known = s.cluster.master ? "follows " + s.cluster.master : "knows no master";
   const part = !s.cluster.role ? "single node" : s.cluster.role === "master" ? "master of the cluster" : known;
   $("about").textContent = "kvtierd " + s.version + " \u00b7 " + part + (s.cluster.paused ? " \u00b7 paused" : "");
-  $("tier").textContent = POOL[s.tier.state] || `The pool is ${s.tier.state}.`;
-  $("tier").className = GOOD[s.tier.state] || "warn";
-  fill("why", s.tier.reasons.map(text => el("li", text)));
+  const poolState = s.tier.why_unknown ? "unknown" : s.tier.state;
+  $("tier").textContent = POOL[poolState] || `The pool is ${poolState}.`;
+  $("tier").className = GOOD[poolState] || "warn";
+  fill("why", [s.tier.why_unknown, ...s.tier.reasons].filter(Boolean).map(text => el("li", text)));
   const h = s.history;
   fill("tiers", s.tiers.map(t => row([
     [t.name, "w"], [t.where, "dim wide"], [percent(t.hit_rate["1m"]), "n"], [percent(t.hit_rate["5m"]), "n"],
