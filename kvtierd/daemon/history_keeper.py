@@ -12,7 +12,7 @@ from kvtierd.base.tasks import Job, suppressed, surviving, write_in_thread
 from kvtierd.changes.history import ChangeHistory
 from kvtierd.changes.revision import UNREADABLE
 from kvtierd.errors import StateError
-from kvtierd.node.good_settings import GoodSettings, History, Loaded, digest_of, voters_of
+from kvtierd.node.good_settings import GoodSettings, Loaded, SettingsHistory, digest_of, voters_of
 from kvtierd.node.state import Node
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.unit_state import UnitState
@@ -31,7 +31,7 @@ class HistoryKeeper:
         self._node = node
         self._changes = changes
         self._file = StateFile(node.state / GOOD_SETTINGS.name, GOOD_SETTINGS, node.events.damaged)
-        self._saved = self._file.load(History.from_stored, History())
+        self._saved = self._file.load(SettingsHistory.from_stored, SettingsHistory())
         self.history = self._saved
         self.job = Job("save the settings that proved good")
         self._writing = asyncio.Lock()
@@ -51,7 +51,9 @@ class HistoryKeeper:
         if self.history is not self._saved and time.monotonic() >= self._retry_at_seconds:
             self.job.start(self._try_to_save)
 
-    async def update(self, change: Callable[[History], History] = lambda history: history) -> None:
+    async def update(
+        self, change: Callable[[SettingsHistory], SettingsHistory] = lambda history: history
+    ) -> None:
         """Brings the history up to date, changes it and saves it. Raises ``StateError``."""
         self._observe()
         self.history = change(self.history)

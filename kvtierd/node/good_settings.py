@@ -37,7 +37,7 @@ class GoodSettings(Record):
     """Settings with which every unit ran and was ready.
 
     Attributes:
-        id: Counts the entries of this node. ``History.with_good`` sets it.
+        id: Counts the entries of this node. ``SettingsHistory.with_good`` sets it.
         digest: See ``digest_of``.
         units: The digest of each unit's specification.
         engines: By unit.
@@ -58,7 +58,7 @@ class GoodSettings(Record):
         return files
 
 
-class History(Record):
+class SettingsHistory(Record):
     """The content of ``good-settings.json``.
 
     Attributes:

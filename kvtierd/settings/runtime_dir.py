@@ -25,10 +25,12 @@ _PAIR = re.compile(r"""(?:^|[.{,])\s*["']?(\w+)["']?[\s=:]+(?:"([^"]*)|'([^']*)|
 
 def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
     """The runtime directory that these settings intend; ``None`` if it cannot be determined."""
-    return find_directory(file, environment, "runtime", DEFAULT_RUNTIME_DIRECTORY)
+    return find_directory(
+        file, "runtime", DEFAULT_RUNTIME_DIRECTORY, environment.get("KVTIERD_PATHS__RUNTIME")
+    )
 
 
-def find_directory(file: Path, environment: Mapping[str, str], name: str, default: str) -> Path | None:
+def find_directory(file: Path, name: str, default: str, override: str | None) -> Path | None:
     """The directory that these settings intend for a key of ``[paths]``; ``None`` if it cannot be determined.
 
     Reads line by line and accepts misspelled names. Falling back to the default because of a typo in this very key,
@@ -59,7 +61,7 @@ def find_directory(file: Path, environment: Mapping[str, str], name: str, defaul
                 key = line.partition("=")[0].partition("#")[0]
                 if not key.isascii() and name in key and section != "meta":
                     directory = "."  # a full-width sign or an invisible character hides the value
-    directory = environment.get(f"KVTIERD_PATHS__{name.upper()}") or directory
+    directory = override or directory
     return Path(directory) if directory.startswith("/") else None
 
 

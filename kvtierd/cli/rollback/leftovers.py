@@ -10,14 +10,14 @@ from pathlib import Path
 from kvtierd.base.wording import unit_name
 from kvtierd.errors import HostError, SettingsError
 from kvtierd.host.containers import image_id
-from kvtierd.node.good_settings import GoodSettings, History, voters_of
+from kvtierd.node.good_settings import GoodSettings, SettingsHistory, voters_of
 from kvtierd.plan.units import engine_id
 from kvtierd.settings import Settings
 
 LOOK_SECONDS = 10.0
 
 
-def changed_engines(history: History, entry: GoodSettings) -> list[str]:
+def changed_engines(history: SettingsHistory, entry: GoodSettings) -> list[str]:
     """A sentence, with the way back, for all weights and images that are not those that the entry ran with."""
     sentences = []
     for unit, loaded in entry.engines.items():
@@ -62,7 +62,7 @@ def refuse_wrong_weights_id(entry: GoodSettings, settings: Settings) -> None:
                 )
 
 
-def changed_voters(history: History, settings: Settings) -> list[str]:
+def changed_voters(history: SettingsHistory, settings: Settings) -> list[str]:
     """A sentence if the daemon goes by other voters than those of these settings."""
     earlier = voters_of(settings)
     if not earlier or not history.voters or earlier == history.voters:

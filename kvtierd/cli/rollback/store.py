@@ -14,7 +14,7 @@ from kvtierd.base.state_formats import GOOD_SETTINGS
 from kvtierd.cli.common import DEFAULT_SETTINGS, DEFAULT_SOCKET, final_warnings, settings_path, socket_path
 from kvtierd.control.client import ControlClient
 from kvtierd.errors import DaemonUnreachableError, SettingsError, StateError
-from kvtierd.node.good_settings import History
+from kvtierd.node.good_settings import SettingsHistory
 from kvtierd.settings import check_settings
 from kvtierd.settings.load import InvalidSettingsError
 from kvtierd.settings.runtime_dir import find_directory
@@ -90,7 +90,9 @@ def _state_directory(main_file: Path) -> Path:
     settings, _ = check_settings(main_file)
     if settings is not None:
         return Path(settings.paths.state)
-    if intended := find_directory(main_file, os.environ, "state", DEFAULT_STATE_DIRECTORY):
+    if intended := find_directory(
+        main_file, "state", DEFAULT_STATE_DIRECTORY, os.environ.get("KVTIERD_PATHS__STATE")
+    ):
         return intended
     if main_file == DEFAULT_SETTINGS:
         return Path(DEFAULT_STATE_DIRECTORY)
@@ -101,11 +103,11 @@ def _state_directory(main_file: Path) -> Path:
     )
 
 
-def _read(path: Path) -> History:
+def _read(path: Path) -> SettingsHistory:
     """Settings name the commands that units run, so they are taken only from a file that nobody else can have written."""
     refusal = SettingsError(
         f"{path} is not a private file of this user; nothing was changed",
-        hint="run kvtierctl as the user that kvtierd runs as, usually root; the file must have mode 0600",
+        hint="run this as the user that kvtierd runs as, usually root; the file must have mode 0600",
         code="rollback.not-owner",
     )
     try:
@@ -115,9 +117,9 @@ def _read(path: Path) -> History:
                 raise refusal
             # Through the descriptor, since the path may have been replaced after the check.
             checked = StateFile(f"/proc/self/fd/{stream.fileno()}", GOOD_SETTINGS)
-            return checked.read(History.from_stored) or History()
+            return checked.read(SettingsHistory.from_stored) or SettingsHistory()
     except FileNotFoundError:
-        return History()
+        return SettingsHistory()
     except OSError as error:
         refusal.why = error.strerror or ""
         raise refusal from None

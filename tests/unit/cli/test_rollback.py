@@ -22,7 +22,7 @@ from kvtierd.daemon.history_keeper import HistoryKeeper
 from kvtierd.daemon.verbs.history import HistoryVerbs
 from kvtierd.errors import SettingsError
 from kvtierd.node import host_plan
-from kvtierd.node.good_settings import MAX_ENTRIES, GoodSettings, History, Loaded
+from kvtierd.node.good_settings import MAX_ENTRIES, GoodSettings, Loaded, SettingsHistory
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy
 from tests.support.node_lab import change_plan, make_applier, unit_spec
@@ -372,7 +372,7 @@ def entry(digest="", **fields):
 def test_a_moved_tag_is_named(monkeypatch):
     monkeypatch.setattr(leftovers, "image_id", lambda _: "sha256:2")
     ran_with = entry(engines={ENGINE: Loaded(images={"moved:1": "sha256:1", "same:1": "sha256:2"})})
-    (sentence,) = leftovers.changed_engines(History(), ran_with)
+    (sentence,) = leftovers.changed_engines(SettingsHistory(), ran_with)
     assert "docker tag sha256:1 moved:1" in sentence
 
 
@@ -396,12 +396,15 @@ def test_an_earlier_weights_id_needs_its_link_back_first(tmp_path):
 def test_other_voters_are_named():
     peers = [{"name": name, "address": f"127.0.0.{number}"} for number, name in enumerate("cba", 1)]
     settings = Settings(pool={"dram": 1 << 30}, cluster={"mode": "lease", "peers": peers})
-    assert leftovers.changed_voters(History(voters=tuple("abc")), settings) == []
-    assert "voters accept --removed d " in leftovers.changed_voters(History(voters=tuple("abd")), settings)[0]
+    assert leftovers.changed_voters(SettingsHistory(voters=tuple("abc")), settings) == []
+    assert (
+        "voters accept --removed d "
+        in leftovers.changed_voters(SettingsHistory(voters=tuple("abd")), settings)[0]
+    )
 
 
 def test_only_the_last_entries_are_kept():
-    history = History()
+    history = SettingsHistory()
     for number in range(MAX_ENTRIES + 2):
         history = history.with_good(entry(str(number)))
     assert [kept.id for kept in history.entries] == list(range(3, MAX_ENTRIES + 3))
