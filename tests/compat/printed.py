@@ -17,18 +17,22 @@ from unittest import mock
 
 import typer
 
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import GOOD_SETTINGS
 from kvtierd.cli import main
 from kvtierd.cli.workload.demo import HitTokens, Pass, _print_json
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.doctor.bundle import Bundle, Part
 from kvtierd.host.view import HostView
 from kvtierd.node.assembly import read_inventory
+from kvtierd.node.good_settings import GoodSettings, SettingsHistory
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plan.inventory import Disk
 from kvtierd.plan.model import HugepagePlan
 from kvtierd.policy.recorded import snapshot_line
 from kvtierd.settings import Settings
+from kvtierd.settings.copies import load_and_copy
 from kvtierd.workload.compare.sequence import ComparisonResult
 from kvtierd.workload.report.plots import RenderedPlot
 from kvtierd.workload.report.write import Report
@@ -106,6 +110,7 @@ def printed(directory: Path) -> dict[str, Any]:
 
     with _apart_from_this_host():
         _ask_the_daemon(directory, note)
+        _roll_back(directory, note)
         _look_at_hosts(directory, note)
         (directory / "serve.sh").write_text("vllm serve /m --enforce-eager")
         note("import", directory / "serve.sh", "--inventory", FIXTURES / "inventory/a2-8cards.json")
@@ -173,6 +178,19 @@ def _ask_the_daemon(directory: Path, note: Note) -> None:
     bundle = Bundle(directory / "bundle.tar.gz", 1, (Part("status.json", 1, "no answer"),))
     with mock.patch("kvtierd.doctor.bundle.write_bundle", mock.AsyncMock(return_value=bundle)):
         note("support-bundle", "--socket", socket)
+
+
+def _roll_back(directory: Path, note: Note) -> None:
+    settings = directory / "changed.toml"
+    settings.write_text('[pool]\ndram = "1GiB"\n')
+    good = GoodSettings(at_unix_seconds=1.5, digest="good", files=load_and_copy(settings)[1])
+    history = SettingsHistory(in_force="good").with_good(good)
+    StateFile(directory / GOOD_SETTINGS.name, GOOD_SETTINGS).write(history.model_dump(mode="json"))
+    settings.write_text('[pool]\ndram = "2GiB"\n')
+    socket = directory / "r"
+    with fake_daemon(socket, {"state_directory": str(directory)}):
+        for options in ((), ("--list",)):
+            note("rollback", *options, "--settings", settings, "--socket", socket)
 
 
 def _look_at_hosts(directory: Path, note: Note) -> None:
