@@ -12,7 +12,7 @@ from kvtierd.base.state_formats import CHANGES
 from kvtierd.base.tasks import Job, suppressed
 from kvtierd.changes.history import ChangeHistory, EngineHistory
 from kvtierd.changes.reader import with_contents
-from kvtierd.changes.revision import Change, Revision, planned_revision
+from kvtierd.changes.revision import EngineChange, EngineRevision, planned_revision
 from kvtierd.changes.rules import Stage, halts
 from kvtierd.cluster.peers.facts import Attempt, NodeFacts
 from kvtierd.errors import StateError
@@ -64,7 +64,7 @@ class Attempts:
         for job in self._recording.values():
             job.cancel()
 
-    def new(self, unit: str, change: Change, stage: Stage) -> Attempt:
+    def new(self, unit: str, change: EngineChange, stage: Stage) -> Attempt:
         return Attempt(
             id=secrets.token_hex(8),
             node=self._node.name,
@@ -83,7 +83,7 @@ class Attempts:
         if self._node.membership.clustered:
             self._hear(await self._node.membership.network.heartbeat.ask_facts())
 
-    def rivals(self, spec: UnitSpec, change: Change) -> list[Attempt]:
+    def rivals(self, spec: UnitSpec, change: EngineChange) -> list[Attempt]:
         """The attempts of the other engines of the same model and role."""
         own_parts = self._parts(spec)
         others = [attempt for attempt in self._all() if (attempt.node, attempt.unit) not in own_parts]
@@ -97,14 +97,14 @@ class Attempts:
         stages = {attempt.stage for attempt in self._all() if (attempt.node, attempt.unit) in own_parts}
         return not stages.isdisjoint({Stage.TRYING, Stage.FAILED})
 
-    def halting(self, spec: UnitSpec, change: Change) -> list[Attempt]:
+    def halting(self, spec: UnitSpec, change: EngineChange) -> list[Attempt]:
         """The failed attempts that stop this change."""
         if self.is_first(spec):
             return []
         experience = self.history.of(spec.id).experience(change)
         return [attempt for attempt in self.rivals(spec, change) if halts(attempt, change, experience)]
 
-    def ahead(self, spec: UnitSpec, change: Change) -> list[Attempt]:
+    def ahead(self, spec: UnitSpec, change: EngineChange) -> list[Attempt]:
         """The attempts that are under way, and whose end this change must wait for."""
         if self.is_first(spec):
             return []
@@ -159,11 +159,13 @@ class Attempts:
         revision = planned_revision(spec, plan, self._node.settings)
         if view.stale:
             running = self._node.supervisor.running_spec(spec)
-            revision = Revision(spec=running, files=None, model=revision.model, role=revision.role)
+            revision = EngineRevision(spec=running, files=None, model=revision.model, role=revision.role)
         job = self._recording.setdefault(spec.id, Job(f"record what {spec.id} runs with"))
         job.start(self._read_and_record, engine, revision, view.instance)
 
-    async def _read_and_record(self, engine: EngineHistory, revision: Revision, instance: str | None) -> None:
+    async def _read_and_record(
+        self, engine: EngineHistory, revision: EngineRevision, instance: str | None
+    ) -> None:
         revision = await with_contents(revision, self._identities)
         if engine.starting is None:  # else it has restarted during the read
             engine.runs_old = False

@@ -6,7 +6,7 @@ import dataclasses
 
 from pydantic import BaseModel, Field
 
-from kvtierd.changes.revision import Change, Revision, change_between
+from kvtierd.changes.revision import EngineChange, EngineRevision, change_between
 from kvtierd.changes.rules import Experience, Stage
 from kvtierd.cluster.peers.facts import Attempt
 
@@ -30,10 +30,10 @@ class EngineHistory(BaseModel):
         held: See ``Experience``.
     """
 
-    good: Revision | None = None
+    good: EngineRevision | None = None
     good_instance: str | None = None
     served: list[str] = Field(default_factory=list)
-    starting: Revision | None = None
+    starting: EngineRevision | None = None
     last_instance: str | None = None
     runs_old: bool = False
     attempt: Attempt | None = None
@@ -50,21 +50,21 @@ class EngineHistory(BaseModel):
         """Whether it has the turn or is down by a change. Others wait for it then, so it must not wait for them."""
         return any(attempt.stage in {Stage.TRYING, Stage.FAILED} for attempt in self.attempts)
 
-    def change_to(self, revision: Revision) -> Change | None:
+    def change_to(self, revision: EngineRevision) -> EngineChange | None:
         """An engine that has never served has nothing to lose, so nothing is a change for it."""
         return change_between(self.good, revision) if self.good else None
 
-    def experience(self, change: Change) -> Experience:
+    def experience(self, change: EngineChange) -> Experience:
         has_failed = any(attempt.change == change.fingerprint for attempt in self.failed)
         return Experience(self.held, has_served=change.revision in self.served, has_failed=has_failed)
 
-    def waits_for(self, other: Attempt, change: Change) -> None:
+    def waits_for(self, other: Attempt, change: EngineChange) -> None:
         """Notes which revision waits. Only one that comes after the other's failure can count as a correction."""
         if other.stage == Stage.TRYING or other.id not in self.held:
             self.held[other.id] = change.revision
             self.held = dict(list(self.held.items())[-MAX_HELD:])
 
-    def starts(self, revision: Revision, attempt: Attempt | None, last_instance: str | None) -> None:
+    def starts(self, revision: EngineRevision, attempt: Attempt | None, last_instance: str | None) -> None:
         """Records a start. ``attempt`` is a new one for it, or ``None`` if it changes nothing."""
         if self.attempt and self.attempt.revision != revision.id:
             if self.begun:
@@ -93,7 +93,7 @@ class EngineHistory(BaseModel):
         self.attempt = None
         self.begun = False
 
-    def serves(self, revision: Revision, instance: str | None) -> None:
+    def serves(self, revision: EngineRevision, instance: str | None) -> None:
         """Records that a new run serves."""
         change = self.change_to(revision)
         self.failed = [attempt for attempt in self.failed if attempt.revision != revision.id]

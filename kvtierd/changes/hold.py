@@ -15,7 +15,7 @@ from kvtierd.base.wording import unit_name
 from kvtierd.changes import rules
 from kvtierd.changes.attempts import Attempts
 from kvtierd.changes.reader import with_contents
-from kvtierd.changes.revision import Change, planned_revision
+from kvtierd.changes.revision import EngineChange, planned_revision
 from kvtierd.changes.rules import Stage
 from kvtierd.node.identities import Identities
 from kvtierd.node.restart_queue import Restart
@@ -40,8 +40,8 @@ class _Request:
     """
 
     digest: str = ""
-    change: Change | None = None
-    halted: Change | None = None
+    change: EngineChange | None = None
+    halted: EngineChange | None = None
     wants_turn: bool = False
     read_at_seconds: float = 0.0
     ask_at_seconds: float = 0.0
@@ -54,7 +54,7 @@ def is_alone(node: Node) -> bool:
 
 
 class ChangeHold:
-    """Implements ``restart_queue.Changes``. Call ``round`` before each step of the queue."""
+    """Implements ``restart_queue.HeldChanges``. Call ``round`` before each step of the queue."""
 
     def __init__(self, node: Node, attempts: Attempts, identities: Identities) -> None:
         self._node = node
@@ -170,7 +170,7 @@ class ChangeHold:
             self._drop_if_outdated(restart, request.halted, change)
         self._node.supervisor.wake()
 
-    def _drop_if_outdated(self, restart: Restart, halted: Change, change: Change | None) -> None:
+    def _drop_if_outdated(self, restart: Restart, halted: EngineChange, change: EngineChange | None) -> None:
         """A correction ends the hold. This restart must not go ahead by that, since a copy may be half done."""
         if change is None:
             why = "its change was taken back"
@@ -185,7 +185,7 @@ class ChangeHold:
 
     # -- the turn
 
-    async def _ask_for_turn(self, request: _Request, spec: UnitSpec, change: Change) -> None:
+    async def _ask_for_turn(self, request: _Request, spec: UnitSpec, change: EngineChange) -> None:
         attempts = self._attempts
         engine = attempts.history.of(spec.id)
         attempt = engine.attempt or attempts.new(spec.id, change, Stage.ASKS)
@@ -210,7 +210,7 @@ class ChangeHold:
         """The attempt tells the start, and the engine's parts on other nodes, that the change is wanted."""
         engine = self._attempts.history.of(restart.unit)
         if restart.state == "waiting" and engine.good is not None and not engine.is_first:
-            not_read_yet = Change("", "", engine.good.services)
+            not_read_yet = EngineChange("", "", engine.good.services)
             engine.attempt = self._attempts.new(restart.unit, not_read_yet, Stage.TRYING)
 
     def _give_up_unused_turn(self, unit: str) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
-from kvtierd.changes.revision import Revision, pool_id
+from kvtierd.changes.revision import EngineRevision, pool_id
 from kvtierd.plan.model import FileSpec, KeyPlan, NodePlan, UnitSpec
 
 _SERVED_NAME = "--served-model-name"
@@ -25,7 +25,7 @@ class OldStart(NamedTuple):
         has_served_names: Its driver knows the option that names the model for clients.
     """
 
-    revision: Revision
+    revision: EngineRevision
     moved: Mapping[str, str]
     files: Mapping[str, FileSpec]
     has_served_names: bool = True
@@ -34,7 +34,7 @@ class OldStart(NamedTuple):
         """Rewrites the revision's specification, or its variant with L3 off. The digest stays."""
         paths = self._weight_paths() | {path: file.path for path, file in self.files.items()}
         argv = _redirected_argv(spec.argv, paths)
-        served_name = self.revision.served_name
+        served_name = self.revision.served_name or self.revision.model
         name_was_the_path = served_name in paths and not any(word.startswith(_SERVED_NAME) for word in argv)
         if name_was_the_path and self.has_served_names:
             argv += [_SERVED_NAME, served_name]
@@ -84,7 +84,7 @@ class OldStart(NamedTuple):
         return [*options, "--", self.revision.contents.image, *argv[image_at + 1 :]]
 
 
-def old_files(revision: Revision, plan: NodePlan) -> dict[str, FileSpec]:
+def old_files(revision: EngineRevision, plan: NodePlan) -> dict[str, FileSpec]:
     """The files of a revision that the plan lacks or has with another content. See ``OldStart.files``."""
     planned = {file.path: file for file in plan.files}
     # MemCache's file must fit the pool that runs. Without an endpoint, a failover also rewrites it.

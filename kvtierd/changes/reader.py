@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from kvtierd.base.secrets.files import read_secret
 from kvtierd.base.tasks import suppressed
 from kvtierd.changes.old_start import OldStart, old_files, redirected_keys
-from kvtierd.changes.revision import UNREADABLE, Contents, Revision
+from kvtierd.changes.revision import UNREADABLE, Contents, EngineRevision
 from kvtierd.errors import HostError
 from kvtierd.host.containers import image_id
 from kvtierd.host.mounted_paths import look_at
@@ -20,7 +20,7 @@ from kvtierd.plan.model import SECRET_MARK, FileSpec, NodePlan
 GONE = "engine.old-revision-gone"
 
 
-async def with_contents(revision: Revision, identities: Identities) -> Revision:
+async def with_contents(revision: EngineRevision, identities: Identities) -> EngineRevision:
     """Reads what the revision's paths and tag stand for now."""
     real_paths: dict[str, str] = {}
     weights = UNREADABLE if revision.weights.weights else ""
@@ -34,7 +34,7 @@ async def with_contents(revision: Revision, identities: Identities) -> Revision:
     return revision.model_copy(update={"contents": contents})
 
 
-async def prepare_old_start(revision: Revision, plan: NodePlan, identities: Identities) -> OldStart:
+async def prepare_old_start(revision: EngineRevision, plan: NodePlan, identities: Identities) -> OldStart:
     """Checks that all of an old revision is still there, and writes its files.
 
     Raises:
@@ -55,7 +55,7 @@ async def prepare_old_start(revision: Revision, plan: NodePlan, identities: Iden
     return start
 
 
-async def _check_weights(revision: Revision, moved: dict[str, str], identities: Identities) -> None:
+async def _check_weights(revision: EngineRevision, moved: dict[str, str], identities: Identities) -> None:
     old_paths = set(revision.contents.real_paths.values())
     if not old_paths:
         return
@@ -72,7 +72,7 @@ async def _real_paths(paths: Iterable[str]) -> dict[str, str]:
     return {path: answer.real_path for path, answer in answers.items() if answer.real_path}
 
 
-async def _image_id(revision: Revision, image: str) -> str:
+async def _image_id(revision: EngineRevision, image: str) -> str:
     if not image:
         return ""
     docker = wrapper_options(revision.spec.argv).get("--docker", "docker")

@@ -31,7 +31,7 @@ class Contents(Record):
         return UNREADABLE not in {self.weights, self.image}
 
 
-class Revision(Record):
+class EngineRevision(Record):
     """Has enough to start the engine again after its settings, a link or a tag have changed.
 
     Attributes:
@@ -73,7 +73,7 @@ class Revision(Record):
         return frozenset(short_hash(self.role, name) for name in names if name)
 
 
-class Change(NamedTuple):
+class EngineChange(NamedTuple):
     """What a start would change.
 
     Attributes:
@@ -89,7 +89,7 @@ class Change(NamedTuple):
     readable: bool = True
 
 
-def change_between(old: Revision, new: Revision) -> Change | None:
+def change_between(old: EngineRevision, new: EngineRevision) -> EngineChange | None:
     """Returns ``None`` if nothing changes."""
     if old.id == new.id:
         return None
@@ -97,20 +97,20 @@ def change_between(old: Revision, new: Revision) -> Change | None:
     after = _all_values(new)
     differing = {key: after.get(key) for key in before | after if before.get(key) != after.get(key)}
     fingerprint = short_hash(differing) if differing else ""
-    return Change(new.id, fingerprint, old.services | new.services, new.contents.readable)
+    return EngineChange(new.id, fingerprint, old.services | new.services, new.contents.readable)
 
 
-def _all_values(revision: Revision) -> dict[str, str]:
+def _all_values(revision: EngineRevision) -> dict[str, str]:
     return revision.values | {"weights": revision.contents.weights, "image": revision.contents.image}
 
 
-def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revision:
+def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> EngineRevision:
     """The revision of an engine of this plan, without its contents."""
     # The plan of the last daemon may have an engine that refused settings lack.
     unknown = EngineSettings.model_construct(name=spec.name, plugin=spec.plugin or "")
     engine = next((engine for engine in settings.engine if engine.name == spec.name), unknown)
     tables = {"engine": engine.model_dump(mode="json"), "pool": settings.pool.model_dump(mode="json")}
-    return Revision(
+    return EngineRevision(
         spec=spec,
         files=tuple(file for file in plan.files if file.path in spec.files),
         pool=pool_id(plan),

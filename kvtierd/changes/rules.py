@@ -7,7 +7,7 @@ import enum
 from collections.abc import Mapping, Sequence
 
 from kvtierd.base.wording import unit_name
-from kvtierd.changes.revision import Change
+from kvtierd.changes.revision import EngineChange
 from kvtierd.cluster.peers.facts import Attempt
 
 
@@ -35,7 +35,7 @@ class Experience:
     has_failed: bool = False
 
 
-def halts(attempt: Attempt, change: Change, experience: Experience) -> bool:
+def halts(attempt: Attempt, change: EngineChange, experience: Experience) -> bool:
     """Whether the attempt of another engine of the same model and role has failed in a way that stops this change."""
     if attempt.stage not in {Stage.FAILED, Stage.TAKEN_BACK}:
         return False

@@ -8,7 +8,7 @@ from kvtierd.changes.attempts import Attempts
 from kvtierd.changes.hold import is_alone
 from kvtierd.changes.old_start import OldStart, redirected_keys
 from kvtierd.changes.reader import prepare_old_start, with_contents
-from kvtierd.changes.revision import Change, Revision, planned_revision
+from kvtierd.changes.revision import EngineChange, EngineRevision, planned_revision
 from kvtierd.changes.rules import Stage
 from kvtierd.cluster.peers.facts import Attempt
 from kvtierd.errors import KvtierError
@@ -85,20 +85,20 @@ class EngineStarts:
         """Names the engines that could not start with what they ran with."""
         return [f"{unit_name(unit)}: {text}" for unit, text in self._gone.items() if self._node.view(unit)]
 
-    def _old_revision(self, unit: str) -> Revision | None:
+    def _old_revision(self, unit: str) -> EngineRevision | None:
         engine = self._attempts.history.engines.get(unit)
         return engine.good if engine and engine.runs_old else None
 
     def _has_held_restart(self, unit: str) -> bool:
         return any(r.unit == unit and r.state == "waiting" and r.held for r in self._node.restarts.requests)
 
-    def _like(self, spec: UnitSpec, old: Revision) -> UnitSpec:
+    def _like(self, spec: UnitSpec, old: EngineRevision) -> UnitSpec:
         """The old specification, with L3 off if ``spec`` has it off."""
         if not spec.awaits_pool:
             return old.spec
         return without_pool(old.spec, self._node.plugins.drivers.get(old.spec.plugin or ""), old.files or ())
 
-    async def _read(self, revision: Revision) -> Revision:
+    async def _read(self, revision: EngineRevision) -> EngineRevision:
         supervisor = self._node.supervisor
         if paths := paths_of(revision.weights):
             reason = f"reads {paths} before its start; if that does not end, check the mount"
@@ -108,7 +108,7 @@ class EngineStarts:
         finally:
             supervisor.set_problem(revision.spec.id, "prepare", None)
 
-    async def _obstacle(self, spec: UnitSpec, change: Change) -> Attempt | None:
+    async def _obstacle(self, spec: UnitSpec, change: EngineChange) -> Attempt | None:
         """The attempt of another engine because of which this start must leave the change out."""
         attempts = self._attempts
         engine = attempts.history.of(spec.id)
@@ -123,7 +123,7 @@ class EngineStarts:
             engine.waits_for(attempt, change)
         return obstacles[-1] if obstacles else None
 
-    async def _prepare_old(self, old: Revision, plan: NodePlan, obstacle: Attempt) -> bool:
+    async def _prepare_old(self, old: EngineRevision, plan: NodePlan, obstacle: Attempt) -> bool:
         """Returns whether the old revision can start. If not, the engine is down anyway and may try the change."""
         node = self._node
         unit = old.spec.id

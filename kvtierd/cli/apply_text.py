@@ -17,9 +17,9 @@ _BLOCKS = {"kept": "kept in the pool", "partly_lost": "PARTLY LOST", "lost": "LO
 def setting_lines(settings: Iterable[pb.ChangedSetting]) -> list[str]:
     """A line for each setting, with its old and its new value."""
     # Lazy: it compiles the patterns of secrets, which would slow the start of every command.
-    from kvtierd.settings.difference import Difference, difference_lines
+    from kvtierd.settings.difference import SettingDifference, difference_lines
 
-    return difference_lines(Difference(each.key, each.old, each.new) for each in settings)
+    return difference_lines(SettingDifference(each.key, each.old, each.new) for each in settings)
 
 
 def cost_lines(reply: pb.ReloadReply) -> list[str]:

@@ -17,7 +17,7 @@ from kvtierd.base.tasks import suppressed
 from kvtierd.errors import StateError
 from kvtierd.plan.record import Record
 from kvtierd.plan.units import engine_id
-from kvtierd.settings.difference import Difference, SettingValue, value_differences
+from kvtierd.settings.difference import SettingDifference, SettingValue, value_differences
 
 MAX_CHANGES = 20
 
@@ -29,11 +29,11 @@ class Revision(Record):
     served_names: dict[str, tuple[str, ...]] = Field(default_factory=dict)  # by unit
 
 
-class Change(Record):
+class AppliedChange(Record):
     """Settings that were put in force together, and the units that they changed."""
 
     at_unix_seconds: float
-    differences: tuple[Difference, ...]
+    differences: tuple[SettingDifference, ...]
     units: tuple[str, ...]
 
 
@@ -49,7 +49,7 @@ class _Replaced(Record):
 class _Stored(Record):
     in_force: Revision | None = None
     replaced: tuple[_Replaced, ...] = ()  # oldest first
-    changes: tuple[Change, ...] = ()  # oldest first
+    changes: tuple[AppliedChange, ...] = ()  # oldest first
 
 
 class AppliedSettings:
@@ -60,7 +60,7 @@ class AppliedSettings:
         self._stored = self._file.load(_Stored.from_stored, _Stored())
         self._saved = self._stored
 
-    def differences(self, new: Revision, running: Mapping[str, str]) -> list[Difference]:
+    def differences(self, new: Revision, running: Mapping[str, str]) -> list[SettingDifference]:
         """What ``new`` changes for the daemon or for a running unit. Of several old values, the oldest is named."""
         in_force = self._stored.in_force
         if in_force is None:
@@ -82,7 +82,7 @@ class AppliedSettings:
                 names[unit] = replaced.revision.served_names.get(unit, ())
         return names
 
-    def changes(self, unit: str = "") -> list[Change]:
+    def changes(self, unit: str = "") -> list[AppliedChange]:
         """The last changes, oldest first: all, or what of them may concern one unit."""
         if not unit:
             return list(self._stored.changes)
@@ -114,7 +114,9 @@ class AppliedSettings:
             if newly_stale := {unit: digest for unit, digest in stale.items() if unit not in known_units}:
                 replaced.append(_Replaced(revision=before.in_force, digests=newly_stale))
             units = tuple(sorted(changed_units))
-            changes.append(Change(at_unix_seconds=at_unix_seconds, differences=tuple(found), units=units))
+            changes.append(
+                AppliedChange(at_unix_seconds=at_unix_seconds, differences=tuple(found), units=units)
+            )
         self._stored = _Stored(in_force=new, replaced=tuple(replaced), changes=tuple(changes[-MAX_CHANGES:]))
 
     def save(self) -> None:

@@ -21,7 +21,7 @@ from kvtierd.plan.resize import pending_notes
 from kvtierd.plan.units import engine_id
 from kvtierd.plugins import PluginSet
 from kvtierd.settings import Settings
-from kvtierd.settings.difference import Difference, setting_values
+from kvtierd.settings.difference import SettingDifference, setting_values
 
 
 def revision_of(settings: Settings, plan: NodePlan, plugins: PluginSet) -> Revision:
@@ -35,7 +35,7 @@ def revision_of(settings: Settings, plan: NodePlan, plugins: PluginSet) -> Revis
     return Revision(values=setting_values(settings), served_names=names)
 
 
-def setting_messages(differences: Iterable[Difference]) -> list[pb.ChangedSetting]:
+def setting_messages(differences: Iterable[SettingDifference]) -> list[pb.ChangedSetting]:
     """The differences as the control service sends them."""
     return [pb.ChangedSetting(**dataclasses.asdict(difference)) for difference in differences]
 
@@ -102,7 +102,7 @@ def _compare(node: Node, settings: Settings, plan: NodePlan, running: Mapping[st
 
 
 def _key_changes(
-    node: Node, plan: NodePlan, changes: Changes, differences: Sequence[Difference]
+    node: Node, plan: NodePlan, changes: Changes, differences: Sequence[SettingDifference]
 ) -> list[str]:
     changed_keys = {difference.key for difference in differences}
     sentences = []

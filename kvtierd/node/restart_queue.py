@@ -116,7 +116,7 @@ class Routing(Protocol):
         """Why this node may not restart a listed engine now; ``None`` when it may."""
 
 
-class Changes(Protocol):
+class HeldChanges(Protocol):
     """What the queue needs to know of changes to engines; see ``kvtierd.changes.hold``."""
 
     def why_held(self, restart: Restart) -> str | None:
@@ -148,7 +148,7 @@ class RestartQueue:
         routing: Callable[[], Routing | None],
         constraints: Callable[[], Constraints],
         other_parts: Callable[[Restart], str | None],
-        changes: Callable[[], Changes | None] = lambda: None,
+        changes: Callable[[], HeldChanges | None] = lambda: None,
     ) -> None:
         self._changes = changes
         self._other_parts = other_parts

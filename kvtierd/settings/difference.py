@@ -35,7 +35,7 @@ class SettingValue:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Difference:
+class SettingDifference:
     """One setting that differs.
 
     Attributes:
@@ -52,12 +52,14 @@ _NOT_SET = SettingValue("", "", is_default=True)
 _TABLE_IS_SET = SettingValue("(set)", "table")
 
 
-def differences(old: Settings, new: Settings) -> list[Difference]:
+def differences(old: Settings, new: Settings) -> list[SettingDifference]:
     """The settings whose values differ, sorted by key. Comments, layout and the spelling of a value do not count."""
     return value_differences(setting_values(old), setting_values(new))
 
 
-def value_differences(old: Mapping[str, SettingValue], new: Mapping[str, SettingValue]) -> list[Difference]:
+def value_differences(
+    old: Mapping[str, SettingValue], new: Mapping[str, SettingValue]
+) -> list[SettingDifference]:
     """``differences`` for two results of ``setting_values``, which may come from different versions of kvtierd."""
     found = []
     for key in sorted(old.keys() | new.keys()):
@@ -66,11 +68,11 @@ def value_differences(old: Mapping[str, SettingValue], new: Mapping[str, Setting
         # Nobody wrote the defaults of a new engine, or those that a new version of kvtierd brings.
         stays_default = before.is_default and after.is_default
         if before.digest != after.digest and not stays_default:
-            found.append(Difference(key, before.shown, after.shown))
+            found.append(SettingDifference(key, before.shown, after.shown))
     return found
 
 
-def difference_lines(found: Iterable[Difference]) -> list[str]:
+def difference_lines(found: Iterable[SettingDifference]) -> list[str]:
     """A line for each difference, such as ``pool.dram: "64GiB" -> "128GiB"``."""
     lines = []
     for difference in found:

@@ -33,7 +33,7 @@ BAD_CHANGES = {
         'env = { PYTHONPATH = "<lab>", LOAD_SECONDS = "9999" }\nready_within = "5s"',
         "not ready",
     ),
-    "truncated-weights": (None, "model.safetensors"),
+    "truncated-weights": (None, "exit"),
 }
 
 
@@ -57,7 +57,7 @@ class Lab(Cluster):
             text = f'model = "{self.link}"\nhost = "{self.addresses[name]}"\n'
             if gateway:
                 text += f'[gateway]\nnodes = ["a"]\nport = {port}\nmetrics_port = {metrics_port}\n'
-            self.drop_in(node, "lab", text)
+            self.drop_in(node, "00-lab", text)
 
     def drop_in(self, node, name, text):
         text = text.replace("<lab>", str(self.memory))
@@ -155,6 +155,7 @@ class TestBehindAGateway:
             load.wait_for_more(4)
             first, halted = lab.change_all(settings, together=order == "at-once")
             for node in halted:
+                print(node.status().halted_restarts)  # shown if the test has failed
                 status = node.kvtierctl("status")
                 assert status.returncode == 1
                 for words in (f"{ENGINE} on {first.name}", cause, "kvtierctl rollback", "--force"):

@@ -1,0 +1,250 @@
+"""Nodes with the real queue, hold and files. Their heartbeats are delayed at random; no engine really runs."""
+
+import asyncio
+import itertools
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from kvtierd.changes import attempts, hold
+from kvtierd.changes.starts import EngineStarts
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
+from kvtierd.node.identities import Identities
+from kvtierd.node.restart_queue import Constraints, Restart, RestartQueue
+from kvtierd.settings import EngineSettings
+from tests.support.mentions import Mentions
+from tests.support.node_lab import make_node, unit_spec
+
+UNIT = "kvtier-engine-e"
+RUNS = itertools.count(2)
+
+
+class Host:
+    """Its engine fails with a value that begins with "bad", and stays starting with "slow"."""
+
+    def __init__(self, world, name, directory, **engine):
+        self.world, self.name = world, name
+        self.engine = {"model": "m"} | engine
+        self.answers = True
+        self.heard = {}
+        self.runs_with = "old"
+        directory.mkdir()
+        self.node = make_node(directory, UNIT, plugins=SimpleNamespace(drivers={}))
+        self.node.membership = SimpleNamespace(
+            clustered=True,
+            peer_facts=lambda _: {n: facts for n, facts in self.heard.items() if world.hosts[n].answers},
+            send_heartbeats=lambda: True,
+            network=SimpleNamespace(heartbeat=self),
+        )
+        self.reload("old")
+        self.start_daemon()
+
+    def start_daemon(self):
+        node = self.node
+        identities = Identities(node.state, print)
+        self.heard = {}
+        self.attempts = attempts.Attempts(node, identities)
+        self.hold = hold.ChangeHold(node, self.attempts, identities)
+        self.starts = EngineStarts(node, self.attempts, identities)
+        node.restarts = RestartQueue(
+            node.units, lambda _: None, lambda: None, Constraints, lambda _: None, lambda: self.hold
+        )
+
+    def reload(self, value):
+        node = self.node
+        engine = EngineSettings(name="e", plugin="x", env={"VALUE": value}, **self.engine)
+        cluster = SimpleNamespace(peers=[SimpleNamespace(name=name) for name in "abc"])
+        node.settings = node.settings.model_copy(update={"engine": (engine,), "cluster": cluster})
+        spec = unit_spec(UNIT, argv=(value, self.name))
+        node.plan = node.plan.model_copy(update={"node": self.name, "units": (spec,)})
+
+    def apply(self, value):
+        self.reload(value)
+        return self.restart("settings")
+
+    def restart(self, requester="operator", **fields):
+        return self.node.queue_restart(Restart(UNIT, requester, "", **fields))
+
+    def facts(self):
+        return facts_from_wire(facts_to_wire(NodeFacts(self.name, attempts=self.attempts.history.own)))
+
+    async def ask_facts(self):
+        replies = {}
+        for peer in self.world.hosts.values():
+            if peer is not self and peer.answers:
+                sent = self.facts()
+                await self.world.delay()
+                peer.heard[self.name] = sent
+                replies[peer.name] = peer.facts()
+                await self.world.delay()
+                self.heard[peer.name] = replies[peer.name]
+        return replies
+
+    async def start(self):
+        self.node.supervisor.change(UNIT, state="starting", serving=False, pid=None)
+        self.runs_with, _ = (await self.starts.choose(self.node.plan.unit(UNIT))).argv
+        run = str(next(RUNS))
+        if self.runs_with.startswith("bad") and not self.world.mended:
+            self.node.supervisor.show(UNIT, "failed", run, None, "out of memory; trying again cannot help: x")
+        else:
+            self.node.supervisor.show(UNIT, "starting" if self.runs_with == "slow" else "ready", run)
+
+    async def run(self):
+        for _ in range(150):
+            self.attempts.round(self.node.plan)
+            self.hold.round(self.node.plan)
+            for _ in self.node.restarts.step(0.0):
+                await self.start()
+            self.world.now += 0.1
+            await self.world.delay()
+
+
+class World:
+    def __init__(self, directory, seed=0, **engine_of_c):
+        self.random = random.Random(seed)
+        self.now = 0.0
+        self.mended = False
+        self.hosts = {n: Host(self, n, directory / n, **engine_of_c if n == "c" else {}) for n in "abc"}
+
+    async def delay(self):
+        for _ in range(self.random.randint(1, 4)):
+            await asyncio.sleep(0)
+
+    async def settle(self):
+        """Returns what each engine was last started with."""
+        await asyncio.gather(*(host.run() for host in self.hosts.values() if host.answers))
+        return [host.runs_with for host in self.hosts.values()]
+
+
+@pytest.fixture
+async def make_world(tmp_path, monkeypatch):
+    worlds = []
+
+    async def make(first=None, **options):
+        """``first`` is applied on a."""
+        world = World(tmp_path, **options)
+        worlds.append(world)
+        monkeypatch.setattr(hold, "time", SimpleNamespace(monotonic=lambda: world.now))
+        await world.settle()
+        if first:
+            world.hosts["a"].apply(first)
+            await world.settle()
+        return world, *world.hosts.values()
+
+    yield make
+    for host in worlds[0].hosts.values():
+        host.hold.cancel()
+
+
+@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize(("value", "started"), [("bad", 1), ("slow", 1), ("good", 3)])
+async def test_changes_at_the_same_moment_go_one_at_a_time(make_world, seed, value, started):
+    world, *hosts = await make_world(seed=seed)
+    for host in hosts:
+        host.apply(value)
+    assert (await world.settle()).count(value) == started
+
+
+async def test_force_goes_ahead(make_world):
+    world, _, b, _ = await make_world("bad")
+    waiting = b.apply("bad")
+    assert await world.settle() == ["bad", "old", "old"]
+    assert b.node.restarts.held_up() == [waiting]
+    assert waiting.detail == Mentions("engine-e on a", "(out of memory)", "rollback", "--force engine-e")
+    b.restart(force=True)
+    assert await world.settle() == ["bad", "bad", "old"]
+
+
+@pytest.mark.parametrize("value", ["bad", "slow"])
+async def test_taking_it_back_on_the_first_host_releases_nobody(make_world, value):
+    world, a, b, c = await make_world(value)
+    b.apply("bad, with this host's own value")
+    await world.settle()
+    a.apply("old")
+    await world.settle()
+    c.apply(value)
+    assert await world.settle() == ["old", "old", "old"]
+    for host in (a, b, c):
+        host.apply("good")
+    assert await world.settle() == ["good"] * 3
+
+
+async def test_the_hold_ends_when_the_first_engine_serves_with_the_change(make_world):
+    world, a, b, _ = await make_world("bad")
+    b.apply("bad")
+    await world.settle()
+    world.mended = True
+    assert await world.settle() == ["bad", "old", "old"]
+    a.restart()
+    assert await world.settle() == ["bad", "bad", "old"]
+    assert a.attempts.history.own == ()
+
+
+async def test_a_correction_goes_ahead_unless_it_has_failed_too(make_world):
+    world, _, b, c = await make_world("bad")
+    b.apply("bad")
+    c.apply("bad")
+    await world.settle()
+    b.apply("bad too")
+    await world.settle()
+    c.apply("bad too")
+    assert await world.settle() == ["bad", "bad too", "old"]
+
+
+@pytest.mark.parametrize("value", ["old", "half copied"])
+async def test_a_halted_restart_does_not_go_ahead_with_something_else(make_world, value):
+    world, _, b, _ = await make_world("bad")
+    waiting = b.apply("bad")
+    await world.settle()
+    b.reload(value)
+    await world.settle()
+    assert waiting.state == "dropped"
+
+
+@pytest.mark.parametrize("other", [{"model": "other"}, {"role": "decode"}])
+async def test_other_models_and_restarts_without_a_change_do_not_wait(make_world, other):
+    world, _, b, c = await make_world("bad", **other)
+    restarts = [b.restart(), c.apply("good")]
+    await world.settle()
+    assert [restart.state for restart in restarts] == ["done", "done"]
+
+
+async def test_a_host_on_which_the_change_worked_may_go_back(make_world):
+    world, a, b, _ = await make_world("good")
+    b.apply("bad")
+    await world.settle()
+    a.apply("old")
+    assert await world.settle() == ["old", "bad", "old"]
+
+
+@pytest.mark.parametrize("value", ["bad", "slow"])
+async def test_the_hold_outlasts_both_daemons(make_world, value):
+    world, a, b, c = await make_world(value)
+    b.apply(value)
+    await world.settle()
+    a.answers = False
+    b.start_daemon()
+    waiting = b.apply(value)
+    await world.settle()
+    assert waiting.halted
+    a.answers = True
+    a.start_daemon()
+    c.apply(value)
+    assert await world.settle() == [value, "old", "old"]
+
+
+@pytest.mark.parametrize("value", ["bad", "slow"])
+async def test_a_crash_or_an_automatic_restart_leaves_a_held_change_out(make_world, value):
+    world, a, b, c = await make_world(value)
+    waiting = [b.apply("good"), c.apply("good")]
+    await world.settle()
+    assert b.starts.expected(b.node.plan.unit(UNIT)).argv == ("old", "b")
+    await b.start()
+    automatic = c.restart("recovery")
+    await world.settle()
+    assert await world.settle() == [value, "old", "old"]
+    assert [restart.state for restart in (*waiting, automatic)] == ["waiting", "waiting", "done"]
+    a.node.supervisor.show(UNIT, run="at last")
+    assert await world.settle() == [value, "good", "good"]
