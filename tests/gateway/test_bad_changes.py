@@ -33,7 +33,7 @@ BAD_CHANGES = {
         'env = { PYTHONPATH = "<lab>", LOAD_SECONDS = "9999" }\nready_within = "5s"',
         "not ready",
     ),
-    "truncated-weights": (None, "exit"),
+    "truncated-weights": (None, "cannot build the engine"),
 }
 
 
@@ -155,7 +155,6 @@ class TestBehindAGateway:
             load.wait_for_more(4)
             first, halted = lab.change_all(settings, together=order == "at-once")
             for node in halted:
-                print(node.status().halted_restarts)  # shown if the test has failed
                 status = node.kvtierctl("status")
                 assert status.returncode == 1
                 for words in (f"{ENGINE} on {first.name}", cause, "kvtierctl rollback", "--force"):
