@@ -200,9 +200,8 @@ class ChangeHold:
         rivals = attempts.rivals(spec, change)
         if attempts.halting(spec, change) or not rules.goes_first(attempt, rivals):
             engine.attempt = None
-        elif not any(
-            rival.stage == Stage.ASKS for rival in rivals
-        ):  # such a rival may not have seen this one
+        # A rival that still asks may not have seen this attempt.
+        elif not any(rival.stage == Stage.ASKS for rival in rivals):
             engine.attempt = dataclasses.replace(attempt, stage=Stage.TRYING)
         self._node.supervisor.wake()
 

@@ -66,9 +66,8 @@ class KeyKeeper:
         self._loads = loads
         self._node = node
         self._check_at_seconds = 0.0
-        self._on_disk: dict[
-            tuple[str, int], str
-        ] = {}  # unit and version -> the id of its weights at the last read
+        # By unit and version, the id of its weights at the last read.
+        self._on_disk: dict[tuple[str, int], str] = {}
         self._restarted: dict[str, str | None] = {}  # unit -> the last instance that was asked to restart
         self._checks: dict[str, Job] = {}
 

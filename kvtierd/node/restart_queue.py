@@ -211,9 +211,8 @@ class RestartQueue:
             joins_gateway = routing is not None and routing.is_joining(unit.id)
             if unit.state is UnitState.STARTING or joins_gateway:
                 return halted
-        waiting = [
-            r for r in self.requests if r.state == "waiting" and r.detail and not (r.needs_turn or r.held)
-        ]
+        explained = [r for r in self.requests if r.state == "waiting" and r.detail]
+        waiting = [r for r in explained if not r.needs_turn and not r.held]
         busy_groups = self._constraints().busy_groups if waiting else ()
         return halted + [r for r in waiting if not (r.before and r.before.group in busy_groups)]
 

@@ -262,7 +262,8 @@ class PolicyController:
                 did(f"{unit} restarts with {format_size(after_bytes)} of the pool, as the settings say")
         if saved.evict_high is not None or saved.evict_low is not None:
             await self._actions.adjust(lambda a: a.model_copy(update={"evict_high": None, "evict_low": None}))
-            did(f"thresholds {saved.evict_high}/{saved.evict_low} are as the settings say again")
+            thresholds = f"{saved.evict_high}/{saved.evict_low}"
+            did(f"the MetaService's file has the thresholds of the settings again, instead of {thresholds}")
         return undone
 
     # -- requests from the master

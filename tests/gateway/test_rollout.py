@@ -195,6 +195,13 @@ def test_drop_ins_go_back_rollout_by_rollout(lab, tmp_path):
     assert (play("rollback.yml", nodes, tmp_path, kvtierd_earlier=True)[0], drop_in.exists()) == (0, False)
 
 
+def test_hosts_that_are_named_together_share_a_turn(lab, tmp_path):
+    together = {"kvtierd_together": "{{ 'alone' if inventory_hostname == 'b' else 'pair' }}"}
+    code, output = roll_out(lab, tmp_path, settings(lab), "--forks", "1", "-e", json.dumps(together))
+    assert code == 2
+    assert "a, c must be changed together. Add --forks 2." in output
+
+
 def test_a_rollout_that_ended_half_way_is_taken_back(lab, tmp_path):
     old = settings(lab)
     new = {"a": with_env(old["a"], 'HALF = "1"')}

@@ -183,13 +183,14 @@ class NodeVerbs:
             settled = self._has_settled(action, before, view) and not is_held
             is_halted = restart in node.restarts.halted()
             # Waiting does not help a unit whose port is taken or that only the master runs, so both end the wait.
-            held = view.port_held and action != _Action.STOP and not is_queued
+            port_is_taken = view.port_held and action != _Action.STOP and not is_queued
             standby = (
                 action == _Action.START and view.state is UnitState.STOPPED and self._is_standby(unit_id)
             )
             is_old_process = view.state is UnitState.READY and not _is_outcome(action, before, view)
             was_given_up = restart is not None and restart.state == "failed" and is_old_process
-            if settled or held or standby or was_given_up or is_halted or time.monotonic() >= deadline:
+            waits_in_vain = port_is_taken or standby or was_given_up or is_halted
+            if settled or waits_in_vain or time.monotonic() >= deadline:
                 if restart is not None and is_queued and restart.detail:
                     raise UnitError(
                         f"{unit_id} has not been restarted yet",

@@ -281,5 +281,8 @@ def _standby_reason(inputs: ReconcileInput) -> str:
             if leadership.why
             else "no master is known yet"
         )
-    master = view.master if view is not None and view.epoch >= leadership.epoch else leadership.master
+    master = leadership.master
+    # A former master still has its own view until another node is elected.
+    if view is not None and view.epoch >= leadership.epoch and view.master != inputs.node:
+        master = view.master
     return f"standby: {master} is the master" if master else f"standby: there is no master ({leadership.why})"

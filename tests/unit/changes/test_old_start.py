@@ -90,6 +90,14 @@ async def test_a_container_gets_the_old_image_and_sees_the_old_weights(host, mou
         await host.old_spec(old)
 
 
+@pytest.mark.parametrize("plugin", ["sglang", "vllm-ascend"])
+@pytest.mark.parametrize(("name", "is_one_model"), [("chat", True), ("code", False)])
+async def test_copies_at_two_paths_are_one_model_by_their_served_name(host, plugin, name, is_one_model):
+    first = await host.revision(plugin=plugin, args={"served-model-name": "chat"})
+    second = await host.revision(plugin=plugin, args={"served-model-name": name}, model=str(host.old))
+    assert bool(first.services & second.services) == is_one_model
+
+
 async def test_overwritten_weights_are_gone(host):
     old = await host.revision()
     (host.old / "model.bin").write_text("trunc")

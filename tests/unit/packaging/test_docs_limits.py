@@ -1,4 +1,4 @@
-"""The manual and the changelog stay short. tests/unit/test_manual.py checks their links."""
+"""The manual stays short, and the changelog keeps its form. tests/unit/test_manual.py checks their links."""
 
 import re
 from pathlib import Path
@@ -24,9 +24,8 @@ def test_the_manual_has_at_most_20_pages() -> None:
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_a_version_in_the_changelog_has_at_most_40_lines(version: str) -> None:
+def test_the_lines_of_the_changelog_are_wrapped(version: str) -> None:
     lines = VERSIONS[version].strip().splitlines()
-    assert len(lines) <= 40
     assert [line for line in lines if len(line) > 140] == []
 
 

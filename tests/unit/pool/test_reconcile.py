@@ -69,6 +69,12 @@ def test_a_follower_kills_and_rests() -> None:
     assert reconcile(seen(FOLLOWER)) == (SuspendMeta("standby: b is the master"),)
 
 
+def test_a_former_master_does_not_name_itself_as_the_master() -> None:
+    stepped_down = LeadershipState("follower", epoch=5, why="no majority")
+    found = reconcile(seen(stepped_down, view=ClusterView(5, "a")))
+    assert found == (SuspendMeta("standby: there is no master (no majority)"),)
+
+
 def test_not_to_know_the_master_stops_nothing_and_starts_nothing() -> None:
     unknown = LeadershipState("unknown", why="etcd does not answer")
     assert reconcile(seen(unknown, meta=UP)) == ()
