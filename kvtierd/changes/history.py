@@ -90,6 +90,7 @@ class EngineHistory(BaseModel):
         self.failed = [*self.failed, failure]
         if len(self.failed) > MAX_FAILED:
             del self.failed[1]  # the first is the one for which others most likely wait
+        self.held = {}  # others wait for this engine now, so its next try must not wait for them
         self.attempt = None
         self.begun = False
 
@@ -105,9 +106,8 @@ class EngineHistory(BaseModel):
             self.held = {}
         self.good = revision
         self.good_instance = instance
-        self.served = [*(served for served in self.served if served != revision.id), revision.id][
-            -MAX_SERVED:
-        ]
+        earlier = [served for served in self.served if served != revision.id]
+        self.served = [*earlier, revision.id][-MAX_SERVED:]
         self.starting = None
 
     def after_removal(self) -> EngineHistory:

@@ -43,10 +43,12 @@ def halts(attempt: Attempt, change: EngineChange, experience: Experience) -> boo
     is_same_change = bool(change.fingerprint) and change.fingerprint == attempt.change
     if is_same_change and is_down:
         return True
-    if experience.has_served:
-        return False
     if attempt.serves_with and attempt.serves_with == change.fingerprint:
         return False  # such as when only that host's first copy of the weights was damaged
+    if is_same_change and experience.held.get(attempt.id) == change.revision:
+        return True  # taking it back there releases nobody, whatever this engine has run with before
+    if experience.has_served:
+        return False
     if is_same_change and not attempt.serves_with:
         # Two engines that have both taken it back would otherwise wait for each other.
         return not experience.has_failed

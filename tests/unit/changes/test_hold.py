@@ -171,6 +171,35 @@ async def test_taking_it_back_on_the_first_host_releases_nobody(make_world, valu
     assert await world.settle() == ["good"] * 3
 
 
+async def test_an_engine_that_has_failed_with_the_change_before_is_not_released_either(make_world):
+    world, a, b, _ = await make_world("bad")
+    b.apply("bad")
+    await world.settle()
+    b.restart(force=True)
+    a.apply("old")
+    await world.settle()
+    a.apply("bad")
+    assert await world.settle() == ["old", "bad", "old"]
+    b.apply("old")
+    assert await world.settle() == ["old", "old", "old"]
+    world.mended = True
+    b.apply("bad")  # the two do not wait for each other
+    assert await world.settle() == ["bad", "bad", "old"]
+
+
+async def test_an_engine_that_has_served_with_the_change_before_is_not_released_either(make_world):
+    world, a, b, _ = await make_world()
+    world.mended = True
+    for value in ("bad by now", "old"):
+        b.apply(value)
+        await world.settle()
+    world.mended = False
+    for host, value in ((a, "bad by now"), (b, "bad by now"), (a, "old")):
+        host.apply(value)
+        await world.settle()
+    assert await world.settle() == ["old", "old", "old"]
+
+
 async def test_the_hold_ends_when_the_first_engine_serves_with_the_change(make_world):
     world, a, b, _ = await make_world("bad")
     b.apply("bad")
