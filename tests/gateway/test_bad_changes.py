@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 ENGINE = "engine-ref"
 # Python runs it before the engine's own code.
 BAD_LIBRARY = """import os, sys, time
-if sys.orig_argv[1:3] == ["-m", "kvtierd_refengine.server"]:
+if sys.orig_argv[1] == "-c" and "kvtierd_refengine.server" in sys.orig_argv:
     time.sleep(float(os.environ["LOAD_SECONDS"]))
     print("RuntimeError: NPU out of memory", flush=True)
     os._exit(1)
@@ -203,7 +203,7 @@ class TestBehindAGateway:
 def test_without_a_gateway_the_hold_outlasts_the_daemons_and_ends_when_the_change_works():
     with running_lab(gateway=False) as lab:
         before = lab.pids()
-        first, halted = lab.change_all('model = "<lab>/forgotten"', together=True)
+        first, halted = lab.change_all('model = "<lab>/truncated"', together=True)
         wait_until(lambda: first.unit(ENGINE).state == "failed", 60, lab.told)
         for node in lab.nodes.values():
             node.stop_daemon(signal.SIGKILL)
