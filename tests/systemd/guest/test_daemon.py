@@ -43,6 +43,9 @@ class ServiceNode(DemoNode):
     class _Handle:
         returncode = None
 
+        def __init__(self) -> None:
+            self.pid = int(subprocess.check_output(["systemctl", "show", "-P", "MainPID", SERVICE]))
+
         def poll(self) -> None:
             return None
 
