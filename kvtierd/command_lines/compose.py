@@ -9,10 +9,11 @@ from typing import Any, Final
 
 import yaml
 
+from kvtierd.command_lines.budget import ExpansionBudget
 from kvtierd.command_lines.script import Command, Script
-from kvtierd.command_lines.words import NOT_SET, Unknown
+from kvtierd.command_lines.words import NOT_READ, NOT_SET, Unknown
 
-MAX_NODES: Final = 100_000  # an alias can make a small file huge
+_STEPS_PER_NODE: Final = 12  # what parsing one value of YAML costs
 # Keys of a service, and their options of docker run. Those in _SAME keep their name, with dashes.
 _OPTIONS: Final = {
     "container_name": "name",
@@ -45,63 +46,92 @@ _SAME: Final = frozenset(
     }
     | {"hostname", "group_add", "dns", "init", "tty"}
 )
-# $$, $NAME or ${NAME:-default}. The groups are the bare name, the braced name, the modifier and the default.
-_VARIABLE: Final = re.compile(r"\$(?:\$|([A-Za-z_]\w*)|\{(\w+)(?:(:?[-?+])([^{}]*))?\})")
+# $$, $NAME, ${NAME:-default} with one level of braces in the default, or any other "${".
+_VARIABLE: Final = re.compile(
+    r"\$(?:\$|(?P<bare_name>[A-Za-z_]\w*)"
+    r"|\{(?P<name>\w++)(?:(?P<operator>:?[-?+])(?P<operand>(?:[^{}]|\{[^{}]*+\})*+))?\}"
+    r"|\{[^}]*\}?)"
+)
 
 
 def is_compose(text: str) -> bool:
     """Whether the text is a compose file and no script."""
-    return re.search(r"""^(\s*\{)?\s*["']?services["']?\s*:""", text, re.MULTILINE) is not None
+    return re.search(r"""^[ \t]*+\{?[ \t]*+["']?services["']?[ \t]*:""", text, re.MULTILINE) is not None
 
 
-def read_compose(text: str, variables: Mapping[str, str] = {}) -> Script:
+def read_compose(
+    text: str, variables: Mapping[str, str] = {}, *, budget: ExpansionBudget | None = None
+) -> Script:
     """One command for each service. ``variables`` are those of the ``.env`` file. Raises ``ValueError``."""
-    reader = _Reader(variables)
+    budget = budget or ExpansionBudget()
+    budget.spend(1, steps=text.count("\n"), chars=len(text))
     try:
         # Markdown fences become empty lines, so that line numbers stay right.
-        root = yaml.compose(re.sub(r"(?m)^```\w*\s*?$", "", text), yaml.SafeLoader)
-        services = _entries(root).get("services")
-        return Script([reader.service(node) for node in _entries(services).values()], reader.assumed)
+        root = _BoundedLoader(re.sub(r"(?m)^```\w*+[ \t\r]*$", "", text), budget).get_single_node()
     except yaml.MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark else 1
         raise ValueError(f"line {line} is not YAML: {error.problem}") from None
-    except (yaml.YAMLError, RecursionError) as error:
+    except yaml.YAMLError as error:
         raise ValueError(f"it is not YAML: {str(error).splitlines()[0]}") from None
+    reader = _Reader(variables, budget)
+    services = reader.entries(reader.entries(root).get("services"))
+    return Script([reader.service(node) for node in services.values()], list(dict.fromkeys(reader.assumed)))
 
 
-def _entries(node: Any) -> dict[str, Any]:
-    """A mapping's nodes by key, with those that ``<<`` merges in."""
-    if not isinstance(node, yaml.MappingNode):
-        return {}
-    merged: dict[str, Any] = {}
-    for key, value in node.value:
-        if key.value == "<<":
-            for other in value.value if isinstance(value, yaml.SequenceNode) else [value]:
-                # As YAML defines it, an earlier merged mapping wins over a later one, and own keys over both.
-                merged = _entries(other) | merged
-    return merged | {str(key.value): value for key, value in node.value if key.value != "<<"}
+def _line_of(node: Any) -> int:
+    return int(node.start_mark.line) + 1
+
+
+class _BoundedLoader(yaml.SafeLoader):
+    def __init__(self, text: str, budget: ExpansionBudget) -> None:
+        super().__init__(text)
+        self._budget = budget
+
+    def compose_node(self, parent: Any, index: Any) -> Any:
+        self._budget.spend(self.line + 1, steps=_STEPS_PER_NODE)
+        with self._budget.nested(self.line + 1):
+            return super().compose_node(parent, index)
 
 
 class _Reader:
     """Takes every scalar as the text that the file has: YAML would read 0123 and ``no`` otherwise."""
 
-    def __init__(self, variables: Mapping[str, str]) -> None:
+    def __init__(self, variables: Mapping[str, str], budget: ExpansionBudget) -> None:
         self.assumed: list[Unknown] = []
         self._variables = variables
-        self._nodes = 0
+        self._budget = budget
+
+    def entries(self, node: Any) -> dict[str, Any]:
+        """A mapping's nodes by key, with those that ``<<`` merges in."""
+        if not isinstance(node, yaml.MappingNode):
+            return {}
+        line = _line_of(node)
+        merged: dict[str, Any] = {}
+        own = {}
+        with self._budget.nested(line):
+            for key, value in node.value:
+                name = self._scalar(key)
+                if name != "<<":
+                    own[name] = value
+                    continue
+                for other in value.value if isinstance(value, yaml.SequenceNode) else [value]:
+                    # As YAML defines it, an earlier merged mapping wins over a later one, and own keys over both.
+                    merged = self.entries(other) | merged
+                    self._budget.spend(line, steps=4, chars=len(merged))
+        return merged | own
 
     def service(self, node: Any) -> Command:
-        entries = _entries(node)
+        entries = self.entries(node)
         words = ["docker", "run"]
         for key, value in entries.items():
             if key in _OPTIONS or key in _SAME:
                 option = _OPTIONS.get(key, key.replace("_", "-"))
                 words += [f"--{option}={item}" for item in self._items(key, self._value(value), value)]
             elif key == "extends":
-                words.append(f"--label={Unknown(value.start_mark.line + 1, key, 'is not read').mark()}")
+                words.append(f"--label={Unknown(_line_of(value), key, 'is not read').mark()}")
             elif key not in {"image", "entrypoint", "command"}:
                 words.append(f"--compose-key={key}")
-        line = node.start_mark.line + 1
+        line = _line_of(node)
         entrypoint = self._words(entries.get("entrypoint"))
         command = self._words(entries.get("command"))
         # --entrypoint takes only the program; its arguments go after the image, before the command.
@@ -111,17 +141,17 @@ class _Reader:
             if "image" in entries
             else Unknown(line, "image", "is not named").mark()
         )
-        line = entries["command"].start_mark.line + 1 if "command" in entries else line
+        line = _line_of(entries["command"]) if "command" in entries else line
         return Command(line, (*words, str(image), *entrypoint[1:], *command))
 
     def _words(self, node: Any) -> list[str]:
         value = self._value(node) if node is not None else None
+        if isinstance(value, str):
+            self._budget.spend(_line_of(node), steps=len(value))  # shlex goes character by character
         try:
             return shlex.split(value) if isinstance(value, str) else [str(word) for word in value or ()]
         except ValueError:
-            raise ValueError(
-                f"a quote of the command in line {node.start_mark.line + 1} is not closed"
-            ) from None
+            raise ValueError(f"a quote of the command in line {_line_of(node)} is not closed") from None
 
     def _items(self, key: str, value: Any, node: Any) -> Iterator[str]:
         if isinstance(value, dict):
@@ -141,33 +171,45 @@ class _Reader:
             elif key == "ports":
                 yield ":".join(filter(None, (item.get(name) for name in ("host_ip", "published", "target"))))
             else:
-                yield (
-                    item.get("path")
-                    or Unknown(node.start_mark.line + 1, key, "has a form that is not read").mark()
-                )
+                yield (item.get("path") or Unknown(_line_of(node), key, "has a form that is not read").mark())
 
     def _value(self, node: Any) -> Any:
-        self._nodes += 1
-        if self._nodes > MAX_NODES:
-            raise ValueError(f"it has more than {MAX_NODES:,} values")
-        if isinstance(node, yaml.MappingNode):
-            return {key: self._value(value) for key, value in _entries(node).items()}
-        if isinstance(node, yaml.SequenceNode):
-            return [self._value(item) for item in node.value]
+        with self._budget.nested(_line_of(node)):
+            if isinstance(node, yaml.MappingNode):
+                return {key: self._value(value) for key, value in self.entries(node).items()}
+            if isinstance(node, yaml.SequenceNode):
+                return [self._value(item) for item in node.value]
         if node.tag.endswith(":null"):
             return None
+        return self._interpolated(self._scalar(node), _line_of(node))
+
+    def _scalar(self, node: Any) -> str:
+        if not isinstance(node, yaml.ScalarNode):
+            raise ValueError(f"line {_line_of(node)} has a list or mapping where a text belongs")
+        self._budget.spend_on_word(_line_of(node), node.value)
         # The words module reserves these characters for its marks.
-        text = re.sub(r"[\0-\4]", "", node.value)
-        return _VARIABLE.sub(lambda reference: self._variable(reference, node.start_mark.line + 1), text)
+        return re.sub(r"[\0-\4]", "", node.value)
+
+    def _interpolated(self, text: str, line: int) -> str:
+        def replacement(reference: re.Match[str]) -> str:
+            value = self._variable(reference, line)
+            self._budget.spend_on_word(line, value)
+            return value
+
+        result = _VARIABLE.sub(replacement, text)
+        self._budget.spend_on_word(line, result)
+        return result
 
     def _variable(self, reference: re.Match[str], line: int) -> str:
-        name = reference[1] or reference[2]
-        modifier = reference[3] or ""
+        written = reference[0]
+        name = reference["bare_name"] or reference["name"]
         if name is None:
-            return "$"
-        if self._variables.get(name) and not modifier.endswith("+"):
-            return self._variables[name]
-        if modifier.endswith("-"):
-            self.assumed.append(Unknown(line, reference[0], f"{NOT_SET}, so its default is taken"))
-            return reference[4]
-        return Unknown(line, reference[0], NOT_SET).mark()
+            return "$" if written == "$$" else Unknown(line, written, NOT_READ).mark()
+        operator = reference["operator"] or ""
+        value = self._variables.get(name)
+        if value is not None and (value or not operator.startswith(":")):
+            return self._interpolated(reference["operand"], line) if operator.endswith("+") else value
+        if operator.endswith("-"):
+            self.assumed.append(Unknown(line, written, f"{NOT_SET}, so its default is taken"))
+            return self._interpolated(reference["operand"], line)
+        return Unknown(line, written, NOT_SET).mark()

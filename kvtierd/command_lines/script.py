@@ -1,62 +1,49 @@
 """Reads a shell script into the commands that it would run, with their variables expanded. Nothing is run. Pure.
 
-Conditions and loops are not evaluated: a variable that they set is unknown afterwards, and their commands say so.
+A condition that the script's own values decide is followed. Of any other, both branches are read: what they set
+differently is unknown afterwards, and their commands say so. So is what a loop changes.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import enum
-import posixpath
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from kvtierd.command_lines.words import BREAK, MARK_EDGE, QUOTED, Unknown, WordReader, split_words
+from kvtierd.command_lines.bash import tree
+from kvtierd.command_lines.bash.builtin_commands import BUILTINS, BuiltinCall
+from kvtierd.command_lines.bash.conditions import decide_brackets, matches_any
+from kvtierd.command_lines.bash.expansion import WordExpander
+from kvtierd.command_lines.bash.state import (
+    ARGUMENTS,
+    EXIT_ON_ERROR,
+    ON,
+    CommandOutcome,
+    NewValue,
+    ShellState,
+)
+from kvtierd.command_lines.bash.syntax import ScriptParser
+from kvtierd.command_lines.budget import ExpansionBudget
+from kvtierd.command_lines.words import Unknown, is_known, unknowns
 
 MAX_SCRIPT_CHARS: Final = 256 * 1024
-MAX_COMMANDS: Final = 10_000
-MAX_VARIABLES: Final = 1000
-MAX_DEPTH: Final = 20
-_BLANK: Final = re.compile(
-    r"(?:[ \t]|\\\n)+|#[^\n]*|(?<![^\n])```\w*(?=\n|$)"
-)  # also comments, Markdown fences
-# What ends a command. Longer forms come first; "()" follows a function's name, and "&>" is a redirection.
-_SEPARATOR: Final = re.compile(r";;|&&|\|\||\|&?|&(?!>)|[;\n]|\(\s*\)|[()]")
-# <<EOF, <<-'EOF'
-_HERE_DOCUMENT: Final = re.compile(r"<<(?!<)-?[ \t]*['\"\\]?(\w+)['\"]?")
-# The operator without its target: the "2>&" of 2>&1, the ">> " of >> log.
-_REDIRECTION: Final = re.compile(r"(?:\d*(?:>>|<<<|[<>][&|]?)|&>>?)[ \t]*(?:\\\n[ \t]*)?")
-# <model path>
-_PLACEHOLDER: Final = re.compile(r"<[\w ./-]+>")
-# NAME=, NAME+=, and NAME=( for an array.
-_ASSIGNMENT: Final = re.compile(r"([A-Za-z_]\w*)(\+?)=(\(?)")
-_ARRAY_END: Final = re.compile(r"\)")
-_LINE_END: Final = re.compile(r"\n")
-_DECLARES: Final = frozenset({"export", "local", "declare", "readonly", "typeset"})
-_TESTS: Final = frozenset({"[", "[[", "test"})
-_EXPORT_ALL: Final = "-a"  # stands among the exported names after "set -a"
+# These are taken to succeed unless the script provides for their failure: what follows "cd /x &&" always runs.
+_PREPARATIONS: Final = frozenset(
+    {"cd", "pushd", "popd", "source", ".", "conda", "ulimit", "umask", "echo", "printf", "sleep", "sysctl"}
+    | {"mkdir", "rm", "cp", "mv", "ln", "touch", "chmod", "chown", "pip", "pip3"}
+)
+# What follows these and "&&" is meant to run only sometimes.
+_QUESTIONS: Final = frozenset({"[", "test", "grep", "pgrep", "which", "type", "command"})
+_LOST_OPTION: Final = re.compile(r"--?[A-Za-z]|\{\s*\"")
 
 
 class BlockKind(enum.Enum):
-    """A construct that encloses commands."""
+    """Why a command may not run exactly once."""
 
     CONDITION = enum.auto()
     LOOP = enum.auto()
-    GROUP = enum.auto()
-    SUBSHELL = enum.auto()
-    FUNCTION = enum.auto()
-
-
-_OPENS: Final = {
-    "if": BlockKind.CONDITION,
-    "case": BlockKind.CONDITION,
-    "for": BlockKind.LOOP,
-    "while": BlockKind.LOOP,
-    "until": BlockKind.LOOP,
-    "{": BlockKind.GROUP,
-}
-_KEYWORDS: Final = frozenset({*_OPENS, "then", "elif", "else", "fi", "esac", "do", "done", "}", "!"})
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -65,9 +52,9 @@ class Command:
 
     Attributes:
         words: They may have marks of what is unknown; see ``words.unknowns``.
-        env: The variables that the script has exported to it.
-        directory: Where it runs, if the script has changed to an absolute path.
-        within: ``LOOP`` if it stands in one, else ``CONDITION`` if it stands in one.
+        env: The variables that the script has exported to it, if it is a program.
+        directory: Where it runs; empty if that is not known.
+        within: ``LOOP`` if it stands in one, else ``CONDITION`` if it stands in one that the script does not decide.
         assigned: ``NAME=VALUE`` in front of it, or of ``export``.
         piped: It reads the output of the command before it.
     """
@@ -82,36 +69,45 @@ class Command:
 
 
 class Script(NamedTuple):
-    """The commands in order, and the defaults that were taken for variables."""
+    """What a script does.
+
+    Attributes:
+        commands: In the order in which they run.
+        assumed: The defaults that were taken for variables, and what else may differ in a real run.
+        unreached: The commands that never run, with their words as they are written.
+    """
 
     commands: list[Command]
     assumed: list[Unknown]
+    unreached: Sequence[Command] = ()
 
 
-class _Block(NamedTuple):
-    """A block that has been opened and not yet closed."""
+def read_script(
+    text: str,
+    first_line: int = 1,
+    env: Mapping[str, str] = {},
+    *,
+    arguments: Sequence[str] | None = None,
+    directory: str = "",
+    budget: ExpansionBudget | None = None,
+) -> Script:
+    """Reads a script that starts with these variables. Raises ``ValueError`` with what is wrong and its line.
 
-    kind: BlockKind
-    line: int
-    variables_before: dict[str, str]
-    # Only for the definition of a function:
-    function_name: str = ""
-    body_start: int = 0  # an index into the text
-    commands_before: int = 0
-
-
-class _Function(NamedTuple):
-    body: str
-    line: int
-
-
-def read_script(text: str, first_line: int = 1, env: Mapping[str, str] = {}) -> Script:
-    """Reads a script that starts with these variables. Raises ``ValueError`` with what is wrong and its line."""
+    ``arguments`` are ``$1`` and the following, if they are known. A script that another starts shares its ``budget``.
+    """
     if len(text) > MAX_SCRIPT_CHARS:
         raise ValueError(f"it has more than {MAX_SCRIPT_CHARS:,} characters")
-    reader = _Reader(dict(env))
-    reader.run(re.sub(r"\r\n?", "\n", text), first_line)
-    return Script(reader.commands, reader.assumed)
+    budget = budget or ExpansionBudget()
+    budget.spend(first_line, steps=len(env) // 4)
+    parser = ScriptParser(re.sub(r"\r\n?", "\n", text), first_line, budget)
+    follower = _ScriptFollower(budget)
+    follower.run(parser.parse(), ShellState.at_start(env, arguments, directory), _ScriptPlace())
+    unreached = [
+        Command(command.line, tuple(word.written for word in command.words))
+        for command in parser.simple_commands
+        if command not in follower.reached
+    ]
+    return Script(follower.commands, list(dict.fromkeys(follower.assumed)), unreached)
 
 
 def shell_script(words: Sequence[str]) -> int | None:
@@ -125,264 +121,381 @@ def shell_script(words: Sequence[str]) -> int | None:
     return None
 
 
-def _array_items(source: WordReader) -> list[str]:
-    """Reads the words of an array and its closing bracket."""
-    items = []
-    line = source.line
-    while not source.take(_ARRAY_END):
-        if source.take(_BLANK) or source.take(_LINE_END):
-            continue
-        start = source.at
-        items.append(source.word())
-        if source.at == start:  # at an operator, or at the end of the text
-            raise ValueError(f"the ( of line {line} is not closed")
-    return items
+class _ScriptPlace(NamedTuple):
+    """What encloses a command.
+
+    Attributes:
+        is_tested: The script provides for the failure of this very command.
+        survives_errors: ``set -e`` does not apply, as anywhere within a condition.
+        loops: How many of them ``break`` can leave.
+    """
+
+    within: BlockKind | None = None
+    piped: bool = False
+    is_tested: bool = False
+    survives_errors: bool = False
+    loops: int = 0
+
+    def as_condition(self) -> _ScriptPlace:
+        return self._replace(is_tested=True, survives_errors=True)
+
+    def as_branch(self) -> _ScriptPlace:
+        return self._replace(within=self.within or BlockKind.CONDITION)
 
 
-class _Reader:
-    """Follows a script as a shell would, but goes through every branch and every loop exactly once."""
+class _Jump(NamedTuple):
+    """An ``exit``, ``return``, ``break`` or ``continue`` on its way to what it ends. ``loop`` counts from the outside."""
 
-    def __init__(self, variables: dict[str, str]) -> None:
+    keyword: str
+    outcome: CommandOutcome
+    loop: int = 0
+
+
+class _ScriptFollower:
+    """Goes every way that a shell might go through a script."""
+
+    def __init__(self, budget: ExpansionBudget) -> None:
         self.commands: list[Command] = []
         self.assumed: list[Unknown] = []
-        self._variables = variables  # shared with each WordReader, so it is only changed in place
-        self._exported = set(variables)
-        self._directory = ""
-        self._blocks: list[_Block] = []  # the innermost is last
-        self._functions: dict[str, _Function] = {}
-        self._pending_function = ""  # the function whose body comes next
-        self._call_depth = 0
-        self._commands_read = 0
-        self._after_pipe = False
+        self.reached: set[tree.SimpleCommand] = set()
+        self._budget = budget
+        self._jumps: list[_Jump] = []
 
-    def run(self, text: str, first_line: int) -> None:
-        """Reads the script, or the body of a function that it calls."""
-        source = WordReader(text, first_line, self._variables)
-        is_conditional = False
-        while source.at < len(text):
-            commands_before = len(self.commands)
-            if is_conditional:
-                self._open(BlockKind.CONDITION, source.line)
-            separator, words = self._command(source)
-            self._after_pipe = separator in {"|", "|&"}
-            if is_conditional:
-                self._close(source)
-            if len(self.commands) > commands_before:
-                self._join_lost_options(commands_before)
-            # Commands other than tests are taken to succeed: what follows "cd /x &&" always runs.
-            was_test = bool(words) and words[0] in _TESTS
-            is_conditional = separator == "||" or (separator == "&&" and was_test)
-            if separator == "(":
-                self._open(BlockKind.SUBSHELL, source.line)
-            elif separator == ")" and self._directly_in(
-                BlockKind.SUBSHELL
-            ):  # ")" also ends a pattern of "case"
-                self._close(source)
-            elif separator == ";;":
-                self._next_branch()
-        self.assumed += source.assumed
+    def run(self, node: tree.ShellNode, state: ShellState | None, place: _ScriptPlace) -> CommandOutcome:
+        """Follows one command. ``state`` is ``None`` if no way leads to it."""
+        line = node.line
+        self._budget.spend(line, chars=state.size if state else 0)
+        if state is None:
+            return CommandOutcome(line)
+        match node:
+            case tree.CommandList():
+                return self._list(node, state, place)
+            case tree.AndOrList():
+                return self._and_or_list(node, state, place)
+            case tree.IfCommand():
+                return self._if(node, state, place)
+            case tree.CaseCommand():
+                return self._case(node, state, place)
+            case tree.LoopCommand():
+                return self._loop(node, state, place)
+            case tree.NextLoopItem():
+                return CommandOutcome(
+                    line, state.with_unknown(node.variable, line, "is the variable of a loop"), state
+                )
+            case tree.FunctionDefinition():
+                return CommandOutcome(line, state.with_function(node.name, node.body))
+            case tree.NegatedCommand():
+                outcome = self.run(node.command, state, place.as_condition())
+                return CommandOutcome(outcome.line, success=outcome.failure, failure=outcome.success)
+        outcome = self._run_fallible(node, state, place)
+        if outcome.failure and outcome.failure.text(EXIT_ON_ERROR) and not place.survives_errors:
+            self._jumps.append(_Jump("exit", outcome._replace(success=None)))
+            if outcome.failure.text(EXIT_ON_ERROR) == ON:
+                return outcome._replace(failure=None)
+        return outcome
 
-    def _command(self, source: WordReader) -> tuple[str, list[str]]:
-        """Reads and records one command. Returns what ends it, and its words."""
-        words: list[str] = []
-        assigned: dict[str, str] = {}
-        here_document_ends = []
-        separator = ""
-        line = source.line
-        while source.at < len(source.text):
-            if source.take(_BLANK):
-                continue
-            if not words and not assigned:
-                line = source.line
-            may_assign = not words or words[0] in _DECLARES
-            # A take() that matches consumes the text. A placeholder and a here-document begin like a redirection, so
-            # they are tried before it.
-            if placeholder := source.take(_PLACEHOLDER):
-                words.append(Unknown(source.line, placeholder[0], "is a placeholder").mark())
-            elif here_document := source.take(_HERE_DOCUMENT):
-                here_document_ends.append(here_document[1])
-            elif source.take(_REDIRECTION):
-                source.word()  # skips the file's name
-            elif ending := source.take(_SEPARATOR):
-                separator = ending[0]
-                break
-            elif may_assign and (assignment := source.take(_ASSIGNMENT)):
-                name = assignment[1]
-                assigned[name] = self._assigned_value(source, assignment, assigned)
-            else:
-                words += split_words(source.word())
-                words = self._consume_keyword(words, source)
-        defines_function = separator.startswith("(") and separator.endswith(")")  # NAME()
-        if defines_function:
-            if words and not self._pending_function:
-                self._pending_function = words[-1]
-        elif words or assigned:
-            self._commands_read += 1
-            if self._commands_read > MAX_COMMANDS:
-                raise ValueError(f"it runs more than {MAX_COMMANDS:,} commands")
-            # Applied first: the record has the variables and the directory that the command leaves behind.
-            self._apply(line, words, assigned)
-            self._record(line, words, assigned)
-        for end in here_document_ends:
-            source.take(re.compile(rf"(?sm).*?^\s*{end}$"))  # skips the document
-        return separator, words
+    def _run_fallible(self, node: tree.ShellNode, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
+        """Follows a command whose failure ends the script after ``set -e``."""
+        expander = WordExpander(state, self._budget, self.assumed)
+        succeeds = None
+        match node:
+            case tree.SimpleCommand():
+                return self._simple_command(node, expander, place)
+            case tree.Subshell():
+                succeeds = self._subshell(node.body, state, place)
+                if node.in_background:
+                    succeeds = True
+            case tree.ShellPipeline():
+                for number, command in enumerate(node.commands):
+                    self._subshell(command, state, place._replace(piped=place.piped or number > 0))
+            case tree.BracketTest():
+                succeeds = decide_brackets(node.words, expander)
+            case tree.ArithmeticCommand():
+                result = expander.arithmetic(node.arithmetic)
+                succeeds = result != "0" if is_known(result) else None
+        return CommandOutcome.of(node.line, expander.state, succeeds)
 
-    def _assigned_value(self, source: WordReader, assignment: re.Match[str], assigned: dict[str, str]) -> str:
-        """Reads what follows ``NAME=`` or ``NAME+=``. ``assigned`` has the command's earlier assignments."""
-        name, appends, is_array = assignment.groups()
-        if len(self._variables) > MAX_VARIABLES:
-            raise ValueError(f"it sets more than {MAX_VARIABLES:,} variables")
-        old_value = ""
-        if appends:
-            old_value = assigned.get(name, self._variables.get(name, ""))
-        if is_array:
-            items = [old_value, *_array_items(source)]
-            return BREAK.join(item for item in items if item)
-        if assigned:
-            # In "A=1 B=$A program", B sees A, but the rest of the script does not.
-            source.variables = self._variables | assigned
-        value = source.word(split=False)
-        source.variables = self._variables
-        return old_value + value.replace(QUOTED, "").replace(BREAK, " ")
+    def _merged(self, line: int, states: Iterable[ShellState | None]) -> ShellState | None:
+        result = None
+        for state in states:
+            if result is None:
+                result = state
+            elif state is not None and state is not result:
+                result = result.merged(state, line, self._budget)
+        return result
 
-    def _consume_keyword(self, words: list[str], source: WordReader) -> list[str]:
-        """Acts on a keyword, if that is all that the command has so far. Returns the words that remain."""
-        if len(words) == 2 and words[0] == "function":
-            self._pending_function = words[1]
-            return []
-        if len(words) != 1 or words[0] not in _KEYWORDS:
-            return words
-        keyword = words[0]
-        if keyword == "{" and self._pending_function:
-            definition = _Block(
-                BlockKind.FUNCTION,
-                source.line,
-                dict(self._variables),
-                function_name=self._pending_function,
-                body_start=source.at,
-                commands_before=len(self.commands),
+    def _after(self, outcome: CommandOutcome) -> ShellState | None:
+        return self._merged(outcome.line, (outcome.success, outcome.failure))
+
+    def _one_of(self, line: int, outcomes: Sequence[CommandOutcome]) -> CommandOutcome:
+        possible = [outcome for outcome in outcomes if outcome.success or outcome.failure]
+        if len(possible) == 1:
+            return possible[0]
+        success = self._merged(line, (outcome.success for outcome in possible))
+        failure = self._merged(line, (outcome.failure for outcome in possible))
+        return CommandOutcome(line, success, failure)
+
+    def _take_jumps(self, since: int, keyword: str, loop: int = 0) -> list[CommandOutcome]:
+        """Removes the jumps that end here, and returns their outcomes."""
+        recent = self._jumps[since:]
+        self._jumps[since:] = [jump for jump in recent if (jump.keyword, jump.loop) != (keyword, loop)]
+        return [jump.outcome for jump in recent if (jump.keyword, jump.loop) == (keyword, loop)]
+
+    def _list(self, node: tree.CommandList, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
+        outcome = CommandOutcome(node.line, state)
+        untested = place._replace(is_tested=False)
+        with self._budget.nested(node.line):
+            for command in node.commands:
+                outcome = self.run(
+                    command, self._after(outcome), place if command is node.commands[-1] else untested
+                )
+        return outcome
+
+    def _and_or_list(self, node: tree.AndOrList, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
+        steps = [("&&", node.first), *node.rest]
+        last_or = max((number for number, (operator, _) in enumerate(steps) if operator == "||"), default=0)
+        outcome = CommandOutcome(node.line, state)
+        has_asked = False
+        for number, (operator, command) in enumerate(steps):
+            here = place._replace(
+                is_tested=place.is_tested or number < last_or,
+                survives_errors=place.survives_errors or number < len(node.rest),
             )
-            self._blocks.append(definition)
-            self._pending_function = ""
-        elif keyword in _OPENS:
-            self._open(_OPENS[keyword], source.line)
-        elif keyword in {"elif", "else"}:
-            self._next_branch()
-        elif keyword in {"fi", "esac", "done", "}"}:
-            self._close(source)
-        # These two stay, or the word after them would be taken for a program.
-        return words if keyword in {"for", "case"} else []
+            if outcome.success and outcome.failure and (has_asked or operator == "||"):
+                here = here.as_branch()
+            if operator == "&&":
+                ways = [self.run(command, outcome.success, here), outcome._replace(success=None)]
+            else:
+                ways = [self.run(command, outcome.failure, here), outcome._replace(failure=None)]
+            outcome = self._one_of(node.line, ways)
+            has_asked = has_asked or _is_question(command)
+        return outcome
 
-    def _directly_in(self, kind: BlockKind) -> bool:
-        return bool(self._blocks) and self._blocks[-1].kind is kind
+    def _if(self, node: tree.IfCommand, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
+        outcomes = []
+        remaining: ShellState | None = state
+        for condition, body in node.branches:
+            answer = self.run(condition, remaining, place.as_condition())
+            if answer.success and answer.failure:
+                place = place.as_branch()
+            outcomes.append(self.run(body, answer.success, place))
+            remaining = answer.failure
+        outcomes.append(self.run(node.otherwise, remaining, place))
+        return self._one_of(node.line, outcomes)
 
-    def _open(self, kind: BlockKind, line: int) -> None:
-        if len(self._blocks) > MAX_DEPTH:
-            raise ValueError(f"line {line} is nested more than {MAX_DEPTH} deep")
-        self._blocks.append(_Block(kind, line, dict(self._variables)))
+    def _case(self, node: tree.CaseCommand, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
+        expander = WordExpander(state, self._budget, self.assumed)
+        subject = expander.text(node.subject.parts, node.line)
+        outcomes = []
+        unmatched = CommandOutcome(node.line, expander.state)
+        falling_through = CommandOutcome(node.line)
+        for patterns, body, ending in node.branches:
+            entering = [self._after(falling_through)]
+            if remaining := self._after(unmatched):
+                matches = matches_any(subject, patterns, WordExpander(remaining, self._budget, self.assumed))
+                if matches is not False:
+                    entering.append(remaining)
+                if matches is None:
+                    place = place.as_branch()
+                elif matches:
+                    unmatched = CommandOutcome(node.line)
+            outcome = self.run(body, self._merged(node.line, entering), place)
+            falling_through = outcome if ending == ";&" else CommandOutcome(node.line)
+            if ending == ";;&":
+                unmatched = self._one_of(node.line, [unmatched, outcome])
+            elif ending == ";;":
+                outcomes.append(outcome)
+        return self._one_of(node.line, [*outcomes, unmatched, falling_through])
 
-    def _next_branch(self) -> None:
-        if self._directly_in(BlockKind.CONDITION):
-            self._make_changes_unknown(self._blocks[-1])
+    def _loop(self, node: tree.LoopCommand, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
+        """Reads the body again until a round makes nothing more unknown. That round stands for all of them."""
+        place = place._replace(within=BlockKind.LOOP, is_tested=False, loops=place.loops + 1)
+        commands_before = len(self.commands)
+        jumps_before = len(self._jumps)
+        while True:
+            answer = self.run(node.condition, state, place.as_condition())
+            ends = [self.run(node.body, answer.success, place)]
+            ends += self._take_jumps(jumps_before, "continue", place.loops)
+            next_state = self._merged(node.line, [state, *map(self._after, ends)]) or state
+            if next_state == state:
+                break
+            state = next_state
+            del self.commands[commands_before:]
+            del self._jumps[jumps_before:]
+        breaks = self._take_jumps(jumps_before, "break", place.loops)
+        after = self._merged(node.line, [answer.failure, *map(self._after, breaks)])
+        return CommandOutcome(node.line, after, after)
 
-    def _make_changes_unknown(self, block: _Block) -> None:
-        """Replaces each value that the block has changed by a mark, since the block may not run."""
-        for name, value in self._variables.items():
-            if block.variables_before.get(name) != value:
-                mark = Unknown(block.line, f"${name}", "depends on the condition of this line").mark()
-                self._variables[name] = mark
-                block.variables_before[name] = mark  # a later branch that sets the old value is a change too
+    def _subshell(self, body: tree.ShellNode, state: ShellState, place: _ScriptPlace) -> bool | None:
+        """Returns whether it succeeds, since nothing else gets out of it."""
+        jumps_before = len(self._jumps)
+        ends = [self.run(body, state, place._replace(loops=0))]
+        ends += [jump.outcome for jump in self._jumps[jumps_before:]]
+        del self._jumps[jumps_before:]
+        may_succeed = any(end.success for end in ends)
+        may_fail = any(end.failure for end in ends)
+        return None if may_succeed == may_fail else may_succeed
 
-    def _close(self, source: WordReader) -> None:
-        if not self._blocks:
-            return
-        block = self._blocks.pop()
-        if block.kind in {BlockKind.CONDITION, BlockKind.LOOP}:
-            self._make_changes_unknown(block)
-        elif block.kind in {BlockKind.FUNCTION, BlockKind.SUBSHELL}:
-            self._variables.clear()
-            self._variables.update(block.variables_before)
-        if block.kind is BlockKind.FUNCTION:
-            # A definition runs nothing: the body was read to find its end, and each call reads it again.
-            body = source.text[block.body_start : source.at - len("}")]
-            self._functions[block.function_name] = _Function(body, block.line)
-            del self.commands[block.commands_before :]
+    def _simple_command(
+        self, node: tree.SimpleCommand, expander: WordExpander, place: _ScriptPlace
+    ) -> CommandOutcome:
+        self.reached.add(node)
+        line = node.line
+        # The words come first: in "A=1 B=$A program $A", B sees the new A, but the argument does not.
+        words = expander.words(node.words)
+        declared = [expander.new_value(assignment, line) for assignment in node.declared]
+        has_own_scope = bool(words and node.assignments)
+        if has_own_scope:
+            expander.state = expander.state.enter_scope()
+        for assignment in node.assignments:
+            new = expander.new_value(assignment, line)
+            if has_own_scope:
+                expander.state = expander.state.with_local(new.name).with_export(new.name)
+            elif expander.state.get(new.name).read_only:
+                raise ValueError(f"line {line} sets {new.name}, which is read-only")
+            expander.state = expander.state.assign(new, line, self._budget)
+        state = expander.state
+        if not words:
+            self._record(node, words, state, place)
+            # The status of "A=$(command)" is the command's.
+            is_plain = is_known(*(state.text(assignment.name) for assignment in node.assignments))
+            return CommandOutcome.of(line, state, True if is_plain else None)
 
-    def _apply(self, line: int, words: list[str], assigned: dict[str, str]) -> None:
-        """Does what the command would do to the shell's variables and directory."""
-        program = words[0] if words else ""
-        arguments = words[1:]
-        if not words or program in _DECLARES:
-            self._variables.update(assigned)
-            if program == "export" or "-x" in arguments or _EXPORT_ALL in self._exported:
-                self._exported.update(assigned, arguments)
-        elif program == "unset":
-            for name in arguments:
-                self._exported.discard(name)
-                self._variables[name] = ""
-        elif program == "set" and ("-a" in arguments or "allexport" in arguments):
-            self._exported.add(_EXPORT_ALL)
-        elif program == "for":
-            self._make_unknown(arguments[:1], line, "is the variable of a loop")
-        elif program == "read":
-            self._make_unknown(arguments, line, "is read when the script runs")
-        elif program == "cd":
-            directory = posixpath.join(self._directory, *arguments[-1:])
-            is_known = directory.startswith("/") and MARK_EDGE not in directory
-            self._directory = directory if is_known else ""
-        elif program in self._functions:
-            self._call(program, arguments)
+        jumps_before = len(self._jumps)
+        if words[0] == "time" and words[1:] and words[1] in state.functions:
+            words = words[1:]
+        bodies = state.functions.get(words[0], (None,))
+        if len(bodies) > 1:
+            place = place.as_branch()
+        outcomes = [
+            self._call(body, words[1:], state, place)
+            if body
+            else self._program(node, words, declared, state, place)
+            for body in bodies
+        ]
+        outcome = self._one_of(line, outcomes)
+        if not has_own_scope:
+            return outcome
+        self._jumps[jumps_before:] = [
+            jump if jump.keyword == "exit" else jump._replace(outcome=self._leave_scope(jump.outcome))
+            for jump in self._jumps[jumps_before:]
+        ]
+        return self._leave_scope(outcome)
 
-    def _make_unknown(self, names: list[str], line: int, why: str) -> None:
-        for name in names:
-            self._variables[name] = Unknown(line, f"${name}", why).mark()
-
-    def _record(self, line: int, words: list[str], assigned: dict[str, str]) -> None:
-        exported = {name: value for name, value in self._variables.items() if name in self._exported}
-        command = Command(
-            line,
-            tuple(words),
-            env=exported | assigned,
-            directory=self._directory,
-            within=self._loop_or_condition(),
-            assigned=tuple(f"{name}={value}" for name, value in assigned.items()),
-            piped=self._after_pipe,
+    def _leave_scope(self, outcome: CommandOutcome) -> CommandOutcome:
+        line, success, failure = outcome
+        self._budget.spend(line, chars=sum(state.size for state in (success, failure) if state))
+        if success and success is failure:
+            return CommandOutcome.of(line, success.leave_scope(), None)
+        return CommandOutcome(
+            line, success.leave_scope() if success else None, failure.leave_scope() if failure else None
         )
-        self.commands.append(command)
 
-    def _loop_or_condition(self) -> BlockKind | None:
-        for kind in (BlockKind.LOOP, BlockKind.CONDITION):
-            if any(block.kind is kind for block in self._blocks):
-                return kind
-        return None
+    def _call(
+        self, body: tree.CommandList, arguments: list[str], state: ShellState, place: _ScriptPlace
+    ) -> CommandOutcome:
+        jumps_before = len(self._jumps)
+        state = state.enter_scope().with_local(ARGUMENTS).with_array(ARGUMENTS, arguments)
+        at_end = self.run(body, state, place._replace(loops=0))
+        ends = [*self._take_jumps(jumps_before, "return"), at_end]
+        return self._one_of(ends[0].line, [self._leave_scope(end) for end in ends])
 
-    def _call(self, name: str, arguments: list[str]) -> None:
-        """Reads a function's body with ``$1``, ``$2``, ... and ``$@`` set to the arguments."""
-        if self._call_depth > MAX_DEPTH:
-            raise ValueError(f"the function {name} calls itself")
-        caller_parameters = {}
-        for key in list(self._variables):
-            if key.isdigit() or key == "@":
-                caller_parameters[key] = self._variables.pop(key)
-        parameters = {str(number): value for number, value in enumerate(arguments, 1)}
-        # Set even without arguments: WordReader tells by this key that it is inside a function call.
-        parameters["@"] = BREAK.join(QUOTED + argument for argument in arguments)
-        self._variables.update(parameters)
+    def _program(
+        self,
+        node: tree.SimpleCommand,
+        words: list[str],
+        declared: list[NewValue],
+        state: ShellState,
+        place: _ScriptPlace,
+    ) -> CommandOutcome:
+        """Follows a command that is no function."""
+        line = node.line
+        if words[0] in {"builtin", "command", "time"} and words[1:] and words[1] in BUILTINS:
+            words = words[1:]
+        program, *arguments = words
+        if program in {"exit", "return", "break", "continue"}:
+            return self._jump(program, arguments, line, state, place)
+        if program == "eval":
+            return self._eval(" ".join(arguments), line, state, place)
+        if program in BUILTINS:
+            # Each argument may add a variable, and each change copies them all.
+            changes = len(arguments) + len(declared)
+            self._budget.spend(line, steps=changes, chars=changes * (state.size + changes))
+            outcome = BUILTINS[program](BuiltinCall(line, program, arguments, declared, self._budget), state)
+            # Without the arguments: "set -- vllm serve" starts nothing.
+            self._record(node, [program], outcome.success or state, place)
+        else:
+            outcome = CommandOutcome.of(line, state, None)
+            self._record(node, words, state, place)
+        if program == "exec" and arguments:
+            if node.following:
+                following = WordExpander(state, self._budget, []).words(node.following.words[:1])
+                self._join_lost_option(node.following.line, following)
+            self._jumps.append(_Jump("exit", outcome))
+            return CommandOutcome(line)
+        if program in _PREPARATIONS and outcome.success and not place.is_tested:
+            return outcome._replace(failure=None)
+        return outcome
 
-        function = self._functions[name]
-        self._call_depth += 1
-        self.run(function.body, function.line)
-        self._call_depth -= 1
+    def _eval(self, text: str, line: int, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
+        for unknown in unknowns(text):
+            self.assumed.append(
+                Unknown(line, f"eval {unknown.text}", "may set variables, which are not read")
+            )
+        return self.run(ScriptParser(text, line, self._budget).parse(), state, place)
 
-        for key in parameters:
-            self._variables.pop(key, None)
-        self._variables.update(caller_parameters)
+    def _jump(
+        self, keyword: str, arguments: list[str], line: int, state: ShellState, place: _ScriptPlace
+    ) -> CommandOutcome:
+        has_number = bool(arguments) and re.fullmatch(r"[0-9]{1,2}", arguments[0])
+        number = int(arguments[0]) if has_number else None
+        if keyword in {"break", "continue"}:
+            if not place.loops:
+                return CommandOutcome(line, state)
+            loop = max(1, place.loops + 1 - (number or 1))
+            self._jumps.append(_Jump(keyword, CommandOutcome(line, state), loop))
+        elif keyword == "return" and not state.hidden:
+            return CommandOutcome(line, failure=state)  # outside a function, bash complains and goes on
+        else:
+            succeeds = None if number is None else number == 0
+            self._jumps.append(_Jump(keyword, CommandOutcome.of(line, state, succeeds)))
+        return CommandOutcome(line)
 
-    def _join_lost_options(self, at: int) -> None:
-        """If the command at this index begins with an option or JSON, turns it into a mark on the previous one."""
-        lost = self.commands[at]
-        if at and lost.words and re.match(r"--?[A-Za-z]|\{\s*\"", lost.words[0]):
-            why = "follows a line without a backslash, so a shell would start the command without it and the rest"
-            mark = Unknown(lost.line, lost.words[0].split()[0], why, cuts_short=True).mark()
-            before = self.commands[at - 1]
-            self.commands[at - 1 :] = [dataclasses.replace(before, words=(*before.words, mark))]
+    def _record(
+        self, node: tree.SimpleCommand, words: list[str], state: ShellState, place: _ScriptPlace
+    ) -> None:
+        if self._join_lost_option(node.line, words):
+            return
+        names = dict.fromkeys(assignment.name for assignment in (*node.assignments, *node.declared))
+        assigned = tuple(f"{name}={state.text(name)}" for name in names)
+        env = {}
+        if words and words[0] not in BUILTINS:
+            env = state.environment(node.line)
+            self._budget.spend(node.line, steps=state.size // 16, chars=sum(map(len, env.values())) // 8)
+        self._budget.spend(node.line, chars=sum(map(len, assigned)))
+        self.commands.append(
+            Command(
+                node.line, tuple(map(str, words)), env, state.directory, place.within, assigned, place.piped
+            )
+        )
+
+    def _join_lost_option(self, line: int, words: list[str]) -> bool:
+        """If a command begins with an option or JSON, turns it into a mark on the previous one."""
+        if not (self.commands and words and _LOST_OPTION.match(words[0])):
+            return False
+        why = "follows a line without a backslash, so a shell would start the command without it and the rest"
+        mark = Unknown(line, words[0].split()[0], why, cuts_short=True).mark()
+        previous = self.commands[-1]
+        self._budget.spend(line, chars=len(previous.words))
+        self.commands[-1] = dataclasses.replace(previous, words=(*previous.words, mark))
+        return True
+
+
+def _is_question(command: tree.ShellNode) -> bool:
+    """Whether a command before ``&&`` is there for its answer, and not as a step that is expected to work."""
+    if isinstance(command, tree.ShellPipeline):
+        command = command.commands[-1]
+    if not isinstance(command, tree.SimpleCommand):
+        return isinstance(command, tree.BracketTest | tree.ArithmeticCommand | tree.NegatedCommand)
+    program = command.words[0].written if command.words else ""
+    return program in _QUESTIONS or program.startswith(("$", '"$'))

@@ -87,7 +87,7 @@ services:
     volumes: [{type: bind, source: /data, target: /m, read_only: true}]
     command: [serve, "$$HOME", "${PORT:-80}"]
 """
-    (command,), (assumed,) = read_compose(text, {"TAG": "1"})
+    (command,), (assumed,), _ = read_compose(text, {"TAG": "1"})
     options = ("--env=SEED=007", "--env=FLAG=no", "--volume=/data:/m:ro")
     assert command.words == ("docker", "run", *options, "engine:1", "serve", "$HOME", "80")
     assert (assumed.line, assumed.text) == (9, "${PORT:-80}")

@@ -1,0 +1,294 @@
+"""What bash's own commands do to its variables, options and directory."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from kvtierd.command_lines.bash.arithmetic import assigned_names
+from kvtierd.command_lines.bash.conditions import decide_test
+from kvtierd.command_lines.bash.state import (
+    ARGUMENTS,
+    DIRECTORY,
+    DIRECTORY_STACK,
+    EXIT_ON_ERROR,
+    EXPORT_ALL,
+    IGNORE_CASE,
+    ON,
+    CommandOutcome,
+    NewValue,
+    ShellState,
+    ShellVariable,
+)
+from kvtierd.command_lines.bash.syntax import DECLARES
+from kvtierd.command_lines.budget import ExpansionBudget
+from kvtierd.command_lines.words import Unknown, UnknownWords, as_written, first_mark, is_known
+
+_SET_OPTIONS: Final = {"a": EXPORT_ALL, "allexport": EXPORT_ALL, "e": EXIT_ON_ERROR, "errexit": EXIT_ON_ERROR}
+_ASSIGNMENT: Final = re.compile(r"([A-Za-z_]\w*)(\+?)=(.*)", re.DOTALL | re.ASCII)
+
+
+class BuiltinCall(NamedTuple):
+    """A command after expansion. ``declared`` has the assignments after ``export`` and its like."""
+
+    line: int
+    program: str
+    arguments: Sequence[str]
+    declared: Sequence[NewValue]
+    budget: ExpansionBudget
+
+    @property
+    def operands(self) -> list[str]:
+        return [word for word in self.arguments if word == "-" or not word.startswith(("-", "+"))]
+
+    def flags(self, sign: str = "-") -> set[str]:
+        return {letter for word in self.arguments if word.startswith(sign) for letter in word[1:]} - {"-"}
+
+
+def _declare(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    flags = call.flags()
+    removed_flags = call.flags("+")
+    if flags & set("fFp"):
+        return CommandOutcome.of(call.line, state, None)
+    if call.program == "local" and not state.hidden:
+        return CommandOutcome(call.line, failure=state)
+    if call.program == "export" and "n" in flags:
+        flags.remove("n")
+        removed_flags.add("x")
+    elif call.program == "export":
+        flags.add("x")
+    elif call.program == "readonly":
+        flags.add("r")
+
+    entries: list[tuple[str, NewValue | None]] = [(new.name, new) for new in call.declared]
+    for word in call.operands:
+        if assignment := _ASSIGNMENT.fullmatch(word):  # export "NAME=value"
+            name, plus, value = assignment.groups()
+            entries.append((name, NewValue(name, value, bool(plus))))
+        elif word.isidentifier():
+            entries.append((word, None))
+        else:
+            state = _with_unknown_names(word, state)
+    may_fail = any(state.get(name).read_only or state.get(name).stays_unknown for name, _ in entries)
+    for name, new in entries:
+        if state.hidden and call.program not in {"export", "readonly"}:
+            state = _choose_scope(name, call.line, state, is_global="g" in flags)
+        state = _declare_one(name, new, flags, call, state)
+        if "x" in flags | removed_flags:
+            state = state.with_export(name, exported="x" in flags)
+        if "x" in removed_flags and new and state.text(EXPORT_ALL):
+            state = state.without_track_of(name, call.line)
+    return CommandOutcome.of(call.line, state, None if may_fail else True)
+
+
+def _choose_scope(name: str, line: int, state: ShellState, *, is_global: bool) -> ShellState:
+    """Prepares a declaration within a function."""
+    outer = state.get(name)
+    if is_global:
+        is_hidden = any(name in scope for scope in state.hidden)
+        return state.without_track_of(name, line) if is_hidden else state
+    if name in state.hidden[-1]:
+        return state
+    state = state.with_local(name)
+    if outer.read_only or outer.stays_unknown:
+        return state
+    state = state.with_variable(name, ShellVariable((), outer.exported, export_doubt=outer.export_doubt))
+    may_inherit_value = outer.exported and any(
+        name in scope for scope in state.hidden[:-1]
+    )  # NAME=value function
+    return state.with_unknown(name, line) if may_inherit_value else state
+
+
+def _declare_one(
+    name: str, new: NewValue | None, flags: set[str], call: BuiltinCall, state: ShellState
+) -> ShellState:
+    if "n" in flags and new and isinstance(new.value, str):
+        state = state.without_track_of(new.value, call.line)  # the variable that it refers to
+    if flags - set("agirx"):
+        unknown = state.with_array(name, ()).with_unknown(name, call.line).get(name)
+        exported = unknown.exported or state.get(name).exported
+        return state.with_variable(
+            name, ShellVariable(unknown.items, exported, "A" in flags, stays_unknown=True)
+        )
+    if "a" in flags:
+        state = state.with_variable(
+            name, state.get(name)._replace(items=state.get(name).items or (), is_array=True)
+        )
+    if "i" in flags:
+        state = state.with_variable(name, state.get(name)._replace(is_integer=True))
+    if new:
+        state = state.assign(new, call.line, call.budget)
+    if "r" in flags:
+        state = state.with_variable(name, state.get(name)._replace(read_only=True))
+    return state
+
+
+def _with_unknown_names(word: str, state: ShellState) -> ShellState:
+    """After ``export $(cat FILE)``, the environment of every later command has that mark."""
+    if is_known(word):
+        return state
+    return state.with_variable(as_written(word), ShellVariable((first_mark(word),), exported=True))
+
+
+def _unset(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    flags = call.flags()
+    succeeds: bool | None = True
+    for word in call.operands:
+        name, has_subscript, _ = word.partition("[")
+        variable = state.get(name)
+        is_own_local = bool(state.hidden) and name in state.hidden[-1]
+        uncovers_outer = not is_own_local and any(name in scope for scope in state.hidden)
+        if "f" in flags or (not flags and not variable.items and name in state.functions):
+            state = state.with_function(name, None)
+        elif not name.isidentifier():
+            state = _with_unknown_names(word, state)
+        elif variable.read_only or variable.stays_unknown:
+            succeeds = None
+        elif has_subscript or uncovers_outer:
+            state = state.without_track_of(name, call.line)
+        else:
+            state = state.with_variable(name, ShellVariable(()))
+    return CommandOutcome.of(call.line, state, succeeds)
+
+
+def _set(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    words = iter(call.arguments)
+    for word in words:
+        if word == "--":
+            state = state.with_array(ARGUMENTS, list(words))
+        elif not word.startswith(("-", "+")):
+            state = state.with_array(ARGUMENTS, [word, *words])
+        else:
+            for letter in dict.fromkeys(word[1:]):
+                option = next(words, "") if letter == "o" else letter
+                if option in _SET_OPTIONS:
+                    state = state.with_variable(
+                        _SET_OPTIONS[option], ShellVariable((ON,) if word.startswith("-") else None)
+                    )
+    return CommandOutcome(call.line, state)
+
+
+def _shopt(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    if "s" in call.flags():
+        for option in call.operands:
+            if option in {"lastpipe", "localvar_inherit", "allexport"}:
+                raise ValueError(f"line {call.line} sets {option} with shopt, which is not read")
+            if option == "nocasematch":
+                state = state.with_text(IGNORE_CASE, ON)
+    return CommandOutcome.of(call.line, state, None)
+
+
+def _shift(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    items = state.get(ARGUMENTS).items
+    count = call.arguments[0] if call.arguments else "1"
+    if items is None:
+        return CommandOutcome.of(call.line, state, None)
+    call.budget.spend(call.line, chars=len(items))
+    if not re.fullmatch(r"[0-9]{1,2}", count):
+        return CommandOutcome.of(call.line, state.with_unknown(ARGUMENTS, call.line), None)
+    for item in items[: int(count)]:
+        if isinstance(item, UnknownWords):
+            return CommandOutcome.of(call.line, state.with_array(ARGUMENTS, [item]), None)
+    if int(count) > len(items):
+        return CommandOutcome(call.line, failure=state)
+    return CommandOutcome(call.line, state.with_array(ARGUMENTS, items[int(count) :]))
+
+
+def _in_directory(target: str | None, call: BuiltinCall, state: ShellState) -> ShellState:
+    """Changes the directory; to an unknown one for ``None``."""
+    unknown = Unknown(call.line, "$PWD", "is a directory that is not known").mark()
+    directory = unknown
+    if target is not None:
+        path = posixpath.join(state.directory, target)
+        is_searched = bool(state.text("CDPATH")) and not target.startswith(("/", "./", "../"))
+        if path.startswith("/") and is_known(path) and not is_searched:
+            directory = posixpath.normpath(path)
+    call.budget.spend(call.line, steps=directory.count("/"), chars=len(directory))
+    state = state.with_text("OLDPWD", state.directory or unknown)
+    return state.with_text(DIRECTORY, directory).with_text("PWD", directory)
+
+
+def _target(call: BuiltinCall, state: ShellState) -> str | None:
+    match call.operands:
+        case []:
+            return state.text("HOME") or None
+        case ["-"]:
+            return state.text("OLDPWD") or None
+        case [path] if not ("P" in call.flags() and ".." in path):
+            return path
+    return None
+
+
+def _cd(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    return CommandOutcome(call.line, _in_directory(_target(call, state), call, state), state)
+
+
+def _pushd_or_popd(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    stack = state.get(DIRECTORY_STACK).items or ()  # the top is first
+    call.budget.spend(call.line, chars=len(stack))
+    if call.program == "pushd" and len(call.arguments) == len(call.operands) == 1:
+        target = _target(call, state)
+        stack = (state.directory, *stack)
+    elif call.program == "popd" and not call.arguments and is_known(*stack[:1]):
+        if not stack:
+            return CommandOutcome(call.line, failure=state)
+        target = stack[0] or None
+        stack = stack[1:]
+    else:
+        target = None
+        stack = (UnknownWords(Unknown(call.line, call.program, "is not read").mark()),)
+    return CommandOutcome(
+        call.line, _in_directory(target, call, state).with_array(DIRECTORY_STACK, stack), state
+    )
+
+
+def _read(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    reads_array = call.program in {"mapfile", "readarray"} or "a" in call.flags()
+    for name in filter(str.isidentifier, call.operands):
+        if reads_array:
+            state = state.with_array(name, ())
+        state = state.with_unknown(name, call.line, "is read when the script runs")
+    return CommandOutcome.of(call.line, state, None)
+
+
+def _printf(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    match call.arguments:
+        case ["-v", variable, *_]:
+            state = state.with_unknown(variable.partition("[")[0], call.line)
+    return CommandOutcome.of(call.line, state, None)
+
+
+def _let(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    for name in assigned_names(" ".join(call.arguments)):
+        call.budget.spend(call.line, steps=3, chars=state.size)
+        state = state.with_unknown(name, call.line)
+    return CommandOutcome.of(call.line, state, None)
+
+
+def _test(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    match [call.program, *call.arguments]:
+        case ["test", *arguments] | ["[", *arguments, "]"]:
+            return CommandOutcome.of(call.line, state, decide_test(arguments))
+    return CommandOutcome.of(call.line, state, None)
+
+
+def _constant(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    return CommandOutcome.of(call.line, state, call.program != "false")
+
+
+BUILTINS: Final[Mapping[str, Callable[[BuiltinCall, ShellState], CommandOutcome]]] = {
+    **dict.fromkeys(DECLARES, _declare),
+    **dict.fromkeys(("read", "mapfile", "readarray", "getopts"), _read),
+    **dict.fromkeys(("pushd", "popd"), _pushd_or_popd),
+    **dict.fromkeys(("test", "["), _test),
+    **dict.fromkeys(("true", "false", ":"), _constant),
+    "unset": _unset,
+    "set": _set,
+    "shopt": _shopt,
+    "shift": _shift,
+    "cd": _cd,
+    "printf": _printf,
+    "let": _let,
+}

@@ -1,0 +1,279 @@
+"""What a shell remembers between commands.
+
+A state never changes, so a subshell or a branch simply goes on from the same one. Where two branches meet, ``merged``
+keeps what they agree on and puts a mark in place of the rest.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from kvtierd.command_lines.bash.tree import CommandList
+from kvtierd.command_lines.budget import ExpansionBudget
+from kvtierd.command_lines.words import NOT_SET, Unknown, UnknownWords, first_mark, is_known
+
+# These are kept like variables, under names that no script can assign to.
+ARGUMENTS: Final = "@"
+DIRECTORY: Final = "the directory"
+DIRECTORY_STACK: Final = "the stack of directories"
+EXPORT_ALL: Final = "set -a"
+EXIT_ON_ERROR: Final = "set -e"
+IGNORE_CASE: Final = "shopt nocasematch"
+ON: Final = "on"
+
+DEFAULT_IFS: Final = " \t\n"
+DEPENDS: Final = "depends on the condition of this line"
+_NOT_FOLLOWED: Final = "is changed in a way that is not read"
+# The login and CANN's set_env.sh export these, so a new value reaches the engine without "export".
+_ALREADY_EXPORTED: Final = ("HOME", "PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
+
+
+class ShellVariable(NamedTuple):
+    """A variable.
+
+    Attributes:
+        items: One for a text, none after ``unset``, and ``None`` if the file does not say.
+        stays_unknown: Assignments do not give it a known value, as after ``declare -n``.
+        export_doubt: A mark, if it is exported only under a condition.
+    """
+
+    items: tuple[str, ...] | None = None
+    exported: bool = False
+    is_array: bool = False
+    is_integer: bool = False
+    read_only: bool = False
+    stays_unknown: bool = False
+    export_doubt: str = ""
+
+    @property
+    def is_in_environment(self) -> bool:
+        return self.exported and bool(self.items) and not self.is_array
+
+
+_NOT_IN_FILE: Final = ShellVariable()
+
+
+class NewValue(NamedTuple):
+    """An assignment after expansion. The value of an array is a tuple."""
+
+    name: str
+    value: str | tuple[str, ...]
+    appends: bool = False
+
+
+class ShellState(NamedTuple):
+    """The state at one place of a script.
+
+    Attributes:
+        variables: Those that are visible.
+        hidden: For each open scope, the variables that its local ones hide. The innermost is last.
+        functions: Each body that a name may have; ``None`` among them if it may also be no function.
+    """
+
+    variables: dict[str, ShellVariable]
+    hidden: tuple[dict[str, ShellVariable], ...]
+    functions: dict[str, tuple[CommandList | None, ...]]
+
+    @classmethod
+    def at_start(cls, env: Mapping[str, str], arguments: Sequence[str] | None, directory: str) -> ShellState:
+        variables = {name: ShellVariable(exported=True) for name in _ALREADY_EXPORTED}
+        variables |= {name: ShellVariable((value,), exported=True) for name, value in env.items()}
+        state = cls(variables, (), {}).with_text("IFS", DEFAULT_IFS)
+        if arguments is not None:
+            words = [word if is_known(word) else UnknownWords(word) for word in arguments]
+            state = state.with_array(ARGUMENTS, words)
+        if directory:
+            state = state.with_text(DIRECTORY, directory).with_text("PWD", directory)
+        return state
+
+    @property
+    def size(self) -> int:
+        """The number of entries, which a change copies."""
+        return len(self.variables) + len(self.functions) + sum(map(len, self.hidden))
+
+    @property
+    def directory(self) -> str:
+        """Empty if it is not known."""
+        return self.text(DIRECTORY) if is_known(self.text(DIRECTORY)) else ""
+
+    def get(self, name: str) -> ShellVariable:
+        return self.variables.get(name, _NOT_IN_FILE)
+
+    def text(self, name: str) -> str:
+        items = self.get(name).items
+        return items[0] if items else ""
+
+    def environment(self, line: int) -> dict[str, str]:
+        """The variables that a program gets."""
+        env = {
+            name: variable.export_doubt or " ".join(variable.items or ())
+            for name, variable in self.variables.items()
+            if variable.is_in_environment
+        }
+        for scope in self.hidden:
+            for name, variable in scope.items():
+                if variable.is_in_environment and name not in env:
+                    # Whether the outer one shows through depends on bash's version.
+                    env[name] = _mark(line, name, "is exported, but hidden by a local variable that is not")
+        return env
+
+    def with_variable(self, name: str, variable: ShellVariable) -> ShellState:
+        return ShellState(self.variables | {name: variable}, self.hidden, self.functions)
+
+    def with_text(self, name: str, text: str) -> ShellState:
+        return self.with_variable(name, ShellVariable((text,)))
+
+    def with_array(self, name: str, items: Sequence[str]) -> ShellState:
+        return self.with_variable(name, ShellVariable(tuple(items), is_array=True))
+
+    def with_export(self, name: str, *, exported: bool = True) -> ShellState:
+        return self.with_variable(name, self.get(name)._replace(exported=exported, export_doubt=""))
+
+    def with_function(self, name: str, body: CommandList | None) -> ShellState:
+        return self._replace(functions=self.functions | {name: (body,)})
+
+    def with_unknown(self, name: str, line: int, why: str = _NOT_FOLLOWED) -> ShellState:
+        old = self.get(name)
+        mark = _mark(line, name, why)
+        items = (UnknownWords(mark) if old.is_array else mark,)
+        return self._with_assigned(name, old._replace(items=items))
+
+    def without_track_of(self, name: str, line: int) -> ShellState:
+        """Makes a variable unknown in every scope, whatever is assigned to it later."""
+        exported = any(scope[name].exported for scope in (self.variables, *self.hidden) if name in scope)
+        items = (UnknownWords(_mark(line, name, _NOT_FOLLOWED)),)
+        unknown = ShellVariable(items, exported, stays_unknown=True)
+        hidden = tuple(scope | {name: unknown} if name in scope else scope for scope in self.hidden)
+        return self._replace(hidden=hidden)._with_assigned(name, unknown)
+
+    def assign(self, new: NewValue, line: int, budget: ExpansionBudget) -> ShellState:
+        """Does ``NAME=value`` or ``NAME+=value``."""
+        name, value, appends = new
+        old = self.get(name)
+        items = old.items or ()
+        budget.spend(line, chars=self.size + len(items))
+        if old.stays_unknown:
+            return self._with_assigned(name, old)
+        if old.read_only:
+            is_same = items == (value,) and not appends
+            return self if is_same else self.with_unknown(name, line, "is read-only, but is set again")
+        if old.is_integer and (appends or not re.fullmatch(r"0|-?[1-9][0-9]{0,17}", str(value))):
+            return self.with_unknown(name, line)
+        if isinstance(value, tuple):
+            if not old.is_array and not is_known(*items):  # it may have been unset
+                items = tuple(map(UnknownWords, items))
+            return self.with_variable(
+                name, old._replace(items=items + value if appends else value, is_array=True)
+            )
+
+        if appends and old.items is None and name in _ALREADY_EXPORTED:
+            value = Unknown(line, f"${{{name}}}", NOT_SET).mark() + value
+        elif appends:
+            value = self.text(name) + value
+        budget.spend_on_word(line, value)
+        # A text replaces only the first item of an array.
+        further_items = items if items and isinstance(items[0], UnknownWords) else items[1:]
+        return self._with_assigned(name, old._replace(items=(value, *further_items)))
+
+    def _with_assigned(self, name: str, variable: ShellVariable) -> ShellState:
+        export_all = self.text(EXPORT_ALL)
+        if export_all and not variable.exported:
+            variable = variable._replace(exported=True, export_doubt=first_mark(export_all))
+        return self.with_variable(name, variable)
+
+    def enter_scope(self) -> ShellState:
+        return self._replace(hidden=(*self.hidden, {}))
+
+    def with_local(self, name: str) -> ShellState:
+        """Lets the variable get its present value back at the end of the innermost scope."""
+        innermost = {name: self.get(name)} | self.hidden[-1]
+        return self._replace(hidden=(*self.hidden[:-1], innermost))
+
+    def leave_scope(self) -> ShellState:
+        return ShellState(self.variables | self.hidden[-1], self.hidden[:-1], self.functions)
+
+    def merged(self, other: ShellState, line: int, budget: ExpansionBudget) -> ShellState:
+        """The state after the condition of this line, which leads to one of the two."""
+        budget.spend(line, steps=(self.size + other.size) // 16)
+        variables = {
+            name: _either(name, self.get(name), other.get(name), line, budget)
+            for name in self.variables | other.variables
+        }
+        hidden = []
+        for ours, theirs in zip(self.hidden, other.hidden, strict=True):
+            scope = {}
+            for name in ours | theirs:
+                # Where it is local in one branch only, later assignments may outlast the scope.
+                outlasting = ShellVariable((_mark(line, name, DEPENDS),), variables[name].exported)
+                scope[name] = _either(
+                    name, ours.get(name, outlasting), theirs.get(name, outlasting), line, budget
+                )
+            budget.spend(line, steps=len(scope))
+            hidden.append(scope)
+        functions = self.functions | other.functions
+        if self.functions is not other.functions:
+            for name in functions:
+                bodies = self.functions.get(name, (None,)) + other.functions.get(name, (None,))
+                budget.spend(line, chars=len(bodies))
+                functions[name] = tuple(dict.fromkeys(bodies))
+        return ShellState(
+            variables, tuple(hidden), self.functions if functions == self.functions else functions
+        )
+
+
+class CommandOutcome(NamedTuple):
+    """The state if a command succeeds, and if it fails; ``None`` for what cannot happen. ``line`` decides between them."""
+
+    line: int
+    success: ShellState | None = None
+    failure: ShellState | None = None
+
+    @classmethod
+    def of(cls, line: int, state: ShellState, succeeds: bool | None) -> CommandOutcome:
+        """``succeeds`` is ``None`` if that is not known."""
+        success = None if succeeds is False else state
+        failure = None if succeeds is True else state
+        return cls(line, success, failure)
+
+
+def _mark(line: int, name: str, why: str) -> str:
+    return Unknown(line, name if " " in name else f"${name}", why).mark()
+
+
+def _either(
+    name: str, one: ShellVariable, other: ShellVariable, line: int, budget: ExpansionBudget
+) -> ShellVariable:
+    """Keeps the words that both begin with, so that a command in a variable is still recognised."""
+    if one == other:
+        return one
+    ours = one.items or ()
+    theirs = other.items or ()
+    budget.spend(line, steps=4 + len(ours), chars=sum(map(len, ours + theirs)))
+    mark = _mark(line, name, DEPENDS)
+    if one.is_array or other.is_array or any(isinstance(item, UnknownWords) for item in ours + theirs):
+        items = (*_common_start(ours, theirs), UnknownWords(mark))
+    else:
+        words = _common_start("".join(ours).split(" "), "".join(theirs).split(" "))
+        budget.spend(line, steps=len(words))
+        items = (" ".join([*words, mark]),)
+    return ShellVariable(
+        items,
+        exported=one.exported or other.exported,
+        is_array=one.is_array and other.is_array,
+        is_integer=one.is_integer or other.is_integer,
+        stays_unknown=any(variable.stays_unknown or variable.read_only for variable in (one, other)),
+        export_doubt=one.export_doubt
+        or other.export_doubt
+        or (mark if one.exported != other.exported else ""),
+    )
+
+
+def _common_start(ours: Sequence[str], theirs: Sequence[str]) -> list[str]:
+    common = []
+    for our_word, their_word in zip(ours, theirs, strict=False):
+        if our_word != their_word or not is_known(our_word):
+            break
+        common.append(our_word)
+    return common

@@ -1,0 +1,48 @@
+"""Bounds the time and memory that reading scripts and compose files may take. Pure."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Final
+
+MAX_STEPS: Final = 300_000
+MAX_DEPTH: Final = 40
+MAX_WORD_CHARS: Final = 128 * 1024  # Linux passes no longer argument or variable to a program
+_CHARS_PER_STEP: Final = 32
+
+
+class ExpansionBudget:
+    """What is left for one input, with all the scripts that it starts. Each method raises ``ValueError`` at the limit.
+
+    Variables, functions and YAML's aliases can each double the work with every line, so a file's size bounds nothing.
+    A step is about the work of reading one short word.
+    """
+
+    def __init__(self) -> None:
+        self._steps_left = MAX_STEPS
+        self._depth = 0
+
+    def spend(self, line: int, *, steps: int = 1, chars: int = 0) -> None:
+        """Pays for work, and for the text that it reads or makes."""
+        self._steps_left -= steps + chars // _CHARS_PER_STEP
+        if self._steps_left < 0:
+            raise ValueError(f"by line {line} it expands to more than kvtierctl reads")
+
+    def spend_on_word(self, line: int, word: str) -> None:
+        """Pays for a finished word or value."""
+        if len(word) > MAX_WORD_CHARS:
+            raise ValueError(f"a word of line {line} grows beyond {MAX_WORD_CHARS:,} characters")
+        self.spend(line, chars=len(word))
+
+    @contextlib.contextmanager
+    def nested(self, line: int) -> Iterator[None]:
+        """Goes one level deeper."""
+        self.spend(line)
+        if self._depth >= MAX_DEPTH:
+            raise ValueError(f"line {line} is nested more than {MAX_DEPTH} deep, or refers to itself")
+        self._depth += 1
+        try:
+            yield
+        finally:
+            self._depth -= 1
