@@ -24,12 +24,14 @@ class Account:
     Attributes:
         name: For messages.
         owner: The uid and gid, for chown.
+        ids: The uid, the gid and then the groups.
         process: Keyword arguments for ``subprocess`` to run a child as this user.
     """
 
     def __init__(self, name: str, uid: int, gid: int, groups: list[int]) -> None:
         self.name = name
         self.owner = uid, gid
+        self.ids = [uid, gid, *groups]
         self.process: dict[str, Any] = {"user": uid, "group": gid, "extra_groups": groups}
 
 

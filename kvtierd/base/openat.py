@@ -43,7 +43,10 @@ def strict_opener(path: str, flags: int) -> int:
 
 
 def stat_components(path: str) -> list[os.stat_result]:
-    """The ``stat`` of each existing component of a path, including the directories that symlinks pass through."""
+    """The ``stat`` of each existing component of a path, including the directories that symlinks pass through.
+
+    A user's link in a sticky directory is listed itself, since the directory does not show who can replace it.
+    """
     visited: list[os.stat_result] = []
     with contextlib.suppress(OSError):
         os.close(_walk(path, visited))
@@ -166,6 +169,8 @@ def _walk(path: str, visited: list[os.stat_result], *, follow: bool = True, make
                 links += 1
                 if links > MAX_LINKS:
                     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
+                if status.st_mode & stat.S_ISVTX and entry_status.st_uid:
+                    visited.append(entry_status)
                 if os.geteuid() == 0:
                     # The link's owner has made it, and the directory's owner could have put it there.
                     link_owners |= {status.st_uid, entry_status.st_uid} - {0}

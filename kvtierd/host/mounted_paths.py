@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import os
 import sys
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvtierd.base.accounts import file_owner
@@ -26,6 +27,7 @@ class PathAnswer(NamedTuple):
     modified_ns: int
     text: str
     real_path: str  # without links
+    is_file: bool = False
 
     @property
     def missing(self) -> bool:
@@ -35,20 +37,31 @@ class PathAnswer(NamedTuple):
 def reader_ids(user: str | None) -> list[int]:
     """The uid, gid and groups that a child takes to read as ``user``; empty if it keeps ours."""
     account = file_owner(user)
-    return [*account.owner, *account.process["extra_groups"]] if account else []
+    return account.ids if account else []
 
 
 async def look_at(
-    path: str, *, with_text: bool = False, user: str | None = None, seconds: float | None = None
+    path: str,
+    *,
+    with_text: bool = False,
+    user: str | None = None,
+    seconds: float | None = None,
+    ids: Sequence[int] = (),
+    root: str = "",
 ) -> PathAnswer:
-    """Raises ``HostError`` if the path does not answer within ``seconds``, by default ``LOOK_SECONDS``."""
+    """Raises ``HostError`` if the path does not answer within ``seconds``, by default ``LOOK_SECONDS``.
+
+    ``ids`` are a uid, gid and groups in place of those of ``user``. ``root`` is the directory that stands for ``/``.
+    """
     seconds = seconds or LOOK_SECONDS
-    numbers = [MAX_TEXT_BYTES if with_text else 0, *reader_ids(user)]
-    command = [sys.executable, "-I", "-S", read_path.__file__, path, *map(str, numbers)]
+    numbers = [MAX_TEXT_BYTES if with_text else 0, *(ids or reader_ids(user))]
+    command = [sys.executable, "-I", "-S", read_path.__file__, root, path, *map(str, numbers)]
     result = await SystemRunner().run(command, timeout_seconds=seconds)
     if not result.ok:
         why = f"no answer within {seconds:g} s; check its mount" if result.timed_out else result.describe()
         raise HostError(f"{path} cannot be read: {why}", code="host.path-silent")
     first_line, _, text = result.stdout.partition("\n")
-    error_number, modified_ns, real_path = first_line.split(" ")
-    return PathAnswer(int(error_number), int(modified_ns), text, os.fsdecode(bytes.fromhex(real_path)))
+    error_number, modified_ns, is_file, real_path = first_line.split(" ")
+    return PathAnswer(
+        int(error_number), int(modified_ns), text, os.fsdecode(bytes.fromhex(real_path)), is_file == "1"
+    )

@@ -1,8 +1,8 @@
 """A program that looks at one path, so that a mount that hangs holds up only this process.
 
-Its arguments are the path, how many bytes to read at most, and optionally the uid, gid and groups to read as. It prints
-a line with the error number (0 for none), the time of the last change in nanoseconds and the real path in hexadecimal,
-and then the file's content.
+Its arguments are a root directory or "", the path, how many bytes to read at most, and optionally the uid, gid and groups
+to read as. It prints a line with the error number (0 for none), the time of the last change in nanoseconds, 1 for a
+regular file and the real path in hexadecimal, and then the file's content.
 """
 
 from __future__ import annotations
@@ -10,33 +10,40 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from pathlib import Path
 
 
-def read(path: str, max_bytes: int) -> tuple[int, bytes]:
-    """The time of the last change, and the content if it is a regular file."""
+def read(path: str, max_bytes: int, own_descriptors: int) -> tuple[os.stat_result, bytes]:
+    """The status, and the content if it is a regular file. ``own_descriptors`` is the open /proc/self/fd."""
     descriptor = os.open(path, os.O_PATH)  # opens no pipe and no device
     status = os.fstat(descriptor)
     if not max_bytes or not stat.S_ISREG(status.st_mode):
-        return status.st_mtime_ns, b""
-    with Path(f"/proc/self/fd/{descriptor}").open("rb") as file:
-        return status.st_mtime_ns, file.read(max_bytes)
+        return status, b""
+    with os.fdopen(os.open(str(descriptor), os.O_RDONLY, dir_fd=own_descriptors), "rb") as file:
+        return status, file.read(max_bytes)
 
 
 def main() -> None:
-    path, max_bytes, *ids = sys.argv[1:]
+    root, path, max_bytes, *ids = sys.argv[1:]
+    own_descriptors = os.open("/proc/self/fd", os.O_PATH)  # another root has another /proc
+    if root:
+        try:
+            os.chroot(root)  # so that a link in a container does not lead to a file of the host
+            os.chdir("/")
+        except PermissionError:
+            path = root + path
     if ids:
         uid, gid, *groups = map(int, ids)
         os.setgroups(groups)
         os.setresgid(gid, gid, gid)
         os.setresuid(uid, uid, uid)  # last, because it gives up the right to change groups
     try:
-        modified_ns, content = read(path, int(max_bytes))
+        status, content = read(path, int(max_bytes), own_descriptors)
     except OSError as error:
-        print(error.errno, 0, "")
+        print(error.errno, 0, 0, "")
     else:
         real_path = os.fsencode(os.path.realpath(path)).hex().encode()
-        sys.stdout.buffer.write(b"0 %d %s\n%s" % (modified_ns, real_path, content))
+        is_file = stat.S_ISREG(status.st_mode)
+        sys.stdout.buffer.write(b"0 %d %d %s\n%s" % (status.st_mtime_ns, is_file, real_path, content))
 
 
 if __name__ == "__main__":

@@ -6,13 +6,16 @@ import dataclasses
 import posixpath
 import re
 from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
 from typing import Any, Final
 
 from kvtierd.base.secrets.redact import redact
 from kvtierd.command_lines.imported import EngineCommand, ImportedEngine
 from kvtierd.drivers import BoundedDriver
 from kvtierd.importing.container import container_dies, container_settings, published
-from kvtierd.importing.found import FoundEngine, read_small, unknown_error
+from kvtierd.importing.found import FoundEngine, unknown_error
+from kvtierd.importing.owners import read_as, read_as_process
+from kvtierd.importing.rights import reader_of
 from kvtierd.plan.keys import path_on_host
 
 VISIBLE_DEVICES: Final = "ASCEND_RT_VISIBLE_DEVICES"
@@ -46,15 +49,18 @@ class EngineTable:
 
 
 def read_engine_file(engine: FoundEngine, mounts: Collection[str], path: str) -> str | None:
-    """A file as the engine sees it; ``None`` if this host cannot tell."""
+    """A file as the engine sees it; ``None`` if it may not read it, or this host cannot tell."""
     path = posixpath.join(engine.directory, path)
     if not path.startswith("/"):
         return None
     if engine.pid:
-        return read_small(f"/proc/{engine.pid}/root{path}")
+        return read_as_process(engine.pid, engine.process_ids, path)
     on_host = path_on_host(path, tuple(mounts))
     shared = engine.container is None or on_host != path or engine.container.binds(path)
-    return read_small(on_host) if shared else None
+    text = read_as(reader_of(engine), on_host) if shared else None
+    if text is not None:
+        engine.files_read.append(Path(on_host))
+    return text
 
 
 def engine_table(

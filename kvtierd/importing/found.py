@@ -9,6 +9,7 @@ from pathlib import Path
 from kvtierd.base.text_files import TextFileError, read_text
 from kvtierd.command_lines.docker import DockerLine
 from kvtierd.errors import KvtierError
+from kvtierd.importing.owners import other_owner, read_as
 
 MAX_FILE_BYTES = 1024 * 1024
 MAX_LISTED = 20
@@ -24,8 +25,11 @@ class FoundEngine:
         env: What its script sets; of a process, all that its image does not set.
         pid: 0 for one in a file.
         python: The interpreter of an environment that its script has activated, or of its process.
-        user: Of a process that does not run as root.
+        user: The account that runs it, or docker's client; "" for root.
         remarks: What import could not take over.
+        sources: The files that its command and variables came from.
+        process_ids: The uid, gid and groups of its process.
+        files_read: The files of this host that ``read_engine_file`` has read for it; copies share the list.
     """
 
     where: str
@@ -37,6 +41,18 @@ class FoundEngine:
     python: str = ""
     user: str = ""
     remarks: tuple[str, ...] = ()
+    sources: tuple[Path, ...] = ()
+    process_ids: tuple[int, ...] = ()
+    files_read: list[Path] = dataclasses.field(default_factory=list, compare=False)
+
+
+def read_named(path: str | Path, named_by: Path) -> str | None:
+    """A file that another file names; ``None`` if the owner of that other file cannot read it.
+
+    Raises:
+        KvtierError: ``import.rights``.
+    """
+    return read_as(other_owner(named_by), path)
 
 
 def read_small(path: str | Path) -> str | None:

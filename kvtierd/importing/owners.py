@@ -1,0 +1,108 @@
+"""Tells whose input a file is, and reads the files that it names with no more than that user's rights. Blocking."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import stat
+from collections.abc import Sequence
+from pathlib import Path
+
+from kvtierd.base.accounts import Account, find_account, who_can_change
+from kvtierd.base.openat import opener, stat_components
+from kvtierd.base.text_files import TextFileError, read_text
+from kvtierd.errors import HostError, KvtierError
+from kvtierd.host.mounted_paths import MAX_TEXT_BYTES, look_at
+
+COPY_HINT = "read it, and if you trust it, copy it into your own home directory and import the copy"
+
+
+def rights_error(why: str, hint: str = COPY_HINT) -> KvtierError:
+    """The error for input that cannot be kept within its owner's rights."""
+    return KvtierError(
+        "nothing is imported, since that could give a user more rights",
+        why=why,
+        hint=hint,
+        code="import.rights",
+    )
+
+
+def other_owner(file: Path) -> Account | None:
+    """The user who decides what is in this file; ``None`` if that is root or the caller.
+
+    The owner of a directory above it counts too, who could exchange the file between our reading and this look at it.
+
+    Raises:
+        KvtierError: ``import.rights``: no single account decides.
+    """
+    path = str(file.absolute())
+    components = stat_components(path)
+    uids = [status.st_uid for status in components if status.st_uid not in {0, os.geteuid()}]
+    if uids:
+        try:
+            return find_account(str(uids[-1]))
+        except HostError:
+            raise rights_error(f"user {uids[-1]} can change {file}, and has no account here") from None
+    if not components or stat.S_ISDIR(components[-1].st_mode):
+        raise rights_error(f"{file} was removed while it was read, so its owner is not known")
+    if os.geteuid() == 0 and (who := who_can_change(path)) and not _is_out_of_reach(file):
+        raise rights_error(f"{who} can change {file}, or a directory above it")
+    return None
+
+
+def _is_out_of_reach(file: Path) -> bool:
+    """Whether it is below a directory that only root can enter or replace, so that its own mode does not matter."""
+    if file.resolve() != file.absolute():
+        return False
+    return any(
+        not directory.stat().st_mode & (stat.S_IXGRP | stat.S_IXOTH) and not who_can_change(str(directory))
+        for directory in file.absolute().parents
+    )
+
+
+def is_public(file: str | Path) -> bool:
+    """Whether every user of this host can read it."""
+    components = stat_components(str(Path(file).absolute()))
+    if not components:
+        return False
+    *directories, last = components
+    can_be_reached = all(directory.st_mode & stat.S_IXOTH for directory in directories)
+    return can_be_reached and stat.S_ISREG(last.st_mode) and bool(last.st_mode & stat.S_IROTH)
+
+
+def read_as(account: Account | None, path: str | Path) -> str | None:
+    """The text of a file that this account, or else the caller, may read; ``None`` if it cannot be read."""
+    absolute = str(Path(path).absolute())
+    if account is not None and os.geteuid() == 0:
+        return _read_in_child(absolute, account.ids)
+    try:
+        if account is not None and not is_public(absolute):  # only root can take on another's rights
+            return None
+        with open(absolute, "rb", opener=opener) as stream:
+            return _text(absolute, stream.read(MAX_TEXT_BYTES))
+    except (OSError, ValueError):
+        return None
+
+
+def read_as_process(pid: int, ids: Sequence[int], path: str) -> str | None:
+    """The text of a file as a process with this uid, gid and groups sees it; ``None`` if it cannot be read."""
+    return _read_in_child(path, ids if os.geteuid() == 0 else (), f"/proc/{pid}/root")
+
+
+def _read_in_child(path: str, ids: Sequence[int], root: str = "") -> str | None:
+    try:
+        answer = asyncio.run(look_at(path, with_text=True, ids=ids, root=root))
+    except HostError:
+        return None
+    has_undecodable_bytes = "\N{REPLACEMENT CHARACTER}" in answer.text
+    if answer.error_number or not answer.is_file or has_undecodable_bytes:
+        return None
+    return _text(path, answer.text.encode())
+
+
+def _text(path: str, content: bytes) -> str | None:
+    try:
+        # Content of the full length may have been cut off.
+        return read_text(Path(path), max_bytes=MAX_TEXT_BYTES - 1, content=content) if content else ""
+    except TextFileError:
+        return None
