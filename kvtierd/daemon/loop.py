@@ -50,6 +50,7 @@ from kvtierd.engines.keys import KeyKeeper
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.load_check import LoadCheck
 from kvtierd.engines.monitor import EngineMonitor
+from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.proof import GenerationProof
 from kvtierd.engines.whole import MultiHostEngines
 from kvtierd.errors import ActionError, KvtierError
@@ -112,7 +113,8 @@ class NodeDaemon:
     def __init__(
         self, settings_file: Path, settings: Settings, choice: Choice, *, witness: bool = False
     ) -> None:
-        self._proof = GenerationProof(self._driver)
+        probes = EngineProbes(self._driver)
+        self._proof = GenerationProof(probes, self._warn_of_embedding_with_pool)
         self.node = node = self._make_node(settings_file, settings, choice, witness=witness)
 
         self._pool = pool = PoolLink(node)
@@ -137,7 +139,7 @@ class NodeDaemon:
         self._starts = EngineStarts(node, self._attempts, identities)
         self._loads = LoadCheck(node, identities, self._report_wrong_blocks)
         self._keys = KeyKeeper(node, identities, self._loads, self._starts.old_keys)
-        self._engines = engines = EngineMonitor(node, pool)
+        self._engines = engines = EngineMonitor(node, pool, probes)
         l3 = L3Control(node, pool, engines.scraper, identities)
         self._history = HistoryKeeper(node, self._attempts.history)
         self._whole = MultiHostEngines(node)
@@ -609,6 +611,11 @@ class NodeDaemon:
 
     def _report_wrong_blocks(self, unit_id: str, load: UnprovenLoad, why: str) -> None:
         self._healer.weights_changed(unit_id, load, why)
+
+    def _warn_of_embedding_with_pool(self, spec: UnitSpec) -> None:
+        if spec.uses_pool:
+            message = 'it embeds or reranks, and uses the pool, which few such models can; l3 = "off" in its args ends that'
+            self.node.events.add("warning", "engine.embeds", message, unit=spec.id)
 
     def _driver(self, name: str) -> EngineDriver | None:
         return self.node.plugins.drivers.get(name)

@@ -10,6 +10,7 @@ from kvtierd.base.tasks import Job, next_tick
 from kvtierd.engines.benefit.watch import BenefitWatch
 from kvtierd.engines.hangs.watch import HangWatch
 from kvtierd.engines.output import LineObserver, watch_output
+from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
 from kvtierd.node.state import Node
 from kvtierd.plan.engine import EngineObservation
@@ -27,7 +28,7 @@ class EngineMonitor:
         benefits: Knows what each engine gains from the pool.
     """
 
-    def __init__(self, node: Node, pool: PoolLink) -> None:
+    def __init__(self, node: Node, pool: PoolLink, probes: EngineProbes) -> None:
         self._node = node
         self.benefits = BenefitWatch(node, pool)
         self.scraper = EngineScraper(
@@ -36,7 +37,7 @@ class EngineMonitor:
             on_sample=self.benefits.take,
         )
         self.lines = LineObserver(node.backend.follow)
-        self.hangs = HangWatch(node, self.scraper, lambda: pool.may_block_calls)
+        self.hangs = HangWatch(node, self.scraper, probes, lambda: pool.may_block_calls)
         self._scraping = Job("scrape engines")
         self._next_seconds = 0.0
 

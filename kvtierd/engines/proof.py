@@ -1,4 +1,4 @@
-"""The engines' readiness check: an engine is ready once it has generated a token.
+"""The engines' readiness check: an engine is ready once it has generated a token, or an embedding if that is its work.
 
 An open port is not enough: vLLM answers /health before it can generate, and an engine whose worker died keeps
 answering. The check runs once per instance, after the probes pass; then ``node.hangs`` watches the engine.
@@ -7,23 +7,17 @@ answering. The check runs once per instance, after the probes pass; then ``node.
 from __future__ import annotations
 
 import asyncio
-import functools
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kvtierd.base.foreign import DeadlineCalls, describe_exception
 from kvtierd.base.tasks import spawn
-from kvtierd.engines.talk import ask
+from kvtierd.engines.probes import EngineProbes
 from kvtierd.errors import UnitError
-from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import UnitProcess
 
 PROOF_SECONDS = 60.0  # the first token of a large model may take long: kernels are compiled then
 RETRY_SECONDS = 2.0
-DRIVER_SECONDS = 5.0
-
-FindDriver = Callable[[str], EngineDriver | None]
 
 
 class _Failure(NamedTuple):
@@ -33,11 +27,14 @@ class _Failure(NamedTuple):
 
 
 class GenerationProof:
-    """The check that the supervisor polls; the request itself runs in the background."""
+    """The check that the supervisor polls; the request itself runs in the background.
 
-    def __init__(self, find_driver: FindDriver) -> None:
-        self._find_driver = find_driver
-        self._calls = DeadlineCalls()
+    ``on_embeds`` is called once for each instance that turns out to embed or rerank.
+    """
+
+    def __init__(self, probes: EngineProbes, on_embeds: Callable[[UnitSpec], None] = lambda _: None) -> None:
+        self._probes = probes
+        self._on_embeds = on_embeds
         self._proved: dict[str, str] = {}  # unit -> instance
         # By unit, the instance and its latest request. The task outlives the ``check`` that began it; it is cancelled by
         # a ``check`` of another instance, or by ``close``.
@@ -75,25 +72,15 @@ class GenerationProof:
         return failure if failure is not None and failure.instance == process.instance else None
 
     async def _prove(self, spec: UnitSpec, process: UnitProcess) -> None:
-        # ``check`` starts no request for a unit without these.
-        assert spec.talk is not None
-        assert spec.talk.generation is not None
-        driver = self._find_driver(spec.plugin or "")
         try:
-            body = await ask(spec, spec.talk.generation, timeout_seconds=PROOF_SECONDS)
-            if driver is not None:
-                await self._calls.ask(
-                    f"generated() for {spec.id}",
-                    functools.partial(driver.generated, body),
-                    seconds=DRIVER_SECONDS,
-                )
+            embedding = await self._probes.send(spec, process.instance, timeout_seconds=PROOF_SECONDS)
         except UnitError as error:
             why = error.message + (f": {error.why}" if error.why else "")
-        except Exception as error:  # noqa: BLE001 - the driver is plugin code
-            why = describe_exception(error)
         else:
             self._proved[spec.id] = process.instance
             self._failed.pop(spec.id, None)
+            if embedding is not None:
+                self._on_embeds(spec)
             return
         self._failed[spec.id] = _Failure(process.instance, why, asyncio.get_running_loop().time())
 

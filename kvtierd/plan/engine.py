@@ -36,6 +36,7 @@ __all__ = [
     "ENGINE_BASE_ENV",
     "IDENTITY_MARK",
     "OLDEST_API_VERSION",
+    "EmbeddingApi",
     "EngineContext",
     "EngineDriver",
     "EngineLaunch",
@@ -82,6 +83,8 @@ class EngineContext(Record):
         name, node: The engine's name in the settings, which is unique on its node, and the name of this node.
         series: The hardware: ``300I-A2``, ``800I-A2``, ``A3``, ``A5``, or ``emulated`` (no NPU).
         model: The model's path or name, as the settings say; it may be empty.
+        embedding_file: The model's file which shows that it embeds or reranks: ``config.json`` by its architecture, or
+            ``modules.json`` of Sentence Transformers. It is empty if neither does, or if they cannot be read.
         devices: The dies that it may use. Set ``ASCEND_RT_VISIBLE_DEVICES`` to them; kvtierd adapts that to a container.
         host, port: Where its HTTP server must listen; ``0.0.0.0`` and ``::`` are every address. The port has no collision.
         python: The interpreter that the settings name for the engine, else the one for MemCache or the image's own.
@@ -143,6 +146,7 @@ class EngineContext(Record):
     l2_bytes: int | None = None
     runner: Literal["host", "docker"] = "host"
     l3_switch: bool = False
+    embedding_file: str = ""
     profile: EngineProfile = EngineProfile()
     first_prefill: PrefillEngine | None = None
     ready_within_seconds: float | None = None
@@ -222,6 +226,22 @@ class EngineLaunch(Record):
     stop: StopPolicy = StopPolicy()
     notes: tuple[Note, ...] = ()
     refusals: tuple[Refusal, ...] = ()
+
+
+class EmbeddingApi(Record):
+    """How to probe an engine that embeds or reranks, and so generates no token. The requests get the engine's key.
+
+    Attributes:
+        calls: Small requests, tried in turn if the engine has no route for ``generation``. The first with a result is kept.
+        result_fields: The fields of their JSON answers, one of which holds the result.
+        info_paths: For an engine that ``generation`` could harm: pages that are read first, until one tells its kind.
+        generates_field: The field of such a page that is ``false`` if the engine generates no text.
+    """
+
+    calls: tuple[HttpCall, ...] = ()
+    result_fields: tuple[str, ...] = ("data",)
+    info_paths: tuple[str, ...] = ()
+    generates_field: str = ""
 
 
 class EngineObservation(Record):

@@ -9,6 +9,7 @@ from kvtierd.plan.engine import EngineContext, EngineDriver, EngineProfile, Pref
 from kvtierd.plan.engines import note_driver_fault
 from kvtierd.plan.environment import ascend_env, memcache_env, merge_env, split_references
 from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.keys import path_on_host
 from kvtierd.plan.memcache_files import MemcacheConf
 from kvtierd.plan.node_context import NodeContext
 from kvtierd.settings import EngineSettings
@@ -31,6 +32,7 @@ def engine_context(
         node=node.name,
         series=node.series,
         model=engine.model,
+        embedding_file=node.inventory.embedding_models.get(path_on_host(engine.model, engine.mounts), ""),
         devices=engine.devices,
         host=engine.host,
         port=engine.port or driver.default_port,

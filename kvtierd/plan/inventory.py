@@ -211,6 +211,8 @@ class Inventory(Record):
     environments: tuple[StartEnvironment, ...] = Field(default=(), exclude_if=lambda value: not value)
     # Model directory -> whether some layer has other than full attention; absent where config.json does not tell.
     hybrid_models: dict[str, bool] = Field(default_factory=dict, exclude_if=lambda value: not value)
+    # Model directory on the host -> its file which shows that the model embeds or reranks.
+    embedding_models: dict[str, str] = Field(default_factory=dict, exclude_if=lambda value: not value)
     shm_total_bytes: int | None = None
     disks: tuple[Disk, ...] = ()
     problems: tuple[str, ...] = ()  # what could not be found out, and why

@@ -63,11 +63,16 @@ def plan_pool(
     step_bytes = alignment_bytes(protocol, a3=series == "A3")
     # A provider is a rank that gives memory to the pool. A client only uses the pool.
     providers = pool.holders if placement == "standalone" else engine_ranks
+    is_unused_here = engine_ranks == 0 and spare_ranks > 0
+    if is_unused_here and providers and nodes == 1:
+        remarks.note("pool.unused", "no engine uses the pool; remove [pool] to free its memory")
     if providers == 0:
+        why = "no engine on this node uses it" if is_unused_here else "there is no engine rank on this node"
+        remedy = "remove [pool]" if is_unused_here and nodes == 1 else "add an [[engine]] with devices"
         remarks.refuse(
             "pool.no-provider",
-            "nobody would hold the pool: there is no engine rank on this node",
-            'add an [[engine]] with devices, or write [pool] placement = "standalone"',
+            f"nobody would hold the pool: {why}",
+            f'{remedy}, or write [pool] placement = "standalone"',
         )
         # The plan is refused, but planning goes on to find the other faults, and it divides by this number.
         providers = 1

@@ -30,7 +30,7 @@ DEADLINE_CONSTANTS = (
     "kvtierd.doctor.run.CHECK_SECONDS",
     "kvtierd.drivers.GATEWAY_CALL_SECONDS",
     "kvtierd.engines.output.DRIVER_SECONDS",
-    "kvtierd.engines.proof.DRIVER_SECONDS",
+    "kvtierd.engines.probes.DRIVER_SECONDS",
     "kvtierd.engines.scraper.DRIVER_SECONDS",
     "kvtierd.host.inventory.FILES_TIMEOUT_SECONDS",
     "kvtierd.plan.pool_wait.CALL_SECONDS",

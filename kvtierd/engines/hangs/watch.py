@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Callable
+import functools
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
@@ -20,12 +21,12 @@ from kvtierd.engines.hangs.detector import Activity, HangDetector, HangLimits
 from kvtierd.engines.hangs.probe_filter import ProbeFilter
 from kvtierd.engines.hangs.processes import EngineProcesses
 from kvtierd.engines.hangs.ranks import RankHangs
+from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.scraper import EngineScraper
-from kvtierd.engines.talk import ask
 from kvtierd.errors import KvtierError, UnitError
 from kvtierd.node.state import Node
 from kvtierd.plan.engine import EngineObservation
-from kvtierd.plan.model import HttpCall, NodePlan, UnitSpec
+from kvtierd.plan.model import NodePlan, UnitSpec
 
 log = structlog.get_logger(__name__)
 
@@ -38,9 +39,12 @@ PROBLEM_SOURCE: Final = "hang"
 class HangWatch:
     """Watches all engines of a node. ``pool_away`` returns whether calls into the pool may block now."""
 
-    def __init__(self, node: Node, scraper: EngineScraper, pool_away: Callable[[], bool]) -> None:
+    def __init__(
+        self, node: Node, scraper: EngineScraper, probes: EngineProbes, pool_away: Callable[[], bool]
+    ) -> None:
         self._node = node
         self._scraper = scraper
+        self._probes = probes
         self._pool_away = pool_away
         self._watches: dict[tuple[str, str | None], _InstanceWatch] = {}  # by unit and instance
 
@@ -54,8 +58,11 @@ class HangWatch:
             if view is not None and view.pid is not None and view.started:
                 key = (spec.id, view.instance)
                 existing_watch = before.pop(key, None)
+                send_probe = functools.partial(
+                    self._probes.send, spec, view.instance or "", timeout_seconds=PROBE_TIMEOUT_SECONDS
+                )
                 self._watches[key] = existing_watch or _InstanceWatch(
-                    self._node, self._scraper, spec, view.pid, self._pool_away
+                    self._node, self._scraper, spec, view.pid, send_probe, self._pool_away
                 )
         for watch in before.values():
             watch.cancel()
@@ -87,13 +94,20 @@ class _InstanceWatch:
     """The task that watches one engine instance. It keeps its ``spec``, since a reload does not move a running port."""
 
     def __init__(
-        self, node: Node, scraper: EngineScraper, spec: UnitSpec, pid: int, pool_away: Callable[[], bool]
+        self,
+        node: Node,
+        scraper: EngineScraper,
+        spec: UnitSpec,
+        pid: int,
+        send_probe: Callable[..., Awaitable[object]],
+        pool_away: Callable[[], bool],
     ) -> None:
         self.reason = self.suspicion = ""
         self.filter = ProbeFilter()
         self._node = node
         self._scraper = scraper
         self._spec = spec
+        self._send_probe = send_probe
         self._pool_away = pool_away
         self._processes = EngineProcesses(spec, pid)
         self._detector = HangDetector(boottime_seconds())
@@ -156,18 +170,16 @@ class _InstanceWatch:
             self._cancel_probe()  # one that other requests have overtaken
             detector.probe_sent()
             self.filter.expect_probe()
-            self._probing = spawn(f"ask {spec.id} for a token", self._probe(spec.talk.generation))
+            self._probing = spawn(f"ask {spec.id} for a token", self._probe())
         if observation is not None and self._rank_header:
             # The rank may be on another host, so the processes here say nothing about it.
             reason = reason or self._ranks.check(observation, Activity(), limits, pool_away=pool_away)
         return reason
 
     async def _ask_rank(self, rank: str) -> None:
-        if self._spec.talk is not None and (call := self._spec.talk.generation) is not None:
+        if self._spec.talk is not None and self._spec.talk.generation is not None:
             self.filter.expect_probe()
-            await ask(
-                self._spec, call, timeout_seconds=PROBE_TIMEOUT_SECONDS, headers={self._rank_header: rank}
-            )
+            await self._send_probe(headers={self._rank_header: rank})
 
     async def _observation(self, *, fresh: bool) -> EngineObservation | None:
         scraper = self._scraper
@@ -179,10 +191,10 @@ class _InstanceWatch:
             return await scraper.observe_now(unit_id)
         return sample.observation
 
-    async def _probe(self, call: HttpCall) -> None:
+    async def _probe(self) -> None:
         answered = False
         try:
-            await ask(self._spec, call, timeout_seconds=PROBE_TIMEOUT_SECONDS)
+            await self._send_probe()
             answered = True
         except UnitError as error:
             log.debug("hang-watch.probe-failed", unit=self._spec.id, error=error.message)

@@ -172,8 +172,8 @@ def test_values_from_toml_become_arguments() -> None:
 @pytest.mark.parametrize(
     ("args", "code", "text"),
     [
-        ({"disable-radix-cache": True}, "engine.l1-off", "L1"),
-        ({"disable_radix": True}, "engine.l1-off", "L1"),
+        ({"disable-radix-cache": True, "l3": "on"}, "engine.l1-off", "L1"),
+        ({"disable_radix": True, "l2": "on"}, "engine.l1-off", "L1"),
         ({"port": 1}, "engine.arg-ours", "port"),
         ({"model": "x"}, "engine.arg-ours", "model"),
         ({"enable-metrics": True}, "engine.arg-ours", "enable-metrics"),

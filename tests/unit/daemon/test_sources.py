@@ -14,6 +14,7 @@ from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnR
 from kvtierd.daemon.export.families import metric_families
 from kvtierd.daemon.sources import NodeSources
 from kvtierd.engines.monitor import EngineMonitor
+from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.scraper import TimedObservation
 from kvtierd.gateway.local import LocalGateway
 from kvtierd.node.state import Node
@@ -75,7 +76,7 @@ def link(node):
 
 @pytest.fixture
 def engines(node, link):
-    made = EngineMonitor(node, link)
+    made = EngineMonitor(node, link, EngineProbes(lambda _: None))
     made.scraper.problems[ENGINE] = "no answer"
     return made
 

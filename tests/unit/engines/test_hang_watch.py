@@ -16,7 +16,7 @@ async def test_a_failing_check_withdraws_the_verdict_and_is_reported_until_it_wo
     monkeypatch.setattr(watch, "EngineProcesses", mock.Mock())
     node = make_node(tmp_path, "engine-a", plugins=mock.Mock(drivers={}))
     node.supervisor.set_problem = mock.Mock()
-    hangs = watch.HangWatch(node, mock.Mock(), lambda: False)
+    hangs = watch.HangWatch(node, mock.Mock(), mock.Mock(), lambda: False)
     hangs.round(node.plan)
     try:
         await until(lambda: hangs.reason("engine-a"))

@@ -3,6 +3,7 @@ import json
 
 import pytest
 
+from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.proof import GenerationProof
 from kvtierd.plan.model import EngineTalk, HttpCall, UnitSpec
 from kvtierd.units.backend import UnitProcess
@@ -59,7 +60,7 @@ async def settled(proof, spec, running):
 
 @pytest.fixture
 async def proof():
-    made = GenerationProof(lambda _name: Driver())
+    made = GenerationProof(EngineProbes(lambda _name: Driver()))
     yield made
     await made.close()
 

@@ -34,7 +34,11 @@ _L2: Final = "enable-hierarchical-cache"
 async def reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """The radix cache is on."""
     for line in lines:
-        if "disable-radix-cache" in line.flags:
+        if "disable-radix-cache" not in line.flags:
+            continue
+        if line.source == "plan":  # the plan gives such an engine neither L2 nor L3
+            yield note(f"{line.who}: --disable-radix-cache turns L1 off, so it keeps no KV")
+        else:
             yield fail(f"{line.who}: --disable-radix-cache turns L1 off, and L2 and L3 depend on it")
 
 

@@ -12,6 +12,7 @@ from packaging.specifiers import SpecifierSet
 from kvtierd.plugin_api import (
     API_VERSION,
     ENGINE_BASE_ENV,
+    EmbeddingApi,
     EngineCommand,
     EngineContext,
     EngineLaunch,
@@ -37,9 +38,10 @@ from kvtierd.plugin_api import (
 )
 from kvtierd_sglang import http_api, lines, metrics, start_lines
 from kvtierd_sglang.command_rules import RULES
-from kvtierd_sglang.flags import Options, arguments_of, read_options
+from kvtierd_sglang.flags import BACKEND_FLAG, Options, arguments_of, read_options
 from kvtierd_sglang.importing import import_command
 from kvtierd_sglang.kv_inputs import kv_inputs
+from kvtierd_sglang.pool_use import why_not_pool
 from kvtierd_sglang.sizing import ranks_of, size_l2
 from kvtierd_sglang.storage import (
     BACKEND,
@@ -224,7 +226,13 @@ class SglangDriver:
                 )
             return Tiers(l2=False, l3=False)
         l3 = self._l3_by_default(context) if options.l3 is None else options.l3
-        l2 = options.l2 if options.l2 is not None else l3 or context.l2_bytes is not None
+        if l3 and options.l3 is None and (why := why_not_pool(context, options)):
+            l3 = False
+            if remarks is not None:
+                remarks.note("engine.no-pool", f"it runs without the pool: {why}")
+        has_sized_l2 = context.l2_bytes is not None and not options.l1_off
+        l2_by_default = l3 or has_sized_l2 or BACKEND_FLAG in options.flags
+        l2 = l2_by_default if options.l2 is None else options.l2
         if remarks is not None and l3 and not l2:
             remarks.refuse(
                 "engine.l3-needs-l2",
@@ -233,7 +241,7 @@ class SglangDriver:
             )
         if remarks is not None and not l2 and context.l2_bytes is not None:
             # Not refused: a drop-in, such as that of bench compare, can turn L2 off but cannot remove the size.
-            remarks.note("engine.l2-off", 'args say l2 = "off", so the size in l2 is not used')
+            remarks.note("engine.l2-off", "its args turn L2 off, so the size in l2 is not used")
         return Tiers(l2=l2, l3=l3 and l2)
 
     def _l3_by_default(self, context: EngineContext) -> bool:
@@ -464,6 +472,9 @@ class SglangDriver:
 
     def generation(self, context: EngineContext) -> HttpCall:
         return http_api.generation(context)
+
+    def embedding_api(self, _model: str) -> EmbeddingApi:
+        return http_api.EMBEDDING_API
 
     def generated(self, body: bytes) -> str:
         return http_api.generated(body)

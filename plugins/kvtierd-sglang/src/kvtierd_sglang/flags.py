@@ -38,7 +38,7 @@ MANAGED_FLAGS: Final[Mapping[str, str]] = {
     "enable-hierarchical-cache": 'write l2 = "on" or l2 = "off"',
     "enable-hicache": 'write l2 = "on" or l2 = "off"',
     "hicache-size": 'it is per rank; write the host\'s budget instead: l2 = "64GiB" in [[engine]]',
-    "hicache-storage-backend": 'write l3 = "on" or l3 = "off"',
+    "hicache-storage-backend": 'leave it out to use the pool; another store needs l3 = "off" beside it',
     "disaggregation-mode": 'write role = "prefill" or role = "decode" in [[engine]]',
     "api-key": _READABLE,
     "admin-api-key": _ADMIN,
@@ -46,6 +46,7 @@ MANAGED_FLAGS: Final[Mapping[str, str]] = {
 """Flags that ``args`` may not hold, and what to write instead."""
 
 L1_OFF: Final = "disable-radix-cache"
+BACKEND_FLAG: Final = "hicache-storage-backend"
 EXTRA_CONFIG: Final = "hicache-storage-backend-extra-config"
 TENSOR_FLAGS: Final = ("tp-size", "tensor-parallel-size", "tp")
 PIPELINE_FLAGS: Final = ("pp-size", "pipeline-parallel-size", "pp")
@@ -97,6 +98,11 @@ class Options:
     def on(self, name: str) -> bool:
         """Whether a switch is given."""
         return self.flags.get(name) is True
+
+    @property
+    def l1_off(self) -> bool:
+        """Whether the radix cache is turned off."""
+        return _l1_switch(self.flags) is not None
 
     def translated_for(self, profile: EngineProfile) -> Options:
         """These options, with switches that this SGLang has removed translated to their replacements."""
@@ -154,6 +160,7 @@ class _Reader:
         self.refusals.append(Refusal(code=code, message=message, hint=hint))
 
     def read(self, args: Mapping[str, Any]) -> None:
+        own_store_flags = (BACKEND_FLAG, EXTRA_CONFIG) if _has_own_store(args) else ()
         spellings: dict[str, str] = {}
         for written, value in args.items():
             name = written.strip().replace("_", "-")
@@ -171,18 +178,18 @@ class _Reader:
                 )
             elif name in OWN_OPTIONS:
                 self._own(name, value)
+            elif name in own_store_flags:
+                self._flag(name, value)
             elif name == EXTRA_CONFIG:
                 self._storage(value)
             elif not self._is_managed(name):
                 self._flag(name, value)
-        uses_l1 = self.switches.get("l2", True) or self.switches.get("l3", True)
-        for name in spellings:
-            if uses_l1 and (name == L1_OFF or _abbreviates(name, L1_OFF)):
-                self.refuse(
-                    "engine.l1-off",
-                    f"args: {name} turns off the radix cache, which is L1: L2 and L3 depend on it",
-                    'leave it out, or write l2 = "off" and l3 = "off" for an engine without any cache',
-                )
+        if (switch := _l1_switch(self.flags)) and any(self.switches.values()):
+            self.refuse(
+                "engine.l1-off",
+                f"args: {switch} turns off the radix cache, which is L1: L2 and L3 depend on it",
+                'leave it out, or write l2 = "off" and l3 = "off" for an engine without any cache',
+            )
 
     def _is_managed(self, name: str) -> bool:
         # Whenever this method returns True, it has also recorded the refusal.
@@ -230,6 +237,19 @@ class _Reader:
             self.refuse("engine.arg-value", f"args: {name} holds a NUL character", "remove it")
         else:
             self.flags[name] = value
+
+
+def _has_own_store(args: Mapping[str, Any]) -> bool:
+    """Whether the pool is turned off and another storage back end is named, such as Mooncake."""
+    values = {name.strip().replace("_", "-"): value for name, value in args.items()}
+    is_other = BACKEND_FLAG in values and "memcache" not in str(values[BACKEND_FLAG])
+    return is_other and values.get("l3") in ("off", False)
+
+
+def _l1_switch(flags: Mapping[str, Any]) -> str | None:
+    """The flag that turns the radix cache off, as it is written."""
+    switches = (name for name, value in flags.items() if value is not False)
+    return next((name for name in switches if name == L1_OFF or _abbreviates(name, L1_OFF)), None)
 
 
 def _managed_flag(name: str) -> str | None:

@@ -6,11 +6,18 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvtierd.plugin_api import EngineContext, HttpCall, Tier, TierTokens
+from kvtierd.plugin_api import EmbeddingApi, EngineContext, HttpCall, Tier, TierTokens
 
 FLUSH_WAIT_SECONDS: Final = 5
 # SGLang's own warm-up gives this address: the other half of a prefill/decode pair need not be there.
 _NO_PARTNER: Final = "2.2.2.2"
+# SGLang passes /generate on to a scheduler that cannot decode, so it is first asked for its kind, as in its own warm-up.
+EMBEDDING_API: Final = EmbeddingApi(
+    calls=(HttpCall(path="/encode", body={"text": "kvtierd"}),),
+    result_fields=("embedding",),
+    info_paths=("/model_info", "/get_model_info"),
+    generates_field="is_generation",
+)
 
 
 def generation(context: EngineContext) -> HttpCall:

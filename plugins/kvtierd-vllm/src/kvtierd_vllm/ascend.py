@@ -28,7 +28,7 @@ from kvtierd_vllm.ascend_env import (
     complete_env,
 )
 from kvtierd_vllm.command_rules import RULES
-from kvtierd_vllm.forms import NEWEST, VERSIONS, Form, form_of
+from kvtierd_vllm.forms import NEWEST, VERSIONS, Form, form_of, predates_connector
 from kvtierd_vllm.guard_plan import GUARD_KEY, guard_directory, guard_files, guarded_transfer, uses_guard
 from kvtierd_vllm.hosts import Placement, follower_readiness, place
 from kvtierd_vllm.importing import import_command
@@ -37,6 +37,7 @@ from kvtierd_vllm.kv_port import KV_PORT_PURPOSE
 from kvtierd_vllm.load_guard.known_code import KNOWN_CODE
 from kvtierd_vllm.model_path import KEEP_PATH_KEY, args_beside_link, note_kept_path, why_not_linked
 from kvtierd_vllm.pool_faults import failed_load_outcome, note_faults, own_conf, with_safe_loads
+from kvtierd_vllm.pool_use import gets_pool
 from kvtierd_vllm.serving import (
     DEV_MODE,
     VllmServer,
@@ -58,7 +59,6 @@ from kvtierd_vllm.transfer import (
     kv_port,
     pool_in_decode,
     read_options,
-    wants_l3,
     without_store,
 )
 
@@ -110,7 +110,8 @@ class VllmAscendDriver(VllmServer):
         form = form_of(context.version, remarks)
         options = with_identity(read_options(args_by_name.get(OPTIONS_KEY), context, remarks))
         options = with_safe_loads(context, args_by_name, options, remarks)
-        uses_pool = wants_l3(args_by_name, remarks, has_pool=bool(context.local_conf_path))
+        has_connector = not predates_connector(context.version)
+        uses_pool = gets_pool(context, args_by_name, remarks, has_connector=has_connector)
         transfer = ascend_transfer(context, form, options, remarks, with_pool=uses_pool)
         placement = place(context, args_by_name, remarks)
         # Differs from uses_pool only for a decode engine whose NPU driver is too old to open the pool.

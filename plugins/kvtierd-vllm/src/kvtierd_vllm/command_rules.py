@@ -51,7 +51,9 @@ async def command(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator
             yield fail(f"{line.who}: --kv-transfer-config names no kv_connector")
         if (role := transfer.get("kv_role")) not in ROLES.values():
             yield fail(f"{line.who}: kv_role is {role!r}, not kv_both, kv_producer or kv_consumer")
-        if line.has_other_store:
+        if line.has_other_store and line.source == "plan":
+            yield note(f"{line.who}: it keeps a store that kvtierd does not manage")
+        elif line.has_other_store:
             yield warn(f"{line.who}: the connector's backend is not memcache (its default is mooncake)")
         layerwise = (line.store or {}).get("use_layerwise") is True
         if layerwise and "enforce-eager" not in line.flags and _graph_mode(line) != LAYERWISE_GRAPHS:

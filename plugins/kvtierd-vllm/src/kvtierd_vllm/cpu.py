@@ -28,6 +28,7 @@ from kvtierd_vllm.ascend_env import DEFAULT_HASH_SEED, check_env, complete_env
 from kvtierd_vllm.connector.options import Options
 from kvtierd_vllm.hosts import follower_readiness, place
 from kvtierd_vllm.kv_inputs import kv_inputs
+from kvtierd_vllm.pool_use import gets_pool
 from kvtierd_vllm.serving import (
     DEV_MODE,
     VllmServer,
@@ -37,7 +38,7 @@ from kvtierd_vllm.serving import (
     quiet_access_log,
     restart_policy,
 )
-from kvtierd_vllm.transfer import L3_KEY, OPTIONS_KEY, KvTransferConfig, wants_l3
+from kvtierd_vllm.transfer import L3_KEY, OPTIONS_KEY, KvTransferConfig
 
 CONNECTOR: Final = "KvtierConnector"
 CONNECTOR_MODULE: Final = "kvtierd_vllm.connector"
@@ -68,7 +69,7 @@ class VllmCpuDriver(VllmServer):
         args_by_name = by_name(context.args)
         self._check_version(context.version, remarks)
         check_env(context, remarks)
-        uses_pool = wants_l3(args_by_name, remarks, has_pool=bool(context.local_conf_path))
+        uses_pool = gets_pool(context, args_by_name, remarks)
         transfer = _transfer(args_by_name.get(OPTIONS_KEY), remarks)
         placement = place(context, args_by_name, remarks)
         readiness = self.readiness(context)

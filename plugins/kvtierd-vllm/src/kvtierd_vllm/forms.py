@@ -11,6 +11,7 @@ from typing import Final
 from kvtierd.plugin_api import Remarks
 
 VERSIONS: Final = ">=0.13,<0.36,!=0.14.*,!=0.15.*,!=0.16.*"  # what FORMS covers, as a PEP 440 specifier
+FIRST_WITH_CONNECTOR: Final = "0.12.0rc1"  # AscendStoreConnector, and its back end memcache
 LOOKUP_PORT_SINCE: Final = (0, 13)  # lookup_rpc_port; mooncake_rpc_port is still read after that
 NEW_STORE_SINCE: Final = (0, 17)  # no Mooncake libraries, and kv_load_failure_policy works
 
@@ -54,6 +55,18 @@ def parsed_version(version: str) -> tuple[int, int] | None:
     return release[0], release[1] if len(release) > 1 else 0
 
 
+def predates_connector(version: str | None) -> bool:
+    """Whether it is a release without the pool's connector. The number of a build from source tells nothing."""
+    from packaging.version import InvalidVersion, Version  # imported late for startup time
+
+    try:
+        parsed = Version(version or "")
+    except InvalidVersion:
+        return False
+    is_release = any(parsed.release) and not parsed.is_devrelease
+    return is_release and parsed < Version(FIRST_WITH_CONNECTOR)
+
+
 def form_of(version: str | None, remarks: Remarks) -> Form:
     """The form for a version. For an unknown one a note says what is assumed."""
     parsed = parsed_version(version) if version else None
@@ -61,6 +74,12 @@ def form_of(version: str | None, remarks: Remarks) -> Form:
         for form in FORMS:
             if form.first <= parsed < form.before:
                 return form
+    if predates_connector(version):
+        remarks.note(
+            "engine.version-unknown",
+            f"vllm-ascend {version} is older than the versions that this driver knows",
+        )
+        return ASSUMED
     assumed = NEWEST if parsed is not None and parsed >= NEWEST.before else ASSUMED
     what = f"version {version}" if version else "the version"
     form_names = ", ".join(form.name for form in FORMS)

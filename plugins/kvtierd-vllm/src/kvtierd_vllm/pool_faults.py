@@ -25,7 +25,7 @@ from kvtierd.plugin_api import (
     Remarks,
     render_local,
 )
-from kvtierd_vllm.forms import form_of, parsed_version
+from kvtierd_vllm.forms import form_of, parsed_version, predates_connector
 from kvtierd_vllm.transfer import OPTIONS_KEY, TransferOptions
 
 RECONNECT_KEYS: Final = {"ock.mmc.client.retry_milliseconds": "30000"}
@@ -50,6 +50,8 @@ def with_safe_loads(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks
 ) -> TransferOptions:
     """Adds ``load_async`` and ``kv_load_failure_policy`` where the operator has left them open."""
+    if predates_connector(context.version):
+        return options  # its vLLM would exit on a failure policy
     form = form_of(context.version, Remarks())
     wanted = options.kv_load_failure_policy
     if form.old:
@@ -77,10 +79,24 @@ def with_safe_loads(
     if can_recompute and options.load_async is None and not (options.use_layerwise or options.model_extra):
         options = options.model_copy(update={"load_async": True})
     # This must follow the update above, because _repeats_correctly reads load_async.
-    recomputes = can_recompute and _repeats_correctly(context, args_by_name, options)
+    recomputes = can_recompute and all(
+        _repeats_correctly(context, args_by_name, store) for store in (options, *_own_stores(options))
+    )
     return options.model_copy(
         update={"kv_load_failure_policy": wanted or ("recompute" if recomputes else "fail")}
     )
+
+
+def _own_stores(options: TransferOptions) -> list[TransferOptions]:
+    """How the stores load that the operator has named. They get none of the options that kvtierd adds for the pool."""
+    stores = []
+    for connector in options.named_connectors():
+        if "Store" in str(connector.get("kv_connector")):
+            extra = connector.get("kv_connector_extra_config")
+            extra = extra if isinstance(extra, dict) else {}
+            loads = {name: extra.get(name) is True for name in ("load_async", "use_layerwise")}
+            stores.append(TransferOptions.model_validate(loads))
+    return stores
 
 
 class _Harm(NamedTuple):

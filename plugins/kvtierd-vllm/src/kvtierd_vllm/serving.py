@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from kvtierd.plugin_api import (
     API_VERSION,
+    EmbeddingApi,
     EngineContext,
     EngineObservation,
     HttpCall,
@@ -102,6 +103,14 @@ class VllmServer:
             "temperature": 0,
         }
         return HttpCall(path="/v1/completions", body=body)
+
+    def embedding_api(self, model: str) -> EmbeddingApi:
+        """The routes of a pooling model. /pooling is last, because older versions answer it for every token."""
+        text = {"model": model, "input": "kvtierd"}
+        pair = {"model": model, "query": "kvtierd", "documents": ["kvtierd"]}
+        bodies = {"/v1/embeddings": text, "/rerank": pair, "/classify": text, "/pooling": text}
+        calls = tuple(HttpCall(path=path, body=body) for path, body in bodies.items())
+        return EmbeddingApi(calls=calls, result_fields=("data", "results"))
 
     def generated(self, body: bytes) -> str:
         """The completion's text. It may be empty: a token need not be printable, but one must have been counted.

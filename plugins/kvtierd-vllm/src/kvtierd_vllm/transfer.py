@@ -105,6 +105,13 @@ class TransferOptions(BaseModel):
     prefill_pp_size: int | None = None
     prefill_pp_layer_partition: str | None = None
 
+    def named_connectors(self) -> list[dict[str, Any]]:
+        """The connector beside the pool's, and those within it if it is a MultiConnector."""
+        outer = self.model_dump(include={"kv_connector", "kv_connector_extra_config"})
+        inner = (self.kv_connector_extra_config or {}).get("connectors")
+        inner = inner if isinstance(inner, list) else []
+        return [outer, *(connector for connector in inner if isinstance(connector, dict))]
+
     def for_the_store(self) -> dict[str, Any]:
         """The options of AscendStoreConnector among these."""
         # Every field that is not excluded here goes to the store, a newly added one too.
@@ -250,7 +257,8 @@ def _direct_connector(
 
 def handover(context: EngineContext, options: TransferOptions) -> Handover:
     """How a gateway passes a request from a prefill engine to a decode engine."""
-    return "" if context.role == "both" or options.kv_connector in _DECODE_FIRST else "transfer-params"
+    names = {str(connector.get("kv_connector")) for connector in options.named_connectors()}
+    return "" if context.role == "both" or names & _DECODE_FIRST else "transfer-params"
 
 
 def without_store(rendered: str) -> str | None:

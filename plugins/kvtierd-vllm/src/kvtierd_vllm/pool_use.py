@@ -1,0 +1,49 @@
+"""Decides whether a vLLM engine uses the pool. Prefix caching plays no part: the connector works without it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from kvtierd.plugin_api import EngineContext, Remarks
+from kvtierd_vllm.forms import FIRST_WITH_CONNECTOR
+from kvtierd_vllm.transfer import L3_KEY, wants_l3
+
+# The values of --convert, and of --task in older versions, with which the engine generates no text.
+_POOLING_TASKS: Final = ("embed", "embedding", "classify", "score", "reward")
+
+
+def gets_pool(
+    context: EngineContext, args_by_name: Mapping[str, Any], remarks: Remarks, *, has_connector: bool = True
+) -> bool:
+    """As ``args.l3`` says. Without that, an engine gets the node's pool if it can use it; a note says why it cannot."""
+    if not wants_l3(args_by_name, remarks, has_pool=bool(context.local_conf_path)):
+        return False
+    is_demanded = L3_KEY in args_by_name
+    if not has_connector:
+        why = f"vllm-ascend {context.version} is older than the pool's connector, which came in {FIRST_WITH_CONNECTOR}"
+        if is_demanded:
+            remarks.refuse("engine.no-connector", why, f"remove args.{L3_KEY}, or run a newer vllm-ascend")
+    elif (sign := embedding_sign(args_by_name, context.embedding_file)) and not is_demanded:
+        why = f"it embeds or reranks, as {sign} shows"
+    else:
+        return True
+    remarks.note("engine.no-pool", f"it runs without the pool: {why}")
+    return False
+
+
+def embedding_sign(args_by_name: Mapping[str, Any], embedding_file: str = "") -> str:
+    """The option or file that shows that the engine generates no text, in vLLM's order; "" if none does."""
+    runner = args_by_name.get("runner", "auto")
+    if runner == "pooling":
+        return "--runner pooling"
+    if runner != "auto" or args_by_name.get("task") == "generate":
+        return ""
+    for name in ("convert", "task"):
+        if args_by_name.get(name) in _POOLING_TASKS:
+            return f"--{name} {args_by_name[name]}"
+    overrides = str({name: value for name, value in args_by_name.items() if name.startswith("hf-overrides")})
+    if "ForSequenceClassification" in overrides:
+        return "--hf-overrides"
+    is_overridden = embedding_file == "config.json" and "architectures" in overrides
+    return f"the model's {embedding_file}" if embedding_file and not is_overridden else ""
