@@ -168,8 +168,7 @@ async def read_npus(view: HostView, *, timeout_seconds: float = NPU_SMI_TIMEOUT_
     if not npus and npu_smi_answers:
         listing = await ask("-l")
         if listing.ok:
-            cards = npu_smi.parse_list(listing.stdout)
-            npus = tuple(Npu(device=index, card=card) for index, card in enumerate(cards))
+            npus = npu_smi.parse_list(listing.stdout)
     npus = _with_physical_ids(view, npus) or _from_device_files(view)
     fault: NpuSmiFault | None = info.fault
     if _CARD_OWNED in info.stdout + info.stderr and not report.npus:

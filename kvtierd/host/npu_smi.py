@@ -1,37 +1,30 @@
 """Parses the output of ``npu-smi``. Pure, and never raises on malformed text.
 
-The layout differs by chip and release (910B, two dies on A3 with ``Phy-ID``, 310P with ``Device``, 950PR
-without a chip column, wider tables since 26.x), so values are found by the names in the header rows, not by
-their columns. What is not there is ``None``. "MB" in these tables is 1024 * 1024 bytes.
+The layout differs by chip and release (910B, two dies on A3 with ``Phy-ID``, 310P with ``Device``, 950 without a chip
+column, wider tables since 26.x), so values are found by their column headings. What is not there or is in doubt is
+``None``, and a layout that is not understood is reported. "MB" in these tables is 1024 * 1024 bytes.
 """
 
 from __future__ import annotations
 
-import enum
 import itertools
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
+from kvtierd.host.npu_smi_tables import SmiTable, fold, split_tables
 from kvtierd.plan.inventory import Npu, NpuProcess, Record
+from kvtierd.plan.series import chip_family
 from kvtierd.quantities import MIB
 
 MAX_LINES = 10_000
 MAX_NPUS = 1024
-MAX_PROCESSES = 10_000
 
-_HEADER_WORDS = {
-    "npu", "npuid", "name", "chip", "chipid", "phyid", "device", "health", "busid", "aicore", "power", "temp",
-    "hugepagesusage", "memoryusage", "hbmusage",
-    "processid", "processname", "processmemory", "processidincontainer",
-}  # fmt: skip
+_UNKNOWN_LAYOUT = "npu-smi info has an unknown layout"
 _BUS_ID = re.compile(r"[0-9A-Fa-f]{4}:[0-9A-Fa-f]{2}:[0-9A-Fa-f]{2}\.[0-7]")
 
 
-class _Table(enum.StrEnum):
-    """The tables that ``npu-smi info`` prints."""
-
-    NPU = "npu"
-    PROCESS = "process"
+class _LayoutError(Exception):
+    """Says why the table of NPUs cannot be read."""
 
 
 class NpuReport(Record):
@@ -64,59 +57,31 @@ def parse_info(text: str) -> NpuReport:
     if len(lines) > MAX_LINES:
         problems.append(f"npu-smi printed {len(lines)} lines; only the first {MAX_LINES} were read")
         lines = lines[:MAX_LINES]
-    version = None
-    # The names by header row and cell. A die has as many rows as the header, which ends at a line of "+===".
-    headers: list[list[list[str]]] = []
-    table: _Table | None = None  # until the first known header
-    in_header = False
-    npu_records: list[dict[str, str]] = []
-    processes: list[NpuProcess] = []
-    position = 0  # row within the current record
-    for line in lines:
-        stripped = line.strip()
-        if stripped.startswith("+"):
-            if stripped.startswith("+="):
-                in_header = False
-            position = 0
-            continue
-        if not stripped.startswith("|"):
-            continue
-        cells = [cell.strip() for cell in stripped.strip("|").split("|")]
-        if match := re.search(r"npu-smi\s+(\S+)", cells[0]):
-            version = match[1]
-            continue
-        names = [_header_names(cell) for cell in cells]
-        header_words = {name for cell in names for name in cell if name in _HEADER_WORDS}
-        if header_words >= {"npu", "health"} or header_words >= {"npuid", "health"}:
-            table = _Table.NPU
-            headers = [names]
-            in_header = True
-            position = 0
-        elif "processid" in header_words:
-            table = _Table.PROCESS
-            headers = [names]
-            in_header = True
-            position = 0
-        elif in_header:
-            headers.append(names)
-        elif table is _Table.NPU:
-            row = position % len(headers)
-            if row == 0:
-                if len(npu_records) >= MAX_NPUS:
-                    problems.append(f"npu-smi lists more than {MAX_NPUS} dies; the rest was not read")
-                    break
-                npu_records.append({})
-            position += 1
-            if npu_records:
-                npu_records[-1].update(_row_values(headers[row], cells))
-        elif table is _Table.PROCESS and len(processes) < MAX_PROCESSES:
-            process = _process(_row_values(headers[0], cells))
-            if process is not None:
-                processes.append(process)
-    npus = _npus(npu_records, problems)
-    if not npus and not problems:
+    title = re.search(r"\| *npu-smi +(\S+)", text)
+    version = title[1] if title else None
+    tables = split_tables(lines)
+    npu_tables = [table for table in tables if "health" in table.headings()] or tables[:1]
+    try:
+        npus = _npus(npu_tables, problems)
+    except _LayoutError as error:
+        # Dies are numbered by their position, so without one row the others' numbers are in doubt too.
+        return NpuReport(version=version, problems=(*problems, f"{_UNKNOWN_LAYOUT}: {error}"))
+    if not npus:
         problems.append(f"npu-smi printed no table of NPUs: {_first_words(text)}")
-    return NpuReport(version=version, npus=npus, processes=tuple(processes), problems=tuple(problems))
+        return NpuReport(version=version, problems=tuple(problems))
+    if without_hbm := [str(npu.card) for npu in npus if chip_family(npu.name) and not npu.hbm_total_bytes]:
+        cards = ", ".join(dict.fromkeys(without_hbm))
+        problems.append(
+            f"npu-smi info gives no HBM-Usage(MB) for card {cards}, so that memory is not checked"
+        )
+    processes, are_all = _processes([table for table in tables if table not in npu_tables], npus)
+    if not are_all:
+        problems.append(
+            f"{_UNKNOWN_LAYOUT}: its list of processes cannot be read in full, so the NPUs' memory is not checked"
+        )
+        # Else the memory of a running engine would look like a leftover, for which the advice is to reset the card.
+        npus = tuple(npu.model_copy(update={"hbm_used_bytes": None}) for npu in npus)
+    return NpuReport(version=version, npus=npus, processes=processes, problems=tuple(problems))
 
 
 def parse_mapping(text: str) -> tuple[ChipMapping, ...]:
@@ -125,15 +90,17 @@ def parse_mapping(text: str) -> tuple[ChipMapping, ...]:
     rows: list[ChipMapping] = []
     for line in text.splitlines()[:MAX_LINES]:
         fields = re.split(r"\s{2,}|\t+", line.strip())
-        names = [_fold(field) for field in fields]
+        names = [fold(field) for field in fields]
         if "npuid" in names:
             header = names
             continue
         values = dict(zip(header, fields, strict=False))
         name = values.get("chipname", "")
-        card = _integer(values.get("npuid", values.get("slotid")))
-        if card is None or name.lower() == "mcu" or len(rows) >= MAX_NPUS:
+        card = _integer(values.get("npuid"))
+        if card is None or "mcu" in names or len(rows) >= MAX_NPUS:
             continue
+        if len(fields) != len(header):  # any value may be another column's
+            return ()
         logic_id = _integer(values.get("chiplogicid"))
         phy_id = _integer(values.get("chipphyid"))
         if logic_id is None and phy_id is None:
@@ -143,10 +110,23 @@ def parse_mapping(text: str) -> tuple[ChipMapping, ...]:
     return tuple(rows)
 
 
-def parse_list(text: str) -> tuple[int, ...]:
-    """``npu-smi info -l``: the card numbers, in the order printed. The last resort: it has nothing else."""
-    cards = re.findall(r"^\s*NPU ID\s*:\s*(\d{1,6})\s*$", text, flags=re.MULTILINE)
-    return tuple(dict.fromkeys(int(card) for card in cards[:MAX_NPUS]))
+def parse_list(text: str) -> tuple[Npu, ...]:
+    """``npu-smi info -l``: the dies of each card, in the order printed. The last resort: it has nothing else."""
+    chip_counts: dict[int, int] = {}
+    card = None
+    for line in text.splitlines()[:MAX_LINES]:
+        label, _, value = line.partition(":")
+        number = _integer(value.strip())
+        if fold(label) == "npuid" and number is not None:
+            card = number
+            chip_counts[card] = 1
+        elif fold(label) == "chipcount" and number is not None and card is not None:
+            chip_counts[card] = number
+    dies = ((card, chip) for card, count in chip_counts.items() for chip in range(count))
+    return tuple(
+        Npu(device=index, card=card, chip=chip)
+        for index, (card, chip) in enumerate(itertools.islice(dies, MAX_NPUS))
+    )
 
 
 def apply_mapping(npus: Iterable[Npu], mapping: Iterable[ChipMapping]) -> tuple[Npu, ...]:
@@ -168,7 +148,8 @@ def from_mapping(mapping: Iterable[ChipMapping]) -> tuple[Npu, ...]:
     """Dies from ``-m`` alone, when the main table is unavailable: no health, no memory."""
     return tuple(
         Npu(
-            device=next(number for number in (row.logic_id, row.phy_id, index) if number is not None),
+            # A 950 prints no logic id, and its physical ids are in another order.
+            device=index if row.logic_id is None else row.logic_id,
             card=row.card,
             chip=row.chip,
             physical_id=row.phy_id,
@@ -178,108 +159,90 @@ def from_mapping(mapping: Iterable[ChipMapping]) -> tuple[Npu, ...]:
     )
 
 
-def _fold(text: str) -> str:
-    """``HBM-Usage(MB)`` -> ``hbmusage``, ``Phy-ID`` -> ``phyid``: units, case and punctuation do not matter."""
-    return re.sub(r"[^a-z]", "", re.sub(r"\(.*?\)", "", text.lower()))
-
-
-def _header_names(cell: str) -> list[str]:
-    """The header names in one cell. Names are set apart by two blanks or more; narrow tables use one."""
-    names = []
-    for part in re.split(r"\s{2,}", cell):
-        if not part:
-            continue
-        whole = _fold(part)
-        if whole in _HEADER_WORDS or " " not in part:
-            names.append(whole)
-        else:
-            names.extend(_fold(word) for word in part.split(" "))
-    return names
-
-
-def _row_values(headers: list[list[str]], cells: list[str]) -> dict[str, str]:
-    values: dict[str, str] = {}
-    for names, cell in zip(headers, cells, strict=False):
-        if not names:
-            continue
-        # "63503/ 65536" and "0    / 0" are one value each.
-        words = re.sub(r"\s*/\s*", "/", cell).split()
-        if len(words) > len(names):  # the last name takes the rest: chip and process names may hold blanks
-            words = [*words[: len(names) - 1], " ".join(words[len(names) - 1 :])]
-        if len(words) == len(names):
-            values.update(zip(names, words, strict=True))
-            continue
-        # A value is missing: usages are recognised by their slash, the others come in order.
-        usages = [word for word in words if "/" in word]
-        usage_names = [name for name in names if name.endswith("usage")]
-        if usages:
-            # With fewer usages than names, it is the first ones that count as missing.
-            values.update(zip(usage_names[-len(usages) :], usages, strict=False))
-        plain_names = [name for name in names if not name.endswith("usage")]
-        values.update(zip(plain_names, (word for word in words if "/" not in word), strict=False))
-    return values
-
-
-def _npus(records: list[dict[str, str]], problems: list[str]) -> tuple[Npu, ...]:
-    npus: list[Npu] = []
-    chips_of_card: dict[int, int] = {}
-    for record in records:
-        card = _integer(record.get("npu", record.get("npuid")))
-        if card is None:
-            problems.append(f"npu-smi has a row without an NPU number: {' '.join(record.values())[:80]!r}")
-            continue
-        chip = _integer(record.get("chip", record.get("chipid")))
-        if chip is None:
-            chip = chips_of_card.get(card, 0)
-        chips_of_card[card] = chip + 1
-        used, total = _usage(record.get("hbmusage"))
-        bus_id = record.get("busid", "")
-        npus.append(
-            Npu(
-                device=_first(record, "phyid", "device", default=len(npus)),
-                card=card,
-                chip=chip,
-                physical_id=_integer(record.get("phyid")),
-                name=record.get("name", ""),
-                health=_known(record.get("health")),
-                bus_id=bus_id.upper() if _BUS_ID.fullmatch(bus_id) else None,
-                hbm_total_bytes=total,
-                hbm_used_bytes=used if total is not None else None,
-            )
-        )
-    devices = [npu.device for npu in npus]
-    if len(set(devices)) != len(devices):  # 310P numbers its devices per card on some releases
+def _npus(tables: Sequence[SmiTable], problems: list[str]) -> tuple[Npu, ...]:
+    entries: list[dict[str, str]] = []
+    for table in tables:
+        if not _has_columns(table, "name", "health"):
+            header = " ".join(cell for row in table.header for cell in row)
+            raise _LayoutError(f"NPU, Name and Health must each be one column of {_first_words(header)}")
+        entries += table.entries()
+    if len(entries) > MAX_NPUS:
+        problems.append(f"npu-smi lists more than {MAX_NPUS} dies; the rest was not read")
+    npus = [_npu(entry, position) for position, entry in enumerate(entries[:MAX_NPUS])]
+    if len({(npu.card, npu.chip) for npu in npus}) != len(npus):
+        raise _LayoutError("no column Chip tells the dies of one card apart")
+    if len({npu.device for npu in npus}) != len(npus):  # 310P numbers its devices per card on some releases
         npus = [npu.model_copy(update={"device": index}) for index, npu in enumerate(npus)]
     return tuple(npus)
 
 
-def _process(values: dict[str, str]) -> NpuProcess | None:
-    card = _integer(values.get("npu", values.get("npuid")))
-    pid = _integer(values.get("processid"))
-    if card is None or pid is None:  # "No running processes found in NPU 0"
+def _npu(entry: dict[str, str], position: int) -> Npu:
+    card = _number(entry, "npu", "npuid")
+    health = _known(entry.get("health"))
+    if card is None or (health is not None and not health.isalpha()):
+        raise _LayoutError(f"entry {position + 1} does not fit the headings NPU and Health")
+    device = _number(entry, "phyid", "device")
+    used_bytes, total_bytes = _usage(entry.get("hbmusage(mb)"))
+    bus_id = entry.get("busid", "")
+    return Npu(
+        device=position if device is None else device,
+        card=card,
+        chip=_number(entry, "chip", "chipid") or 0,
+        physical_id=_number(entry, "phyid"),
+        name=entry.get("name", ""),
+        health=health,
+        bus_id=bus_id.upper() if _BUS_ID.fullmatch(bus_id) else None,
+        hbm_total_bytes=total_bytes,
+        hbm_used_bytes=used_bytes,
+    )
+
+
+def _processes(tables: Sequence[SmiTable], npus: Sequence[Npu]) -> tuple[tuple[NpuProcess, ...], bool]:
+    """The processes that can be read, and whether they are all that are listed, each with its memory."""
+    process_tables = [table for table in tables if _has_columns(table, "processid")]
+    if not process_tables:  # old releases print none
+        return (), not any(table.rows for table in tables)
+    needs_chip = any(npu.chip for npu in npus)
+    listed = [_process(entry, needs_chip=needs_chip) for table in process_tables for entry in table.entries()]
+    are_all = all(process is not None and process.memory_bytes is not None for process in listed)
+    return tuple(process for process in listed if process is not None), are_all
+
+
+def _process(entry: dict[str, str], *, needs_chip: bool) -> NpuProcess | None:
+    card = _number(entry, "npu", "npuid")
+    chip = _number(entry, "chip", "chipid")
+    pid = _number(entry, "processid")
+    if card is None or pid is None or (needs_chip and chip is None):
         return None
-    memory_mb = _integer(values.get("processmemory"))
+    memory_mb = _number(entry, "processmemory(mb)")
     return NpuProcess(
         card=card,
-        chip=_integer(values.get("chip", values.get("chipid"))) or 0,
+        chip=chip or 0,
         pid=pid,
-        name=values.get("processname", ""),
+        name=entry.get("processname", ""),
         memory_bytes=None if memory_mb is None else memory_mb * MIB,
-        pid_in_container=_integer(values.get("processidincontainer")),
+        pid_in_container=_number(entry, "processidincontainer"),
     )
+
+
+def _has_columns(table: SmiTable, *names: str) -> bool:
+    """Whether the table has exactly one column for the card's number, and one for each of these names."""
+    headings = table.headings()
+    card_columns = headings.count("npu") + headings.count("npuid")
+    return card_columns == 1 and all(headings.count(name) == 1 for name in names)
 
 
 def _usage(text: str | None) -> tuple[int | None, int | None]:
     """``3401/65536`` in MB as bytes (used, total). A total of 0 means that the chip has none of this memory."""
-    match = re.fullmatch(r"(\d{1,9})/(\d{1,9})", text or "")
+    match = re.fullmatch(r"(\d{1,9})\s*/\s*(\d{1,9})", text or "")
     if not match or int(match[2]) == 0:
         return None, None
     return int(match[1]) * MIB, int(match[2]) * MIB
 
 
-def _first(record: dict[str, str], *names: str, default: int) -> int:
-    numbers = (_integer(record.get(name)) for name in names)
-    return next((number for number in numbers if number is not None), default)
+def _number(entry: dict[str, str], *headings: str) -> int | None:
+    """The number below the first of these headings that the entry has."""
+    return next((_integer(entry[heading]) for heading in headings if heading in entry), None)
 
 
 def _integer(text: str | None) -> int | None:

@@ -32,6 +32,8 @@ from kvtierd.quantities import format_size
 
 __all__ = ["GROUP"]
 
+_READ_BY_HAND = "read npu-smi info yourself; if its tables look right, this driver needs a newer kvtierd"
+
 
 @GROUP.check(
     "npu-smi",
@@ -61,6 +63,8 @@ async def npu_smi(context: CheckContext) -> Outcome:
         return warn(text, hint)
     cards = len({npu.card for npu in inventory.npus})
     detail = f"{len(inventory.npus)} dies on {cards} cards ({_names(inventory.npus)})"
+    if _is_partly_unread(inventory):
+        return unknown(f"{detail}; {text}", _READ_BY_HAND)
     return warn(f"{detail}; {text}") if problems else ok(detail)
 
 
@@ -121,6 +125,8 @@ async def hbm(context: CheckContext) -> Outcome:
                 " and no process is listed"
             )
             outcomes.append(fail(detail) if npu.device in planned else warn(detail))
+    if _is_partly_unread(inventory) and not outcomes:
+        return unknown("the memory in use cannot be read from npu-smi info", _READ_BY_HAND)
     if all(npu.hbm_used_bytes is None for npu in inventory.npus) and not outcomes:
         listed = any(npu.health for npu in inventory.npus)
         return absent("these cards list no HBM") if listed else unknown("npu-smi reports no memory")
@@ -153,6 +159,8 @@ async def held(context: CheckContext) -> Outcome:
     engines = [unit for unit in units if unit.kind == "engine"]
     if not engines and not outcomes:
         return absent("no engine is planned")
+    if not outcomes and _is_partly_unread(await context.inventory()):
+        return unknown("whether the cards are free cannot be read from npu-smi info", _READ_BY_HAND)
     return _all_of(
         outcomes, f"{sum(len(unit.devices) for unit in engines)} devices of {len(engines)} engines"
     )
@@ -261,6 +269,11 @@ async def _device_files(context: CheckContext) -> tuple[tuple[str, ...], tuple[s
         series = "A5"
     planned = sorted({device for unit in await _engines(context) for device in unit.devices})
     return shared_devices(series), die_devices(planned, npus)
+
+
+def _is_partly_unread(inventory: Inventory) -> bool:
+    """Whether npu-smi ran well, but some of its output was not understood."""
+    return inventory.npu_smi_fault is None and bool(inventory.npu_problems)
 
 
 async def _with_npus(context: CheckContext) -> Inventory:

@@ -23,7 +23,8 @@ def table(name: str) -> str:
         ("a3-wide-26", "26.0.rc2", 16, 8, "Ascend910", 65536),
         ("310p", "24.1.rc2", 4, 2, "310P3", None),
         ("300i-duo", "25.0.rc1.1", 2, 1, "310P3", None),
-        ("950pr", "26.0.rc2", 8, 8, "Ascend950PR", 131072),
+        ("950dt-wide", "26.2.0", 2, 2, "Ascend950DT", 98304),
+        ("950pr", "25.7.rc1", 8, 8, "Ascend950PR", 131072),
         ("910prob", "23.0.3", 1, 1, "910ProB", 32768),
     ],
 )
@@ -123,17 +124,23 @@ def test_mapping_gives_the_drivers_own_numbers() -> None:
 
 def test_mapping_of_950_has_other_columns() -> None:
     rows = npu_smi.parse_mapping(table("mapping-950"))
-    assert [(row.card, row.chip, row.logic_id, row.phy_id) for row in rows] == [(0, 0, 0, 0), (1, 0, 1, 1)]
+    assert [(row.card, row.chip, row.logic_id, row.phy_id) for row in rows] == [
+        (0, 0, None, 3),
+        (1, 0, None, 2),
+    ]
+    assert [npu.device for npu in npu_smi.from_mapping(rows)] == [0, 1]
 
 
 def test_list() -> None:
-    assert npu_smi.parse_list(table("list")) == (3, 5)
+    assert npu_smi.parse_list(table("list")) == (Npu(device=0, card=3), Npu(device=1, card=5))
+    two_dies_each = npu_smi.parse_list(table("list").replace(": 1", ": 2"))
+    assert [(npu.card, npu.chip) for npu in two_dies_each] == [(3, 0), (3, 1), (5, 0), (5, 1)]
     assert npu_smi.parse_list("nonsense") == ()
 
 
 def test_a_flood_is_bounded() -> None:
     head = "| NPU Name | Health |\n+===+\n"
-    report = npu_smi.parse_info(head + "| 1 910B3 | OK |\n" * 5000)
+    report = npu_smi.parse_info(head + "".join(f"| {card} 910B3 | OK |\n" for card in range(5000)))
     assert len(report.npus) == npu_smi.MAX_NPUS
     assert "more than" in report.problems[0]
     assert "only the first" in npu_smi.parse_info("\n" * 20_000).problems[0]
