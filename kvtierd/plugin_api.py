@@ -17,6 +17,7 @@ from kvtierd.checks import (
     unknown,
     warn,
 )
+from kvtierd.command_lines.config_file import JoinedOptions, join_config_file
 from kvtierd.command_lines.engine import EngineLine, version_of
 from kvtierd.command_lines.engine import read_line as read_engine_line
 from kvtierd.command_lines.imported import EngineCommand, ImportedEngine
@@ -119,6 +120,7 @@ __all__ = [
     "HttpProbe",
     "ImportedEngine",
     "Inventory",
+    "JoinedOptions",
     "KvInputs",
     "KvtierError",
     "LocalConf",
@@ -152,6 +154,7 @@ __all__ = [
     "hookimpl",
     "interface_env",
     "is_hash_seed",
+    "join_config_file",
     "merge_env",
     "note",
     "ok",

@@ -25,6 +25,11 @@ STORES: Final = frozenset(
 )
 """The names that vllm-ascend's pool connector has had in different releases."""
 
+_CLI_MODULES: Final = (
+    "vllm.entrypoints.cli.main",
+    "sglang.cli.main",
+)  # the same as the programs vllm and sglang
+_SERVER_MODULE: Final = re.compile(r"vllm\.entrypoints\.[\w.]*_server[\w.]*|sglang\.launch_server\w*")
 _SHORT: Final = {"tp": "tensor-parallel-size", "pp": "pipeline-parallel-size", "dp": "data-parallel-size"}
 _SGLANG_NAMES: Final = {"tp-size": "tensor-parallel-size", "pp-size": "pipeline-parallel-size",
                         "dp-size": "data-parallel-size", "enable-hicache": "enable-hierarchical-cache"}  # fmt: skip
@@ -163,16 +168,29 @@ def read_line(argv: Sequence[str], who: str, source: str, env: Mapping[str, str]
             if index and re.fullmatch(r"python[\d.]*", words[index - 1].rsplit("/", 1)[-1]):
                 python = words[index - 1]
             return _line(program, words[index + 2 :], who, source, _env(words[:index], env), python)
-        if (
-            word == "-m"
-            and following
-            and following[0].startswith(("vllm.entrypoints", "sglang.launch_server"))
-        ):
-            kind = following[0].partition(".")[0]
-            # kvtierd's own units have "-c PROGRAM" between the interpreter and "-m".
-            start = index - 3 if index > 2 and words[index - 2] == "-c" else index - 1
-            before = words[start] if index else None
-            return _line(kind, words[index + 2 :], who, source, _env(words[:index], env), before)
+        module = following[0] if word == "-m" and following else ""
+        has_subcommand = module in _CLI_MODULES and words[index + 2 : index + 3] == ["serve"]
+        if has_subcommand or _SERVER_MODULE.fullmatch(module):
+            kind = module.partition(".")[0]
+            first_option = index + (3 if has_subcommand else 2)
+            before = words[:index]
+            return _line(kind, words[first_option:], who, source, _env(before, env), _interpreter(before))
+    return None
+
+
+def with_words(line: EngineLine, words: Sequence[str]) -> EngineLine:
+    """The same engine with these options in place of its own."""
+    flags, _ = _flags(words, line.kind)
+    model = line.model or flags.get("model") or flags.get("model-path", "")
+    return dataclasses.replace(line, model=model, flags=flags, words=tuple(words))
+
+
+def _interpreter(before: Sequence[str]) -> str | None:
+    """The program in front of ``-m``, past Python's own options. kvtierd's units have ``-c PROGRAM`` there."""
+    for index in reversed(range(len(before))):
+        is_value = index > 0 and before[index - 1] in {"-c", "-W", "-X"}
+        if not is_value and not before[index].startswith("-"):
+            return before[index]
     return None
 
 

@@ -14,7 +14,8 @@ class EngineCommand(Record):
 
     Attributes:
         argv: It may begin with other programs, such as ``nohup``.
-        files: The text of each ``@FILE`` in it that could be read, by that word.
+        files: The text of each ``@FILE`` in it that could be read, by that word, and of its ``--config`` file, by
+            the path as it is written.
         secret_stem: How the names of files for its secrets begin: an absolute path without an extension.
     """
 
@@ -38,6 +39,7 @@ class ImportedEngine(Record):
         moved_variables: Variables whose secrets are in those files now.
         reasons: Why the planned command differs in an option or variable, by the beginning of its name.
         remarks: What else the operator should know.
+        device_indexes: The places of its devices among those that it sees, if they are not the first ones.
     """
 
     settings: dict[str, Any]
@@ -50,3 +52,4 @@ class ImportedEngine(Record):
     moved_variables: tuple[str, ...] = ()
     reasons: dict[str, str] = Field(default_factory=dict)
     remarks: tuple[str, ...] = ()
+    device_indexes: tuple[int, ...] = ()

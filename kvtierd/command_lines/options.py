@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from kvtierd.plan.engine_profile import EngineOption, EngineProfile
+from kvtierd.plan.file_options import MAX_DEPTH
 
 # "-O2", or "--name.json_key=value", whose key and value are optional.
 _OPTION = re.compile(
@@ -29,8 +30,30 @@ class Options(NamedTuple):
     repeated: list[str]
 
     def as_args(self) -> dict[str, Any]:
-        """As ``[engine.args]``: a number or table wherever that gives the engine the same value again."""
+        """As ``[engine.args]``: a number or table wherever that gives the engine the same value again.
+
+        Raises:
+            ValueError: The JSON in an option is nested too deeply.
+        """
+        for name, texts in self.values.items():
+            if any(map(_is_too_deep, texts)):
+                raise ValueError(f"the JSON of --{name} is nested more than {MAX_DEPTH} deep")
         return {name: _as_setting(texts) for name, texts in self.values.items()}
+
+
+def _is_too_deep(text: str) -> bool:
+    try:
+        level = [json.loads(text)]
+    except ValueError:
+        return False
+    except RecursionError:
+        return True
+    for _ in range(MAX_DEPTH + 1):
+        collections = [value for value in level if isinstance(value, dict | list)]
+        level = []
+        for collection in collections:
+            level += collection.values() if isinstance(collection, dict) else collection
+    return bool(level)
 
 
 def _as_setting(texts: list[str]) -> Any:
@@ -59,8 +82,13 @@ def split_options(words: Sequence[str], profile: EngineProfile) -> Options:
         name, option = _long_name(match["name"] or "-O", options_by_name)
         name += match["json_key"] or ""
         value = match["level"] or match["value"]
-        if name in options.values:
+        # An alias or the opposite switch also replaces what came before.
+        spellings = (
+            [other.lstrip("-") for other in option.names] if option and not match["json_key"] else [name]
+        )
+        for earlier in options.values.keys() & spellings:
             options.repeated.append(name)
+            del options.values[earlier]
         values = [] if value is None else [value]
         # The same list, not a copy: the words that follow are appended to it above.
         options.values[name] = values
@@ -97,7 +125,7 @@ def _count(option: EngineOption | None, many: int) -> int:
 def _typed(text: str) -> Any:
     try:
         value = json.loads(text) if text.lstrip().startswith("{") else None
-    except (ValueError, RecursionError):
+    except ValueError:
         value = None
     return value if value and _fits_toml(value) else _number(text)
 

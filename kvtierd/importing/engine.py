@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
+import itertools
 import posixpath
 import re
 from collections.abc import Collection, Iterator, Mapping
@@ -10,11 +12,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvtierd.base.secrets.redact import redact
+from kvtierd.command_lines.engine import read_line
 from kvtierd.command_lines.imported import EngineCommand, ImportedEngine
 from kvtierd.drivers import BoundedDriver
 from kvtierd.importing.container import container_dies, container_settings, published
 from kvtierd.importing.found import FoundEngine, unknown_error
 from kvtierd.importing.owners import read_as, read_as_process
+from kvtierd.importing.relative_paths import REASON, RelativePaths
 from kvtierd.importing.rights import reader_of
 from kvtierd.plan.keys import path_on_host
 
@@ -73,16 +77,19 @@ def engine_table(
     remarks = list(engine.remarks)
     try:
         container = container_settings(engine.container, remarks) if engine.container else {}
-        command = _command_with_files(engine, container.get("mounts", ()))
+        mounts = container.get("mounts", ())
+        paths = RelativePaths(engine, functools.partial(_is_file, engine, mounts), remarks)
+        command = _command_with_files(engine, mounts, paths)
         # The driver is asked twice: its first answer gives the name, which the files for secrets carry.
         plugin, first = next(_conversions(command, drivers))
         name = _name(first, taken_names)
         stem = f"{secret_directory}/{name}"
         imported = drivers[plugin].import_command(command.model_copy(update={"secret_stem": stem})) or first
+        imported = _with_absolute_paths(imported, drivers[plugin], paths)
         settings = {key: value for key, value in imported.settings.items() if value is not None}
-        settings |= _address(engine, settings) | {"model": _model(engine, str(settings["model"]))}
+        settings |= _address(engine, settings)
         dies = container_dies(engine.container, dict(engine.env)) if engine.container else None
-        devices = _devices(engine, dies, imported.workers)
+        devices = _devices(engine, dies, imported)
     except ValueError as error:
         raise unknown_error([f"{engine.where}: {error}"]) from None
     python = str(settings.pop("python", ""))
@@ -117,13 +124,28 @@ def engine_table(
     return EngineTable(engine, imported, table, secrets, secret_files, [*remarks, *imported.remarks], dies)
 
 
-def _command_with_files(engine: FoundEngine, mounts: Collection[str]) -> EngineCommand:
-    """The command, with the text of each readable ``@FILE`` that it names."""
+def _is_file(engine: FoundEngine, mounts: Collection[str], path: str) -> bool:
+    """Nothing is taken from the file, so it does not count among the engine's ``files_read``."""
+    return read_engine_file(dataclasses.replace(engine, files_read=[]), mounts, path) is not None
+
+
+def _command_with_files(engine: FoundEngine, mounts: Collection[str], paths: RelativePaths) -> EngineCommand:
+    """The command, with the text of each readable ``@FILE`` that it names, and that of its ``--config`` file."""
     references = {word[word.index("@") :] for word in engine.argv if re.match(r"(--[\w-]+=)?@", word)}
     files = {}
     for reference in references:
         if text := read_engine_file(engine, mounts, reference.removeprefix("@")):
             files[reference] = text
+    line = read_line(engine.argv, engine.where, "given")
+    for option, value in itertools.pairwise(line.words if line else ()):
+        if option == "--config":
+            path = paths.required("--config", value)
+            if (text := read_engine_file(engine, mounts, path)) is None:
+                raise ValueError(
+                    f"{path} may set the engine's address, name and key, but it is missing here, not readable for the"
+                    " engine's owner, or not UTF-8 text"
+                )
+            files[value] = text
     return EngineCommand(argv=engine.argv, env=dict(engine.env), files=files)
 
 
@@ -162,28 +184,49 @@ def _address(engine: FoundEngine, settings: Mapping[str, Any]) -> dict[str, Any]
     return {"host": "127.0.0.1" if host == "localhost" else host, "port": port}
 
 
-def _model(engine: FoundEngine, model: str) -> str:
-    """An absolute path for a relative one; a hub's name stays."""
-    path = posixpath.normpath(posixpath.join(engine.directory, model))
-    is_directory = engine.directory and read_engine_file(engine, (), f"{path}/config.json") is not None
-    if model.startswith("/") or not (model.startswith(".") or is_directory):
-        return model
-    if not engine.directory:
+def _with_absolute_paths(
+    imported: ImportedEngine, driver: BoundedDriver, paths: RelativePaths
+) -> ImportedEngine:
+    """The engine with absolute paths for its model and in its options, under the name that its clients use."""
+    old_model = str(imported.settings["model"])
+    old_args = imported.settings.get("args") or {}
+    model = paths.model(old_model)
+    args = {name: paths.in_value(name, value) for name, value in old_args.items()}
+    reasons = {"model": REASON} if model != old_model else {}
+    reasons |= imported.reasons | {name: REASON for name in args if args[name] != old_args[name]}
+    if driver.served_names(model, args) != driver.served_names(old_model, args):
+        named_args = args | {"served-model-name": old_model}
+        if driver.served_names(model, named_args) == (old_model,):  # the driver knows this option
+            args = named_args
+            reasons["served-model-name"] = (
+                "keeps the name that clients use, although the model's path changes"
+            )
+    settings = imported.settings | {"model": model, "args": args}
+    return imported.model_copy(update={"settings": settings, "reasons": reasons})
+
+
+def _devices(engine: FoundEngine, dies: list[int] | None, imported: ImportedEngine) -> list[int]:
+    """The host's numbers of the dies that the engine uses: one for each worker, by default the first that it sees."""
+    visible = _visible_devices(engine, dies)
+    indexes = imported.device_indexes
+    if visible is None and imported.workers is None:
+        raise ValueError(f"the command does not tell how many devices it uses; set {VISIBLE_DEVICES}")
+    if not visible:
+        devices = list(indexes or range(min(imported.workers or 1, 64)))
+    elif max(indexes, default=0) >= len(visible):
         raise ValueError(
-            f"the model {model} is relative to a directory that is not known; write its absolute path"
+            f"its options ask for device {max(indexes)}, counted from 0, but it sees only {len(visible)}"
         )
-    return path
+    else:
+        devices = [visible[index] for index in indexes] or visible
+    return devices[: imported.workers or None]
 
 
-def _devices(engine: FoundEngine, dies: list[int] | None, workers: int | None) -> list[int]:
-    """The host's numbers of the dies that the engine uses: the first that it sees, one for each worker."""
+def _visible_devices(engine: FoundEngine, dies: list[int] | None) -> list[int] | None:
+    """The host's numbers of the dies that the engine sees; ``None`` if nothing limits them."""
     visible = engine.env.get(VISIBLE_DEVICES, "")
     if not visible:
-        if dies is None and workers is None:
-            raise ValueError(f"the command does not tell how many devices it uses; set {VISIBLE_DEVICES}")
-        if not dies:
-            dies = list(range(min(workers or 1, 64)))
-        return dies[: workers or None]
+        return dies
     if not re.fullmatch(r" *[0-9]{1,2}( *, *[0-9]{1,2})*,? *", visible):
         raise ValueError(f"{VISIBLE_DEVICES} is {visible!r}, not a list of numbers")
     numbers = [int(number) for number in re.findall(r"[0-9]+", visible)]
@@ -192,4 +235,4 @@ def _devices(engine: FoundEngine, dies: list[int] | None, workers: int | None) -
         numbers = [dies[number] for number in numbers]
     elif dies is not None and not set(numbers) <= set(dies):
         raise ValueError(f"{VISIBLE_DEVICES} is {visible}, but the container has only the devices {dies}")
-    return numbers[: workers or None]
+    return numbers

@@ -24,10 +24,15 @@ def option_paths(args: Mapping[str, Any]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(path for path in _paths(args) if not _IMAGE_PATH.match(path)))
 
 
+def is_input_option(name: str) -> bool:
+    """Whether a path in this option or JSON key is one that the engine reads."""
+    return not _NON_INPUT_OPTION.search(name)
+
+
 def _paths(value: Any) -> Iterator[str]:
     if isinstance(value, Mapping):
         for key, item in value.items():
-            if not _NON_INPUT_OPTION.search(str(key)):
+            if is_input_option(str(key)):
                 yield from _paths(item)
     elif isinstance(value, list | tuple):
         for item in value:

@@ -34,7 +34,7 @@ SECTIONS: Final[Mapping[str, str]] = {
     " HttpProbe HttpTls TcpProbe LogProbe RestartPolicy StopPolicy Remarks Note Refusal",
     "Observations": "EngineObservation read_samples Sample read_buckets only_samples StartFacts",
     "Profiles and command lines": "ProfileSource recorded_profile EngineProfile EngineCommand ImportedEngine"
-    " split_options read_engine_line EngineLine version_of",
+    " split_options join_config_file JoinedOptions read_engine_line EngineLine version_of",
     "Gateway drivers": "GatewayDriver GatewayContext GatewayLaunch Worker WorkerState GatewayObservation",
     "Checks": "Group Check CheckContext Outcome ok note warn fail unknown absent CannotTellError CommandRule",
 }

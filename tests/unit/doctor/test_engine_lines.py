@@ -20,7 +20,7 @@ def line(*words):
         (("/opt/v/bin/vllm", "serve", "/m"), "vllm", "/m", "/opt/v/bin/python3"),
         (("/opt/v/bin/python3.11", "/usr/bin/vllm", "serve", "/m"), "vllm", "/m", "/opt/v/bin/python3.11"),
         (("python3", "-m", "vllm.entrypoints.openai.api_server", "--model=/m"), "vllm", "/m", "python3"),
-        (("python3", "-m", "vllm.entrypoints.cli.main", "--model", "/m"), "vllm", "/m", "python3"),
+        (("python3", "-m", "vllm.entrypoints.cli.main", "serve", "/m"), "vllm", "/m", "python3"),
         (("python3", "-m", "sglang.launch_server", "--model-path", "/m"), "sglang", "/m", "python3"),
         (
             ("python3", "-c", "...", "-m", "sglang.launch_server", "--model-path", "/m"),

@@ -3,9 +3,17 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any, Final
 
-from kvtierd.plugin_api import EngineCommand, EngineProfile, ImportedEngine, read_engine_line, split_options
+from kvtierd.plugin_api import (
+    EngineCommand,
+    EngineProfile,
+    ImportedEngine,
+    join_config_file,
+    read_engine_line,
+)
+from kvtierd_sglang.cards import CARD_FLAGS, card_indexes
 from kvtierd_sglang.flags import EXTRA_CONFIG, read_options
 from kvtierd_sglang.sizing import ranks_of
 
@@ -33,9 +41,9 @@ REASONS: Final = {
     "tp-size": "one rank for each device",
     "disaggregation-": "kvtierd derives it from the engine's role",
     "node-rank": "kvtierd derives it for an engine over several hosts",
-    **dict.fromkeys(
-        (*_SECRETS, "config"), "secrets are in a file of mode 0600: every user can read a command line"
-    ),
+    **dict.fromkeys(_SECRETS, "secrets are in a file of mode 0600: every user can read a command line"),
+    "config": "options are in the settings, and secrets in a file of mode 0600: every user can read a command line",
+    **dict.fromkeys(CARD_FLAGS, "the engine sees only its devices"),
     "PYTHONHASHSEED": "engines find each other's blocks only with the same seed",
 }
 
@@ -45,7 +53,7 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     line = read_engine_line(command.argv, "", "given")
     if line is None or line.kind != "sglang":
         return None
-    options = split_options(line.words, profile)
+    line, options, file_secrets, remarks = join_config_file(line, command, profile)
     given = options.values
     given["model"] = given.pop("model-path", []) or given.get("model") or options.plain[:1]
     if stray := [word for word in options.plain if word not in given["model"]]:
@@ -57,7 +65,8 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         for k, v in options.as_args().items()
         if k not in {"model", "enable-metrics", "enable-cache-report"}
     }
-    remarks = [f"--{name} is given more than once; the last one is kept" for name in options.repeated]
+    if args.get("config") in command.files:
+        del args["config"]
     settings = {
         "model": given["model"][0],
         "host": args.pop("host", "127.0.0.1"),
@@ -76,6 +85,10 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     memcache = {name: str(storage.pop(key)) for key, name in _POOL_KEYS.items() if key in storage}
     checked = read_options(args, ready_deadline_seconds=1, drain_seconds=1)
     workers = max(1, ranks_of(checked) // checked.number("nnodes"))
+    device_indexes = card_indexes(checked, workers) if args.keys() & CARD_FLAGS else ()
+    for name in CARD_FLAGS:
+        if not re.fullmatch(r"[0-9]{1,2}", str(value := args.pop(name, 0))):
+            raise ValueError(f"--{name} is {value!r}, not a number of cards")
     for switch in _L2_SWITCHES:
         args.pop(switch, None)
     if storage:
@@ -94,7 +107,7 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         )
     files = {}
     secrets = {}
-    for name in _SECRETS:
+    for name in (*_SECRETS, *file_secrets):
         if args.pop(name, None) is not None:
             # The pop has taken the secret off the command line. `given` has its text as it was written.
             secrets[name] = "".join(given[name])
@@ -105,8 +118,9 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         files[args["config"]] = json.dumps(secrets)
     return ImportedEngine(
         settings=settings | {"python": line.python, "args": args},
-        options=given,
+        options={name: values for name, values in given.items() if name not in file_secrets},
         workers=workers,
+        device_indexes=device_indexes,
         uses_pool=line.uses_memcache,
         memcache=memcache,
         api_key=secrets.get("api-key", ""),

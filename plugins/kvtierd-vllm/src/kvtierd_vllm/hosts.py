@@ -113,7 +113,8 @@ def follower_readiness(placement: Placement, deadline_seconds: float) -> Readine
     return Readiness(probes=(LogProbe(contains=placement.ready_line),), deadline_seconds=deadline_seconds)
 
 
-def _has_one_server_per_rank(args_by_name: Mapping[str, Any]) -> bool:
+def has_one_server_per_rank(args_by_name: Mapping[str, Any]) -> bool:
+    """Whether each data-parallel rank is a process with its own API server."""
     return _RANK in args_by_name or args_by_name.get("data-parallel-external-lb") is True
 
 
@@ -122,7 +123,7 @@ def _has_own_server(args_by_name: Mapping[str, Any]) -> bool:
     switches = ("data-parallel-hybrid-lb", "data-parallel-multi-port-external-lb")
     # vLLM takes a start rank without --headless for the hybrid mode.
     return (
-        _has_one_server_per_rank(args_by_name)
+        has_one_server_per_rank(args_by_name)
         or _START_RANK in args_by_name
         or any(args_by_name.get(s) is True for s in switches)
     )
@@ -130,7 +131,7 @@ def _has_own_server(args_by_name: Mapping[str, Any]) -> bool:
 
 def local_ranks(args_by_name: Mapping[str, Any], size: int, remarks: Remarks) -> int:
     """The data-parallel ranks on each host."""
-    default = 1 if _has_one_server_per_rank(args_by_name) else size
+    default = 1 if has_one_server_per_rank(args_by_name) else size
     return count_of(args_by_name, "data-parallel-size-local", remarks, default=default, minimum=0)
 
 
@@ -138,7 +139,7 @@ def _by_data_parallelism(
     context: EngineContext, args_by_name: Mapping[str, Any], size: int, local: int, remarks: Remarks
 ) -> Placement:
     nodes = len(context.nodes) or 1
-    per_rank = _has_one_server_per_rank(args_by_name)
+    per_rank = has_one_server_per_rank(args_by_name)
     rank_option = _RANK if per_rank else _START_RANK
     # With a rank or the head's address written, the other parts may be in other settings.
     if local * nodes != size and rank_option not in args_by_name and _ADDRESS not in args_by_name:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+from collections.abc import Mapping
 from typing import Any, Final
 
 from kvtierd.plugin_api import (
@@ -10,11 +12,12 @@ from kvtierd.plugin_api import (
     EngineProfile,
     ImportedEngine,
     Remarks,
+    join_config_file,
     read_engine_line,
-    split_options,
 )
+from kvtierd_vllm.api_servers import default_api_servers
 from kvtierd_vllm.arguments import count_of
-from kvtierd_vllm.hosts import RPC_PORT_OPTION, count_workers, local_ranks
+from kvtierd_vllm.hosts import API_SERVERS_OPTION, RPC_PORT_OPTION, count_workers, local_ranks
 from kvtierd_vllm.transfer import DEFAULT_CONNECTOR, DIRECT_FIELDS, OPTIONS_KEY, ROLES, SIDES
 
 _TRANSFER: Final = "kv-transfer-config"
@@ -25,7 +28,7 @@ _SECRETS: Final = {
 _OTHER_HOSTS: Final = "kvtierd names it for an engine over several hosts"
 REASONS: Final = {
     "model": "a link to the same weights whose name identifies them, so that other weights never get their blocks",
-    "served-model-name": "keeps the name that clients use, although the model's path is a link",
+    "served-model-name": "keeps the name that clients use, although the model's path changes",
     "tokenizer": "keeps the real path, by which vLLM chooses some chat templates",
     **dict.fromkeys(
         ("speculative-config", "spec-model"), "a draft in the model's own files gets the same link"
@@ -36,10 +39,12 @@ REASONS: Final = {
     "disable-access-log-for-endpoints": "keeps kvtierd's own polling out of the log",
     "no-disable-hybrid-kv-cache-manager": "this model needs it with the pool",
     "additional-config": "this version has no such option, and it was off",
-    "api-server-count": "a headless part has no API servers",
+    "api-server-count": "it runs as many API servers as it did; a headless part has none",
+    "device-ids": "the engine sees only its devices",
+    "config": "options are in the settings, and secrets in a file of mode 0600: every user can read a command line",
     _TRANSFER: "kvtierd connects the engine to its pool, with a lookup port of its own and safe loads",
     **dict.fromkeys(
-        (*_SECRETS, *_SECRETS.values(), "config"),
+        (*_SECRETS, *_SECRETS.values()),
         "secrets are in a file of mode 0600: every user can read a command line",
     ),
     **dict.fromkeys(("data-parallel-", "node-rank", "master-", "headless"), _OTHER_HOSTS),
@@ -57,7 +62,8 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     line = read_engine_line(command.argv, "", "given")
     if line is None or line.kind != "vllm":
         return None
-    options = split_options(line.words, profile)
+    is_serve = command.argv[-len(line.words) - 1] == "serve"
+    line, options, file_secrets, remarks = join_config_file(line, command, profile)
     if len(options.plain) > 1:
         raise ValueError(f"{options.plain[1]!r} is neither the model nor the value of an option")
     given = options.values
@@ -65,7 +71,8 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     if not given["model"]:
         raise ValueError("the command names no model")
     args = {k: v for k, v in options.as_args().items() if k != "model" and not k.startswith(_TRANSFER)}
-    remarks = [f"--{name} is given more than once; the last one is kept" for name in options.repeated]
+    if args.get("config") in command.files:
+        del args["config"]
     host = args.pop("host", "0.0.0.0")
     settings = {
         "model": given["model"][0],
@@ -80,11 +87,12 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     if line.has_other_store:
         remarks.append("its store has another back end than MemCache; it gets MemCache")
     workers = count_workers(args, Remarks())
+    device_indexes = _device_indexes(args.pop("device-ids")) if workers and "device-ids" in args else ()
     files = {}
     secrets = {
         name: [command.env[variable]] for name, variable in _SECRETS.items() if command.env.get(variable)
     }
-    for name in _SECRETS:
+    for name in (*_SECRETS, *file_secrets):
         if args.pop(name, None) is not None:
             secrets[name] = given[name]
     if secrets:
@@ -92,14 +100,20 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
             raise ValueError(f"move the secret {next(iter(secrets))} into {args['config']}")
         args["config"] = f"{command.secret_stem}.yaml"
         files[args["config"]] = json.dumps({name: _config_value(words) for name, words in secrets.items()})
-    # This also adds options to `args`.
-    remarks += _keep_placement(args)
+    # These also add options to `args`.
+    remarks_of_part = _keep_placement(args)
+    remarks += remarks_of_part
+    if not is_serve:
+        _keep_one_api_server(args)
+    elif not remarks_of_part:  # a part is always planned with vllm serve, which has its own default
+        remarks += _keep_api_servers(args, command.env)
     if role != "both":
         settings["role"] = role
     return ImportedEngine(
         settings=settings | {"args": args | table},
-        options=given,
+        options={name: values for name, values in given.items() if name not in file_secrets},
         workers=workers,
+        device_indexes=device_indexes,
         uses_pool=line.uses_memcache,
         api_key=next(iter(secrets.get("api-key", ())), ""),
         moved_variables=tuple(_SECRETS.values()),
@@ -114,6 +128,30 @@ def _config_value(words: list[str]) -> str | list[str] | bool:
     if words in ([], [""]):
         return True
     return words[0] if len(words) == 1 else words
+
+
+def _device_indexes(value: object) -> tuple[int, ...]:
+    """``--device-ids`` counts among the visible devices."""
+    if not re.fullmatch(r"[0-9]{1,2}( *, *[0-9]{1,2})*", str(value)):
+        raise ValueError(f"--device-ids is {value!r}, not a list of numbers")
+    return tuple(map(int, str(value).split(",")))
+
+
+def _keep_one_api_server(args: dict[str, Any]) -> None:
+    """The API server's own module runs one, whatever its options say. kvtierd may plan ``vllm serve`` instead."""
+    if API_SERVERS_OPTION in args or count_of(args, "data-parallel-size", Remarks()) > 1:
+        args[API_SERVERS_OPTION] = 1
+
+
+def _keep_api_servers(args: dict[str, Any], env: Mapping[str, str]) -> list[str]:
+    """Writes out the default of ``vllm serve``, since kvtierd may plan the API server's own module instead."""
+    count = default_api_servers(args, env)
+    if count == 1 or API_SERVERS_OPTION in args or args.get("headless"):
+        return []
+    args[API_SERVERS_OPTION] = count
+    return [
+        f"vllm serve runs an API server for each data-parallel rank. 0.13 ran one; there, remove {API_SERVERS_OPTION}"
+    ]
 
 
 def _keep_placement(args: dict[str, Any]) -> list[str]:

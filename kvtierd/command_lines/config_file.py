@@ -1,0 +1,99 @@
+"""Joins the options of an engine's ``--config`` file with those of its command line. Pure.
+
+vLLM and SGLang turn the file into words and put them in front of the command's own, so the command line wins.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any, NamedTuple
+
+from kvtierd.base.secrets.redact import redact
+from kvtierd.command_lines.engine import EngineLine, with_words
+from kvtierd.command_lines.imported import EngineCommand
+from kvtierd.command_lines.options import Options, split_options
+from kvtierd.plan.engine_profile import EngineProfile
+from kvtierd.plan.file_options import parse_option_file
+
+
+class JoinedOptions(NamedTuple):
+    """A command as the engine reads it.
+
+    Attributes:
+        line, options: With the options of the file among them.
+        file_secrets: The names of the options whose secrets are in the file. They must not get onto a command line.
+        remarks: What the operator should know.
+    """
+
+    line: EngineLine
+    options: Options
+    file_secrets: list[str]
+    remarks: list[str]
+
+
+def join_config_file(line: EngineLine, command: EngineCommand, profile: EngineProfile) -> JoinedOptions:
+    """Reads the line's options, and those of its ``--config`` file if ``command.files`` has it. Raises ``ValueError``."""
+    own = split_options(line.words, profile)
+    remarks = [f"--{name} is given more than once; the last one is kept" for name in own.repeated]
+    if "config" not in own.values:
+        return JoinedOptions(line, own, [], remarks)
+    if "config" in own.repeated or not own.values["config"]:
+        raise ValueError("--config must name exactly one file")
+    (path,) = own.values["config"]
+    if "--config" not in line.words:
+        raise ValueError(f"the engine ignores --config={path}; write --config {path}, or leave it out")
+    if path not in command.files:
+        return JoinedOptions(line, own, [], remarks)
+    file_words = []
+    try:
+        for key, value in parse_option_file(command.files[path]).items():
+            file_words += _words(key, value, line.kind, profile, remarks)
+    except ValueError as error:
+        raise ValueError(f"{path}: {error}") from None
+    # --config ends a list at the end of the file, which would otherwise take the model for one of its values.
+    words = (*file_words, "--config", path, *line.words)
+    options = split_options(words, profile)
+    file_secrets = [
+        name
+        for name, value in options.as_args().items()
+        if name not in own.values and redact({name: value}) != {name: value}
+    ]
+    remarks.append(f"the options of {path} are in the settings now, and that file is no longer read")
+    return JoinedOptions(with_words(line, words), options, file_secrets, remarks)
+
+
+def _words(key: str, value: Any, kind: str, profile: EngineProfile, remarks: list[str]) -> list[str]:
+    """What the engine makes of one entry of the file."""
+    if not re.fullmatch(r"[a-z][a-z0-9_-]*(\.[^=\s]+)?", key):
+        raise ValueError(
+            f"{redact(key)[:60]!a} is not the name of an option; write NAME: VALUE, as in port: 8000"
+        )
+    option = profile.option(key.replace("_", "-"))
+    is_known = option is not None and not option.removed
+    takes_value = option is not None and is_known and bool(option.accepts)
+    if value == [] or (value is None and kind == "vllm"):  # vLLM takes None for "not set"
+        return []
+    if isinstance(value, bool):
+        if takes_value and kind == "sglang":
+            return [f"--{key}={json.dumps(value)}"]
+        if value:
+            return [f"--{key}"]
+        return _switched_off(key, profile, remarks)
+    if is_known and not takes_value:
+        raise ValueError(f"{key} is a switch; write true or false, without quotes")
+    if isinstance(value, list):
+        if option is not None and not option.count and len(value) > 1:
+            raise ValueError(f"{key} takes one value, not a list")
+        return [f"--{key}", *map(str, value)]
+    return [f"--{key}={json.dumps(value) if isinstance(value, dict) else value}"]
+
+
+def _switched_off(key: str, profile: EngineProfile, remarks: list[str]) -> list[str]:
+    """vLLM looks for the opposite switch by the key as it is written, and so finds none for one with underscores."""
+    if profile.has(f"no-{key}"):
+        remarks.append(f"{key}: false becomes --no-{key}, as in vLLM 0.30; 0.23 and older ignored that line")
+        return [f"--no-{key}"]
+    if profile.has(f"no-{key.replace('_', '-')}"):
+        remarks.append(f"{key}: false is left out, since vLLM ignores false for a name with underscores")
+    return []

@@ -1,0 +1,136 @@
+"""Makes the relative paths in an imported engine's options absolute, since kvtierd starts it in another directory."""
+
+from __future__ import annotations
+
+import json
+import posixpath
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from kvtierd.importing.found import FoundEngine
+from kvtierd.plan.option_paths import is_input_option
+
+REASON: Final = "kvtierd starts the engine in another directory, so the path is absolute"
+# PATH, NAME=PATH or @PATH. A URL, a pattern and the text of a template do not match.
+_RELATIVE: Final = re.compile(r"(?P<front>[\w./-]+=|@)?(?P<path>[\w.][\w./+ -]*)")
+_FILE_NAME: Final = re.compile(r".+\.(jinja2?|j2|jsonl?|ya?ml|toml|txt|py|pem|crt|key|pt|gguf)")
+_BUILT_IN_TEMPLATE: Final = re.compile(
+    r"template_\w+\.jinja"
+)  # vLLM also looks for these among its own files
+# The ends of the names of options and JSON keys, by what their values are.
+_NEVER_A_PATH: Final = re.compile(r"(name|root[-_]path|patterns?|prefix(es)?|revision|password)$")
+_ALWAYS_A_PATH: Final = re.compile(
+    r"([-_](dir|folder|file|parser-plugin|media-paths?)|keyfile|certfile|certs)$"
+)
+_PATH_OR_NAME: Final = re.compile(
+    r"(model|tokenizer|paths?|template|lora-modules|generation-config|token-map)$"
+)
+# A path is there if it is a file, or the directory of a model, an adapter or a tokenizer.
+_SIGNS: Final = (
+    "",
+    "/config.json",
+    "/adapter_config.json",
+    "/tokenizer_config.json",
+    "/generation_config.json",
+)
+
+
+class RelativePaths:
+    """The relative paths of one engine. ``is_file`` looks as the engine would, and ``remarks`` gains what is assumed."""
+
+    def __init__(self, engine: FoundEngine, is_file: Callable[[str], bool], remarks: list[str]) -> None:
+        self._engine = engine
+        self._is_file = is_file
+        self._remarks = remarks
+
+    def required(self, what: str, path: str) -> str:
+        """The absolute path. Raises ``ValueError`` if it cannot be known."""
+        absolute = self._absolute(path)
+        if absolute is None:
+            raise ValueError(
+                f"{what} {path} is relative to a directory that is not known; write its absolute path"
+            )
+        return absolute
+
+    def model(self, model: str) -> str:
+        """An absolute path for a relative one; a hub's name stays."""
+        if model.startswith("."):
+            return self.required("the model", model)
+        return self._in_text("model", model)
+
+    def in_value(self, name: str, value: Any) -> Any:
+        """The value of an option or JSON key, with absolute paths. Raises ``ValueError`` for an input that would be lost."""
+        if isinstance(value, dict):
+            return {key: self.in_value(f"{name}.{key}", item) for key, item in value.items()}
+        if isinstance(value, list):
+            return [self.in_value(name, item) for item in value]
+        if not isinstance(value, str):
+            return value
+        if not value.lstrip().startswith(("{", "[")):
+            return self._in_text(name, value)
+        try:
+            parsed = json.loads(value)
+        except ValueError:
+            return value
+        changed = self.in_value(name, parsed)
+        return value if changed == parsed else json.dumps(changed)
+
+    def _in_text(self, name: str, text: str) -> str:
+        match = _RELATIVE.fullmatch(text)
+        if match is None or not self._is_path(name, match["path"]):
+            return text
+        path = match["path"]
+        # SGLang names an adapter without a name by its path, and clients ask for it so.
+        front = match["front"] or (f"{path}=" if name == "lora-paths" else "")
+        # The plan keeps an image's working directory for an engine that reads from it.
+        if is_input_option(name) and self._engine.container is None:
+            return front + self.required(f"--{name}", path)
+        if absolute := self._absolute(path):
+            return front + absolute
+        self._remarks.append(
+            f"--{name} {path} stays relative, since the old directory is not known; write its absolute path"
+        )
+        return text
+
+    def _is_path(self, name: str, value: str) -> bool:
+        if _NEVER_A_PATH.search(name) or value == "None":
+            return False
+        if value.startswith(("./", "../")):
+            return True
+        if _FILE_NAME.fullmatch(value) and not _BUILT_IN_TEMPLATE.fullmatch(value):
+            return True
+        if _ALWAYS_A_PATH.search(name):
+            return True
+        if not _PATH_OR_NAME.search(name):
+            return False
+        is_no_hub_name = value.count("/") > 1 or value.endswith("/") or value.startswith(".")
+        if is_no_hub_name or not is_input_option(name) or self._is_there(value):
+            return True
+        if "/" in value:
+            self._remarks.append(f"{value} is taken for a name on a hub; if it is a path, write it in full")
+        return False
+
+    def _absolute(self, path: str) -> str | None:
+        if path.startswith("/"):
+            return path
+        if not self._engine.directory.startswith("/"):
+            if not self._is_there(path):
+                return None
+            self._remarks.append(f"{path} is taken from {self._directory()}, the directory of the script")
+        return posixpath.normpath(posixpath.join(self._directory(), path))
+
+    def _is_there(self, path: str) -> bool:
+        directory = self._directory()
+        return bool(directory) and any(self._is_file(f"{directory}/{path}{sign}") for sign in _SIGNS)
+
+    def _directory(self) -> str:
+        """The engine's directory, else that of its script on this host, else ""."""
+        engine = self._engine
+        if engine.directory.startswith("/"):
+            return engine.directory
+        if engine.directory or engine.container or engine.pid:
+            return ""
+        script, _, _line = engine.where.rpartition(":")
+        return str(Path(script).absolute().parent)

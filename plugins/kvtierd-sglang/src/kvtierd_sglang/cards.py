@@ -1,0 +1,25 @@
+"""Which of the cards that SGLang sees its ranks take."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvtierd_sglang.flags import PIPELINE_FLAGS, TENSOR_FLAGS, Options
+
+CARD_FLAGS: Final = ("base-gpu-id", "gpu-id-step")
+_MAX_RANKS: Final = 64  # more than any host has
+
+
+def card_indexes(options: Options, ranks_here: int) -> tuple[int, ...]:
+    """For each rank of this host, the place of its card among the visible ones, by SGLang's own formula."""
+    base = options.number("base-gpu-id", default=0)
+    step = options.number("gpu-id-step")
+    stage_size = options.number(*TENSOR_FLAGS)
+    replica_size = stage_size * options.number(*PIPELINE_FLAGS)
+    indexes = []
+    for rank in range(min(ranks_here, _MAX_RANKS)):
+        replica, rank_in_replica = divmod(rank, replica_size)
+        stage, tensor_rank = divmod(rank_in_replica, stage_size)
+        # The step does not apply between pipeline stages.
+        indexes.append(base + replica * replica_size * step + stage * stage_size + tensor_rank * step)
+    return tuple(indexes)

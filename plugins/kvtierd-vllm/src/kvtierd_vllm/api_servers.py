@@ -1,0 +1,49 @@
+"""How many API servers a vLLM runs. ``vllm serve`` can run several; the API server's own module always runs one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from kvtierd.plugin_api import Remarks
+from kvtierd_vllm.arguments import count_of
+from kvtierd_vllm.hosts import API_SERVERS_OPTION, has_one_server_per_rank
+
+_LORA_UPDATES: Final = "VLLM_ALLOW_RUNTIME_LORA_UPDATING"  # vllm serve refuses it with several servers
+_MULTI_PORT: Final = "data-parallel-multi-port-external-lb"
+
+
+def default_api_servers(args_by_name: Mapping[str, Any], env: Mapping[str, str]) -> int:
+    """What ``vllm serve`` runs without the option, for an engine on one host. vLLM 0.13 always runs one."""
+    has_only_one = (
+        has_one_server_per_rank(args_by_name)
+        or args_by_name.get(_MULTI_PORT)
+        or args_by_name.get("enable-elastic-ep")
+        or _is_on(env, "VLLM_USE_RUST_FRONTEND")
+        or _is_on(env, _LORA_UPDATES)
+    )
+    if has_only_one:
+        return 1
+    is_hybrid = args_by_name.get("data-parallel-hybrid-lb") or "data-parallel-start-rank" in args_by_name
+    return count_of(
+        args_by_name, "data-parallel-size-local" if is_hybrid else "data-parallel-size", Remarks()
+    )
+
+
+def needs_serve(args_by_name: Mapping[str, Any], env: Mapping[str, str], remarks: Remarks) -> bool:
+    """Whether the options ask for several API servers. Notes it if the engine gets fewer than one might expect."""
+    wants_several = count_of(args_by_name, API_SERVERS_OPTION, Remarks()) > 1
+    if wants_several and _is_on(env, _LORA_UPDATES):
+        remarks.note("engine.api-servers", f"it runs one API server, since {_LORA_UPDATES} allows no more")
+        return False
+    default = default_api_servers(args_by_name, env)
+    if default > 1 and API_SERVERS_OPTION not in args_by_name:
+        remarks.note(
+            "engine.api-servers",
+            f"it runs one API server; for one per data-parallel rank, write {API_SERVERS_OPTION} = {default} in args",
+        )
+    return wants_several or args_by_name.get(_MULTI_PORT) is True
+
+
+def _is_on(env: Mapping[str, str], variable: str) -> bool:
+    return env.get(variable, "").strip().lower() in {"1", "true"}
