@@ -11,7 +11,7 @@ from typing import Final
 DEFAULT_SHM_BYTES: Final = 64 * 1024**2
 SHM: Final = "/dev/shm"  # noqa: S108 - a mount point
 
-_PROGRAMS: Final = frozenset({"docker", "podman", "nerdctl", "isula", "kvtierd.engines.docker_run"})
+CLIENT_PROGRAMS: Final = frozenset({"docker", "podman", "nerdctl", "isula", "kvtierd.engines.docker_run"})
 _ALIASES: Final = {"v": "volume", "e": "env", "p": "publish", "net": "network", "w": "workdir", "u": "user"}
 # Options that take no value, such as -itd and --rm. One that is missing here swallows the word after it.
 _SWITCH: Final = re.compile(
@@ -27,6 +27,7 @@ class DockerLine:
     options: tuple[tuple[str, str], ...]
     image: str
     command: tuple[str, ...] = ()
+    client_options: tuple[str, ...] = ()  # the words between the client and its verb
 
     def values(self, name: str) -> list[str]:
         """All values of an option."""
@@ -87,12 +88,16 @@ class DockerLine:
 
 def read_docker_line(argv: Sequence[str], verbs: Collection[str] = ("run", "create")) -> DockerLine | None:
     """The container that a command creates; ``None`` if it creates none. For ``exec``, ``image`` is its name."""
-    in_docker = False
+    client_at = None
     for at, word in enumerate(argv):
-        if in_docker and word in verbs:
-            return _parse(argv[at + 1 :])
-        # The "run" of "docker compose run" or "docker exec NAME run" is not docker's own verb.
-        in_docker = word.rpartition("/")[2] in _PROGRAMS or (in_docker and word not in {"exec", "compose"})
+        if client_at is not None and word in verbs:
+            client_options = tuple(option for option in argv[client_at + 1 : at] if option != "container")
+            return dataclasses.replace(_parse(argv[at + 1 :]), client_options=client_options)
+        if word.rpartition("/")[2] in CLIENT_PROGRAMS:
+            client_at = at
+        elif word in {"exec", "compose"}:
+            # The "run" of "docker compose run" or "docker exec NAME run" is not docker's own verb.
+            client_at = None
     return None
 
 

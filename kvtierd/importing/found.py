@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
 from kvtierd.base.text_files import TextFileError, read_text
 from kvtierd.command_lines.docker import DockerLine
@@ -28,6 +29,8 @@ class FoundEngine:
         user: The account that runs it, or docker's client; "" for root.
         remarks: What import could not take over.
         sources: The files that its command and variables came from.
+        settings: Further keys of ``[[engine]]`` that its surroundings give, such as ``cpus``.
+        numa_nodes: Those to whose CPUs it is bound.
         process_ids: The uid, gid and groups of its process.
         files_read: The files of this host that ``read_engine_file`` has read for it; copies share the list.
     """
@@ -44,6 +47,8 @@ class FoundEngine:
     sources: tuple[Path, ...] = ()
     process_ids: tuple[int, ...] = ()
     files_read: list[Path] = dataclasses.field(default_factory=list, compare=False)
+    settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    numa_nodes: tuple[int, ...] = ()
 
 
 def read_named(path: str | Path, named_by: Path) -> str | None:

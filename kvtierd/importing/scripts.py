@@ -1,242 +1,485 @@
-"""Finds the engines that start scripts, ``docker run`` lines and compose files would start."""
+"""Finds the engines that start scripts, ``docker run`` lines and compose files would start.
+
+Each command is followed through its wrappers, shells, containers and scripts. Every word on the way to an engine is
+taken over, listed as dropped, or stops the import.
+"""
 
 from __future__ import annotations
 
 import dataclasses
-import posixpath
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from kvtierd.base.text_files import read_text
+from kvtierd.command_lines.budget import ExpansionBudget
 from kvtierd.command_lines.compose import is_compose, read_compose
-from kvtierd.command_lines.docker import DockerLine, read_docker_line
-from kvtierd.command_lines.script import BlockKind, Command, read_script, shell_script
+from kvtierd.command_lines.docker import CLIENT_PROGRAMS, DockerLine, read_docker_line
+from kvtierd.command_lines.script import BlockKind, Command, Script, read_script
 from kvtierd.command_lines.words import NOT_SET, PASTE_MARK, as_written, unknowns
 from kvtierd.errors import KvtierError
-from kvtierd.importing.found import MAX_FILE_BYTES, FoundEngine, StartsEngine, read_small, unknown_error
+from kvtierd.importing.found import FoundEngine, StartsEngine, read_named, unknown_error
+from kvtierd.importing.given_files import GivenFiles
+from kvtierd.importing.invocation import Invocation
+from kvtierd.importing.preparations import after_command, after_source, only_mentions
+from kvtierd.importing.wrappers import ASSIGNMENT, SHELL, bare_engine, shell_call, unwrap
 from kvtierd.plan.environment import is_search_path
 
-MAX_NESTING: Final = 4
-_ONLY_MENTIONS: Final = frozenset({"echo", "printf", "pkill", "pgrep", "grep", "kill", "logger", ":"})
-_ELSEWHERE: Final = frozenset({"ssh", "eval", "tmux", "screen", "su", "srun", "kubectl", "xargs"})
+MAX_NESTING: Final = 24
+_STEPS_PER_READ: Final = 2000  # reading as another user starts a process
 # What guides leave to be filled in: xx.xx.xx.1, xxxx, /path/to/model, <node ip>.
 _PLACEHOLDER: Final = re.compile(r"\bx{1,3}\.x{1,3}\.|^x{3,}\d*$|/path/to/|<[\w -]+>$", re.IGNORECASE)
-_VARIABLE: Final = re.compile(r"([A-Za-z_]\w*)=(.*)", re.DOTALL)
 # What a search path may refer to: kvtierd expands these at the engine's start.
 _KNOWN_AT_START: Final = re.compile(r"\$\{?(\w*PATH|LD_PRELOAD|(ASCEND|ATB)_\w+)(:?-)?\}?")
+_KEY_OR_CARDS: Final = re.compile(r"\w*API_KEY|ASCEND_RT_VISIBLE_DEVICES")
+_SHEBANG: Final = re.compile(rf"#!.*\b{SHELL.pattern}\b")
 
 
-def engines_in_files(files: Sequence[Path], starts_engine: StartsEngine) -> list[FoundEngine]:
-    """The engines of these files. A container without an engine takes those of the other files.
+def engines_in_files(paths: Sequence[Path], starts_engine: StartsEngine) -> list[FoundEngine]:
+    """The engines of these files, in whatever order. A container without an engine takes those of the scripts.
 
     Raises:
         KvtierError: ``import.unknown``, ``import.no-engine``, or a file cannot be read.
     """
-    search = _Search(starts_engine)
-    # The order counts: a "docker exec" finds only containers whose "docker run" has been read before.
-    for file in files:
-        search.read_file(file)
-    engines = search.engines
-    if len(search.idle) == 1 and all(engine.container is None for engine in engines):
-        ((where, container, env),) = search.idle
-        search.check(where, _words_of(container), env)
-        remark = f"it is taken to run in the container of {where}"
-        engines = [
-            dataclasses.replace(e, container=container, env=env | dict(e.env), remarks=(*e.remarks, remark))
-            for e in engines
-        ]
+    files = GivenFiles(paths)
+    outermost = files.paths
+    search = _Search(files, starts_engine).read_files(outermost)
+    if search.started:
+        # A file that another one starts counts only there, with the variables and arguments that it gets.
+        outermost = [path for path in files.paths if path not in search.started] or files.paths[:1]
+        search = _Search(files, starts_engine).read_files(outermost)
+    if len(search.idle) == 1 and search.engines and not any(engine.container for engine in search.engines):
+        (idle,) = search.idle.values()
+        remark = f"it is taken to run in the container of {idle.where}"
+        inside = dataclasses.replace(idle, remarks=(*idle.remarks, remark), is_conditional=False)
+        search = _Search(files, starts_engine, inside).read_files(outermost)
     if search.faults:
         raise unknown_error(search.faults)
-    if not engines:
+    idle_remarks = [
+        f"{idle.where} starts a container, but what runs in it is not there" for idle in search.idle.values()
+    ]
+    if not search.engines:
         raise KvtierError(
-            f"{', '.join(map(str, files))} starts no engine that a plugin can import",
-            why="; ".join(
-                f"{where} starts a container, but what runs in it is not there" for where, *_ in search.idle
-            )
+            f"{', '.join(map(str, paths))} starts no engine that a plugin can import",
+            why="; ".join([*search.dead_ends[:5], *idle_remarks[:5]])
             or "it has no command such as vllm serve or python -m sglang.launch_server",
             hint="name the script with the engine's command as a further file, or run kvtierctl import without a file"
             " while the engine runs",
             code="import.no-engine",
         )
-    return [dataclasses.replace(engine, env=_with_references(engine.env)) for engine in engines]
+    engines: list[FoundEngine] = [
+        dataclasses.replace(
+            engine, env=_with_references(engine.env), remarks=engine.all_remarks(), files_read=[]
+        )
+        for engine in search.engines
+    ]
+    unused = [remark for path in files.paths if (remark := _why_unused(path, engines))]
+    engines[-1] = dataclasses.replace(
+        engines[-1], remarks=(*engines[-1].remarks, *search.dead_ends[:5], *unused)
+    )
+    return engines
+
+
+def _why_unused(path: Path, engines: Sequence[FoundEngine]) -> str:
+    """A remark on a given file; "" if an engine has come from it."""
+    if any(path in engine.sources for engine in engines):
+        return ""
+    for engine in engines:
+        for word in (*engine.argv, *engine.env.values()):
+            if re.split(r"[/=@]", word)[-1] == path.name:
+                return f"{path} starts no engine; a file of that name is read only where the engine finds it"
+    return f"nothing is taken from {path}: it starts no engine, and no engine's script sources it"
 
 
 class _Search:
-    def __init__(self, starts_engine: StartsEngine) -> None:
-        self.engines: list[FoundEngine] = []
-        self.idle: list[tuple[str, DockerLine, dict[str, str]]] = []  # containers in which no engine starts
+    """Reads files once.
+
+    Attributes:
+        idle: The containers with cards in which no engine starts, by their names or places.
+        started: The given files that another one starts or reads.
+        dead_ends: Where an engine may be that the search has not reached.
+    """
+
+    def __init__(
+        self, files: GivenFiles, starts_engine: StartsEngine, inside: Invocation | None = None
+    ) -> None:
+        self.engines: list[Invocation] = []
+        self.idle: dict[str, Invocation] = {}
+        self.started: set[Path] = set()
+        self.dead_ends: list[str] = []
         self.faults: list[str] = []
+        self._files = files
         self._starts_engine = starts_engine
-        self._file = Path()
-        self._text = ""
-        # Where engines start under a condition. That is a fault only if there is more than one engine in all.
-        self._conditional: list[str] = []
+        self._inside = inside  # the container in which the scripts are run
+        self._budget = ExpansionBudget()
+        self._open_files: list[Path] = []  # the scripts and compose files that are being read
+        self._containers: dict[str, Invocation] = {}
+        self._waiting: list[Invocation] = []  # "docker exec" into containers that are not known yet
+
+    def read_files(self, paths: Sequence[Path]) -> _Search:
+        for path in paths:
+            try:
+                self.read_file(path)
+            except ValueError as error:
+                self.faults.append(self._files.explain(error, path))
+        for command in list(self._waiting):
+            try:
+                self._enter_container(command, may_wait=False)
+            except ValueError as error:
+                self.faults.append(self._files.explain(error, command.file))
+        for engine in self.engines:
+            if engine.is_conditional and len(self.engines) > 1:
+                self.faults.append(f"{engine.where}: whether this engine starts depends on a condition")
+        return self
 
     def read_file(self, file: Path) -> None:
-        text = read_text(file, max_bytes=MAX_FILE_BYTES)
-        self._file = file
-        self._text = text
-        if control_character := re.search(r"[\0-\4]", text):
-            raise unknown_error(
-                [f"{file}:{text.count(chr(10), 0, control_character.start()) + 1}: this is not text"]
-            )
-        try:
-            variables = _variables((read_small(file.parent / ".env") or "").splitlines())
-            unquoted = {name: value.strip("'\"") for name, value in variables.items()}
-            script = read_compose(text, unquoted) if is_compose(text) else read_script(text)
-            remarks = tuple(f"{file}:{u.line}: {u.text} {u.why}" for u in script.assumed)
-            self._read(script.commands, FoundEngine("", (), {}, remarks=remarks), 0)
-        except ValueError as error:
-            raise unknown_error([f"{file}: {error}"]) from None
-        if len(self.engines) > 1:
-            self.faults += [
-                f"{where}: whether this engine starts depends on a condition" for where in self._conditional
-            ]
+        text = self._files.texts[file]
+        self._open_files = []
+        start = Invocation(f"{file}:1", (), {}, sources=(file,))
+        if is_compose(text):
+            env_file, variables = self._env_file(start, ".env") or (file, {})
+            self._open_files = [file]
+            self._read(read_compose(text, variables, budget=self._budget), start.with_source(env_file))
+        else:
+            self._run_file(self._inside or start, file, None)
 
-    def check(self, where: str, words: Iterable[str], env: Mapping[str, str]) -> None:
-        """Notes what is not known in these words and variables."""
-        # `where` is FILE:LINE; each unknown part brings its own line.
-        file = where.rpartition(":")[0]
+    def follow(self, command: Invocation) -> Invocation | None:
+        """Records the engines that a command starts, through its wrappers, containers and scripts.
+
+        Returns:
+            The command without its wrappers, if that is another program and so is not taken over.
+
+        Raises:
+            ValueError: A script cannot be read.
+        """
+        self._budget.spend(self._line_of(command), steps=4 + len(command.argv) // 4)
+        if command.depth > MAX_NESTING:
+            raise ValueError(f"line {self._line_of(command)} has more than {MAX_NESTING} wrappers and shells")
+        if only_mentions(command):
+            return command
+        if command.program in CLIENT_PROGRAMS:
+            return self._follow_docker(command)
+        try:
+            inner = unwrap(command)
+            shell = shell_call(command)
+        except ValueError as error:
+            return self._stop_at(command, f"the engine is started through {command.program}, and {error}")
+        if inner is not None:
+            return self.follow(_deeper(inner))
+        if shell is not None and shell.text:
+            self._run_text(_deeper(shell.command), shell.text, self._line_of(command), shell.arguments)
+            return command
+        if shell is not None and shell.file:
+            self._start_script(shell.command, shell.file, shell.arguments)
+            return command
+        if engine := bare_engine(command, self._starts_engine):
+            self._add_engine(engine)
+            return None
+        if shell is not None or self._start_script(command, command.argv[0], command.argv[1:]):
+            return command
+        program = command.program.partition("=")[0]  # a misplaced NAME=VALUE may hold a secret
+        return self._stop_at(command, f"the engine is started through {program}, which is not read")
+
+    def faults_in(self, command: Invocation, words: Iterable[str], env: Mapping[str, str]) -> Iterator[str]:
+        """What is not known in these words and variables of a command."""
         nameless_words = [("", word) for word in words]
         for name, word in (*nameless_words, *env.items()):
             for unknown in unknowns(word):
                 is_unset_in_path = is_search_path(name) and unknown.why == NOT_SET
                 is_expanded_at_start = is_unset_in_path and _KNOWN_AT_START.fullmatch(unknown.text)
                 if not is_expanded_at_start:
-                    self.faults.append(f"{file}:{unknown.line}: {unknown.text} {unknown.why}")
-            if _PLACEHOLDER.search(word) and not unknowns(word) and len(word) < 200:
-                before, occurrence, _ = self._text.partition(word)
-                place = f"{self._file}:{len(before.splitlines()) or 1}" if occurrence else where
-                self.faults.append(f"{place}: {word} is a placeholder")
+                    yield f"{self._files.place(unknown.line, command.file)}: {unknown.text} {unknown.why}"
+            if len(word) < 200 and _PLACEHOLDER.search(word) and not unknowns(word):
+                yield f"{self._place_of(word, command)}: {word} is a placeholder"
             if odd := PASTE_MARK.search(word):
-                self.faults.append(
-                    f"{where}: the command has the character U+{ord(odd[0]):04X}; retype that word"
-                )
+                yield f"{command.where}: the command has the character U+{ord(odd[0]):04X}; retype that word"
 
-    def _read(self, commands: Sequence[Command], surroundings: FoundEngine, depth: int) -> None:
-        for command in commands:
-            where = f"{self._file}:{command.line}"
-            program, *rest = command.words or ("",)
-            if rest[:1] == ["activate"]:
-                surroundings = _after_source(surroundings, where, " ".join(command.words))
-            elif program in {"source", "."}:
-                surroundings = _after_source(surroundings, where, " ".join(rest))
-            elif program not in _ONLY_MENTIONS and depth < MAX_NESTING:
-                directory = command.directory or surroundings.directory
-                candidate = dataclasses.replace(
-                    surroundings, where=where, argv=command.words, env=command.env, directory=directory
-                )
-                self._take(self._in_container(candidate), command, depth)
+    def _place_of(self, word: str, command: Invocation) -> str:
+        for file in command.sources:
+            before, occurrence, _ = self._files.texts.get(file, "").partition(word)
+            if occurrence:
+                return f"{file}:{before.count(chr(10)) + 1}"
+        return command.where
 
-    def _in_container(self, candidate: FoundEngine) -> FoundEngine:
-        """The command within ``docker run`` or ``docker exec``; any other as it is."""
-        if (container := read_docker_line(candidate.argv)) is not None:
-            container = self._with_env_files(container, candidate.where)
-            env = _variables(
-                entry if "=" in entry or entry not in candidate.env else f"{entry}={candidate.env[entry]}"
-                for entry in container.values("env")
-            )
-            self.faults += [
-                f"{candidate.where}: {entry} {NOT_SET}"
-                for entry in container.values("env")
-                if entry.partition("=")[0] not in env
-            ]
-            argv = (*container.values("entrypoint")[-1:], *container.command)
-            # Assumed defaults still matter in the container; files that the host's shell has sourced do not.
-            remarks = tuple(remark for remark in candidate.remarks if NOT_SET in remark)
-            return FoundEngine(
-                candidate.where, argv, env, container, container.value("workdir"), remarks=remarks
-            )
-        if (entered := read_docker_line(candidate.argv, verbs={"exec"})) is None:
-            return candidate
-        env = _variables(entered.values("env"))
-        for started in self.idle:
-            where, container, container_env = started
-            if container.value("name") == entered.image:
-                self.check(where, _words_of(container), container_env)
-                return FoundEngine(
-                    candidate.where, entered.command, container_env | env, container, entered.value("workdir")
-                )
-        if self._starts_engine(tuple(" ".join(entered.command).split())):
+    def _line_of(self, command: Invocation) -> int:
+        return self._files.first_line(command.file) - 1 + int(command.where.rpartition(":")[2])
+
+    def _add_engine(self, engine: Invocation) -> None:
+        self.faults += engine.faults
+        self.faults += self.faults_in(engine, engine.argv, engine.env)
+        for name in filter(_KEY_OR_CARDS.fullmatch, engine.variables_removed_by("sudo")):
             self.faults.append(
-                f"{candidate.where}: how the container {as_written(entered.image)} was made is not in the files"
+                f"{engine.where}: sudo removes {name} unless sudoers keeps it;"
+                f" write sudo --preserve-env={name}, or remove the variable"
             )
-        # The container is unknown. Without its words, _take cannot mistake the command for an engine on the host.
-        return dataclasses.replace(candidate, argv=())
+        program = engine.argv[0]
+        if "/" in program and (path := engine.path_of(program)):
+            engine = engine.running((path, *engine.argv[1:]))
+        elif "/" in program or (re.fullmatch(r"python3\.\d+", program) and not engine.python):
+            engine = engine.with_remark(
+                f"where {program} is installed is not known; write its interpreter as python in [[engine]] and [meta]"
+            )
+        self.engines.append(engine)
 
-    def _with_env_files(self, container: DockerLine, where: str) -> DockerLine:
-        options = []
-        for name in container.values("env-file"):
-            if (text := read_small(self._file.parent / name)) is None:
-                self.faults.append(f"{where}: the file of variables {as_written(name)} cannot be read")
-            options += [
-                ("env", f"{key}={value}") for key, value in _variables((text or "").splitlines()).items()
-            ]
-        # The files' variables come first, so that an explicit --env wins, as in docker.
-        return dataclasses.replace(container, options=(*options, *container.options))
-
-    def _take(self, candidate: FoundEngine, command: Command, depth: int) -> None:
-        """Records the command as an engine, as an idle container or as a fault, if it is one of these."""
-        words = candidate.argv
-        engines_before = len(self.engines)
-        may_be_engine = any(posixpath.basename(word) in {"vllm", "python", "python3"} for word in words[:2])
-        # _starts_engine looks past what stands in front of an engine, so wrappers are handled before it decides.
-        if (at := shell_script(words)) is not None:
-            self._read(read_script(words[at], command.line, candidate.env).commands, candidate, depth + 1)
-        elif words and words[0] in _ELSEWHERE and self._starts_engine(tuple(" ".join(words).split())):
-            self.faults.append(
-                f"{candidate.where}: the engine is started through {words[0]}, which is not read"
-            )
-        elif self._starts_engine(tuple(PASTE_MARK.sub(" ", " ".join(words)).split())):
-            # Skips a prefix such as "$ sudo -E env A=1", whose variables belong to the engine.
-            program_index = next(
-                at
-                for at, word in enumerate(words)
-                if not re.fullmatch(r"\w+=.*|env|sudo|exec|nohup|-\w|\$", word)
-            )
-            candidate = dataclasses.replace(
-                candidate, env={**candidate.env, **_variables(words[:program_index])}
-            )
-            self.check(candidate.where, (*words, *_words_of(candidate.container)), candidate.env)
-            self.engines.append(candidate)
-        elif candidate.container is not None or may_be_engine:
+    def _stop_at(self, command: Invocation, why: str) -> Invocation:
+        """Stops the import if a command that cannot be followed names an engine, or a given script with one."""
+        words = PASTE_MARK.sub(" ", re.sub(r"[;&|'\"]", " ", " ".join(command.argv))).split()
+        reasons = [*self.faults_in(command, command.argv, {}), f"{command.where}: {why}"]
+        if self._starts_engine(tuple(words)):
+            is_garbled = PASTE_MARK.search(" ".join(command.argv[:3])) or unknowns(command.argv[0])
+            self.faults += reasons[:-1] if is_garbled else reasons
+        elif command.container is not None or re.fullmatch(r"vllm|sglang|python3?", command.program):
             # A broken line continuation may be the reason why no engine was recognised.
-            broken_words = [word for word in command.words if any(part.cuts_short for part in unknowns(word))]
-            self.check(candidate.where, broken_words, {})
+            self._check_continuations(command)
+        for word in dict.fromkeys(words[1:]):
+            if (file := self._given(command, word)) and not is_compose(self._files.texts[file]):
+                self.started.add(file)
+                self._run_file(_deeper(command).with_faults(*reasons), file, ())
+        return command
+
+    def _check_continuations(self, command: Invocation) -> None:
+        broken_words = [word for word in command.argv if any(part.cuts_short for part in unknowns(word))]
+        self.faults += self.faults_in(command, broken_words, {})
+
+    def _given(self, command: Invocation, name: str) -> Path | None:
+        directory = command.directory or str(command.file.absolute().parent)
+        return self._files.find(name, directory, besides=(*self._open_files, command.file))
+
+    def _read_named(self, command: Invocation, path: Path) -> str | None:
+        """Any of the command's files may have chosen the path, so the owners of all must be able to read it."""
+        self._budget.spend(self._line_of(command), steps=_STEPS_PER_READ * len(command.sources))
+        texts = {read_named(path, source) for source in command.sources}
+        return texts.pop() if len(texts) == 1 else None
+
+    def _start_script(self, command: Invocation, name: str, arguments: Sequence[str]) -> bool:
+        """Follows a command into a given script, or into that of a unit. Returns whether there is one."""
+        path = command.path_of(name)
+        is_script = SHELL.fullmatch(command.program) or name.endswith(".sh")
+        if file := self._given(command, name):
+            self.started.add(file)
+            if name.startswith("/") and path != str(file.absolute()):
+                command = command.with_remark(f"{file} is taken for {as_written(name)}")
+        elif path and not self._open_files and command.container is None:
+            text = self._read_named(command, Path(path))
+            if text and (is_script or _SHEBANG.match(text)):
+                file = Path(path)
+                self._files.add(file, text)
+        if file is not None:
+            self._run_file(_deeper(command), file, arguments)
+        elif is_script:
+            self.dead_ends.append(f"{command.where} starts {as_written(name)}, which was not given")
+            self._stop_at(command, f"the engine is started through {as_written(name)}; give that file too")
+        return bool(file or is_script)
+
+    def _run_file(self, command: Invocation, file: Path, arguments: Sequence[str] | None) -> None:
+        self._open_files.append(file)
+        command = dataclasses.replace(command.with_source(file), where=f"{file}:1")
+        self._run_text(command, self._files.texts[file], self._files.first_line(file), arguments)
+        self._open_files.pop()
+
+    def _run_text(
+        self, command: Invocation, text: str, first_line: int, arguments: Sequence[str] | None
+    ) -> None:
+        script = read_script(
+            text,
+            first_line,
+            command.env,
+            arguments=arguments,
+            directory=command.directory,
+            budget=self._budget,
+        )
+        self._read(script, command)
+
+    def _read(self, script: Script, surroundings: Invocation) -> None:
+        file = surroundings.file
+        assumed = [f"{self._files.place(u.line, file)}: {u.text} {u.why}" for u in script.assumed]
+        surroundings = dataclasses.replace(surroundings, remarks=(*surroundings.remarks, *assumed))
+        for command in script.commands:
+            if command.words:
+                here = dataclasses.replace(surroundings, where=self._files.place(command.line, file))
+                surroundings = self._read_command(command, here)
+        for command in script.unreached:
+            is_mention = only_mentions(surroundings.running(command.words))
+            if not is_mention and self._starts_engine(command.words):
+                place = self._files.place(command.line, file)
+                self.dead_ends.append(f"the script never reaches the engine's command at {place}")
+
+    def _read_command(self, command: Command, surroundings: Invocation) -> Invocation:
+        """Follows one command of a script, and returns the surroundings of the next."""
+        invocation = dataclasses.replace(
+            surroundings,
+            argv=command.words,
+            env=command.env,
+            directory=command.directory,
+            is_conditional=surroundings.is_conditional or command.within is BlockKind.CONDITION,
+        )
+        if command.words[0] in {"source", "."} or command.words[1:2] == ("activate",):
+            return after_source(surroundings, invocation)
+        if command.within is BlockKind.LOOP:
+            invocation = invocation.with_faults(f"{invocation.where}: the engine is started in a loop")
+        engines_before = len(self.engines)
+        other = self.follow(invocation)
+        if other is None or len(self.engines) > engines_before:
+            return surroundings
+        changes_user = (other.user, other.container) != (surroundings.user, surroundings.container)
+        if changes_user and _is_interactive(other):
+            return surroundings.with_faults(
+                f"{other.where}: this opens a shell of another user, in which the engine may be meant to run;"
+                " write runuser -u USER -- before the engine's command instead"
+            )
+        return after_command(surroundings, other, ())
+
+    def _follow_docker(self, command: Invocation) -> Invocation | None:
+        if container := read_docker_line(command.argv):
+            return self._make_container(command, container)
+        if read_docker_line(command.argv, verbs={"exec"}):
+            self._enter_container(command, may_wait=True)
+            return None
+        if {"run", "exec"}.isdisjoint(command.argv):
+            return command
+        return self._stop_at(
+            command, f"the engine is started through {command.program} compose, which is not read"
+        )
+
+    def _make_container(self, command: Invocation, container: DockerLine) -> Invocation | None:
+        made = self._through_client(command, container)
+        made = dataclasses.replace(
+            made.with_faults(*self.faults_in(command, [container.image], {})),
+            container=dataclasses.replace(
+                container, options=(*container.options, *(("env", name) for name in made.env))
+            ),
+            directory=container.value("workdir"),
+        )
+        if command.program != "docker":
+            made = made.with_remark(
+                f'write container_client = "{command.program}" under [node] to keep that client'
+            )
+        name = as_written(container.value("name")) or command.where
+        self._containers[name] = made
+        engines_before = len(self.engines)
+        entrypoint = [container.value("entrypoint")] if container.value("entrypoint") else []
+        self.follow(made.running((*entrypoint, *container.command)))
         if len(self.engines) == engines_before:
-            if read_docker_line(command.words) and candidate.container and candidate.container.has_npus:
-                self.idle.append((candidate.where, candidate.container, dict(candidate.env)))
-        elif command.within is BlockKind.LOOP:
-            self.faults.append(f"{candidate.where}: the engine is started in a loop")
-        elif command.within is BlockKind.CONDITION:
-            self._conditional.append(candidate.where)
+            self._check_continuations(command)
+            if not (made.container and made.container.has_npus):
+                return command
+            self.idle[name] = made
+        return None
+
+    def _enter_container(self, command: Invocation, *, may_wait: bool) -> None:
+        entered = read_docker_line(command.argv, verbs={"exec"})
+        assert entered is not None
+        name = as_written(entered.image)
+        made = self._containers.get(name)
+        if made is None:
+            if may_wait:
+                self._waiting.append(command)
+            else:
+                unknown = command.with_faults(
+                    f"{command.where}: how the container {name} was made is not in the files"
+                )
+                self.follow(dataclasses.replace(_deeper(unknown), argv=entered.command, container=entered))
+            return
+        inner = self._through_client(command, entered)
+        inner = dataclasses.replace(
+            inner.with_faults(*made.faults),
+            argv=entered.command,
+            env={**made.env, **inner.env},
+            container=made.container,
+            directory=entered.value("workdir") or made.directory,
+            user=made.user,
+            sources=tuple(dict.fromkeys((*made.sources, *inner.sources))),
+            remarks=(*made.remarks, *inner.remarks),
+            dropped={**made.dropped, **inner.dropped},
+        )
+        for option, value in entered.options:
+            if option == "user":
+                inner = inner.as_user(value)
+            elif not re.fullmatch(r"env|env-file|workdir|detach|interactive|tty|[dit]+", option):
+                inner = inner.dropping(f"{command.program} exec --{option}")
+        other = self.follow(inner)
+        if name in self.idle and other is not None and _is_interactive(other):
+            self.idle[name] = other  # the operator types the engine's command into this shell
+
+    def _through_client(self, command: Invocation, line: DockerLine) -> Invocation:
+        """What a command in a container gets from ``docker run`` or ``docker exec``, and from what stands before it."""
+        # The container's name does not matter, and its variables are checked by their names.
+        values = [value for option, value in line.options if option not in {"env", "name"}]
+        faults = list(self.faults_in(command, values, {}))
+        faults += [f"{command.where}: {word} {NOT_SET}" for word in line.values("variable")]
+        for word in (*line.client_options, *command.env):
+            if other_daemon := re.match(
+                r"(-H|-c|--(host|context|remote|url)\b|DOCKER_(HOST|CONTEXT)$)", word
+            ):
+                faults.append(
+                    f"{command.where}: with {other_daemon[0]}, the container may be on another host"
+                )
+        if line.client_options:
+            command = command.dropping(command.program, *line.client_options)
+        env: dict[str, str] = {}
+        for name in line.values("env-file"):
+            if found := self._env_file(command, name):
+                command = command.with_source(found[0])
+                env |= found[1]
+            else:
+                faults.append(f"{command.where}: the file of variables {as_written(name)} cannot be read")
+        for entry in line.values("env"):
+            if assignment := ASSIGNMENT.fullmatch(entry.strip()):
+                env[assignment[1]] = assignment[2]
+            elif entry in command.env:
+                env[entry] = command.env[entry]
+            elif entry in command.lost_variables:
+                faults.append(
+                    f"{command.where}: {command.lost_variables[entry]} removes {entry}; write its value"
+                )
+            else:
+                faults.append(f"{command.where}: {as_written(entry).partition('=')[0]} {NOT_SET}")
+        # Limits before the client hold for the client only.
+        limits = [*command.settings, *(["NUMA nodes"] if command.numa_nodes else [])]
+        if limits:
+            command = command.dropping(f"{' and '.join(limits)} of {command.program}'s client")
+        return dataclasses.replace(
+            _deeper(command).with_faults(*faults),
+            env=env,
+            python="",
+            settings={},
+            numa_nodes=(),
+            lost_variables={},
+        )
+
+    def _env_file(self, command: Invocation, name: str) -> tuple[Path, dict[str, str]] | None:
+        """The path and the variables of a file for docker or compose; ``None`` if it cannot be read."""
+        if path := self._given(command, name):
+            self.started.add(path)
+            text: str | None = self._files.texts[path]
+        else:
+            path = Path(command.path_of(name) or command.file.parent / as_written(name))
+            text = self._read_named(command, path)
+        if text is None:
+            return None
+        self._budget.spend(self._line_of(command), steps=text.count("\n"), chars=len(text))
+        for_compose = is_compose(self._files.texts.get(command.file, ""))
+        variables = {}
+        for line in map(str.strip, re.sub(r"[\0-\4]", "", text).splitlines()):
+            if assignment := ASSIGNMENT.fullmatch(line.removeprefix("export ")):
+                variables[assignment[1]] = _compose_value(assignment[2]) if for_compose else assignment[2]
+            elif line in command.env:
+                variables[line] = command.env[line]
+        return path, variables
 
 
-def _after_source(surroundings: FoundEngine, where: str, what: str) -> FoundEngine:
-    """The surroundings after ``source FILE`` or ``conda activate``."""
-    if what.startswith("/") and what.endswith("/bin/activate") and not unknowns(what):
-        return dataclasses.replace(surroundings, python=f"{posixpath.dirname(what)}/python3")
-    if re.search(
-        r"(ascend-toolkit|cann[^/]*|atb|memcache_hybrid|memfabric_hybrid)/(latest/)?set_env\.sh", what
-    ):
-        return surroundings  # kvtierd gives every engine what these set
-    remark = (
-        f"{where}: what {as_written(what)} sets is not read; write what the engine needs under [engine.env]"
-    )
-    return dataclasses.replace(surroundings, remarks=(*surroundings.remarks, remark))
+def _compose_value(text: str) -> str:
+    """Unlike docker, compose removes quotes and comments from the values in a file."""
+    quoted = re.fullmatch(r"""(['"])(.*?)\1(\s+#.*)?""", text)
+    return quoted[2] if quoted else text.partition(" #")[0].strip()
 
 
-def _words_of(container: DockerLine | None) -> list[str]:
-    if container is None:
-        return []
-    # The container's name does not matter, and its variables are checked by their names.
-    return [*(value for name, value in container.options if name not in {"env", "name"}), container.image]
+def _deeper(command: Invocation) -> Invocation:
+    return dataclasses.replace(command, depth=command.depth + 1)
 
 
-def _variables(entries: Iterable[str]) -> dict[str, str]:
-    return {match[1]: match[2] for entry in entries if (match := _VARIABLE.fullmatch(entry.strip()))}
+def _is_interactive(command: Invocation) -> bool:
+    return bool(SHELL.fullmatch(command.program)) and all(word.startswith("-") for word in command.argv[1:])
 
 
 def _with_references(env: Mapping[str, str]) -> dict[str, str]:

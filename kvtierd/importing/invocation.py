@@ -1,0 +1,116 @@
+"""A command on its way from a file, through wrappers and containers, to an engine."""
+
+from __future__ import annotations
+
+import dataclasses
+import posixpath
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Final, Self
+
+from kvtierd.command_lines.words import as_written, unknowns
+from kvtierd.importing.found import FoundEngine
+
+MAX_NOTED: Final = 60
+MAX_SHOWN_CHARS: Final = 80
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Invocation(FoundEngine):
+    """A command that may turn out to be an engine. What it has collected matters only then.
+
+    Attributes:
+        dropped: What is not taken over, with its place.
+        lost_variables: Variables that a wrapper has removed, with that wrapper's name.
+        faults: What stops the import. Each begins with its place.
+        is_conditional: Whether it runs only under a condition.
+        depth: The number of wrappers, shells and containers around it.
+    """
+
+    dropped: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    lost_variables: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    faults: tuple[str, ...] = ()
+    is_conditional: bool = False
+    depth: int = 0
+
+    @property
+    def program(self) -> str:
+        """The base name of its first word."""
+        return posixpath.basename(as_written(self.argv[0])) if self.argv else ""
+
+    @property
+    def file(self) -> Path:
+        """The file in which it stands."""
+        return Path(self.where.rpartition(":")[0])
+
+    def with_source(self, file: Path) -> Self:
+        return dataclasses.replace(self, sources=tuple(dict.fromkeys((*self.sources, file))))
+
+    def path_of(self, name: str) -> str:
+        """The absolute path for a name in its directory; "" if that is not known."""
+        if unknowns(name):
+            return ""
+        path = posixpath.join(self.directory, name)
+        return posixpath.normpath(path) if path.startswith("/") else ""
+
+    def running(self, argv: Iterable[str]) -> Self:
+        return dataclasses.replace(self, argv=tuple(argv))
+
+    def dropping(self, *words: str) -> Self:
+        """Lists these words as one item that is not taken over."""
+        text = as_written(" ".join(word for word in words if word))
+        if len(self.dropped) >= MAX_NOTED:
+            text = "further commands"
+        if text in self.dropped:
+            return self
+        return dataclasses.replace(self, dropped={**self.dropped, text: self.where})
+
+    def with_remark(self, text: str) -> Self:
+        return dataclasses.replace(self, remarks=(*self.remarks, f"{self.where}: {text}"))
+
+    def with_faults(self, *faults: str) -> Self:
+        return dataclasses.replace(self, faults=(*self.faults, *faults)[:MAX_NOTED])
+
+    def with_setting(self, key: str, value: object) -> Self:
+        return dataclasses.replace(self, settings={**self.settings, key: value})
+
+    def in_directory(self, name: str) -> Self:
+        return dataclasses.replace(self, directory=self.path_of(name))
+
+    def as_user(self, user: str) -> Self:
+        """Changes the account. In a container that is docker's ``--user``, since ``user`` runs docker's client."""
+        if self.container is None:
+            return dataclasses.replace(self, user="" if user in {"root", "0"} else user)
+        others = [option for option in self.container.options if option[0] != "user"]
+        container = dataclasses.replace(self.container, options=(*others, ("user", user)))
+        return dataclasses.replace(self, container=container)
+
+    def without_variables(self, names: Iterable[str]) -> Self:
+        """Removes variables, and notes that its program has done so."""
+        lost = dict.fromkeys((name for name in names if name in self.env), self.program)
+        env = {name: value for name, value in self.env.items() if name not in lost}
+        return dataclasses.replace(self, env=env, lost_variables={**self.lost_variables, **lost})
+
+    def variables_removed_by(self, wrapper: str) -> list[str]:
+        """Those that the wrapper has removed, and that nothing has set again."""
+        return [name for name, by in self.lost_variables.items() if by == wrapper and name not in self.env]
+
+    def all_remarks(self) -> tuple[str, ...]:
+        """Its remarks, with those on what is removed and dropped."""
+        remarks = list(self.remarks)
+        for wrapper in dict.fromkeys(self.lost_variables.values()):
+            names = self.variables_removed_by(wrapper)
+            if names:
+                remarks.append(f"not taken over, since {wrapper} does not pass them on: {', '.join(names)}")
+        items_by_file: dict[str, list[str]] = {}
+        for text, where in self.dropped.items():
+            file, _, line = where.rpartition(":")
+            shown = text if len(text) <= MAX_SHOWN_CHARS else f"{text[:MAX_SHOWN_CHARS]}..."
+            if line.isdecimal():
+                items_by_file.setdefault(file, []).append(f"{shown} (line {line})")
+            else:
+                items_by_file.setdefault(where, []).append(shown)
+        remarks += [
+            f"not taken over from {file}: {', '.join(items)}" for file, items in items_by_file.items()
+        ]
+        return tuple(dict.fromkeys(remarks))

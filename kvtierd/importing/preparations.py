@@ -1,0 +1,74 @@
+"""Accounts for the commands that a script runs before its engine."""
+
+from __future__ import annotations
+
+import dataclasses
+import posixpath
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from kvtierd.command_lines.words import as_written
+from kvtierd.importing.invocation import MAX_NOTED, Invocation
+
+# These leave nothing behind that the engine could miss, or the script's reader has followed them.
+_WITHOUT_EFFECT: Final = re.compile(
+    r"|:|\[|test|true|false|echo|printf|logger|sleep|wait|date|pwd|which|type|ls|cat|tail|head|[ep]?grep|awk|wc|cut|ps"
+    r"|export|local|declare|readonly|typeset|unset|set|shift|read|getopts|let|shopt|cd|pushd|popd|disown"
+)
+_HANDLES_TEXT_OR_FILES: Final = re.compile(
+    r"p?kill|killall|trap|alias|sed|tee|cp|scp|rsync|mv|rm|ln|install|touch|chmod|chown|dos2unix|vim?|nano|curl|wget"
+    r"|systemctl|journalctl"
+)
+# These shape the process or the host. Their arguments are shown, since they say what to set elsewhere.
+_SHAPES: Final = re.compile(r"ulimit|umask|renice|taskset|prlimit|sysctl|cpupower|swapoff|modprobe")
+_KERNEL_SETTING: Final = re.compile(r"(^|[> \"'])/(proc/)?sys/")
+_ENVIRONMENT_OF_CANN: Final = re.compile(
+    r"(ascend-toolkit|cann[^/]*|atb|memcache_hybrid|memfabric_hybrid)/(latest/)?set_env\.sh"
+)
+
+
+def only_mentions(command: Invocation) -> bool:
+    """Whether its program never starts what its arguments name."""
+    return bool(
+        _WITHOUT_EFFECT.fullmatch(command.program) or _HANDLES_TEXT_OR_FILES.fullmatch(command.program)
+    )
+
+
+def after_command(surroundings: Invocation, command: Invocation, redirections: Sequence[str]) -> Invocation:
+    """Lists a command that has started no engine. It is given without its wrappers."""
+    words = (*command.argv, *redirections)
+    writes_to_kernel = command.program in {"echo", "printf", "tee"} and any(
+        map(_KERNEL_SETTING.search, words)
+    )
+    if writes_to_kernel or (redirections and not command.argv):  # the latter is "exec > log"
+        return surroundings.dropping(*words)
+    if _SHAPES.fullmatch(command.program):
+        return surroundings.dropping(*command.argv)
+    # The reader has not followed a builtin behind a wrapper or a prompt, as in "sudo export A=1".
+    is_lost_builtin = command.depth > surroundings.depth and command.program in {"export", "unset", "cd"}
+    if _WITHOUT_EFFECT.fullmatch(command.program) and not is_lost_builtin:
+        return surroundings
+    # Other arguments may be secrets.
+    is_verb_or_script = command.argv[1:] and re.fullmatch(r"start|stop|install|.*\.(sh|py)", command.argv[1])
+    return surroundings.dropping(command.program, command.argv[1] if is_verb_or_script else "")
+
+
+def after_source(surroundings: Invocation, command: Invocation) -> Invocation:
+    """The surroundings after ``conda activate``, or ``source`` of a file that was not given."""
+    arguments = command.argv[1:]
+    is_conda = arguments[:1] == ("activate",)
+    what = " ".join(command.argv if is_conda else arguments)
+    if is_conda and arguments[-1].startswith("/") and (prefix := command.path_of(arguments[-1])):
+        return dataclasses.replace(surroundings, python=f"{prefix}/bin/python3")
+    if what.endswith("/bin/activate") and (script := command.path_of(what)):
+        return dataclasses.replace(surroundings, python=f"{posixpath.dirname(script)}/python3")
+    if _ENVIRONMENT_OF_CANN.search(what):
+        return surroundings  # kvtierd gives every engine what these set
+    if len(surroundings.remarks) >= MAX_NOTED:
+        return surroundings.dropping(*command.argv)
+    advice = "give that file too, or write what the engine needs under [engine.env]"
+    if is_conda or "bin/activate" in what:
+        surroundings = dataclasses.replace(surroundings, python="")
+        advice = "write its interpreter as python in [[engine]] and [meta]"
+    return surroundings.with_remark(f"what {as_written(what)} sets is not read; {advice}")
