@@ -6,7 +6,16 @@ import dataclasses
 from collections.abc import Iterator
 from typing import Any, Final, Literal
 
-from kvtierd.workload.dataset.forms import MESSAGE_LISTS, Form, body_of, first_text, prompt_of
+from kvtierd.workload.dataset.forms import (
+    MESSAGE_LISTS,
+    Form,
+    awaits_answer,
+    body_of,
+    first_text,
+    is_one_request,
+    prompt_of,
+)
+from kvtierd.workload.dataset.message_text import content_text, message_text, tools_text
 from kvtierd.workload.dataset.skips import Skips
 from kvtierd.workload.dataset.times import TimeUnit, number, seconds
 
@@ -20,6 +29,9 @@ _ROLES: Final[dict[str, Role]] = {
     "gpt": "assistant", "assistant": "assistant", "chatgpt": "assistant", "bing": "assistant", "bard": "assistant",
     "model": "assistant", "bot": "assistant", "ai": "assistant",
     "system": "system", "developer": "system",
+    # A tool's result is sent to the engine like a question, and its call is part of an answer.
+    "tool": "user", "function": "user", "observation": "user", "tool_response": "user", "ipython": "user",
+    "function_call": "assistant", "tool_call": "assistant",
 }  # fmt: skip
 # The fields of question and answer, where one message holds both.
 _PAIRS: Final = (("human", "assistant"), ("user", "assistant"), ("input", "output"))
@@ -76,10 +88,13 @@ def parse_conversation(
     ids = _integers(record.get("prompt_token_ids") or record.get("prompt")) or ()
     turns: tuple[Turn, ...] = ()
     prompt_is_messages = not ids and isinstance(record.get("prompt"), list)
-    if form in {"sharegpt", "openai"} or prompt_is_messages:
+    if form == "openai" and is_one_request(record):
+        turns = _as_one_request(record, skips, where)
+    elif form in {"sharegpt", "openai"} or prompt_is_messages:
         turns = _turns(record, skips, where)
-        if form == "openai" and "delay" in record:
-            turns = _as_one_request(turns, _delay(record, skips, where))
+        if awaits_answer(record) and any(turn.role == "assistant" and turn.text for turn in turns):
+            hint = 'if each record is one captured request, add a field "model" to it'
+            skips.add("messages without a last answer were taken as several requests", where, hint=hint)
     elif (prompt := prompt_of(record, form)).strip() or ids:
         turns = (Turn("user", prompt, _delay(record, skips, where), output_tokens),)
         for field in ("context", "question"):
@@ -90,11 +105,12 @@ def parse_conversation(
     if not any(turn.role == "user" for turn in turns):
         skips.add("no text of a user", where)
         return None
-    system = first_text(record, "system", "system_prompt")
-    if system and turns[0].role != "system":
-        turns = (Turn("system", system), *turns)
+    turns = _with_system_and_tools(turns, record, skips, where)
+    time = _time(record, unit, skips, where)
+    if time is None:
+        time = _time(record, "s", skips, where, "timestamp_rel_s")
     name = str(record.get("id") or record.get("custom_id") or record.get("_id") or position)
-    return Conversation(name, turns, _time(record, unit, skips, where), output_tokens, _session(record), ids)
+    return Conversation(name, turns, time, output_tokens, _session(record), ids)
 
 
 def parse_trace_request(
@@ -117,11 +133,27 @@ def parse_trace_request(
     return None
 
 
-def _as_one_request(turns: tuple[Turn, ...], delay_seconds: float) -> tuple[Turn, ...]:
+def _as_one_request(record: dict[str, Any], skips: Skips, where: str) -> tuple[Turn, ...]:
     """The messages of a recorded request: its history is part of the prompt, and is not asked again."""
-    system = tuple(turn for turn in turns[:1] if turn.role == "system")
-    text = "\n\n".join(turn.text for turn in turns[len(system) :])
-    return (*system, Turn("user", text, delay_seconds)) if text else ()
+    turns = [turn for message in _messages(record) if (turn := _turn(message, skips, where))]
+    system = [turn for turn in turns[:1] if turn.role == "system"]
+    text = "\n\n".join(turn.text for turn in turns[len(system) :] if turn.text)
+    return (*system, Turn("user", text, _delay(record, skips, where))) if text else ()
+
+
+def _with_system_and_tools(
+    turns: tuple[Turn, ...], record: dict[str, Any], skips: Skips, where: str
+) -> tuple[Turn, ...]:
+    """Puts the system text first and the tools' definitions after it, where most chat templates have them."""
+    if turns[0].role == "system":
+        system = turns[0].text
+        turns = turns[1:]
+    elif isinstance(record.get("system"), list):
+        system = content_text(record["system"], skips, where)
+    else:
+        system = first_text(record, "system", "system_prompt")
+    text = "\n\n".join(filter(None, (system, tools_text(record, skips, where))))
+    return (Turn("system", text), *turns) if text else turns
 
 
 def _messages(record: dict[str, Any]) -> Iterator[Any]:
@@ -146,8 +178,6 @@ def _messages(record: dict[str, Any]) -> Iterator[Any]:
 
 def _turns(record: dict[str, Any], skips: Skips, where: str) -> tuple[Turn, ...]:
     turns: list[Turn] = []
-    if record.get("tools"):
-        skips.add("tool definitions were left out", where)
     for message in _messages(record):
         turn = _turn(message, skips, where)
         if turn is None:
@@ -174,27 +204,13 @@ def _turn(message: Any, skips: Skips, where: str) -> Turn | None:
     if role is None:
         skips.add(f"a message from {name!r} was left out", where)
         return None
-    text = _text(message.get("value", message.get("content", message.get("text"))), skips, where)
+    text = message_text(message, skips, where)
     if role == "assistant":
         return Turn(role, text if text.strip() else "")
     if not text.strip():
         skips.add("an empty message was left out", where)
         return None
     return Turn(role, text, _delay(message, skips, where), _output_tokens(message, skips, where))
-
-
-def _text(value: Any, skips: Skips, where: str) -> str:
-    """A message's text; OpenAI content parts are concatenated."""
-    if isinstance(value, str):
-        return value
-    if isinstance(value, list):
-        texts = [
-            part["text"] for part in value if isinstance(part, dict) and isinstance(part.get("text"), str)
-        ]
-        if len(texts) < len(value):
-            skips.add("a part of a message that is not text was left out", where)
-        return "".join(texts)
-    return ""
 
 
 def _time(

@@ -18,7 +18,7 @@ from typing import Any, BinaryIO, Final, Literal, NamedTuple
 from kvtierd.base.files import replacing
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.dataset.conversations import parse_conversation
-from kvtierd.workload.dataset.forms import form_of
+from kvtierd.workload.dataset.forms import form_of, is_one_request, why_not_a_request
 from kvtierd.workload.dataset.records import read_values
 from kvtierd.workload.dataset.skips import KNOWN_FORMS, Skips
 from kvtierd.workload.dataset.times import number
@@ -316,10 +316,15 @@ def _own_length(record: dict[str, Any], options: ConvertOptions, skips: Skips, w
 def _question(record: dict[str, Any], fields: tuple[str, ...], skips: Skips, where: str) -> str | None:
     is_longbench_v1 = "context" in record and "choice_A" not in record
     form = None if fields or is_longbench_v1 else form_of(record)
+    if form and (reason := why_not_a_request(record)):
+        skips.add(reason, where)
+        return None
     if form:
         conversation = parse_conversation(record, form, 0, "ms", skips, where)
         parts = list(conversation.questions[:1]) if conversation else []
-        if conversation and (len(conversation.questions) > 1 or conversation.turns[0].role == "system"):
+        if conversation and form == "openai" and is_one_request(record):
+            parts = ["\n\n".join(turn.text for turn in conversation.turns)]
+        elif conversation and (len(conversation.questions) > 1 or conversation.turns[0].role == "system"):
             skips.add("only the first question of a conversation was taken", where)
     else:
         parts = []

@@ -20,12 +20,41 @@ _FORMS: Final[dict[str, Form]] = {
     **dict.fromkeys(("text_input", "text"), "aiperf"),
     "input_length": "lengths",
 }
+_REQUEST_FIELDS: Final = ("model", "stream", "request_id")
+_COUNTING_PATHS: Final = ("/tokenize", "/count_tokens")
 
 
 def body_of(record: dict[str, Any]) -> dict[str, Any]:
-    """The request inside a line of an OpenAI batch file; any other record as it is."""
+    """The request inside a line of a capture or an OpenAI batch file; any other record as it is."""
     body = record.get("body")
     return record | body if isinstance(body, dict) else record
+
+
+def is_one_request(record: dict[str, Any]) -> bool:
+    """Whether a record's ``messages`` were sent at once. Otherwise they are a conversation of several requests."""
+    if isinstance(record.get("body"), dict) or "delay" in record:
+        return True
+    # Datasets of conversations name their model too, but they end with its answer.
+    return awaits_answer(record) and any(record.get(field) is not None for field in _REQUEST_FIELDS)
+
+
+def awaits_answer(record: dict[str, Any]) -> bool:
+    """Whether a record's ``messages`` end with a question or a tool's result."""
+    match record.get("messages"):
+        case [*_, {"role": "user" | "tool" | "function" | "system" | "developer"}]:
+            return True
+    return False
+
+
+def why_not_a_request(record: dict[str, Any]) -> str | None:
+    """Names a line of a capture that may hold a prompt, although the engine computes none for it."""
+    body = record.get("body")
+    if record.get("type") == "response" or (isinstance(body, dict) and "choices" in body):
+        return "a captured response"
+    path = first_text(record, "path", "url").partition("?")[0]
+    if isinstance(body, dict) and path.endswith(_COUNTING_PATHS):
+        return "a request that only counts tokens"
+    return None
 
 
 def form_of(record: dict[str, Any]) -> Form | None:

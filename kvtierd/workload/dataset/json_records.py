@@ -13,6 +13,7 @@ from kvtierd.workload.dataset.forms import MESSAGE_LISTS, form_of
 
 _SIGNIFICANT: Final = re.compile(r"[^\s,]")
 _MAX_DEPTH: Final = 3
+_PARTS_OF_REQUEST: Final = (*MESSAGE_LISTS, "body", "system", "tools")
 
 
 def may_wrap_records(line: str) -> bool:
@@ -58,7 +59,7 @@ def _wrapped(parser: _Parser, members: dict[str, Any], depth: int) -> Iterator[A
         key = str(parser.value())
         parser.expect(":")
         # The arrays and objects of a request are its content, and are not searched for further records.
-        belongs_to_request = key in MESSAGE_LISTS or key == "body" or form_of(members) is not None
+        belongs_to_request = key in _PARTS_OF_REQUEST or form_of(members) is not None
         opening = "" if belongs_to_request else parser.peek()
         if opening == "{" and depth < _MAX_DEPTH:
             members[key] = {}

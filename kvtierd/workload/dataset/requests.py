@@ -16,7 +16,7 @@ from kvtierd.workload.dataset.conversations import (
     parse_conversation,
     parse_trace_request,
 )
-from kvtierd.workload.dataset.forms import Form, form_of
+from kvtierd.workload.dataset.forms import Form, form_of, why_not_a_request
 from kvtierd.workload.dataset.records import read_records
 from kvtierd.workload.dataset.sessions import WHOLE_PROMPT, unpacked
 from kvtierd.workload.dataset.skips import KNOWN_FORMS, Skips
@@ -133,7 +133,9 @@ class RequestReader:
         self, records: Iterator[tuple[str, dict[str, Any]]], given: Form | None
     ) -> Iterator[tuple[str, dict[str, Any], Form]]:
         for where, record in records:
-            if form := given or form_of(record):
+            if reason := why_not_a_request(record):
+                self._skips.add(reason, where)
+            elif form := given or form_of(record):
                 yield where, record, form
             else:
                 self._unknown_fields = self._unknown_fields or ", ".join(record)[:200]

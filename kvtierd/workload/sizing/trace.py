@@ -4,7 +4,7 @@ Text becomes tokens by the engine's tokenizer, or by UTF-8 bytes when there is n
 the rest of a prompt that fills no block is not cached, as in the engines.
 
 Each question of a conversation is one request whose prompt includes the history. The engine's chat template is
-approximated: a message is its role, a line break and its text.
+approximated: a message is its role, a line break and its text. A captured request comes with its history as one message.
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ def test_what_is_wrong_in_sharegpt_is_counted(tmp_path):
     got = read(
         tmp_path,
         sharegpt(
-            ("gpt", "early"), ("human", "Q1"), ("human", "Q2"), ("gpt", None), ("human", None), ("tool", "x")
+            ("gpt", "early"), ("human", "Q1"), ("human", "Q2"), ("gpt", None), ("human", None), ("note", "x")
         ),
         {"id": "no conversations", "conversations": None},
         {"something": 1},
@@ -81,7 +81,7 @@ def test_what_is_wrong_in_sharegpt_is_counted(tmp_path):
         "an answer before the first question was left out": 2,
         "two messages of one side were joined": 1,
         "an empty message was left out": 1,
-        "a message from 'tool' was left out": 1,
+        "a message from 'note' was left out": 1,
         "a message that is not an object was left out": 1,
         "no text of a user": 3,
         "no question, conversations or messages": 1,
