@@ -21,7 +21,6 @@ from kvtierd.emulator.build import ensure_driver, locate_driver
 from kvtierd.emulator.launch import prepare
 from kvtierd.emulator.memory import room_outside_shm_bytes, share_memory, shm_dir_for
 from kvtierd.errors import HostError, KvtierError, PluginError
-from kvtierd.models.layers import is_hybrid
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.environment import (
     SEARCH_PATHS,
@@ -49,8 +48,6 @@ EMULATION_VARIABLE = "EMULATED_ASCEND_ROOT"
 MAX_INVENTORY_BYTES = 4 * 1024 * 1024
 # Engines that could not be asked are remembered, since the daemon plans often.
 _FAILED_QUERIES: dict[str, tuple[float, dict[str, Any]]] = {}
-# The last answer for each model stands in while its mount hangs, so that the plan of a running engine stays the same.
-_LAST_HYBRID: dict[str, bool | None] = {}
 
 
 def cache_directory() -> Path:
@@ -167,6 +164,7 @@ async def inventory_of_this_host(
     from kvtierd.host.environments import ASK_SECONDS, Asker
     from kvtierd.host.inventory import take_inventory
     from kvtierd.host.view import HostView
+    from kvtierd.node.model_files import with_model_facts
 
     # A container's interpreter is not on this host.
     preferred = settings.meta.python if settings.meta.runner == "host" else None
@@ -206,7 +204,7 @@ async def inventory_of_this_host(
         # A copy: what fails within a short limit may still answer the planner.
         profiles = await ask_engines(engines, cache, seconds=command_seconds, failed=dict(_FAILED_QUERIES))
     inventory = inventory.model_copy(update={"engines": profiles})
-    return await _with_hybrid_models(inventory, settings, host, command_seconds)
+    return await with_model_facts(inventory, settings, host, command_seconds)
 
 
 def _with_emulated_shm(inventory: Inventory, settings: Settings) -> Inventory:
@@ -215,34 +213,6 @@ def _with_emulated_shm(inventory: Inventory, settings: Settings) -> Inventory:
     if room_bytes is None:
         return inventory
     return inventory.model_copy(update={"shm_total_bytes": room_bytes})
-
-
-async def _with_hybrid_models(
-    inventory: Inventory, settings: Settings, host: HostView, seconds: float | None
-) -> Inventory:
-    """Adds whether each model directory of the settings has hybrid attention, where its config.json tells."""
-    from kvtierd.host.mounted_paths import look_at
-
-    problems = []
-
-    async def read(model: str) -> bool | None:
-        path = f"{model}/config.json"
-        if not host.live:
-            return is_hybrid(host.text(path) or "")
-        try:
-            answer = await look_at(path, with_text=True, seconds=seconds)
-        except HostError as error:
-            problems.append(error.message)
-        else:
-            _LAST_HYBRID[model] = is_hybrid(answer.text)
-        return _LAST_HYBRID.get(model)
-
-    models = sorted({engine.model for engine in settings.engine if engine.model.startswith("/")})
-    answers = zip(models, await asyncio.gather(*map(read, models)), strict=True)
-    hybrid_by_model = {model: hybrid for model, hybrid in answers if hybrid is not None}
-    return inventory.model_copy(
-        update={"hybrid_models": hybrid_by_model, "problems": (*inventory.problems, *sorted(problems))}
-    )
 
 
 def installed_engines(

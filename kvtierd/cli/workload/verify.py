@@ -87,15 +87,20 @@ def verify(
             "--handover", help="Prove that KV passes from prefill to decode through this node's gateway."
         ),
     ] = False,
+    answer_only: Annotated[
+        bool,
+        typer.Option("--answer-only", help="Only check that ENGINE answers a request; no cache is emptied."),
+    ] = False,
     settings: SettingsOption = None,
     socket: SocketOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Verify the tiers: send a prompt, repeat it (L1), empty L1 and L2, repeat it (L3, then L1); outputs must match.
 
-    Without L3 only L1 is verified. Exit 1 when a step fails. JSON: engine, seed, ok, l1_only, reason
-    {code, message, hint}, steps [{name, prompt, l1, l2, l3, computed, seconds, text}], remarks. With --handover: ok, model,
-    prompt_tokens, computed_tokens.
+    Without L3 only L1 is verified, and an engine that embeds or reranks only has to answer. Exit 1 when a step fails.
+    JSON: engine, seed, ok, l1_only, answered (its route, if no tier was verified), reason {code, message, hint}, steps
+    [{name, prompt, l1, l2, l3, computed, seconds, text}], remarks. With --handover: ok, model, prompt_tokens,
+    computed_tokens.
     """
     from kvtierd.workload.verify.proof import ProofOptions, prove
 
@@ -105,6 +110,10 @@ def verify(
         )
     if not handover and bool(engine_name) == bool(url):
         raise UsageError("name an engine of this node, or give --url with --engine-kind")
+    if answer_only and not engine_name:
+        raise UsageError(
+            "--answer-only is for an engine of this node", hint="kvtierctl verify ENGINE --answer-only"
+        )
     # ``engine`` is the kind of the server at --url; ``engine_name`` is an engine that kvtierd runs.
     if bool(url) != bool(engine):
         raise UsageError(
@@ -119,6 +128,7 @@ def verify(
         settle_seconds=settle,
         yes=yes,
         restart=restart,
+        answer_only=answer_only,
     )
     if handover:
         _verify_handover(options, api_key_file, settings, socket, as_json=as_json)
@@ -265,6 +275,7 @@ def _as_dict(proof: Proof) -> dict[str, object]:
         "seed": proof.seed,
         "ok": proof.fault is None,
         "l1_only": proof.l1_only,
+        "answered": proof.answered,
         "reason": None if proof.fault is None else dataclasses.asdict(proof.fault),
         "steps": [
             {"name": s.name, **s.tokens.model_dump(), "seconds": round(s.seconds, 4), "text": s.text}
@@ -294,9 +305,13 @@ def _show(proof: Proof) -> None:
             for n in (tokens.prompt, tokens.l1, tokens.l2, tokens.l3, tokens.computed)
         ]
         table.add_row(_STEPS[step.name], *cells, f"{step.seconds:.3f}")
-    Console().print(table)
+    if not proof.answered:
+        Console().print(table)
     for remark in proof.remarks:
         print_text(f"note: {remark}")
+    if proof.answered:
+        print_text(f"{proof.engine}: it answers at {proof.answered}; no tier was verified")
+        return
     if proof.fault is None:
         result = (
             f"{_l1_result(proof)}; the engine has no L3"

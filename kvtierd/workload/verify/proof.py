@@ -1,7 +1,7 @@
 """Sends an engine the same prompt four times and checks which tier served it.
 
 Cold; from L1; then L1 and L2 are emptied and it must come from L3; then from L1 again. L3 itself is never emptied.
-An engine without L3 is asked twice, which proves L1.
+An engine without L3 is asked twice, which proves L1. One that embeds or reranks only has to answer.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from collections.abc import Callable
 from importlib import resources
 
 from kvtierd.base.http import http_request
+from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.talk import EngineRefusedError
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
@@ -59,7 +60,7 @@ class ProofOptions:
 
     ``length`` is the prompt's in characters. ``settle_seconds`` is waited before L1 is emptied when the engine does not
     say how much it has written to L3. ``yes``: others' blocks in L1 and L2 may be dropped. ``restart``: empty them by a
-    restart.
+    restart. ``answer_only``: no tier is verified.
     """
 
     seed: int
@@ -70,11 +71,15 @@ class ProofOptions:
     settle_seconds: float = 5.0
     yes: bool = False
     restart: bool = False
+    answer_only: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Proof:
-    """The result. ``fault`` is ``None`` if every step passed; ``l1_only`` means that L1 works and there is no L3."""
+    """The result. ``fault`` is ``None`` if every step passed; ``l1_only`` means that L1 works and there is no L3.
+
+    ``answered`` is the route at which the engine has answered, if no more than that was verified.
+    """
 
     engine: str
     seed: int
@@ -82,6 +87,7 @@ class Proof:
     fault: Fault | None
     remarks: tuple[str, ...]
     l1_only: bool = False
+    answered: str = ""
 
 
 async def prove(subject: EngineUnderTest, options: ProofOptions, say: Say) -> Proof:
@@ -101,7 +107,13 @@ async def prove(subject: EngineUnderTest, options: ProofOptions, say: Say) -> Pr
             "raise --deadline; kvtierctl status shows whether the engine is ready and how many requests wait",
         )
     return Proof(
-        subject.spec.name, options.seed, tuple(run.steps), run.fault, tuple(run.remarks), run.l1_only
+        subject.spec.name,
+        options.seed,
+        tuple(run.steps),
+        run.fault,
+        tuple(run.remarks),
+        run.l1_only,
+        run.answered,
     )
 
 
@@ -117,12 +129,35 @@ class _Verification:
         self.fault: Fault | None = None
         self.doing = "none"
         self.l1_only = False
+        self.answered = ""
         self._l1_is_off = False
         self._pushed = 0  # prompts sent to fill L1; each attempt goes on with new ones
         self._miss_forgotten_at = 0.0
         self._loses_pool = options.restart and subject.holds_pool
 
     async def run_steps(self) -> None:
+        await self._probe()
+        if not self.answered:
+            await self._prove_tiers()
+
+    async def _probe(self) -> None:
+        """Sets ``answered`` if an answer is all that is wanted, or all that this engine can show."""
+        spec = self._subject.spec
+        driver = self._subject.driver
+        generation = spec.talk.generation if spec.talk else None
+        may_embed = hasattr(driver, "embedding_api")
+        if generation is None or not (may_embed or self._options.answer_only):
+            return
+        self.doing = "a first short request"
+        probes = EngineProbes(lambda _: driver)
+        embedding = await probes.send(spec, "", timeout_seconds=self._options.deadline_seconds + 5)
+        if embedding is not None:
+            self.answered = embedding.path
+            self.remarks.append("it embeds or reranks, and tiers can be verified only with generated text")
+        elif self._options.answer_only:
+            self.answered = generation.path
+
+    async def _prove_tiers(self) -> None:
         if not self._model:
             self._model, _ = await self._served_model()
         first = await self._scrape()

@@ -86,6 +86,7 @@ def managed(plan: NodePlan, name: str, plugins: PluginSet, restart: Callable[[st
         flush=flush,
         no_flush="" if flush is not None else talk.no_flush.get("L1", "its driver does not say why"),
         restart=lambda: restart(spec.id),
+        bearer_file=talk.generation.bearer_file if talk.generation else None,
         holds_pool=spec.uses_pool and plan.pool.placement == "engine",
         l3_optional=not spec.uses_pool,
     )
