@@ -79,16 +79,22 @@ def socket_path(settings: Path | None, socket: Path | None, *, needs_settings: b
     if runtime := validated_runtime_dir(file, os.environ):
         return runtime / DEFAULT_SOCKET.name
     from kvtierd.settings.load import InvalidSettingsError
+    from kvtierd.settings.sources import private_drop_ins
 
     try:
         return Path(load(settings).paths.runtime) / DEFAULT_SOCKET.name
     except InvalidSettingsError as error:
         runtime = find_runtime_dir(file, os.environ) or (None if is_explicit else DEFAULT_SOCKET.parent)
+        # A drop-in that only root may read is no mistake, and the daemon checks it.
+        private = {str(path) for path in private_drop_ins(file.absolute())}
+        problems = [problem for problem in error.problems if problem.file not in private]
+        if runtime is not None and not problems:
+            return runtime / DEFAULT_SOCKET.name
         if needs_settings or runtime is None or not os.access(runtime / DEFAULT_SOCKET.name, os.F_OK):
             raise
         # A misspelled key is also a missing one; the unknown name shows the typo.
         # The verb goes on with a warning, so that a typo in the settings does not cut the operator off from the daemon.
-        first, *others = sorted(error.problems, key=lambda problem: problem.code != "unknown-key")
+        first, *others = sorted(problems, key=lambda problem: problem.code != "unknown-key")
         more = f" (and {len(others)} more: kvtierctl conf check {file})" if others else ""
         text = "; ".join(line.strip() for line in str(first).splitlines())
         final_warnings.add(f"the settings are not valid: {text}{more}")

@@ -16,11 +16,13 @@ from kvtierd.errors import KvtierError
 
 if TYPE_CHECKING:
     from kvtierd.importing.differences import Difference
+    from kvtierd.importing.engine import EngineTable
     from kvtierd.importing.found import FoundEngine, StartsEngine
     from kvtierd.importing.result import ImportResult
 
 DEFAULT_OUTPUT = Path("/etc/kvtierd/conf.d/imported.toml")
 MAX_SHOWN_CHARS = 100
+MAX_UID = 2**32 - 1
 
 
 def import_engines(
@@ -39,8 +41,12 @@ def import_engines(
 ) -> None:
     """Print settings for engines that run here or that FILE starts, and how their commands would change.
 
-    Nothing is run or stopped. With --output, secrets go into files of mode 0600 beside it. Exit 1 when something
-    cannot be known, or the plan is refused. JSON: settings (TOML), written, remarks, refusals [{code, message, hint}],
+    No script is run, and no engine is started or stopped. To check the settings, it runs npu-smi and CANN's set_env.sh,
+    and asks each engine's interpreter or image for its packages and options, as the engine's user and without a card.
+    With --inventory it runs none of these. An engine from another user's file runs as that user.
+
+    With --output, secrets go into files of mode 0600 beside it. Exit 1 when something cannot be known, or the plan is
+    refused. JSON: settings (TOML), written, remarks, refusals [{code, message, hint}],
     engines [{name, source, remarks, differences [{kind, name, old, new, reason}]}]. Secrets are ***.
     """
     from kvtierd.base.secrets.redact import Redactor, secrets_in
@@ -67,6 +73,7 @@ def import_engines(
 def _import(files: Sequence[Path], output: Path, inventory: Path | None) -> ImportResult:
     from kvtierd.command_lines.imported import EngineCommand
     from kvtierd.importing.result import import_engines as convert
+    from kvtierd.importing.rights import check_can_be_asked
     from kvtierd.importing.scripts import engines_in_files
     from kvtierd.node.assembly import inventory_of_this_host, read_inventory
     from kvtierd.plugins import load_plugins
@@ -81,11 +88,15 @@ def _import(files: Sequence[Path], output: Path, inventory: Path | None) -> Impo
 
     node: dict[str, Any] = {}
     meta_conf = ""
+    remarks: list[str] = []
     if files:
         engines = engines_in_files(files, starts_engine)
     else:
-        engines, node, meta_conf = _running(starts_engine)
-    return convert(
+        engines, node, meta_conf = _running(starts_engine, remarks)
+    if inventory is None:
+        for engine in engines:
+            check_can_be_asked(engine)
+    result = convert(
         engines,
         plugins,
         lambda settings: (
@@ -95,15 +106,17 @@ def _import(files: Sequence[Path], output: Path, inventory: Path | None) -> Impo
         node=node,
         meta_conf=meta_conf,
     )
+    result.remarks += remarks
+    return result
 
 
-def _running(starts_engine: StartsEngine) -> tuple[list[FoundEngine], dict[str, Any], str]:
+def _running(
+    starts_engine: StartsEngine, remarks: list[str]
+) -> tuple[list[FoundEngine], dict[str, Any], str]:
     """The engines that run here, the keys of ``[node]`` that they need, and the text of their MetaService's file."""
-    from kvtierd.doctor.memcache_files import confs_of
     from kvtierd.doctor.processes import read_processes
     from kvtierd.host.view import HostView
-    from kvtierd.importing.found import read_small
-    from kvtierd.importing.processes import CLIENTS, running_engines
+    from kvtierd.importing.processes import CLIENTS, running_engines, running_meta_conf
     from kvtierd.settings.model import PathsSettings
     from kvtierd.units.owned import owned_pids
 
@@ -117,11 +130,8 @@ def _running(starts_engine: StartsEngine) -> tuple[list[FoundEngine], dict[str, 
             hint="name its start script or compose file: kvtierctl import FILE",
             code="import.no-engine",
         )
-    meta_conf = ""
-    for process, _, conf in confs_of(view, processes.values()):
-        if process.pid not in ours and conf.kind == "meta":
-            meta_conf = read_small(conf.path) or ""
-            break
+    others = [process for process in processes.values() if process.pid not in ours]
+    meta_conf = running_meta_conf(others, engines, view, remarks)
     # The first client is the default of [node] container_client, and need not be written.
     node = {} if client == CLIENTS[0] else {"container_client": client}
     return engines, node, meta_conf
@@ -129,26 +139,27 @@ def _running(starts_engine: StartsEngine) -> tuple[list[FoundEngine], dict[str, 
 
 def _write(output: Path, text: str, result: ImportResult) -> list[str]:
     """Writes the settings and the secrets, all or none, and returns their paths."""
-    from kvtierd.base.accounts import find_account
+    from kvtierd.importing.rights import is_private
     from kvtierd.importing.toml_text import toml_text
     from kvtierd.settings.sources import DROP_IN_DIRECTORY
 
-    files = {}  # path -> content, mode, owner
+    files: dict[Path, tuple[str, int, tuple[int, int] | None]] = {}  # path -> content, mode, owner
     for engine in result.engines:
+        owner = _owner_of_secrets(engine) if engine.secret_files else None
         for name, secret in engine.secret_files.items():
-            files[Path(name)] = (f"{secret}\n", 0o600, engine.found.user)
+            files[Path(name)] = (f"{secret}\n", 0o600, owner)
     if secrets := [{"name": e.table["name"], **e.secrets} for e in result.engines if e.secrets]:
         directory = (
             output.parent if output.parent.name == DROP_IN_DIRECTORY else output.parent / DROP_IN_DIRECTORY
         )
-        files[directory / f"{output.stem}_secrets.toml"] = (toml_text({"engine": secrets}), 0o600, "")
-    # Only its owner can read a process's environment, and not every secret in it can be recognised.
-    from_process = any(engine.found.pid for engine in result.engines)
+        files[directory / f"{output.stem}_secrets.toml"] = (toml_text({"engine": secrets}), 0o600, None)
+    # Not every secret in a private source can be recognised.
+    has_private_source = any(is_private(engine.found) for engine in result.engines)
     # The settings are written last, so that they never exist without their secrets.
-    files[output] = (text, 0o600 if from_process else 0o644, "")
+    files[output] = (text, 0o600 if has_private_source else 0o644, None)
     created: list[Path] = []
     try:
-        for path, (content, mode, user) in files.items():
+        for path, (content, mode, owner) in files.items():
             path.parent.mkdir(parents=True, exist_ok=True)
             with os.fdopen(
                 os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8"
@@ -157,8 +168,8 @@ def _write(output: Path, text: str, result: ImportResult) -> list[str]:
                 # never one that was there before.
                 created.append(path)
                 file.write(content)
-                if user:
-                    os.fchown(file.fileno(), *find_account(user).owner)
+                if owner:
+                    os.fchown(file.fileno(), *owner)
     except OSError as error:
         for created_path in created:
             created_path.unlink()
@@ -168,6 +179,22 @@ def _write(output: Path, text: str, result: ImportResult) -> list[str]:
             code="import.output",
         ) from None
     return [str(path) for path in reversed(created)]
+
+
+def _owner_of_secrets(engine: EngineTable) -> tuple[int, int] | None:
+    """The uid and gid for the files that the engine must read; ``None``, with a remark if needed, for the caller's."""
+    from kvtierd.importing.meta import user_inside
+    from kvtierd.importing.rights import account_of
+
+    inside = user_inside(engine.table)
+    if os.geteuid() == 0:
+        if inside.isdecimal() and int(inside) < MAX_UID:
+            return int(inside), 0
+        if not inside and (account := account_of(engine.found)):
+            return account.owner
+    if user := inside or engine.found.user:
+        engine.remarks.append(f"make its user {user} the owner of {', '.join(engine.secret_files)}")
+    return None
 
 
 def _as_json(result: ImportResult, text: str, written: list[str]) -> dict[str, Any]:
@@ -192,17 +219,30 @@ def _report(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
         yield from (f"  note: {remark}" for remark in engine.remarks)
         yield ""
     yield from (f"note: {remark}" for remark in result.remarks)
+    if os.geteuid() != 0 and not all(engine.found.user for engine in result.engines):
+        yield "note: the service runs a unit without a user as root; to avoid that, set user in [[engine]] and [meta]"
     if not result.has_npus:
         yield "note: this host has no NPU, so the settings are not checked; run kvtierctl plan where they will run"
     for note in result.plan.notes if result.has_npus else ():
         yield f"note: {note.message}"
     for refusal in result.plan.refusals if result.has_npus else ():
         yield from (f"REFUSED: {refusal.message}", f"      do: {refusal.hint or 'correct the settings'}")
+    if written:
+        yield f"Written: {', '.join(written)}"
+    yield from _next_steps(result, written)
+
+
+def _next_steps(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
+    if result.has_npus and result.plan.refusals:
+        yield "Next: correct what is REFUSED, and leave the old engine running until then."
+        if written:
+            yield f"  Edit {written[0]}, or remove the written files and import again."
+            yield "  kvtierctl plan checks the settings; it also lists the ports and cards that the old engine holds."
+        return
     if not written:
         secrets = any(engine.secret_files or engine.secrets for engine in result.engines)
         yield f"Next: add --output {DEFAULT_OUTPUT}{', which also writes the secrets to files' if secrets else ''}."
         return
-    yield f"Written: {', '.join(written)}"
     yield "Next: stop the old engine, its container and its MetaService. Then:"
     yield "  systemctl enable --now kvtierd"
     # ``_running`` and ``engines_in_files`` raise if they find no engine.

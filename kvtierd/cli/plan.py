@@ -58,12 +58,13 @@ def plan(
     ports [{port, address, unit, purpose}]; direct {alias, master, addresses, clients [{unit, means, why}]} in a cluster
     without endpoints; tls (paths of MemCache's own TLS, no keys); notes and refusals [{code, message}]. Secrets are ***.
     """
+    from kvtierd.node.open_programs import with_program_warnings
     from kvtierd.plugins import load_plugins
 
     loaded = load(settings)
     plugins = load_plugins()
     # ``shown`` hides the secrets, so print only its result.
-    node_plan = _make(loaded, plugins, inventory, node).shown()
+    node_plan = with_program_warnings(_make(loaded, plugins, inventory, node)).shown()
     waits = _engine_waits(node_plan, loaded, plugins)
     if as_json:
         print_json(node_plan.model_dump(mode="json") | {"engine_waits": waits})
@@ -128,6 +129,8 @@ def _make(loaded: Settings, plugins: PluginSet, inventory: Path | None, node: st
 def print_plan(
     node_plan: NodePlan, waits: Sequence[dict[str, Any]] = (), daemon_ports: Sequence[PortUse] = ()
 ) -> None:
+    from kvtierd.plan.toolchain import without_emulation
+
     pool = node_plan.pool
     print_text(
         f"node       {node_plan.node} ({node_plan.series}{', EMULATED' if node_plan.emulated else ''})"
@@ -156,7 +159,7 @@ def print_plan(
     lists = {
         "ports": _port_lines(sorted((*node_plan.ports, *daemon_ports), key=lambda use: use.port)),
         "files": [f"{f.mode} {f.path}" for f in node_plan.files],
-        "units": [f"{unit_name(u.id)}: {shlex.join(_short(u.argv))}" for u in node_plan.units],
+        "units": [f"{unit_name(u.id)}: {shlex.join(without_emulation(u.argv))}" for u in node_plan.units],
         "start": [
             f"{unit_name(w['unit'])} {AFTER_WAIT[w['then']].format(limit=format_duration(w['seconds']))}"
             for w in waits
@@ -203,11 +206,3 @@ def _port_lines(ports: Sequence[PortUse]) -> list[str]:
 
 def _continues(previous: PortUse, use: PortUse) -> bool:
     return use.port == previous.port + 1 and use.unit == previous.unit and use.purpose == previous.purpose
-
-
-def _short(argv: tuple[str, ...]) -> list[str]:
-    """The command without the emulation launcher in front; the heading already says EMULATED."""
-    rest = list(argv)
-    if "kvtierd.emulator.launch" in rest and "--" in rest:
-        rest = rest[rest.index("--") + 1 :]
-    return rest

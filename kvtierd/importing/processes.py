@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import pwd
 import re
-from collections.abc import Iterator, Mapping
+import stat
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any, Final
 
 import psutil
@@ -16,6 +20,7 @@ from kvtierd.host.containers import docker_client
 from kvtierd.host.docker_client import OWNER_LABEL
 from kvtierd.host.view import HostView
 from kvtierd.importing.found import FoundEngine, StartsEngine, unknown_error
+from kvtierd.importing.owners import read_as_process, rights_error
 
 CLIENTS: Final = ("docker", "podman")
 # Variables of a login, a terminal, systemd or a container runtime, which say nothing about the engine.
@@ -29,6 +34,7 @@ _OPTIONS: Final = {
     "NetworkMode": "network",
     "ShmSize": "shm-size",
     "CapAdd": "cap-add",
+    "CapDrop": "cap-drop",
     "SecurityOpt": "security-opt",
     "ExtraHosts": "add-host",
     "GroupAdd": "group-add",
@@ -59,6 +65,9 @@ def running_engines(
     for process in servers:
         if process.pid in ours or any(parent in servers for parent in ancestors(process, processes)):
             continue
+        ids = _ids(view, process.pid)
+        if not ids:
+            continue
         container = None
         image_env = dict[str, str]()
         name = container_id(view, process.pid)
@@ -68,17 +77,92 @@ def running_engines(
             if OWNER_LABEL in (inspected["Config"].get("Labels") or {}):
                 continue
             container = DockerLine(tuple(_options(inspected)), inspected["Config"]["Image"])
+            container = _with_user_of(process, ids, container, inspected["State"]["Pid"], view)
         with contextlib.suppress(psutil.NoSuchProcess):
-            engines.append(_engine(process, container, image_env))
+            engines.append(_engine(process, ids, container, image_env))
     return engines, client
 
 
-def _engine(process: Process, container: DockerLine | None, image_env: Mapping[str, str]) -> FoundEngine:
+def running_meta_conf(
+    processes: Iterable[Process], engines: Sequence[FoundEngine], view: HostView, remarks: list[str]
+) -> str:
+    """The text of the MetaService's file, as a process of root or of the engines' one user reads it; "" without one."""
+    engine_uids = {engine.process_ids[0] for engine in engines}
+    skipped = {}
+    for process in processes:
+        path = (process.env or {}).get("MMC_META_CONFIG_PATH", "")
+        if not path.startswith("/") or not (ids := _ids(view, process.pid)):
+            continue
+        uid = ids[0]
+        if uid != 0 and engine_uids != {uid}:
+            skipped[path] = f"{process.shown} names it, which runs as another user than the engines"
+        elif (text := read_as_process(process.pid, ids, path)) is None:
+            skipped[path] = f"it cannot be read with the rights of {process.shown}"
+        else:
+            return text
+    remarks += [f"{path} is not taken over: {why}" for path, why in skipped.items()]
+    return ""
+
+
+def _ids(view: HostView, pid: int) -> tuple[int, ...]:
+    """A process's uid, gid and groups. Empty if it has ended, or if they need not be those of whoever started it."""
+    status = view.text(f"/proc/{pid}/status") or ""
+    fields = dict(re.findall(r"^(Uid|Gid|Groups):(.*)$", status, re.MULTILINE))
+    if len(fields) != 3:
+        return ()
+    # Any user can give a program such as sudo the name and variables of an engine, and it then runs as root.
+    try:
+        if Path(f"/proc/{pid}/exe").stat().st_mode & (stat.S_ISUID | stat.S_ISGID):
+            return ()
+    except PermissionError:
+        pass  # then its environment cannot be read either
+    except OSError:
+        return ()
+    real_uid = fields["Uid"].split()[0]
+    real_gid = fields["Gid"].split()[0]
+    return tuple(map(int, (real_uid, real_gid, *fields["Groups"].split())))
+
+
+def _with_user_of(
+    process: Process, ids: Sequence[int], container: DockerLine, first_pid: int, view: HostView
+) -> DockerLine:
+    """Adds ``--user`` if the process has another user than its container's, as after ``docker exec -u`` or ``su``."""
+    # A user can name a cgroup after somebody else's container, but cannot enter its namespace.
+    with contextlib.suppress(OSError):  # it has ended, or its environment cannot be read either
+        if not Path(f"/proc/{process.pid}/ns/pid").samefile(f"/proc/{first_pid}/ns/pid"):
+            raise rights_error(
+                f"{process.shown} has the cgroup of a container, but not its namespace",
+                "name the start script or compose file: kvtierctl import FILE",
+            )
+    uid, gid, *_ = ids
+    inner_uid = _inner_id(uid, view.text(f"/proc/{first_pid}/uid_map") or "")
+    inner_gid = _inner_id(gid, view.text(f"/proc/{first_pid}/gid_map") or "")
+    declares_root = container.value("user").partition(":")[0] in {"", "root", "0"}
+    if declares_root and inner_uid == 0:
+        return container
+    # Only the image knows the number for a user's name, but the first process has it.
+    if not declares_root and _ids(view, first_pid)[:1] == (uid,):
+        return container
+    options = [(name, value) for name, value in container.options if name != "user"]
+    return dataclasses.replace(container, options=(*options, ("user", f"{inner_uid}:{inner_gid}")))
+
+
+def _inner_id(on_host: int, id_map: str) -> int:
+    """A uid or gid as a container sees it, by the text of its uid_map or gid_map."""
+    for line in id_map.splitlines():
+        inner_start, host_start, count = map(int, line.split())
+        if host_start <= on_host < host_start + count:
+            return inner_start + on_host - host_start
+    return on_host
+
+
+def _engine(
+    process: Process, ids: tuple[int, ...], container: DockerLine | None, image_env: Mapping[str, str]
+) -> FoundEngine:
     try:
         live = psutil.Process(process.pid)
         env = live.environ()
         directory = live.cwd()
-        user = live.username()
     except psutil.AccessDenied:
         raise unknown_error([f"{process.shown}: its environment cannot be read; run this as root"]) from None
     remarks = () if env else ("it has overwritten its environment, so its variables are not known",)
@@ -86,11 +170,28 @@ def _engine(process: Process, container: DockerLine | None, image_env: Mapping[s
     prefix = _prefix(live)
     on_host = container is None
     python = f"{prefix}/bin/python3" if prefix and on_host else ""
-    if user == "root" or not on_host:
-        user = ""  # root is the default, and a container's user is among its options
+    uid = ids[0]
+    # Root is the default, and a container's user is among its options.
+    user = _user_name(uid) if uid and on_host else ""
     return FoundEngine(
-        process.shown, process.argv, env, container, directory, process.pid, python, user, remarks
+        process.shown,
+        process.argv,
+        env,
+        container,
+        directory,
+        process.pid,
+        python,
+        user,
+        remarks,
+        process_ids=ids,
     )
+
+
+def _user_name(uid: int) -> str:
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
 
 
 def _prefix(live: psutil.Process) -> str:

@@ -13,8 +13,11 @@ from kvtierd.importing.cards import keep_spare_cards, use_logical_numbers
 from kvtierd.importing.differences import Difference, differences, planned_env
 from kvtierd.importing.engine import LOCAL_CONF, EngineTable, engine_table, read_engine_file
 from kvtierd.importing.found import FoundEngine, unknown_error
+from kvtierd.importing.meta import meta_remarks, meta_runner
 from kvtierd.importing.pool import conf_values, old_pool, proposed_dram, rank_bytes
+from kvtierd.importing.rights import safe_to_ask, within_its_rights
 from kvtierd.node.assembly import plan_for
+from kvtierd.node.open_programs import with_program_warnings
 from kvtierd.plan.environment import is_search_path, start_environment
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
@@ -60,10 +63,10 @@ def import_engines(
         meta_conf: The text of the running MetaService's file.
 
     Raises:
-        KvtierError: ``import.unknown``.
+        KvtierError: ``import.unknown`` or ``import.rights``.
     """
     engines: list[EngineTable] = []
-    for found_engine in found:
+    for found_engine in map(within_its_rights, found):
         engines.append(
             engine_table(found_engine, plugins.bounded, [e.table["name"] for e in engines], secret_directory)
         )
@@ -71,14 +74,16 @@ def import_engines(
     tables = {
         "node": dict(node),
         "pool": {},
-        "meta": _meta_runner(engines),
+        "meta": meta_runner([e.table for e in engines]),
         "engine": [e.table for e in engines],
     }
     remarks: list[str] = []
     # The pool's size may depend on the inventory, so 0 stands in for it here.
-    host = take_inventory(_settings(tables | {"pool": {"dram": 0}}, engines))
+    host = take_inventory(safe_to_ask(_settings(tables | {"pool": {"dram": 0}}, engines)))
     use_logical_numbers(engines, host.npus)
     _add_pool(tables, engines, conf_values(meta_conf), host, remarks)
+    if tables["pool"]:
+        remarks += meta_remarks(tables["meta"], tables["engine"])
     # The old engines hold their ports, cards and hugepages until they are stopped.
     npus = tuple(npu.model_copy(update={"hbm_used_bytes": None, "owner": None}) for npu in host.npus)
     hugepages = tuple(pool.model_copy(update={"free_pages": pool.total_pages}) for pool in host.hugepages)
@@ -92,7 +97,7 @@ def import_engines(
     if keep_spare_cards(engines, plan, host.npus):
         plan = plan_for(_settings(tables, engines), host, plugins)
     compared = {engine.table["name"]: _compare(engine, plan, plugins) for engine in engines}
-    return ImportResult(tables, engines, compared, remarks, plan, bool(host.npus))
+    return ImportResult(tables, engines, compared, remarks, with_program_warnings(plan), bool(host.npus))
 
 
 def _settings(tables: Mapping[str, Any], engines: Sequence[EngineTable]) -> Settings:
@@ -115,11 +120,6 @@ def _settings(tables: Mapping[str, Any], engines: Sequence[EngineTable]) -> Sett
                 f"{where}: {'.'.join(map(str, path[2:] or path[:1]))}: {problem['msg'].removeprefix('Value error, ')}"
             )
         raise unknown_error(reasons) from None
-
-
-def _meta_runner(engines: Sequence[EngineTable]) -> dict[str, Any]:
-    """The MetaService runs where the first engine does, and so has the same MemCache."""
-    return {key: value for key, value in engines[0].table.items() if key in {"runner", "image", "python"}}
 
 
 def _add_pool(

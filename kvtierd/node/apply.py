@@ -31,12 +31,12 @@ from kvtierd.node.carry_out import (
     save_plan,
     stored_plan_is_newer,
     sync_files,
-    writable_program_warnings,
 )
 from kvtierd.node.ceilings import running_ceilings
 from kvtierd.node.container_check import despite_docker
 from kvtierd.node.early_hugepages import fitting_last_plan, page_refusals
 from kvtierd.node.host_plan import plan_this_host
+from kvtierd.node.open_programs import OPEN_PROGRAM, writable_program_warnings
 from kvtierd.node.preview import describe_change, revision_of, setting_messages
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node, PlanState
@@ -500,7 +500,7 @@ class SettingsApplier:
 
     def _report_problems(self, plan: NodePlan, programs: list[str]) -> None:
         """Adds an event for each new problem with a plugin or program, not again with every reload."""
-        problems: dict[str, tuple[Severity, str]] = dict.fromkeys(programs, ("warning", "unit.open-program"))
+        problems: dict[str, tuple[Severity, str]] = dict.fromkeys(programs, ("warning", OPEN_PROGRAM))
         for plugin in self.node.plugins.plugins:
             if plugin.problem:
                 problems[f"plugin {plugin.name}: {plugin.problem}"] = ("error", "plugin.broken")

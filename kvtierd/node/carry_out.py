@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import os
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from kvtierd.base.accounts import Account, file_owner, who_can_change
+from kvtierd.base.accounts import Account, file_owner
 from kvtierd.base.files import holds, write_atomic
 from kvtierd.base.openat import hand_over, make_directory, stat_components
 from kvtierd.base.secrets.files import existing_secret, new_secret
@@ -87,16 +85,6 @@ def make_directories(settings: Settings, plan: NodePlan) -> None:
         for below in {p for file in files for p in Path(file).parents if directory in p.parents}:
             if account is not None:
                 hand_over(str(below), account.owner)
-
-
-def writable_program_warnings(plan: NodePlan) -> list[str]:
-    """Warnings about units that run as root a program that other users can modify."""
-    programs = {u.argv[0]: u.id for u in plan.units if u.user is None and u.argv[0] != sys.executable}
-    return [
-        f"{unit} runs {program} as root, and {who} can change that: write its user into the settings, or chown it to root"
-        for program, unit in programs.items()
-        if os.geteuid() == 0 and (who := who_can_change(program))
-    ]
 
 
 def hugepage_manager(settings: Settings, warn: Callable[[str], object]) -> Hugepages:

@@ -45,3 +45,10 @@ class Toolchain(Record):
     def namespace(self) -> str | None:
         """The root directory of the emulation that units run in, or ``None``."""
         return self.emulation.root if self.emulation else None
+
+
+def without_emulation(argv: tuple[str, ...]) -> tuple[str, ...]:
+    """A unit's command without the emulation's launcher in front."""
+    if "kvtierd.emulator.launch" in argv and "--" in argv:
+        return argv[argv.index("--") + 1 :]
+    return argv

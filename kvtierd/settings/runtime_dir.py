@@ -9,11 +9,17 @@ from __future__ import annotations
 import contextlib
 import difflib
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from kvtierd.errors import StateError
-from kvtierd.settings.sources import DEFAULT_RUNTIME_DIRECTORY, MAX_FILE_BYTES, drop_ins, has_overrides
+from kvtierd.settings.sources import (
+    DEFAULT_RUNTIME_DIRECTORY,
+    MAX_FILE_BYTES,
+    drop_ins,
+    has_overrides,
+    private_drop_ins,
+)
 
 VALIDATED_FILE = "settings.validated"
 # The name in "[paths]", "[[paths" (both group 1) or "paths]" (group 2).
@@ -30,16 +36,22 @@ def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
     )
 
 
-def find_directory(file: Path, name: str, default: str, override: str | None) -> Path | None:
+def find_directory(
+    file: Path, name: str, default: str, override: str | None, skipped: Collection[Path] = ()
+) -> Path | None:
     """The directory that these settings intend for a key of ``[paths]``; ``None`` if it cannot be determined.
 
     Reads line by line and accepts misspelled names. Falling back to the default because of a typo in this very key,
-    or for a file that holds no settings at all, could send ``stop`` to another daemon.
+    or for a file that holds no settings at all, could send ``stop`` to another daemon. ``skipped`` drop-ins are taken
+    not to have the key.
     """
     # "" means that nothing was found yet, and the default may replace it. "." means that the key is there but its value
     # cannot be read, and the default must not replace it. Neither is absolute, so both end as None.
     directory = ""
     for path in (file, *drop_ins(file)):
+        if path in skipped:
+            directory = directory or default
+            continue
         try:
             with path.open(encoding="utf-8-sig", errors="replace") as stream:
                 lines = stream.read(MAX_FILE_BYTES).splitlines()
@@ -81,8 +93,10 @@ def record_validated(file: Path, runtime: Path) -> None:
 def validated_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
     """The runtime directory, if its daemon has validated exactly these files and nothing overrides them."""
     with contextlib.suppress(OSError, ValueError):
-        # A pipe can be read only once.
-        runtime = find_runtime_dir(file, {}) if file.is_file() and not has_overrides(environment) else None
+        if not file.is_file() or has_overrides(environment):  # a pipe can be read only once
+            return None
+        # If a private drop-in names another directory, the record in this one does not match.
+        runtime = find_directory(file, "runtime", DEFAULT_RUNTIME_DIRECTORY, None, private_drop_ins(file))
         if runtime and (runtime / VALIDATED_FILE).read_text(encoding="ascii") == fingerprint_of(file):
             return runtime
     return None

@@ -22,6 +22,15 @@ def drop_ins(file: Path) -> list[Path]:
         return []
 
 
+def private_drop_ins(file: Path) -> list[Path]:
+    """Those of its drop-ins that the caller may not read, such as root's files with secrets."""
+    return [
+        path
+        for path in drop_ins(file)
+        if os.access(path, os.F_OK) and not os.access(path, os.R_OK, effective_ids=True)
+    ]
+
+
 def main_file_of(drop_in: Path) -> Path | None:
     """The kvtierd.toml beside the ``conf.d`` that holds this file, if there is one."""
     directory = drop_in.absolute().parent

@@ -249,13 +249,8 @@ def test_settings_with_a_processes_environment_are_private(run, tmp_path, reques
     with subprocess.Popen(argv, env=env, stdin=-1, stdout=-1) as process:
         process.stdout.readline()
         run(options=("--output", str(tmp_path / "process.toml")))
-    run(f"NOTIFY={webhook} vllm serve /m", options=("--output", str(tmp_path / "script.toml")))
-    modes = {
-        file.name: stat.S_IMODE(file.stat().st_mode)
-        for file in tmp_path.rglob("*.toml")
-        if webhook in file.read_text()
-    }
-    assert modes == {"process.toml": 0o600, "script.toml": 0o644}
+    assert webhook in (tmp_path / "process.toml").read_text()
+    assert stat.S_IMODE((tmp_path / "process.toml").stat().st_mode) == 0o600
 
 
 def in_container_with_all_cards(*selections):

@@ -24,7 +24,8 @@ from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.host.view import HostView
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.node.assembly import inventory_of_this_host
-from kvtierd.node.carry_out import make_directories, sync_files, writable_program_warnings
+from kvtierd.node.carry_out import make_directories, sync_files
+from kvtierd.node.open_programs import writable_program_warnings
 from kvtierd.observe.logs.follow import LogFollower
 from kvtierd.plan.model import SECRET_MARK, FileSpec, MemcacheTls, MetaAddress, NodePlan, UnitSpec
 from kvtierd.plugins import load_plugins
