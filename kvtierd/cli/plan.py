@@ -155,7 +155,7 @@ def print_plan(
         for numa, count in sorted(pages.per_numa_node.items()):
             print_text(f"           NUMA node {numa}: {count}")
     else:
-        print_text("hugepages  none needed")
+        print_text("hugepages  none planned")
     lists = {
         "ports": _port_lines(sorted((*node_plan.ports, *daemon_ports), key=lambda use: use.port)),
         "files": [f"{f.mode} {f.path}" for f in node_plan.files],

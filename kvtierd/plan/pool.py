@@ -15,7 +15,7 @@ from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.memcache_limits import maps_only_hugepages
 from kvtierd.plan.model import HugepagePlan, PoolPlan, Series, SsdPlan
 from kvtierd.plan.remarks import Remarks
-from kvtierd.plan.units import pool_id
+from kvtierd.plan.units import HUGEPAGE_FILES, pool_id
 from kvtierd.quantities import GIB, MIB, align_down, format_size
 from kvtierd.settings import PoolSettings
 
@@ -218,6 +218,8 @@ def plan_hugepages(
         leaves_pages_alone = pool.hugepages == "off" or (earlier is not None and not earlier.pages)
         host_bytes = sum(p.total_pages * p.page_size_bytes for p in inventory.hugepages)
         needed = not leaves_pages_alone or host_bytes < total_bytes(planned)
+    if planned.protocol == SHARED_MEMORY_PROTOCOL and series != "emulated":
+        _note_shared_memory_pages(pool, total_bytes(planned), inventory, remarks)
     if pool.hugepages == "off":
         if needed:
             remarks.refuse(
@@ -265,6 +267,46 @@ def plan_hugepages(
         pages=pages,
         per_numa_node=_spread(pages, inventory) if pool.numa == "spread" else {},
     )
+
+
+def _note_shared_memory_pages(
+    pool: PoolSettings, pool_bytes: int, inventory: Inventory, remarks: Remarks
+) -> None:
+    """Says when host_shm gets no hugepages, or too few.
+
+    A rank takes /dev/hugepages if that is mounted and a single page of the default size is free, and else /dev/shm.
+    "auto" reserves none, since free pages would make a rank fail that may not write there.
+    """
+    page_bytes = inventory.default_hugepage_size_bytes
+    host_pages = next((p for p in inventory.hugepages if p.page_size_bytes == page_bytes), None)
+    if not page_bytes or host_pages is None:
+        return
+    if isinstance(pool.hugepages, int):
+        if pool.hugepage_size == GIB and page_bytes != GIB:  # any other size is noted for all protocols
+            remarks.note(
+                UNUSED_PAGES,
+                f"host_shm looks for hugepages of the kernel's default size ({format_size(page_bytes)}), so pages of"
+                " 1 GiB stay idle. Remove [pool] hugepage_size",
+            )
+        return
+    if host_pages.total_pages * page_bytes >= pool_bytes:  # the operator has reserved them
+        return
+    advice = (
+        f"To reserve them, write [pool] hugepages = {_divide_up(pool_bytes + pool.headroom, page_bytes)}; the user of"
+        f" each unit that holds the pool must be able to write to {HUGEPAGE_FILES}, and an engine in a container needs"
+        f' mounts = ["{HUGEPAGE_FILES}:{HUGEPAGE_FILES}"]'
+    )
+    if host_pages.free_pages:
+        remarks.note(
+            "hugepages.shm-too-few",
+            f"host_shm takes hugepages as soon as one is free, and this host's {host_pages.total_pages} are too few"
+            f" for the pool, so it may fail to start. {advice}",
+        )
+    elif pool.hugepages == "auto":
+        remarks.note(
+            "hugepages.shm-slow",
+            f"host_shm keeps the pool in /dev/shm, which is slower than hugepages. {advice}",
+        )
 
 
 def _check_hugetlb_limit(pool_bytes: int, page_bytes: int, inventory: Inventory, remarks: Remarks) -> None:
