@@ -28,6 +28,8 @@ _OPTIONS: Final = {
     "ulimits": "ulimit",
     "labels": "label",
     "sysctls": "sysctl",
+    "userns_mode": "userns",
+    "device_cgroup_rules": "device-cgroup-rule",
     "cpuset": "cpuset-cpus",
 }
 _SAME: Final = frozenset(
@@ -45,6 +47,7 @@ _SAME: Final = frozenset(
         "restart",
     }
     | {"hostname", "group_add", "dns", "init", "tty"}
+    | {"cap_drop", "read_only", "cpus", "cpu_shares", "pids_limit", "oom_score_adj", "platform"}
 )
 # $$, $NAME, ${NAME:-default} with one level of braces in the default, or any other "${".
 _VARIABLE: Final = re.compile(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from kvtierd.command_lines.bash import tree
@@ -37,6 +37,8 @@ _PREPARATIONS: Final = frozenset(
 # What follows these and "&&" is meant to run only sometimes.
 _QUESTIONS: Final = frozenset({"[", "test", "grep", "pgrep", "which", "type", "command"})
 _LOST_OPTION: Final = re.compile(r"--?[A-Za-z]|\{\s*\"")
+SourcedFiles = Callable[[str, str], tuple[str, int] | None]
+"""For the name after ``source`` and the directory: the file's text and first line, or ``None`` if it is not read."""
 
 
 class BlockKind(enum.Enum):
@@ -57,6 +59,8 @@ class Command:
         within: ``LOOP`` if it stands in one, else ``CONDITION`` if it stands in one that the script does not decide.
         assigned: ``NAME=VALUE`` in front of it, or of ``export``.
         piped: It reads the output of the command before it.
+        redirections: As they are written.
+        document: The lines of its here-documents, as they are written.
     """
 
     line: int
@@ -66,6 +70,8 @@ class Command:
     within: BlockKind | None = None
     assigned: tuple[str, ...] = ()
     piped: bool = False
+    redirections: Sequence[str] = ()
+    document: Sequence[str] = ()
 
 
 class Script(NamedTuple):
@@ -90,6 +96,7 @@ def read_script(
     arguments: Sequence[str] | None = None,
     directory: str = "",
     budget: ExpansionBudget | None = None,
+    sourced: SourcedFiles = lambda _name, _directory: None,
 ) -> Script:
     """Reads a script that starts with these variables. Raises ``ValueError`` with what is wrong and its line.
 
@@ -100,7 +107,7 @@ def read_script(
     budget = budget or ExpansionBudget()
     budget.spend(first_line, steps=len(env) // 4)
     parser = ScriptParser(re.sub(r"\r\n?", "\n", text), first_line, budget)
-    follower = _ScriptFollower(budget)
+    follower = _ScriptFollower(budget, sourced)
     follower.run(parser.parse(), ShellState.at_start(env, arguments, directory), _ScriptPlace())
     unreached = [
         Command(command.line, tuple(word.written for word in command.words))
@@ -135,6 +142,7 @@ class _ScriptPlace(NamedTuple):
     is_tested: bool = False
     survives_errors: bool = False
     loops: int = 0
+    in_sourced_file: bool = False
 
     def as_condition(self) -> _ScriptPlace:
         return self._replace(is_tested=True, survives_errors=True)
@@ -154,11 +162,12 @@ class _Jump(NamedTuple):
 class _ScriptFollower:
     """Goes every way that a shell might go through a script."""
 
-    def __init__(self, budget: ExpansionBudget) -> None:
+    def __init__(self, budget: ExpansionBudget, sourced: SourcedFiles) -> None:
         self.commands: list[Command] = []
         self.assumed: list[Unknown] = []
         self.reached: set[tree.SimpleCommand] = set()
         self._budget = budget
+        self._sourced = sourced
         self._jumps: list[_Jump] = []
 
     def run(self, node: tree.ShellNode, state: ShellState | None, place: _ScriptPlace) -> CommandOutcome:
@@ -415,6 +424,12 @@ class _ScriptFollower:
         program, *arguments = words
         if program in {"exit", "return", "break", "continue"}:
             return self._jump(program, arguments, line, state, place)
+        if (
+            program in {"source", "."}
+            and arguments
+            and (file := self._sourced(arguments[0], state.directory))
+        ):
+            return self._source(*file, arguments[1:], state, place)
         if program == "eval":
             return self._eval(" ".join(arguments), line, state, place)
         if program in BUILTINS:
@@ -437,6 +452,24 @@ class _ScriptFollower:
             return outcome._replace(failure=None)
         return outcome
 
+    def _source(
+        self, text: str, first_line: int, arguments: list[str], state: ShellState, place: _ScriptPlace
+    ) -> CommandOutcome:
+        body = ScriptParser(re.sub(r"\r\n?", "\n", text), first_line, self._budget).parse()
+        jumps_before = len(self._jumps)
+        inside = state.with_array(ARGUMENTS, arguments) if arguments else state
+        at_end = self.run(body, inside, place._replace(in_sourced_file=True))
+        ends = [*self._take_jumps(jumps_before, "return"), at_end]
+        outcome = self._one_of(ends[0].line, ends)
+        if not arguments:
+            return outcome
+        # No scope is opened for the arguments, since that would make the file's "declare" local.
+        success, failure = (
+            end._replace(variables=end.variables | {ARGUMENTS: state.get(ARGUMENTS)}) if end else None
+            for end in (outcome.success, outcome.failure)
+        )
+        return CommandOutcome(outcome.line, success, failure)
+
     def _eval(self, text: str, line: int, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
         for unknown in unknowns(text):
             self.assumed.append(
@@ -454,7 +487,7 @@ class _ScriptFollower:
                 return CommandOutcome(line, state)
             loop = max(1, place.loops + 1 - (number or 1))
             self._jumps.append(_Jump(keyword, CommandOutcome(line, state), loop))
-        elif keyword == "return" and not state.hidden:
+        elif keyword == "return" and not (state.hidden or place.in_sourced_file):
             return CommandOutcome(line, failure=state)  # outside a function, bash complains and goes on
         else:
             succeeds = None if number is None else number == 0
@@ -475,7 +508,15 @@ class _ScriptFollower:
         self._budget.spend(node.line, chars=sum(map(len, assigned)))
         self.commands.append(
             Command(
-                node.line, tuple(map(str, words)), env, state.directory, place.within, assigned, place.piped
+                node.line,
+                tuple(map(str, words)),
+                env,
+                state.directory,
+                place.within,
+                assigned,
+                place.piped,
+                node.redirections,
+                node.document,
             )
         )
 

@@ -11,12 +11,22 @@ from kvtierd.command_lines.docker import DockerLine, mount_fields
 from kvtierd.plan.device_files import dies_given_by
 from kvtierd.plan.docker import A5_NETWORK_FILES, DRIVER_MOUNTS, NETWORK_FILES
 
-_SETTINGS: Final = {"shm-size": "shm_size", "ipc": "ipc", "runtime": "container_runtime"}
+_SETTINGS: Final = {
+    "shm-size": "shm_size",
+    "ipc": "ipc",
+    "runtime": "container_runtime",
+    "cpuset-cpus": "cpus",
+}
 _OF_THE_DRIVER: Final = (*DRIVER_MOUNTS, *NETWORK_FILES, *A5_NETWORK_FILES, "/usr/local/Ascend/driver")
 _SHARED_DEVICE: Final = re.compile(r"/dev/(davinci_manager|devmm_svm|hisi_hdc)")
-# Options that need no word: kvtierd does the same, or they are about the terminal.
+# Options that are read elsewhere, that kvtierd gives too, or that are about the terminal.
 _SILENT: Final = re.compile(
-    r"[ditPq]+(=\w+)?|detach|interactive|tty|rm|init|name|env|env-file|workdir|entrypoint|publish|log-driver|log-opt|quiet"
+    r"[ditq]+(=\w+)?|detach|interactive|tty|quiet|init|env|env-file|entrypoint|network|publish"
+)
+# kvtierd names, logs and removes the container itself, and docker refuses the others on the host's network.
+_DROPPED: Final = re.compile(
+    r"name|rmi?|replace|cidfile|workdir|log-driver|log-opt|a|attach|sig-proxy"
+    r"|[ditPq]+(=\w+)?|publish-all|expose|link|ip6?|net(work)?-alias|mac-address"
 )
 
 
@@ -24,6 +34,7 @@ def container_settings(line: DockerLine, remarks: list[str]) -> dict[str, Any]:
     """The keys of ``[[engine]]`` for this container. What is left out is added to ``remarks``."""
     settings: dict[str, Any] = {"runner": "docker", "image": line.image}
     lists: dict[str, list[str]] = {"mounts": [], "extra_devices": [], "docker_args": []}
+    dropped = []
     for name, value in line.options:
         if name in _SETTINGS:
             settings[_SETTINGS[name]] = value
@@ -34,14 +45,28 @@ def container_settings(line: DockerLine, remarks: list[str]) -> dict[str, Any]:
                 lists["extra_devices"].append(value)
         elif name in {"volume", "mount"}:
             _add_mount(name, value, lists)
+            dropped += _dropped_mount_options(name, value)
         elif name == "restart":
             remarks.append(
                 "docker restarts the old container by itself: remove it, or it takes the cards at the next boot"
             )
         elif name == "compose-key":
             remarks.append(f"the compose key {value} is left out")
-        elif name != "network" and not _SILENT.fullmatch(name):
-            lists["docker_args"].append(f"{'--' if len(name) > 1 else '-'}{name}={value}")
+        elif not _SILENT.fullmatch(name):
+            option = f"{'--' if len(name) > 1 else '-'}{name}"
+            if name == "sysctl" and value.startswith("net."):  # these belong to a network of its own
+                dropped.append(f"{option} {value}")
+            elif _DROPPED.fullmatch(name):
+                dropped.append("-P" if "P" in name else option)
+            else:
+                lists["docker_args"].append(f"{option}={value}")
+    if dropped:
+        remarks.append(f"not taken over from its container: {', '.join(dict.fromkeys(dropped))}")
+    if line.value("user").partition(":")[0] not in {"", "0", "root"}:
+        remarks.append(
+            f"in its container it stays user {line.value('user')}, but its home and key files belong to the user of"
+            " [[engine]]; set that to an account with the same uid that may run docker"
+        )
     if line.network != "host":
         remarks.append(
             f"its container gets the host's network in place of {line.network}: the pool needs that"
@@ -66,14 +91,46 @@ def published(line: DockerLine, port: int) -> tuple[str, int] | None:
     """The host's address and port for a port of a container that has a network of its own."""
     for value in line.values("publish") if line.network != "host" else ():
         # 9000:8000, 127.0.0.1:9000:8000/tcp or [::1]:9000:8000
-        if match := re.fullmatch(rf"(?:\[?(.*?)\]?:)?(\d{{1,5}}):{port}(?:/tcp)?", value):
+        if match := re.fullmatch(rf"(?:\[?(.*?)\]?:)?(\d{{1,5}}):{re.escape(str(port))}(?:/tcp)?", value):
             return match[1] or "0.0.0.0", int(match[2])
     return None
 
 
-def _add_mount(name: str, value: str, lists: dict[str, list[str]]) -> None:
+def port_remarks(line: DockerLine, port: int) -> list[str]:
+    """What the move to the host's network does to the engine's port, and to the others that were published."""
+    if line.network == "host":
+        return []
+    remarks = []
+    others = line.values("publish")
+    own = [value for value in others if published(DockerLine((("publish", value),), ""), port)]
+    if own:
+        others.remove(own[0])
+    else:
+        remarks.append(
+            f"its port {port} was not published under one fixed number, and is now a port of the host;"
+            ' write host = "127.0.0.1" to keep it from the network'
+        )
+    if others:
+        remarks.append(f"not taken over: the published ports {', '.join(others)}")
+    return remarks
+
+
+def _dropped_mount_options(name: str, value: str) -> list[str]:
+    """Of a bind mount's options, ``mounts`` has only ``ro``."""
+    source, target, mode = _mount_parts(name, value)
+    fields = (value if name == "mount" else mode).split(",")
+    kept = {"", "ro", "rw", "readonly", "type", "source", "src", "target", "destination", "dst"}
+    lost = [field for field in fields if field.partition("=")[0] not in kept]
+    return [f"{','.join(lost)} of the mount {target}"] if lost and source.startswith("/") else []
+
+
+def _mount_parts(name: str, value: str) -> tuple[str, ...]:
     # A volume is SOURCE:TARGET:MODE; missing parts become "".
-    source, target, mode = mount_fields(value) if name == "mount" else (*value.split(":"), "", "")[:3]
+    return mount_fields(value) if name == "mount" else (*value.split(":"), "", "")[:3]
+
+
+def _add_mount(name: str, value: str, lists: dict[str, list[str]]) -> None:
+    source, target, mode = _mount_parts(name, value)
     if source.startswith("."):
         raise ValueError(
             f"the mount {value} is relative to a directory that is not known; write its absolute path"

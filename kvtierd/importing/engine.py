@@ -15,7 +15,7 @@ from kvtierd.base.secrets.redact import redact
 from kvtierd.command_lines.engine import read_line
 from kvtierd.command_lines.imported import EngineCommand, ImportedEngine
 from kvtierd.drivers import BoundedDriver
-from kvtierd.importing.container import container_dies, container_settings, published
+from kvtierd.importing.container import container_dies, container_settings, port_remarks, published
 from kvtierd.importing.found import FoundEngine, unknown_error
 from kvtierd.importing.owners import read_as, read_as_process
 from kvtierd.importing.relative_paths import REASON, RelativePaths
@@ -87,6 +87,8 @@ def engine_table(
         imported = drivers[plugin].import_command(command.model_copy(update={"secret_stem": stem})) or first
         imported = _with_absolute_paths(imported, drivers[plugin], paths)
         settings = {key: value for key, value in imported.settings.items() if value is not None}
+        if engine.container:
+            remarks += port_remarks(engine.container, settings.get("port", 0))
         settings |= _address(engine, settings)
         dies = container_dies(engine.container, dict(engine.env)) if engine.container else None
         devices = _devices(engine, dies, imported)
@@ -99,7 +101,7 @@ def engine_table(
         k: v for k, v in engine.env.items() if k not in OWN_VARIABLES and k not in imported.moved_variables
     }
     secret_files = dict(imported.secret_files)
-    table = {"name": name, "plugin": plugin, **settings, "devices": devices, **container}
+    table = {"name": name, "plugin": plugin, **settings, "devices": devices, **container, **engine.settings}
     if python:
         table["python"] = python
     if engine.user:
@@ -118,9 +120,6 @@ def engine_table(
         names = ", ".join(key for values in secrets.values() for key in values)
         remarks.append(f"{names}: kept in a file of mode 0600, but systemctl show gives it to every user")
 
-    wrappers = [word for word in engine.argv if posixpath.basename(word) in {"numactl", "taskset"}]
-    if wrappers:
-        remarks.append(f"{wrappers[0]} is left out; write cpus in [[engine]] for the same effect")
     return EngineTable(engine, imported, table, secrets, secret_files, [*remarks, *imported.remarks], dies)
 
 

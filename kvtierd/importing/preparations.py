@@ -23,7 +23,7 @@ _HANDLES_TEXT_OR_FILES: Final = re.compile(
 # These shape the process or the host. Their arguments are shown, since they say what to set elsewhere.
 _SHAPES: Final = re.compile(r"ulimit|umask|renice|taskset|prlimit|sysctl|cpupower|swapoff|modprobe")
 _KERNEL_SETTING: Final = re.compile(r"(^|[> \"'])/(proc/)?sys/")
-_ENVIRONMENT_OF_CANN: Final = re.compile(
+ENVIRONMENT_OF_CANN: Final = re.compile(
     r"(ascend-toolkit|cann[^/]*|atb|memcache_hybrid|memfabric_hybrid)/(latest/)?set_env\.sh"
 )
 
@@ -63,7 +63,7 @@ def after_source(surroundings: Invocation, command: Invocation) -> Invocation:
         return dataclasses.replace(surroundings, python=f"{prefix}/bin/python3")
     if what.endswith("/bin/activate") and (script := command.path_of(what)):
         return dataclasses.replace(surroundings, python=f"{posixpath.dirname(script)}/python3")
-    if _ENVIRONMENT_OF_CANN.search(what):
+    if ENVIRONMENT_OF_CANN.search(what):
         return surroundings  # kvtierd gives every engine what these set
     if len(surroundings.remarks) >= MAX_NOTED:
         return surroundings.dropping(*command.argv)

@@ -21,7 +21,7 @@ from kvtierd.errors import KvtierError
 from kvtierd.importing.found import FoundEngine, StartsEngine, read_named, unknown_error
 from kvtierd.importing.given_files import GivenFiles
 from kvtierd.importing.invocation import Invocation
-from kvtierd.importing.preparations import after_command, after_source, only_mentions
+from kvtierd.importing.preparations import ENVIRONMENT_OF_CANN, after_command, after_source, only_mentions
 from kvtierd.importing.wrappers import ASSIGNMENT, SHELL, bare_engine, shell_call, unwrap
 from kvtierd.plan.environment import is_search_path
 
@@ -223,9 +223,9 @@ class _Search:
 
     def _stop_at(self, command: Invocation, why: str) -> Invocation:
         """Stops the import if a command that cannot be followed names an engine, or a given script with one."""
-        words = PASTE_MARK.sub(" ", re.sub(r"[;&|'\"]", " ", " ".join(command.argv))).split()
+        words = _plain_words(command.argv)
         reasons = [*self.faults_in(command, command.argv, {}), f"{command.where}: {why}"]
-        if self._starts_engine(tuple(words)):
+        if self._starts_engine(words):
             is_garbled = PASTE_MARK.search(" ".join(command.argv[:3])) or unknowns(command.argv[0])
             self.faults += reasons[:-1] if is_garbled else reasons
         elif command.container is not None or re.fullmatch(r"vllm|sglang|python3?", command.program):
@@ -280,6 +280,16 @@ class _Search:
     def _run_text(
         self, command: Invocation, text: str, first_line: int, arguments: Sequence[str] | None
     ) -> None:
+        sourced_files = []
+
+        def sourced(name: str, directory: str) -> tuple[str, int] | None:
+            file = self._given(dataclasses.replace(command, directory=directory), name)
+            # CANN's set_env.sh is not meant by a given file that happens to have its name.
+            if file is None or ENVIRONMENT_OF_CANN.search(name):
+                return None
+            sourced_files.append(file)
+            return self._files.texts[file], self._files.first_line(file)
+
         script = read_script(
             text,
             first_line,
@@ -287,7 +297,11 @@ class _Search:
             arguments=arguments,
             directory=command.directory,
             budget=self._budget,
+            sourced=sourced,
         )
+        for file in dict.fromkeys(sourced_files):
+            self.started.add(file)
+            command = command.with_source(file)
         self._read(script, command)
 
     def _read(self, script: Script, surroundings: Invocation) -> None:
@@ -318,7 +332,16 @@ class _Search:
         if command.within is BlockKind.LOOP:
             invocation = invocation.with_faults(f"{invocation.where}: the engine is started in a loop")
         engines_before = len(self.engines)
-        other = self.follow(invocation)
+        redirected = invocation.dropping(*command.redirections) if command.redirections else invocation
+        other = self.follow(redirected)
+        document = " ".join(command.document)
+        self._budget.spend(command.line, chars=8 * (len(document) + sum(map(len, command.redirections))))
+        if document and self._starts_engine(_plain_words([document])):
+            is_only_text = other is not None and only_mentions(other)
+            findings = self.dead_ends if is_only_text else self.faults
+            findings.append(
+                f"{invocation.where}: an engine's command is in a here-document; save that as a script"
+            )
         if other is None or len(self.engines) > engines_before:
             return surroundings
         changes_user = (other.user, other.container) != (surroundings.user, surroundings.container)
@@ -327,7 +350,7 @@ class _Search:
                 f"{other.where}: this opens a shell of another user, in which the engine may be meant to run;"
                 " write runuser -u USER -- before the engine's command instead"
             )
-        return after_command(surroundings, other, ())
+        return after_command(surroundings, other, command.redirections)
 
     def _follow_docker(self, command: Invocation) -> Invocation | None:
         if container := read_docker_line(command.argv):
@@ -472,6 +495,11 @@ def _compose_value(text: str) -> str:
     """Unlike docker, compose removes quotes and comments from the values in a file."""
     quoted = re.fullmatch(r"""(['"])(.*?)\1(\s+#.*)?""", text)
     return quoted[2] if quoted else text.partition(" #")[0].strip()
+
+
+def _plain_words(words: Sequence[str]) -> tuple[str, ...]:
+    """Splits words that may be whole scripts, only to see what they name."""
+    return tuple(PASTE_MARK.sub(" ", re.sub(r"[;&|'\"]", " ", " ".join(words))).split())
 
 
 def _deeper(command: Invocation) -> Invocation:

@@ -42,7 +42,8 @@ class ScriptParser(WordParser):
     def __init__(self, text: str, first_line: int, budget: ExpansionBudget) -> None:
         super().__init__(text, first_line, budget)
         self.simple_commands: list[tree.SimpleCommand] = []
-        self._here_document_ends: list[str] = []  # of the documents that begin in the next line
+        # The last line of each document that begins in the next line, and the list that gets its lines.
+        self._here_document_ends: list[tuple[str, list[str]]] = []
 
     def parse(self) -> tree.CommandList:
         """Raises ``ValueError`` with what is wrong and its line."""
@@ -61,9 +62,9 @@ class ScriptParser(WordParser):
     def _skip_empty_lines(self) -> None:
         self._take(_BLANKS)
         while self._take_text("\n"):
-            for end in self._here_document_ends:
+            for end, document in self._here_document_ends:
                 while (line := self._take(_LINE)) and line[0].strip() != end:
-                    pass
+                    document.append(line[0])
             self._here_document_ends.clear()
             self._budget.spend(self._line)
             self._take(_BLANKS)
@@ -110,6 +111,7 @@ class ScriptParser(WordParser):
         return tree.NegatedCommand(line, pipeline) if is_negated else pipeline
 
     def _command(self) -> tree.ShellNode:
+        commands_before = len(self.simple_commands)
         line = self._line
         self._budget.spend(line)
         if function := self._take(_FUNCTION):
@@ -125,7 +127,10 @@ class ScriptParser(WordParser):
             command = self._compound_command(opening[0], line)
         else:
             return self._simple_command()
-        self._skip_redirections()
+        redirections = self._redirections([])
+        for inner in self.simple_commands[commands_before:] if redirections else ():
+            self._budget.spend(line, steps=len(redirections))
+            inner.redirections += redirections
         return command
 
     def _compound_command(self, keyword: str, line: int) -> tree.ShellNode:
@@ -207,23 +212,30 @@ class ScriptParser(WordParser):
                 self._skip_empty_lines()
         return words
 
-    def _skip_redirections(self) -> None:
+    def _redirections(self, document: list[str]) -> list[str]:
+        """Returns them as they are written. The lines of here-documents are later added to ``document``."""
+        written = []
         self._take(_BLANKS)
         while not self._peek(PLACEHOLDER):
             if self._take(_HERE_DOCUMENT):
-                self._here_document_ends.append(re.sub(r"['\"\\]", "", self._word().written))
-            elif self._take(_REDIRECTION):
+                self._here_document_ends.append((re.sub(r"['\"\\]", "", self._word().written), document))
+            elif operator := self._take(_REDIRECTION):
                 self._take(_BLANKS)
-                self._word()
+                target = self._word().written
+                if operator[0].endswith("<<<"):
+                    document.append(target)
+                else:
+                    written.append(operator[0] + target)
             else:
-                return
+                break
             self._budget.spend(self._line)
             self._take(_BLANKS)
+        return written
 
     def _simple_command(self) -> tree.SimpleCommand:
         command = tree.SimpleCommand(self._line)
         while True:
-            self._skip_redirections()
+            command.redirections += self._redirections(command.document)
             if not command.words and (assignment := self._assignment()):
                 command.assignments.append(assignment)
             elif (

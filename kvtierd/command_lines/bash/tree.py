@@ -67,12 +67,16 @@ class SimpleCommand(ShellNode):
     Attributes:
         assignments: Those in front of the program.
         declared: Those after ``export`` and its like.
+        redirections: As they are written, with those of the groups around it.
+        document: The lines of its here-documents.
         following: The next one in the text.
     """
 
     words: list[ShellWord] = dataclasses.field(default_factory=list)
     assignments: list[ShellAssignment] = dataclasses.field(default_factory=list)
     declared: list[ShellAssignment] = dataclasses.field(default_factory=list)
+    redirections: list[str] = dataclasses.field(default_factory=list)
+    document: list[str] = dataclasses.field(default_factory=list)
     following: SimpleCommand | None = dataclasses.field(default=None, repr=False)
 
 
