@@ -114,12 +114,14 @@ def _daemon_ports(node_plan: NodePlan, loaded: Settings) -> list[PortUse]:
 
 
 def _make(loaded: Settings, plugins: PluginSet, inventory: Path | None, node: str | None) -> NodePlan:
-    from kvtierd.node.assembly import plan_for, read_inventory
-
-    if inventory is not None:
-        return plan_for(loaded, read_inventory(inventory), plugins, node=node)
     import asyncio
 
+    from kvtierd.node.assembly import plan_for, read_inventory
+    from kvtierd.node.option_files import with_option_files
+
+    if inventory is not None:
+        recorded = asyncio.run(with_option_files(read_inventory(inventory), loaded))
+        return plan_for(loaded, recorded, plugins, node=node)
     from kvtierd.node.host_plan import plan_this_host
 
     node_plan, _ = asyncio.run(plan_this_host(loaded, plugins, node=node))

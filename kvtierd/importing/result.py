@@ -80,6 +80,7 @@ def import_engines(
     remarks: list[str] = []
     # The pool's size may depend on the inventory, so 0 stands in for it here.
     host = take_inventory(safe_to_ask(_settings(tables | {"pool": {"dram": 0}}, engines)))
+    host = host.model_copy(update={"option_files": {}})  # those with the secrets are not written yet
     use_logical_numbers(engines, host.npus)
     _add_pool(tables, engines, conf_values(meta_conf), host, remarks)
     if tables["pool"]:

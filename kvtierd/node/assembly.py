@@ -165,6 +165,7 @@ async def inventory_of_this_host(
     from kvtierd.host.inventory import take_inventory
     from kvtierd.host.view import HostView
     from kvtierd.node.model_files import with_model_facts
+    from kvtierd.node.option_files import with_option_files
 
     # A container's interpreter is not on this host.
     preferred = settings.meta.python if settings.meta.runner == "host" else None
@@ -204,6 +205,8 @@ async def inventory_of_this_host(
         # A copy: what fails within a short limit may still answer the planner.
         profiles = await ask_engines(engines, cache, seconds=command_seconds, failed=dict(_FAILED_QUERIES))
     inventory = inventory.model_copy(update={"engines": profiles})
+    if host.live:
+        inventory = await with_option_files(inventory, settings, command_seconds)
     return await with_model_facts(inventory, settings, host, command_seconds)
 
 

@@ -31,7 +31,7 @@ def revision_of(settings: Settings, plan: NodePlan, plugins: PluginSet) -> Revis
         spec = plan.unit(engine_id(engine.name))
         # The headless part of a multi-host engine answers to no name.
         if spec is not None and spec.talk is not None and spec.talk.base_url:
-            names[spec.id] = served_names(plugins.drivers.get(engine.plugin), engine, spec.talk.generation)
+            names[spec.id] = served_names(plugins.drivers.get(engine.plugin), engine, spec.talk)
     return Revision(values=setting_values(settings), served_names=names)
 
 

@@ -89,6 +89,8 @@ class EngineContext(Record):
         host, port: Where its HTTP server must listen; ``0.0.0.0`` and ``::`` are every address. The port has no collision.
         python: The interpreter that the settings name for the engine, else the one for MemCache or the image's own.
         args: The engine's own options from the settings: name to value, as TOML gives them.
+        file_args: Those in the YAML file that ``args`` names with ``config``, by their main names and with secrets
+            masked. The engine reads that file itself, so they must not go onto the command line.
         env: The environment from the settings. It must reach the engine, and wins over the driver's. Search paths that
             refer to variables are not in it: kvtierd adds them to the launch.
         memcache_env: Library paths and variables that MemCache needs in ``python``; merge them into the launch's ``env``.
@@ -152,6 +154,7 @@ class EngineContext(Record):
     ready_within_seconds: float | None = None
     gateway_host: str | None = None
     earlier_ports: dict[str, dict[str, int]] = Field(default_factory=dict)
+    file_args: dict[str, Any] = Field(default_factory=dict)
 
     @property
     def url(self) -> str:

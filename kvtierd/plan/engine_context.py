@@ -8,6 +8,7 @@ from kvtierd.plan.addresses import reachable_address
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineProfile, PrefillEngine
 from kvtierd.plan.engines import note_driver_fault
 from kvtierd.plan.environment import ascend_env, memcache_env, merge_env, split_references
+from kvtierd.plan.file_args import file_args
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.keys import path_on_host
 from kvtierd.plan.memcache_files import MemcacheConf
@@ -38,6 +39,7 @@ def engine_context(
         port=engine.port or driver.default_port,
         python=_engine_python(node, engine),
         args=engine.args,
+        file_args=file_args(node.inventory.option_files.get(engine.name), profile),
         # Only the plain variables. in_its_environment adds the search paths that refer to other variables.
         env=split_references(engine.env)[0],
         **_pool_fields(node, engine, memcache),

@@ -158,6 +158,11 @@ def argument_problems(
                 yield from _wrong_values(name, option, values, profile)
 
 
+def option_values(words: Sequence[str], profile: EngineProfile) -> Iterator[tuple[str, list[str]]]:
+    """The options of a command line, with their dashes, and the values of each."""
+    return _parse_options(words, {name: option for option in profile.options for name in option.names})
+
+
 def _parse_options(
     words: Sequence[str], options_by_name: dict[str, EngineOption]
 ) -> Iterator[tuple[str, list[str]]]:

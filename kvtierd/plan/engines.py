@@ -15,6 +15,7 @@ from kvtierd.plan.docker import client_env, container_env, docker_argv
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch
 from kvtierd.plan.engine_profile import EngineProfile, argument_problems
 from kvtierd.plan.environment import merge_env
+from kvtierd.plan.file_args import SERVED_NAME, args_in_effect, names_in, note_file
 from kvtierd.plan.keys import plan_keys
 from kvtierd.plan.model import (
     NO_RESOURCES,
@@ -110,13 +111,14 @@ def plan_engine(
         if not launch.argv:
             raise ValueError("launch() gave an empty command line")
         metrics_url = driver.metrics_url(context)
-        talk = _http_calls(driver, context, serves_http=launch.serves_http)
+        talk = _http_calls(driver, context, launch)
         if engine.api_key_file:
             talk = _with_key(talk, engine.api_key_file)
     except Exception as error:  # noqa: BLE001 - a plugin may raise anything
         note_driver_fault(engine, error, remarks)
         return None
     _check_arguments(engine.name, launch.argv, context.profile, context.version, remarks)
+    note_file(engine, context, launch.argv, remarks)
     for note in launch.notes:
         remarks.note(note.code, f"engine {engine.name}: {note.message}")
     for refusal in launch.refusals:
@@ -162,9 +164,12 @@ def _check_arguments(
             remarks.note(ARGUMENTS, f"{message}; {problem.hint}" if problem.hint else message)
 
 
-def _http_calls(driver: EngineDriver, context: EngineContext, *, serves_http: bool) -> EngineTalk:
-    if not serves_http:
+def _http_calls(driver: EngineDriver, context: EngineContext, launch: EngineLaunch) -> EngineTalk:
+    if not launch.serves_http:
         return EngineTalk()
+    names = names_in(args_in_effect(context, launch.argv))
+    if names:  # the engine answers to no other name
+        context = context.model_copy(update={"args": context.args | {SERVED_NAME: names[0]}})
     flush: dict[str, tuple[HttpCall, ...]] = {}
     no_flush: dict[str, str] = {}
     for name, tiers in FLUSHES.items():
@@ -181,6 +186,7 @@ def _http_calls(driver: EngineDriver, context: EngineContext, *, serves_http: bo
         l3_attach=attach,
         l3_detach=detach,
         l3_fixed=fixed,
+        names_from_file=names,
     )
 
 

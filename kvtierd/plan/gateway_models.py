@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 from kvtierd.base.foreign import describe_exception
 from kvtierd.plan.engines import PlannedEngine
-from kvtierd.plan.model import HttpCall
+from kvtierd.plan.model import EngineTalk
 from kvtierd.plan.node_context import NodeContext
 from kvtierd.settings import EngineSettings, GatewaySettings
 
@@ -58,19 +58,22 @@ def served_models(
 
 
 def _names(node: NodeContext, engine: EngineSettings, local: Sequence[PlannedEngine]) -> tuple[str, ...]:
-    call = next((planned.talk.generation for planned in local if planned.settings.name == engine.name), None)
+    talk = next((planned.talk for planned in local if planned.settings.name == engine.name), None)
     return served_names(
-        node.drivers.get(engine.plugin), engine, call, lambda text: node.remarks.note("gateway.names", text)
+        node.drivers.get(engine.plugin), engine, talk, lambda text: node.remarks.note("gateway.names", text)
     )
 
 
 def served_names(
     driver: object,
     engine: EngineSettings,
-    generation: HttpCall | None,
+    talk: EngineTalk | None,
     warn: Callable[[str], object] = lambda _: None,
 ) -> tuple[str, ...]:
-    """An engine's names for clients: by the driver's optional ``served_names``, else from its request for a token."""
+    """An engine's names for clients: by its file, else the driver's ``served_names``, else its request for a token."""
+    if talk and talk.names_from_file:
+        return talk.names_from_file
+    generation = talk.generation if talk else None
     names: Sequence[object] = ()
     if ask_driver := getattr(driver, "served_names", None):
         try:

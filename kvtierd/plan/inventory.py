@@ -184,6 +184,13 @@ class Disk(Record):
     needs_root: bool = False  # the problem is only that the caller is not root
 
 
+class OptionFile(Record):
+    """The file that an engine names with ``config``: its options with secrets masked, and why it cannot be read now."""
+
+    options: dict[str, Any] = Field(default_factory=dict)
+    problem: str = ""
+
+
 class Inventory(Record):
     """Everything the planner needs to know about one host.
 
@@ -213,6 +220,8 @@ class Inventory(Record):
     hybrid_models: dict[str, bool] = Field(default_factory=dict, exclude_if=lambda value: not value)
     # Model directory on the host -> its file which shows that the model embeds or reranks.
     embedding_models: dict[str, str] = Field(default_factory=dict, exclude_if=lambda value: not value)
+    # By engine. These are never recorded: they are private, and belong to the settings more than to the host.
+    option_files: dict[str, OptionFile] = Field(default_factory=dict, exclude=True)
     shm_total_bytes: int | None = None
     disks: tuple[Disk, ...] = ()
     problems: tuple[str, ...] = ()  # what could not be found out, and why

@@ -196,6 +196,7 @@ class EngineTalk(Record):
     ``base_url`` ``None``: it serves no HTTP (the headless part of an engine that spans hosts). ``l3_detach`` and
     ``l3_attach`` switch L3 while it runs; both are empty when it cannot, and ``l3_fixed`` then says why.
     ``flush`` has the tiers that it can empty, joined by +; ``no_flush`` has the reason for each of the others.
+    ``names_from_file`` are the names for clients, if they come from the engine's ``config`` file.
     """
 
     base_url: str | None = None
@@ -205,6 +206,7 @@ class EngineTalk(Record):
     l3_detach: tuple[HttpCall, ...] = ()
     l3_attach: tuple[HttpCall, ...] = ()
     l3_fixed: str = ""
+    names_from_file: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
 
 
 class Resources(Record):

@@ -467,5 +467,5 @@ def _engine_unit(node: NodeContext, engine: PlannedEngine, pool: PoolPlan) -> Un
     if not engine.launch.serves_http:
         # A further part of an engine is no replica; ``engines.part_runs`` compares it with its head.
         return unit
-    names = served_names(node.drivers.get(engine.settings.plugin), engine.settings, engine.talk.generation)
+    names = served_names(node.drivers.get(engine.settings.plugin), engine.settings, engine.talk)
     return unit.model_copy(update={"setup": engine_setup(engine.settings, names[0] if names else "")})

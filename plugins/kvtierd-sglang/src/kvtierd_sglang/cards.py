@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvtierd.plugin_api import Remarks
 from kvtierd_sglang.flags import PIPELINE_FLAGS, TENSOR_FLAGS, Options
 
 CARD_FLAGS: Final = ("base-gpu-id", "gpu-id-step")
@@ -23,3 +24,14 @@ def card_indexes(options: Options, ranks_here: int) -> tuple[int, ...]:
         # The step does not apply between pipeline stages.
         indexes.append(base + replica * replica_size * step + stage * stage_size + tensor_rank * step)
     return tuple(indexes)
+
+
+def check_card_flags(options: Options, ranks_here: int, devices: int, remarks: Remarks) -> None:
+    """Notes flags by which the engine would ask for a card that it does not see."""
+    given = " and ".join(name for name in CARD_FLAGS if name in options.flags)
+    if given and devices and max(card_indexes(options, ranks_here)) >= devices:
+        remarks.note(
+            "engine.device-offset",
+            f"with {given} it asks for a card beyond the {devices} that it sees;"
+            f" remove {given}, and name the cards in devices",
+        )

@@ -37,6 +37,7 @@ from kvtierd.plugin_api import (
     version_of,
 )
 from kvtierd_sglang import http_api, lines, metrics, start_lines
+from kvtierd_sglang.cards import check_card_flags
 from kvtierd_sglang.command_rules import RULES
 from kvtierd_sglang.flags import BACKEND_FLAG, Options, arguments_of, read_options
 from kvtierd_sglang.importing import import_command
@@ -112,7 +113,7 @@ class SglangDriver:
         # The methods below return arguments, and also add to `files`, `ports` and `remarks` in place.
         files: list[FileSpec] = []
         ports: dict[str, int] = {}
-        ranks_here = self._ranks_here(context, options, remarks)
+        ranks_here = self._ranks_here(context, _with_file(context, options), remarks)
         serves_http = _node_rank(context, options) == 0
         argv = [
             *(context.python, "-m", "sglang.launch_server"),
@@ -185,7 +186,10 @@ class SglangDriver:
         ).translated_for(context.profile)
         if self.one_rank_a_device and context.devices and not options.sets_ranks():
             ranks = len(context.devices) * options.number("nnodes")
-            options = dataclasses.replace(options, flags={"tp-size": ranks, **options.flags})
+            derived = dataclasses.replace(options, flags={"tp-size": ranks, **options.flags})
+            # With replicas or pipeline stages in its file, that would be more ranks than devices.
+            if ranks_of(_with_file(context, derived)) == ranks:
+                return derived
         return options
 
     def _probes(
@@ -263,6 +267,7 @@ class SglangDriver:
                 f" here, but the engine has {len(context.devices)} devices",
                 f"write tp-size = {len(context.devices) * hosts} in args, or correct devices",
             )
+        check_card_flags(options, here, len(context.devices), remarks)
         return here
 
     def _hosts(
@@ -411,11 +416,10 @@ class SglangDriver:
                 + (" and the whole pool" if tiers.l3 and self.uses_memcache else "")
                 + ": SGLang's /flush_cache and /hicache/storage-backend/clear ask for no key",
             )
-        if "config" in options.flags:
+        if "config" in options.flags and (not context.file_args or "admin-api-key" in context.file_args):
             remarks.note(
                 "engine.config-file",
-                f"kvtierd does not read {options.flags['config']}; flags on the command line win over it."
-                " With an admin key in it, kvtierd cannot flush this engine",
+                f"with an admin key in {options.flags['config']}, kvtierd cannot flush this engine",
             )
 
     # -- the environment
@@ -501,6 +505,16 @@ class SglangDriver:
         if on:
             return (attach_call(key, self.backend, self._storage(context, options).text),)
         return (detach_call(key),)
+
+
+def _with_file(context: EngineContext, options: Options) -> Options:
+    """The flags that the engine runs with: those of its file, unless the command line has them under any name."""
+    on_command_line = {name: value for name, value in options.flags.items() if value is not False}
+    in_file = dict(context.file_args)
+    for written in on_command_line:
+        for name in context.profile.meanings(written, list(in_file)):
+            del in_file[name]
+    return dataclasses.replace(options, flags=in_file | on_command_line)
 
 
 def _unless_given(defaults: Mapping[str, str | bool], options: Options) -> list[str]:

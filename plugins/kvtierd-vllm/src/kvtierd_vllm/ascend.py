@@ -20,6 +20,7 @@ from kvtierd.plugin_api import (
     merge_env,
     recorded_profile,
 )
+from kvtierd_vllm.api_servers import needs_serve
 from kvtierd_vllm.arguments import by_name, command_line, count_of
 from kvtierd_vllm.ascend_env import (
     DEFAULT_HASH_SEED,
@@ -30,7 +31,7 @@ from kvtierd_vllm.ascend_env import (
 from kvtierd_vllm.command_rules import RULES
 from kvtierd_vllm.forms import NEWEST, VERSIONS, Form, form_of, predates_connector
 from kvtierd_vllm.guard_plan import GUARD_KEY, guard_directory, guard_files, guarded_transfer, uses_guard
-from kvtierd_vllm.hosts import Placement, follower_readiness, place
+from kvtierd_vllm.hosts import Placement, count_workers, follower_readiness, place
 from kvtierd_vllm.importing import import_command
 from kvtierd_vllm.kv_inputs import ascend_kv_inputs, with_identity
 from kvtierd_vllm.kv_port import KV_PORT_PURPOSE
@@ -142,7 +143,7 @@ class VllmAscendDriver(VllmServer):
         if linked:
             args = args_beside_link(context, args)
         argv = (
-            *_program(context, context.model_link if linked else context.model, form, placement),
+            *_program(context, context.model_link if linked else context.model, form, placement, remarks),
             "--host",
             context.host,
             "--port",
@@ -187,13 +188,18 @@ class VllmAscendDriver(VllmServer):
         return flush_calls(tiers, can_reset_pool=False)
 
 
-def _program(context: EngineContext, model: str, form: Form, placement: Placement) -> tuple[str, ...]:
-    """The start of the command line. Only ``vllm serve`` has --headless.
+def _program(
+    context: EngineContext, model: str, form: Form, placement: Placement, remarks: Remarks
+) -> tuple[str, ...]:
+    """The start of the command line. Only ``vllm serve`` has --headless and several API servers.
 
     Older versions on a single host keep using the API server module: changing the argv would restart running engines.
     """
     if placement.spans_hosts or form.new:
         return (program_beside(context.python, "vllm"), "serve", model)
+    if needs_serve(by_name(context.args), context.env, remarks):
+        # As a module, since such an engine has never needed the program to be beside its interpreter.
+        return (context.python, "-m", "vllm.entrypoints.cli.main", "serve", model)
     return (context.python, "-m", "vllm.entrypoints.openai.api_server", f"--model={model}")
 
 
@@ -256,7 +262,16 @@ def _check_pool(
 
 def _check_devices(context: EngineContext, placement: Placement, remarks: Remarks) -> int:
     """Worker processes on this node, each with a device and a MemCache rank of its own."""
-    workers = len(context.devices) if placement.workers is None else placement.workers
+    workers_by_args = len(context.devices) if placement.workers is None else placement.workers
+    options = context.file_args | by_name(context.args)
+    workers = count_workers(options, Remarks()) or workers_by_args
+    device_ids = re.findall(r"\b[0-9]{1,2}\b", str(options.get("device-ids", "")))
+    if any(int(index) >= len(context.devices) for index in device_ids):
+        remarks.note(
+            "engine.device-offset",
+            f"device-ids counts among the {len(context.devices)} devices that it sees, so the engine will not find its"
+            " cards; remove device-ids, and name the cards in devices",
+        )
     if not context.devices:
         remarks.refuse("engine.no-devices", "an NPU engine needs devices", "write devices = [0, 1, ...]")
     elif workers > len(context.devices):
@@ -271,7 +286,7 @@ def _check_devices(context: EngineContext, placement: Placement, remarks: Remark
             "engine.devices-unused",
             f"{idle} of {len(context.devices)} devices stay idle: {workers} worker(s)",
         )
-    return workers
+    return max(workers, workers_by_args)  # fewer ranks would change the pool's files under running units
 
 
 def _check_graphs(args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks) -> None:
