@@ -37,6 +37,7 @@ class Installation:
         image, image_id: The image that it is in, "" for this host.
         unreachable: Its image cannot be run now, so only an earlier answer can be had.
         overlays: Its mounts and PYTHONPATH, which can put other code in place of the installed one.
+        user: Who runs the interpreter of this host, and so can shape the answer; "" for ourselves.
     """
 
     package: str
@@ -48,6 +49,7 @@ class Installation:
     image_id: str = ""
     unreachable: bool = False
     overlays: tuple[str, ...] = ()
+    user: str = ""
 
 
 async def ask_engines(
@@ -115,6 +117,7 @@ def _key(installation: Installation) -> str:
         installation.image_id,
         installation.source.model_dump_json(exclude={"recorded"}),
         *installation.overlays,
+        *([installation.user] if installation.user else []),
     )
     return hashlib.sha256("\0".join((*words, *times)).encode()).hexdigest()[:24]
 

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from kvtierd.base.text_files import TextFileError, read_text
 from kvtierd.command_lines.docker import DockerLine
 from kvtierd.errors import KvtierError
 from kvtierd.importing.owners import other_owner, read_as
@@ -58,14 +57,6 @@ def read_named(path: str | Path, named_by: Path) -> str | None:
         KvtierError: ``import.rights``.
     """
     return read_as(other_owner(named_by), path)
-
-
-def read_small(path: str | Path) -> str | None:
-    """A file that an engine names; ``None`` if it cannot be read."""
-    try:
-        return read_text(Path(path), max_bytes=MAX_FILE_BYTES) if Path(path).is_file() else None
-    except (TextFileError, OSError, ValueError):
-        return None
 
 
 def unknown_error(reasons: Iterable[str]) -> KvtierError:

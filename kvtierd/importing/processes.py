@@ -29,6 +29,11 @@ _OF_THE_SESSION: Final = re.compile(
     r"|DISPLAY|EDITOR|PAGER|TMUX\w*|STY|WINDOW|PS\d|PROMPT_COMMAND|MOTD_SHOWN|container|which_declare|INVOCATION_ID"
     r"|JOURNAL_STREAM|(SSH|SUDO|XDG|DBUS|SYSTEMD|_?CONDA|_CE|VIRTUAL_ENV|VSCODE|BASH_FUNC)(_.*)?"
 )
+# docker's client gets a container's variables too. With these, it would run code on the host or use another daemon.
+_ACTS_ON_THE_CLIENT: Final = re.compile(
+    r"(DOCKER|CONTAINERS?|PODMAN)_\w+|PYTHON(PLATLIBDIR|PYCACHEPREFIX|EXECUTABLE|INSPECT)|__PYVENV_LAUNCHER__"
+    r"|BROWSER|GCONV_PATH|OPENSSL_(CONF|ENGINES|MODULES)|STORAGE_(DRIVER|OPTS)|BASH_ENV"
+)
 # Fields of docker's HostConfig, and the options of docker run that set them.
 _OPTIONS: Final = {
     "NetworkMode": "network",
@@ -167,6 +172,14 @@ def _engine(
         raise unknown_error([f"{process.shown}: its environment cannot be read; run this as root"]) from None
     remarks = () if env else ("it has overwritten its environment, so its variables are not known",)
     env = {k: v for k, v in env.items() if image_env.get(k) != v and not _OF_THE_SESSION.fullmatch(k)}
+    if container is not None and (names := list(filter(_ACTS_ON_THE_CLIENT.fullmatch, env))):
+        env = {name: value for name, value in env.items() if name not in names}
+        remarks = (
+            (
+                f"{', '.join(names)}: left out, since docker's client on the host would obey that too;"
+                " if the engine needs it, write --env=NAME=VALUE into docker_args"
+            ),
+        )
     prefix = _prefix(live)
     on_host = container is None
     python = f"{prefix}/bin/python3" if prefix and on_host else ""

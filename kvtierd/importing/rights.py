@@ -12,7 +12,8 @@ from kvtierd.errors import HostError
 from kvtierd.importing.found import FoundEngine
 from kvtierd.importing.owners import is_public, other_owner, read_as, rights_error
 from kvtierd.plan.environment import SEARCH_PATHS
-from kvtierd.settings import Settings
+from kvtierd.plan.keys import path_on_host
+from kvtierd.settings import EngineSettings, Settings
 
 
 def author_of(engine: FoundEngine) -> tuple[Account, Path] | None:
@@ -23,11 +24,13 @@ def author_of(engine: FoundEngine) -> tuple[Account, Path] | None:
     """
     authors = {owner.name: (owner, file) for file in engine.sources if (owner := other_owner(file))}
     if len(authors) > 1:
-        raise rights_error(", and ".join(f"{name} can change {file}" for name, (_, file) in authors.items()))
+        raise rights_error(
+            ", and ".join(f"user {name} can change {file}" for name, (_, file) in authors.items())
+        )
     return next(iter(authors.values()), None)
 
 
-def account_of(engine: FoundEngine) -> Account | None:
+def account_of(engine: FoundEngine | EngineSettings) -> Account | None:
     """The account of the engine's user; ``None`` if it names none, or this host does not have it."""
     with contextlib.suppress(HostError):
         return find_account(engine.user) if engine.user else None
@@ -54,25 +57,18 @@ def within_its_rights(engine: FoundEngine) -> FoundEngine:
     if author is None:
         return engine
     owner, file = author
-    # The user's script may have handed a path to a script of root's, whose files are read as root.
-    for source in engine.sources:
-        if other_owner(source) is None and read_as(owner, source) is None and not _root_names(engine, owner):
-            raise rights_error(f"{owner.name} can change {file}, but may not read {source}")
     if not engine.user:
         runner = "docker's client" if engine.container else "it"
         remark = (
-            f"{runner} runs as {owner.name} and not as root, since {owner.name} can change {file};"
+            f"{runner} runs as {owner.name} and not as root, since user {owner.name} can change {file};"
             " for root, read that file, copy it to /root and import the copy"
         )
         return dataclasses.replace(engine, user=owner.name, remarks=(*engine.remarks, remark))
     if account is None or account.owner[0] != owner.owner[0]:
-        raise rights_error(f"{engine.where}: it runs as {engine.user}, but {owner.name} can change {file}")
+        raise rights_error(
+            f"{engine.where}: it runs as {engine.user}, but user {owner.name} can change {file}"
+        )
     return engine
-
-
-def _root_names(engine: FoundEngine, owner: Account) -> bool:
-    """Whether the engine begins in a file of root's, such as a unit that gives this user private variables."""
-    return engine.user == owner.name and other_owner(engine.sources[0]) is None
 
 
 def check_can_be_asked(engine: FoundEngine) -> None:
@@ -80,21 +76,30 @@ def check_can_be_asked(engine: FoundEngine) -> None:
     if os.geteuid() != 0 and (author := author_of(engine)):
         owner, file = author
         raise rights_error(
-            f"{owner.name} can change {file}, and the interpreter or image in it would be asked with your rights",
+            f"user {owner.name} can change {file}, and the interpreter or image in it would be asked with your rights",
             f"run this as root or as {owner.name}, or add --inventory, with which nothing is run",
         )
 
 
 def safe_to_ask(settings: Settings) -> Settings:
-    """The settings for the inventory: root asks its engines without the directories that another user can fill."""
-    engines = []
-    for engine in settings.engine:
+    """The settings for the inventory, without what root would run or read for another user."""
+    if os.geteuid() != 0:
+        return settings
+    return settings.model_copy(update={"engine": tuple(map(_engine_to_ask, settings.engine))})
+
+
+def _engine_to_ask(engine: EngineSettings) -> EngineSettings:
+    if engine.runner == "host" and engine.user is None:
         env = dict(engine.env)
-        if os.geteuid() == 0 and engine.user is None and engine.runner == "host":
-            for name in SEARCH_PATHS & env.keys():
-                env[name] = ":".join(filter(_is_roots, env[name].split(":")))
-        engines.append(engine.model_copy(update={"env": env}))
-    return settings.model_copy(update={"engine": tuple(engines)})
+        for name in SEARCH_PATHS & env.keys():
+            env[name] = ":".join(filter(_is_roots, env[name].split(":")))
+        return engine.model_copy(update={"env": env})
+    # The inventory reads a container's model as root, whoever runs the client.
+    if engine.runner == "docker" and (account := account_of(engine)):
+        config = path_on_host(f"{engine.model}/config.json", engine.mounts)
+        if read_as(account, config) is None:
+            return engine.model_copy(update={"model": ""})
+    return engine
 
 
 def _is_roots(entry: str) -> bool:

@@ -252,6 +252,7 @@ def installed_engines(
                 start.image_id,
                 unreachable=bool(start.image and start.problem),
                 overlays=overlays if source.files else (),
+                user=engine.user if engine.user and not start.image else "",
             )
     return list(installations.values())
 
