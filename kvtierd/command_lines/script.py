@@ -359,7 +359,7 @@ class _ScriptFollower:
         for assignment in node.assignments:
             new = expander.new_value(assignment, line)
             if has_own_scope:
-                expander.state = expander.state.with_local(new.name).with_export(new.name)
+                expander.state = expander.state.with_temporary(new.name)
             elif expander.state.get(new.name).read_only:
                 raise ValueError(f"line {line} sets {new.name}, which is read-only")
             expander.state = expander.state.assign(new, line, self._budget)

@@ -76,6 +76,9 @@ def _declare(call: BuiltinCall, state: ShellState) -> CommandOutcome:
         if state.hidden and call.program not in {"export", "readonly"}:
             state = _choose_scope(name, call.line, state, is_global="g" in flags)
         state = _declare_one(name, new, flags, call, state)
+        if state.get(name).is_temporary and flags & set("xr"):
+            # Some versions of bash then let the value outlast the command.
+            state = state.without_track_of(name, call.line).with_variable(name, state.get(name))
         if "x" in flags | removed_flags:
             state = state.with_export(name, exported="x" in flags)
         if "x" in removed_flags and new and state.text(EXPORT_ALL):
@@ -94,11 +97,9 @@ def _choose_scope(name: str, line: int, state: ShellState, *, is_global: bool) -
     state = state.with_local(name)
     if outer.read_only or outer.stays_unknown:
         return state
-    state = state.with_variable(name, ShellVariable((), outer.exported, export_doubt=outer.export_doubt))
-    may_inherit_value = outer.exported and any(
-        name in scope for scope in state.hidden[:-1]
-    )  # NAME=value function
-    return state.with_unknown(name, line) if may_inherit_value else state
+    if outer.is_temporary:  # it may inherit the value
+        return state.with_unknown(name, line)
+    return state.with_variable(name, ShellVariable((), outer.exported, export_doubt=outer.export_doubt))
 
 
 def _declare_one(
@@ -107,10 +108,10 @@ def _declare_one(
     if "n" in flags and new and isinstance(new.value, str):
         state = state.without_track_of(new.value, call.line)  # the variable that it refers to
     if flags - set("agirx"):
-        unknown = state.with_array(name, ()).with_unknown(name, call.line).get(name)
-        exported = unknown.exported or state.get(name).exported
+        state = state.with_unknown(name, call.line)
+        items = (UnknownWords(state.text(name)),)
         return state.with_variable(
-            name, ShellVariable(unknown.items, exported, "A" in flags, stays_unknown=True)
+            name, state.get(name)._replace(items=items, is_array="A" in flags, stays_unknown=True)
         )
     if "a" in flags:
         state = state.with_variable(
@@ -146,7 +147,7 @@ def _unset(call: BuiltinCall, state: ShellState) -> CommandOutcome:
             state = _with_unknown_names(word, state)
         elif variable.read_only or variable.stays_unknown:
             succeeds = None
-        elif has_subscript or uncovers_outer:
+        elif has_subscript or uncovers_outer or variable.is_temporary:
             state = state.without_track_of(name, call.line)
         else:
             state = state.with_variable(name, ShellVariable(()))

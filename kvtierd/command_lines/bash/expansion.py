@@ -56,7 +56,7 @@ class WordExpander:
 
     def text(self, parts: Sequence[tree.WordPart], line: int) -> str:
         """The value where nothing is split, as after ``NAME=``."""
-        return str("".join(piece.text for piece in self._pieces(parts, line)))
+        return "".join(piece.text for piece in self._pieces(parts, line))
 
     def pattern(self, word: tree.ShellWord) -> str | None:
         """The word as a pattern for ``fnmatch``; ``None`` if that would read it otherwise than bash."""
@@ -142,7 +142,9 @@ class WordExpander:
             if isinstance(part, tree.LiteralPart):
                 pieces = [_WordPiece(part.text, _Origin.QUOTED if part.quoted else _Origin.LITERAL)]
             elif isinstance(part, tree.ArithmeticPart):
-                pieces = [_WordPiece(self.arithmetic(part), _Origin.QUOTED)]
+                pieces = [
+                    _WordPiece(self.arithmetic(part), _Origin.QUOTED if part.quoted else _Origin.EXPANDED)
+                ]
             else:
                 pieces = self._variable(part)
             self.budget.spend(line, steps=len(pieces) or 1, chars=sum(len(piece.text) for piece in pieces))

@@ -35,8 +35,10 @@ class ShellVariable(NamedTuple):
 
     Attributes:
         items: One for a text, none after ``unset``, and ``None`` if the file does not say.
+        is_temporary: It was set in front of a command, as in ``NAME=value function``.
         stays_unknown: Assignments do not give it a known value, as after ``declare -n``.
         export_doubt: A mark, if it is exported only under a condition.
+        hiding_doubt: A mark, if a local variable hides it only under a condition. Changes may then be its own.
     """
 
     items: tuple[str, ...] | None = None
@@ -44,8 +46,10 @@ class ShellVariable(NamedTuple):
     is_array: bool = False
     is_integer: bool = False
     read_only: bool = False
+    is_temporary: bool = False
     stays_unknown: bool = False
     export_doubt: str = ""
+    hiding_doubt: str = ""
 
     @property
     def is_in_environment(self) -> bool:
@@ -191,8 +195,17 @@ class ShellState(NamedTuple):
         innermost = {name: self.get(name)} | self.hidden[-1]
         return self._replace(hidden=(*self.hidden[:-1], innermost))
 
+    def with_temporary(self, name: str) -> ShellState:
+        """Prepares ``NAME=value command``."""
+        variable = self.get(name)._replace(exported=True, export_doubt="", is_temporary=True)
+        return self.with_local(name).with_variable(name, variable)
+
     def leave_scope(self) -> ShellState:
-        return ShellState(self.variables | self.hidden[-1], self.hidden[:-1], self.functions)
+        variables = self.variables | self.hidden[-1]
+        for name, outer in self.hidden[-1].items():
+            if outer.hiding_doubt and self.get(name).exported != outer.exported:
+                variables[name] = outer._replace(exported=True, export_doubt=outer.hiding_doubt)
+        return ShellState(variables, self.hidden[:-1], self.functions)
 
     def merged(self, other: ShellState, line: int, budget: ExpansionBudget) -> ShellState:
         """The state after the condition of this line, which leads to one of the two."""
@@ -205,11 +218,12 @@ class ShellState(NamedTuple):
         for ours, theirs in zip(self.hidden, other.hidden, strict=True):
             scope = {}
             for name in ours | theirs:
-                # Where it is local in one branch only, later assignments may outlast the scope.
-                outlasting = ShellVariable((_mark(line, name, DEPENDS),), variables[name].exported)
-                scope[name] = _either(
-                    name, ours.get(name, outlasting), theirs.get(name, outlasting), line, budget
-                )
+                if name in ours and name in theirs:
+                    scope[name] = _either(name, ours[name], theirs[name], line, budget)
+                else:
+                    mark = _mark(line, name, DEPENDS)
+                    unhidden = variables[name]._replace(items=(UnknownWords(mark),), hiding_doubt=mark)
+                    scope[name] = _either(name, ours.get(name) or theirs[name], unhidden, line, budget)
             budget.spend(line, steps=len(scope))
             hidden.append(scope)
         functions = self.functions | other.functions
@@ -263,6 +277,8 @@ def _either(
         exported=one.exported or other.exported,
         is_array=one.is_array and other.is_array,
         is_integer=one.is_integer or other.is_integer,
+        is_temporary=one.is_temporary or other.is_temporary,
+        hiding_doubt=one.hiding_doubt or other.hiding_doubt,
         stays_unknown=any(variable.stays_unknown or variable.read_only for variable in (one, other)),
         export_doubt=one.export_doubt
         or other.export_doubt

@@ -30,6 +30,7 @@ class ArithmeticPart(NamedTuple):
 
     line: int
     written: str
+    quoted: bool
     expression: tuple[WordPart, ...]
 
 

@@ -173,7 +173,7 @@ class WordParser(abc.ABC):
         if self._sees("${"):
             return self._braced(quoted=quoted)
         if self._sees("$(("):
-            return self._arithmetic()
+            return self._arithmetic(quoted=quoted)
         if self._take_text("$["):
             return LiteralPart(Unknown(line, "$[", NOT_READ).mark(), quoted)
         if self._sees("`"):
@@ -212,7 +212,7 @@ class WordParser(abc.ABC):
             line, written, quoted, head["name"], head["subscript"] or "", operator, tuple(operand)
         )
 
-    def _arithmetic(self) -> ArithmeticPart:
+    def _arithmetic(self, *, quoted: bool = True) -> ArithmeticPart:
         """Reads ``$((...))`` or ``((...))``. The expression keeps the inner pair of brackets."""
         line = self._line
         start = self._at
@@ -223,7 +223,7 @@ class WordParser(abc.ABC):
             while True:
                 if self._closes(")", "((", line):
                     if not open_brackets:
-                        return ArithmeticPart(line, self._text[start : self._at], tuple(parts))
+                        return ArithmeticPart(line, self._text[start : self._at], quoted, tuple(parts))
                     open_brackets -= 1
                     parts.append(LiteralPart(")", quoted=True))
                 elif literal := self._take(_IN_ARITHMETIC):
