@@ -16,8 +16,9 @@ from kvtierd.base.wording import unit_name
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import ProcessExit
-from kvtierd.units.first_error import COLOUR, LOG_PREFIX, MAX_CAUSE_CHARS, REFERS_BACK, shortened
+from kvtierd.units.output_lines import COLOUR, LOG_PREFIX, MAX_CAUSE_CHARS, is_routine, shortened, split_line
 from kvtierd.units.progress import informative_line
+from kvtierd.units.tracebacks import REFERS_BACK, ErrorReaders, ErrorRole
 
 START_LINES: Final = 1000  # searched after a failed start: each worker adds a traceback after the cause
 CRASH_LINES: Final = 100  # searched for an exception when the run had been ready
@@ -78,16 +79,18 @@ def diagnose(
     if during_start and crash and any(pattern in crash for pattern in fatal_patterns):
         return Diagnosis(crash, fatal=True)
 
-    lines = _prepared(output[-(START_LINES if during_start else CRASH_LINES) :])
+    output = output[-(START_LINES if during_start else CRASH_LINES) :]
+    lines = _prepared(output)
     killed_from_outside = end.signal in {signal.SIGKILL, signal.SIGTERM} and not end.requested and not crash
     start_failed = during_start and not killed_from_outside
-    fatal_line = _newest_fatal(fatal_patterns, lines if start_failed else lines[-RECENT_LINES:])
+    searched = lines if start_failed else lines[-RECENT_LINES:]
+    fatal_line = _newest_fatal(fatal_patterns, _not_survived(searched) if crash else searched)
     if fatal_line is not None:
         return Diagnosis(fatal_line, fatal=True)
     if killed_from_outside:  # the output does not show the cause
         return Diagnosis("", fatal=False)
 
-    cause = crash or _newest(_ERROR, lines)
+    cause = crash or _newest_error(output, lines)
     if end.requested:
         return Diagnosis(cause, fatal=False)
     if not cause:
@@ -154,6 +157,39 @@ def _joined_validation_error(heading: str, lines_below: Sequence[str]) -> str:
         if not is_link_to_manual:
             parts.append(detail)
     return ": ".join(parts)
+
+
+def _not_survived(lines: Sequence[str]) -> list[str]:
+    """The lines after which their process has logged nothing routine. An optional module may fail to load, for example."""
+    survivors = set()
+    kept = []
+    for line in reversed(lines):
+        process = split_line(line).process
+        if is_routine(line):
+            survivors.add(process)
+        elif process not in survivors:
+            kept.append(line)
+    return kept[::-1]
+
+
+def _newest_error(output: Sequence[str], prepared: Sequence[str]) -> str:
+    """The newest exception, abort or line of an error. One that only follows from another's end is the last choice."""
+    readers = ErrorReaders()
+    errors = [readers.of(line.process).read(line) for line in map(split_line, output)]
+    last_choice = ""
+    for line, error in zip(reversed(prepared), reversed(errors), strict=True):
+        if error is None:
+            if cause := _newest(_ERROR, [line]):
+                return cause
+        elif error.role is ErrorRole.CONSEQUENCE:
+            last_choice = last_choice or error.describe()
+        elif error.role is ErrorRole.NOISE:
+            last_choice = last_choice or _newest(_ERROR, [line])
+        else:
+            return error.cann.added_to(error.describe())
+        if last_choice and is_routine(line):  # what came before has been survived
+            break
+    return last_choice
 
 
 def _guess_cause(recent_lines: Sequence[str]) -> str:

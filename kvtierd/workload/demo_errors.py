@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvtierd.errors import KvtierError
-from kvtierd.units.first_error import LOG_PREFIX
+from kvtierd.units.output_lines import LOG_PREFIX
 
 COMPARED_CHARS: Final = 60  # a message may quote only the beginning of a long line
 _VERDICT: Final = re.compile(

@@ -175,7 +175,7 @@ async def test_a_crash_that_began_before_the_reader_is_found_in_the_log(output, 
         observer.watch({"e": ("one", Driver())})
         say(output, "e", *log[-module.LINES_BEFORE :])
         await until(lambda: observer.crash("e", "one"))
-        assert observer.crash("e", "one").cause == "OSError: a request"
+        assert observer.crash("e", "one").cause == "server dead; before that: OSError: a request"
     crash = await observer.final_crash("e", "one", Driver(), log[-20:], tail)
     assert crash.cause == "RuntimeError: the first"
     await observer.close()

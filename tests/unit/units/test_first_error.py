@@ -6,7 +6,8 @@ import pytest
 from kvtierd_sglang.driver import SglangDriver
 from kvtierd_vllm.ascend import VllmAscendDriver
 
-from kvtierd.units.first_error import MAX_CAUSE_CHARS, FirstError, shortened
+from kvtierd.units.first_error import FirstError
+from kvtierd.units.output_lines import MAX_CAUSE_CHARS, shortened
 
 WORKER, CORE, API = (
     f"({name} pid={pid}) ERROR 01-02 03:04:05 [a.py:1] "
@@ -60,14 +61,15 @@ def test_a_warning_of_long_ago_is_forgotten():
     assert crash(old, *[SERVED] * 300, FATAL, f"{CORE}KeyError: 'a'") == ("KeyError: 'a'", False)
 
 
-def test_of_chained_exceptions_the_one_that_was_raised_last_counts():
+def test_of_chained_exceptions_the_last_and_the_first_are_named():
     chain = (
         "KeyError: 'x'",
         "During handling of the above exception, another exception occurred:",
         "ValueError: do this",
     )
     assert (
-        crash(FATAL, *(CORE + text for text in chain), f"{CORE}OSError: later").cause == "ValueError: do this"
+        crash(FATAL, *(CORE + text for text in chain), f"{CORE}OSError: later").cause
+        == "ValueError: do this; raised after KeyError: 'x'"
     )
 
 

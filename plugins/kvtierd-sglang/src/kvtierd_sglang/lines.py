@@ -54,9 +54,19 @@ FATAL: Final = (
     "DataParallelController hit an exception:",
     "DetokenizerManager hit an exception:",
     "TokenizerManager hit an exception:",
+    "MultiTokenizerRouter hit an exception:",
+    "MultiDetokenizerRouter hit an exception:",
+    "Initialization failed. warmup error:",
     "Received sigquit from a child process",
+    "SIGQUIT received. signum=",
 )
 """Prefixes of fatal error messages."""
+# A process has hung or died without a traceback. A soft watchdog only reports, and has "self.soft=True" here.
+_LOST_PROCESS: Final = re.compile(
+    r"(?:\b\w{1,40} w|W)atchdog timeout \(self\.watchdog_timeout=[\d.]+(?:, self\.soft=False)?\)"
+    r"|Subprocess \S{1,80} \(pid=\d+\) crashed with exit code"
+    r"|Rank \d+ scheduler (?:died during initialization|is dead)"
+)
 # With --log-requests a line holds the client's own text, which may say anything.
 _CLIENT_TEXT: Final = re.compile(r"(?:Receive|Finish): (?:rid=|obj=)")
 
@@ -126,9 +136,10 @@ def read_line(line: str) -> EngineObservation | None:
         return EngineObservation(kv_memory_bytes=pools[0].size_bytes, kv_pool_tokens=pools[0].tokens)
     if " failed to retrieve page" in line or " failed for request " in line:
         return _failed_load(plain(line))
-    # Each text of FATAL must contain one of these. They are written out for speed: this runs on every log line.
+    # Each fatal message must contain one of these. They are written out for speed: this runs on every log line.
     names_error = "rror" in line or "Errno 98" in line or "hit an exception" in line
-    if names_error or "nough host mem" in line or "MemCache " in line or "sigquit" in line:
+    names_loss = "sigquit" in line or "SIGQUIT" in line or "atchdog timeout" in line or " is dead" in line
+    if names_error or names_loss or "nough host mem" in line or "MemCache " in line:
         return _fatal(plain(line))
     return None
 
@@ -187,6 +198,8 @@ def _failed_load(text: str) -> EngineObservation | None:
 
 def _fatal(text: str) -> EngineObservation | None:
     positions = [text.index(sign) for sign in FATAL if sign in text]
+    if lost := _LOST_PROCESS.search(text):
+        positions.append(lost.start())
     if not positions:
         return None
     at = min(positions)

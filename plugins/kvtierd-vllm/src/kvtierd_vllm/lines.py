@@ -55,6 +55,7 @@ _EXTERNAL_RATE: Final = re.compile(r"External prefix cache hit rate-?: (\d+(?:\.
 _FATAL: Final = (
     "EngineCore encountered a fatal error",
     "EngineCore failed to start",
+    "WorkerProc failed to start",
     "Engine core initialization failed",
     "EngineDeadError",
     " died unexpectedly",
