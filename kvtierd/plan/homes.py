@@ -6,6 +6,7 @@ Compile caches and CANN's logs go there, and so outlive a restart. What a user k
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections.abc import Mapping, Sequence
 from pathlib import PurePosixPath
 
@@ -69,7 +70,10 @@ class Home:
 
     def relative_path(self, words: Sequence[str]) -> str | None:
         """The first of these arguments that names a file relative to the directory that is used without a home."""
-        for word in words:
+        for before, word in itertools.pairwise(("", *words)):
+            # An imported model or adapter keeps its old relative path as its name.
+            if word.startswith(".") and (before == "--served-model-name" or "=/" in word):
+                continue
             value = word.partition("=")[2] if word.startswith("-") else word
             if ("/" in value or "." in value) and value.partition("/")[0] in {".", "..", *self.start.names}:
                 return value

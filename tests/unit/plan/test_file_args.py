@@ -81,6 +81,12 @@ def test_the_engine_is_asked_under_the_name_in_its_file_also_while_that_is_broke
         assert (engine.talk.generation.body["model"], engine.setup.model) == ("x", "x")
 
 
+def test_a_name_that_looks_like_a_relative_path_leaves_the_engine_in_its_home(plan):
+    named = engine_of(plan(VLLM, "", 'args.served-model-name = "./m"'))
+    assert named.cwd == named.env["HOME"]
+    assert engine_of(plan(VLLM, "", 'args.tokenizer = "./m"')).cwd == "/"
+
+
 def test_replicas_in_the_file_keep_their_tensor_size(plan):
     replicas = plan("sglang", "tp-size: 2\ndp-size: 2")
     assert "--tp-size" not in engine_of(replicas).argv
