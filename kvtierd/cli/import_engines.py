@@ -29,7 +29,8 @@ def import_engines(
     files: Annotated[
         list[Path] | None,
         typer.Argument(
-            metavar="[FILE]...", help="Start scripts, docker run lines or compose files; default: what runs."
+            metavar="[FILE]...",
+            help="Start scripts, systemd units, docker run lines or compose files; default: what runs.",
         ),
     ] = None,
     output: Annotated[
@@ -243,7 +244,12 @@ def _next_steps(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
         secrets = any(engine.secret_files or engine.secrets for engine in result.engines)
         yield f"Next: add --output {DEFAULT_OUTPUT}{', which also writes the secrets to files' if secrets else ''}."
         return
-    yield "Next: stop the old engine, its container and its MetaService. Then:"
+    if commands := sorted({engine.found.disable_command for engine in result.engines} - {""}):
+        yield "Next: disable the old unit, or systemd starts its engine again and it takes the cards:"
+        yield from (f"  {command}" for command in commands)
+        yield "Stop what is left of the old engine, its container and its MetaService. Then:"
+    else:
+        yield "Next: stop the old engine, its container and its MetaService, and disable any unit that starts them. Then:"
     yield "  systemctl enable --now kvtierd"
     # ``_running`` and ``engines_in_files`` raise if they find no engine.
     yield f"  kvtierctl verify {result.engines[0].table['name']} --yes --wait 1800"

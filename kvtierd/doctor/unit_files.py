@@ -1,4 +1,4 @@
-"""Parses systemd unit files and drop-ins to find each effective value and the file that sets it.
+"""Reads systemd unit files and drop-ins to find each effective value and the file that sets it.
 
 systemd's own answer (``systemctl show``) does not say which file a value is from, and says nothing of a unit that
 is not loaded.
@@ -6,10 +6,10 @@ is not loaded.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
-from typing import Final, NamedTuple
+from typing import Final
 
+from kvtierd.command_lines.unit_file import Unit, parse
 from kvtierd.host.view import HostView
 
 DIRECTORIES: Final = (
@@ -20,35 +20,6 @@ DIRECTORIES: Final = (
     "/lib/systemd/system",
 )
 """In order of precedence: a file overrides those of the same name in later directories."""
-TRUE: Final = frozenset({"1", "yes", "y", "true", "t", "on"})
-
-
-class Assignment(NamedTuple):
-    """One ``key=value`` line of a unit file."""
-
-    file: str
-    section: str
-    key: str
-    value: str
-
-
-class Unit(NamedTuple):
-    """A unit's own file (``None``: there is none), and everything that it and its drop-ins set."""
-
-    file: str | None
-    drop_ins: tuple[str, ...]
-    assignments: tuple[Assignment, ...]
-
-    def last(self, key: str) -> Assignment | None:
-        """The effective assignment of a single-valued key. An empty value resets it to the default."""
-        matching = [a for a in self.assignments if a.key == key]
-        return matching[-1] if matching and matching[-1].value else None
-
-    def all(self, key: str) -> tuple[Assignment, ...]:
-        """The effective assignments of a list-valued key: those after the last empty one."""
-        matching = [a for a in self.assignments if a.key == key]
-        empty = max((i for i, a in enumerate(matching) if not a.value), default=-1)
-        return tuple(matching[empty + 1 :])
 
 
 def read_unit(view: HostView, name: str, drop_in_directories: Iterable[str] = ()) -> Unit:
@@ -66,23 +37,3 @@ def read_unit(view: HostView, name: str, drop_in_directories: Iterable[str] = ()
     for path in paths:
         assignments += parse(path, view.text(path) or "")
     return Unit(file, ordered, tuple(assignments))
-
-
-def parse(file: str, text: str) -> list[Assignment]:
-    """Parses the assignments of one file and skips other lines. A trailing backslash continues a line."""
-    section = ""
-    assignments = []
-    for line in map(str.strip, re.sub(r"\\\n\s*", " ", text).splitlines()):
-        if line.startswith(("#", ";")):
-            continue
-        if match := re.fullmatch(r"\[([^\]]+)\]", line):
-            section = match[1]
-        elif "=" in line:
-            key, _, value = line.partition("=")
-            assignments.append(Assignment(file, section, key.strip(), value.strip()))
-    return assignments
-
-
-def is_on(assignment: Assignment | None) -> bool:
-    """Whether a boolean option is set to true."""
-    return assignment is not None and assignment.value.lower() in TRUE

@@ -30,6 +30,7 @@ class FoundEngine:
         sources: The files that its command and variables came from.
         settings: Further keys of ``[[engine]]`` that its surroundings give, such as ``cpus``.
         numa_nodes: Those to whose CPUs it is bound.
+        disable_command: What keeps its systemd service from starting it again.
         process_ids: The uid, gid and groups of its process.
         files_read: The files of this host that ``read_engine_file`` has read for it; copies share the list.
     """
@@ -48,6 +49,7 @@ class FoundEngine:
     files_read: list[Path] = dataclasses.field(default_factory=list, compare=False)
     settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     numa_nodes: tuple[int, ...] = ()
+    disable_command: str = ""
 
 
 def read_named(path: str | Path, named_by: Path) -> str | None:

@@ -11,6 +11,7 @@ from typing import Final
 from kvtierd.base.text_files import read_text
 from kvtierd.command_lines.words import as_written
 from kvtierd.importing.found import MAX_FILE_BYTES, unknown_error
+from kvtierd.importing.service_files import file_or_template
 
 MAX_FILES: Final = 400  # a mark has room for nine digits of a line
 _LINES_PER_FILE: Final = 2 * MAX_FILE_BYTES
@@ -28,10 +29,12 @@ class GivenFiles:
     """
 
     def __init__(self, paths: Sequence[Path]) -> None:
-        self.paths = list({os.path.realpath(path): path for path in paths}.values())
+        # Instances of a systemd template are links to one file, and differ only in what follows the @.
+        distinct = {(os.path.realpath(path), path.name.partition("@")[2]): path for path in paths}
+        self.paths = list(distinct.values())
         self.texts: dict[Path, str] = {}
         for path in self.paths:
-            self.add(path, read_text(path, max_bytes=MAX_FILE_BYTES))
+            self.add(path, read_text(file_or_template(path), max_bytes=MAX_FILE_BYTES))
 
     def add(self, path: Path, text: str) -> None:
         if len(self.texts) >= MAX_FILES:

@@ -1,4 +1,4 @@
-"""Finds the engines that start scripts, ``docker run`` lines and compose files would start.
+"""Finds the engines that start scripts, systemd units, ``docker run`` lines and compose files would start.
 
 Each command is followed through its wrappers, shells, containers and scripts. Every word on the way to an engine is
 taken over, listed as dropped, or stops the import.
@@ -22,6 +22,8 @@ from kvtierd.importing.found import FoundEngine, StartsEngine, read_named, unkno
 from kvtierd.importing.given_files import GivenFiles
 from kvtierd.importing.invocation import Invocation
 from kvtierd.importing.preparations import ENVIRONMENT_OF_CANN, after_command, after_source, only_mentions
+from kvtierd.importing.service_files import file_or_template, is_drop_in, is_unit, writes_unit
+from kvtierd.importing.services import read_service
 from kvtierd.importing.wrappers import ASSIGNMENT, SHELL, bare_engine, shell_call, unwrap
 from kvtierd.plan.environment import is_search_path
 
@@ -82,7 +84,7 @@ def engines_in_files(paths: Sequence[Path], starts_engine: StartsEngine) -> list
 
 def _why_unused(path: Path, engines: Sequence[FoundEngine]) -> str:
     """A remark on a given file; "" if an engine has come from it."""
-    if any(path in engine.sources for engine in engines):
+    if any(file_or_template(path) in engine.sources for engine in engines):
         return ""
     for engine in engines:
         for word in (*engine.argv, *engine.env.values()):
@@ -114,6 +116,7 @@ class _Search:
         self._budget = ExpansionBudget()
         self._open_files: list[Path] = []  # the scripts and compose files that are being read
         self._containers: dict[str, Invocation] = {}
+        self._services: list[Invocation] = []  # the last command of each unit
         self._waiting: list[Invocation] = []  # "docker exec" into containers that are not known yet
 
     def read_files(self, paths: Sequence[Path]) -> _Search:
@@ -130,18 +133,48 @@ class _Search:
         for engine in self.engines:
             if engine.is_conditional and len(self.engines) > 1:
                 self.faults.append(f"{engine.where}: whether this engine starts depends on a condition")
+        self._check_services()
         return self
 
     def read_file(self, file: Path) -> None:
         text = self._files.texts[file]
         self._open_files = []
         start = Invocation(f"{file}:1", (), {}, sources=(file,))
-        if is_compose(text):
+        if is_drop_in(file, text):
+            self.faults.append(
+                f"{file}: this is a drop-in; give its unit too, and keep it in that unit's .d directory"
+            )
+        elif is_unit(file, text):
+            self._read_service(file)
+        elif is_compose(text):
             env_file, variables = self._env_file(start, ".env") or (file, {})
             self._open_files = [file]
             self._read(read_compose(text, variables, budget=self._budget), start.with_source(env_file))
         else:
+            if writes_unit(text):
+                self.dead_ends.append(
+                    f"{file} writes a unit, which is not read there; import the unit's own file"
+                )
             self._run_file(self._inside or start, file, None)
+
+    def _read_service(self, file: Path) -> None:
+        service = read_service(file, self._files, self._budget)
+        self._services.append(service.commands[-1])
+        first = len(self.engines)
+        for command in service.commands:
+            self.started.update(command.sources[1:])
+            self.follow(command)
+        self.engines[first:] = map(service.without_login_variables, self.engines[first:])
+
+    def _check_services(self) -> None:
+        """A unit that seems to start no engine may start that of another file, with its own user and variables."""
+        has_engine_without_unit = any(not engine.disable_command for engine in self.engines)
+        for command in self._services:
+            if not any(command.file in engine.sources for engine in self.engines):
+                why = f"{command.where}: ExecStart runs {command.program}, from which no engine's command is reached"
+                self.dead_ends.append(why)
+                if has_engine_without_unit:
+                    self.faults.append(f"{why}; import the other files without this unit")
 
     def follow(self, command: Invocation) -> Invocation | None:
         """Records the engines that a command starts, through its wrappers, containers and scripts.
@@ -411,6 +444,7 @@ class _Search:
             container=made.container,
             directory=entered.value("workdir") or made.directory,
             user=made.user,
+            disable_command=inner.disable_command or made.disable_command,
             sources=tuple(dict.fromkeys((*made.sources, *inner.sources))),
             remarks=(*made.remarks, *inner.remarks),
             dropped={**made.dropped, **inner.dropped},

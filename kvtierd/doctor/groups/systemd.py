@@ -21,8 +21,9 @@ from kvtierd.checks import (
     warn,
     worst,
 )
+from kvtierd.command_lines.unit_file import Assignment, Unit, is_on
 from kvtierd.doctor.processes import CONF_VARIABLES, read_processes, user_processes
-from kvtierd.doctor.unit_files import Assignment, Unit, is_on, read_unit
+from kvtierd.doctor.unit_files import read_unit
 from kvtierd.host.service_runner import COMMANDS_DIRECTORY, ServiceRunner
 from kvtierd.host.view import HostView
 from kvtierd.units.choice import MIN_SYSTEMD_VERSION

@@ -2,7 +2,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.doctor.unit_files import parse, read_unit
+from kvtierd.command_lines.unit_file import parse
+from kvtierd.doctor.unit_files import read_unit
 from kvtierd.host.view import HostView
 from tests.unit.doctor.groups.small_host import SmallHost
 
@@ -92,7 +93,7 @@ def test_lines_go_on_behind_a_backslash_and_rubbish_is_passed_over(tmp_path):
     host = SmallHost(tmp_path)
     text = "[Service]\nReadOnlyPaths=/a \\\n  /b\n= x\nno sense\n\x00\xff\n[Unit\nPartOf=y\n"
     found = parse("f", text)
-    assert ("Service", "ReadOnlyPaths", "/a  /b") in [(a.section, a.key, a.value) for a in found]
+    assert ("Service", "ReadOnlyPaths", "/a    /b") in [(a.section, a.key, a.value) for a in found]
     host.put("/etc/systemd/system/kvtierd.service/inner", "a directory where a file is expected")
     assert read_unit(HostView(host.root), "kvtierd.service").assignments == ()
     assert host.find("systemd.sandbox").severity in {"ok", "unknown"}

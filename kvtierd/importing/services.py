@@ -1,0 +1,264 @@
+"""Works out what a systemd service runs: the command, with its user, directory and variables. Blocking."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import grp
+import os
+import posixpath
+import pwd
+import re
+import shlex
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from kvtierd.command_lines.budget import ExpansionBudget
+from kvtierd.command_lines.docker import read_docker_line
+from kvtierd.command_lines.unit_file import Assignment, parse_environment_file
+from kvtierd.command_lines.unit_words import DirectiveReader, name_specifiers
+from kvtierd.importing.directives import directive_faults, dropped_directives, resource_settings
+from kvtierd.importing.found import read_named, unknown_error
+from kvtierd.importing.given_files import GivenFiles
+from kvtierd.importing.invocation import Invocation
+from kvtierd.importing.service_files import (
+    MAX_NAMED_FILES,
+    ServiceFiles,
+    entries_of,
+    is_for_users,
+    load_service,
+)
+from kvtierd.plan.environment import is_search_path
+
+# What a command finds for ${PATH} and the like, unless the unit sets them.
+_SEARCH_PATHS: Final = {
+    "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+    "LD_LIBRARY_PATH": "",
+    "PYTHONPATH": "",
+}
+_SYSTEM_SPECIFIERS: Final = {"t": "/run", "S": "/var/lib", "C": "/var/cache", "L": "/var/log", "E": "/etc"}
+
+
+class ImportedService(NamedTuple):
+    """What a service runs.
+
+    Attributes:
+        commands: Those of ``ExecStartPre`` that make a container, and then those of ``ExecStart``.
+        login_variables: What systemd sets for ``User``. Scripts may use them, but kvtierd sets its own.
+    """
+
+    commands: list[Invocation]
+    login_variables: Mapping[str, str]
+
+    def without_login_variables(self, engine: Invocation) -> Invocation:
+        if engine.container is not None:  # it has only what was passed on purpose
+            return engine
+        env = {name: value for name, value in engine.env.items() if self.login_variables.get(name) != value}
+        return dataclasses.replace(engine, env=env)
+
+
+def read_service(path: Path, files: GivenFiles, budget: ExpansionBudget) -> ImportedService:
+    """Reads one of the given files. Raises ``KvtierError`` (``import.unknown``) with the lines that stop the import."""
+    try:
+        service = load_service(path, {given: files.texts[given] for given in files.paths})
+        if faults := list(directive_faults(service.unit)):
+            raise unknown_error(faults)
+        return _ServiceReader(service, files, budget).read()
+    except ValueError as error:
+        raise unknown_error([str(error)]) from None
+
+
+class _ServiceReader:
+    def __init__(self, service: ServiceFiles, files: GivenFiles, budget: ExpansionBudget) -> None:
+        self._service = service
+        self._unit = service.unit
+        self._files = files
+        self._sources = [Path(file) for file in (service.unit.file, *service.unit.drop_ins) if file]
+        self._remarks = list(service.remarks)
+        self._values = DirectiveReader(
+            name_specifiers(service.name) if service.name else {}, budget, self._remarks
+        )
+        self._is_user_unit = is_for_users(service.directory)
+        self._user = self._find_user()  # "" if the unit names none
+        self._account = _account(self._user or "root")
+        self._values.specifiers |= self._manager_specifiers()
+
+    def read(self) -> ImportedService:
+        own_variables = self._variables()
+        login = {name: value for name, value in self._login_variables().items() if name not in own_variables}
+        unset = {word for line in self._unit.all("UnsetEnvironment") for word in self._values.words(line)}
+        env = {
+            name: value
+            for name, value in (login | own_variables).items()
+            if name not in unset and f"{name}={value}" not in unset
+        }
+        commands = [(line, self._values.command(line, _SEARCH_PATHS | env)) for line in self._command_lines()]
+        settings = resource_settings(self._unit, self._remarks)
+        surroundings = Invocation(
+            "",
+            (),
+            env,
+            directory=self._directory(),
+            remarks=(*self._remarks, *self._lost_groups(), *dropped_directives(self._unit)),
+            sources=tuple(dict.fromkeys(self._sources)),
+            settings=settings,
+            disable_command=self._disable_command(),
+        ).as_user(self._user)
+        invocations = []
+        for line, command in commands:
+            invocation = dataclasses.replace(surroundings, where=line.where, argv=command.words)
+            if command.ignores_user and invocation.user and not self._is_user_unit:
+                invocation = invocation.as_user("root").with_remark(
+                    "its prefix + or ! makes it run as root, in spite of User"
+                )
+            invocations.append(invocation)
+        return ImportedService(invocations, login)
+
+    def _command_lines(self) -> list[Assignment]:
+        starts = self._unit.all("ExecStart")
+        kind = self._unit.last("Type")
+        if not starts:
+            raise ValueError(f"{self._unit.file}: this unit has no ExecStart")
+        if starts[1:] and (kind is None or kind.value != "oneshot"):
+            raise ValueError(
+                f"{starts[1].where}: systemd refuses a second ExecStart; an empty ExecStart= above it removes the first"
+            )
+        before = self._unit.all("ExecStartPre")
+        return [*(line for line in before if read_docker_line(line.value.lstrip("-+").split())), *starts]
+
+    def _find_user(self) -> str:
+        directory = self._service.directory
+        if line := self._unit.last("User"):
+            user = self._values.text(line)
+            if not re.fullmatch(r"\w[\w.@-]{0,255}", user, re.ASCII):
+                raise ValueError(
+                    f"{line.where}: User is not the name of an account; systemd keeps quotes and comments"
+                )
+            return user
+        if self._is_user_unit:
+            home = re.sub(r"/\.(config|local/share)/systemd/user$", "", str(directory))
+            if owners := [entry.pw_name for entry in pwd.getpwall() if entry.pw_dir == home]:
+                return owners[0]
+        # A copy has lost its directory. This target is then the only sign that root may not have run it.
+        is_for_login = any("default.target" in line.value.split() for line in self._unit.all("WantedBy"))
+        is_of_system = re.match(r"/(etc|run|lib|usr(/local)?/lib)/systemd/", str(directory))
+        if self._is_user_unit or (is_for_login and not is_of_system):
+            raise ValueError(
+                f"{self._unit.file}: this looks like a unit for systemctl --user, and whose it is is not known;"
+                " add User=NAME or User=root under [Service]"
+            )
+        return ""
+
+    def _manager_specifiers(self) -> dict[str, str]:
+        specifiers = {} if self._is_user_unit else dict(_SYSTEM_SPECIFIERS)
+        # %h and %u mean whoever runs systemd. Beside another User, their author has probably not meant root.
+        if self._account and (self._is_user_unit or self._account.pw_uid == 0):
+            specifiers |= {
+                "h": self._account.pw_dir,
+                "u": self._account.pw_name,
+                "U": str(self._account.pw_uid),
+            }
+        return specifiers
+
+    def _login_variables(self) -> dict[str, str]:
+        if not self._user or self._account is None:
+            return {}
+        return {"HOME": self._account.pw_dir, "USER": self._account.pw_name, "LOGNAME": self._account.pw_name}
+
+    def _directory(self) -> str:
+        home = self._account.pw_dir if self._account else ""
+        line = self._unit.last("WorkingDirectory")
+        if line is None:
+            return home if self._is_user_unit else "/"
+        return home if line.value.removeprefix("-") == "~" else self._path(line)
+
+    def _path(self, line: Assignment) -> str:
+        path = self._values.text(line).removeprefix("-")
+        if not path.startswith("/") or re.search(r"[ \t][#;]|\$", path):
+            raise ValueError(
+                f"{line.where}: {line.key} must be an absolute path, without quotes, variables or a comment"
+            )
+        return posixpath.normpath(path)
+
+    def _variables(self) -> dict[str, str]:
+        """The files override ``Environment``, wherever they stand."""
+        variables = [each for line in self._unit.all("Environment") for each in self._values.variables(line)]
+        files = [(path, line) for line in self._unit.all("EnvironmentFile") for path in self._matches(line)]
+        if len(files) > MAX_NAMED_FILES:
+            raise ValueError(f"{self._unit.file}: it has more than {MAX_NAMED_FILES} environment files")
+        for path, line in files:
+            variables += self._environment_file(path, line)
+        effective = {variable.key: variable for variable in variables}
+        for name, variable in effective.items():
+            if re.search(r"(^|[:/ ])\$[{(A-Z]", variable.value):
+                outcome = "but kvtierd does" if is_search_path(name) else "nor does kvtierd"
+                self._remarks.append(f"{variable.where}: systemd does not expand the $ in {name}, {outcome}")
+        return {name: variable.value for name, variable in effective.items()}
+
+    def _matches(self, line: Assignment) -> list[Path]:
+        """The files of an ``EnvironmentFile``, which may be a pattern."""
+        path = Path(self._path(line))
+        if re.search(r"[*?[]", str(path.parent)):
+            raise ValueError(f"{line.where}: a pattern for directories is not read; name each file")
+        if not re.search(r"[*?[]", path.name):
+            return [path]
+        return [entry for entry in entries_of(path.parent) if entry.match(path.name)] or [path]
+
+    def _environment_file(self, path: Path, line: Assignment) -> list[Assignment]:
+        if given := self._files.find(str(path), "/", besides=()):
+            if given.absolute() != path:
+                self._remarks.append(f"{line.where}: {given} is taken for {path}")
+            path = given
+        text = self._files.texts[given] if given else read_named(path, Path(line.file))
+        if text is not None:
+            self._sources.append(path)
+            return [self._values.accepted(variable) for variable in parse_environment_file(str(path), text)]
+        if not _is_missing(path):
+            raise ValueError(
+                f"{line.where}: {path} is not UTF-8 text, or you or the unit's owner may not read it"
+            )
+        if not line.value.startswith("-"):
+            raise ValueError(f"{line.where}: {path} is not on this host; give a copy of it as a further file")
+        self._remarks.append(
+            f"{line.where}: the optional {path} is not on this host; if the engine has it, give a copy as a further file"
+        )
+        return []
+
+    def _lost_groups(self) -> Iterator[str]:
+        """kvtierd gives an engine the groups of its account, and no others."""
+        own = set()
+        if self._account is not None:
+            for gid in os.getgrouplist(self._account.pw_name, self._account.pw_gid):
+                own.add(str(gid))
+                with contextlib.suppress(KeyError):
+                    own.add(grp.getgrgid(gid).gr_name)
+        user = self._user or "root"
+        for line in (*self._unit.all("Group")[-1:], *self._unit.all("SupplementaryGroups")):
+            if lost := [group for group in self._values.words(line) if group not in own]:
+                yield (
+                    f"{line.where}: {line.key} is dropped, and the engine gets the groups of {user};"
+                    f" if it needs more: usermod -aG {shlex.quote(','.join(lost))} {user}"
+                )
+
+    def _disable_command(self) -> str:
+        name = shlex.quote(self._service.name or "NAME.service")
+        if self._is_user_unit:
+            return f"systemctl --user disable --now {name}   # logged in as {self._user}"
+        return f"systemctl disable --now {name}"
+
+
+def _account(user: str) -> pwd.struct_passwd | None:
+    try:
+        return pwd.getpwuid(int(user)) if user.isdigit() else pwd.getpwnam(user)
+    except KeyError:
+        return None
+
+
+def _is_missing(path: Path) -> bool:
+    """False also for a file in a directory that the caller cannot enter."""
+    try:
+        path.stat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
+    return False
