@@ -90,6 +90,12 @@ class _BoundedLoader(yaml.SafeLoader):
         super().__init__(text)
         self._budget = budget
 
+    def fetch_more_tokens(self) -> None:
+        try:
+            super().fetch_more_tokens()  # type: ignore[no-untyped-call]
+        except (OverflowError, ValueError):  # PyYAML passes the number of "\UFFFFFFFF" to chr()
+            raise ValueError(f"line {self.line + 1} is not YAML: a number in it is out of range") from None
+
     def compose_node(self, parent: Any, index: Any) -> Any:
         self._budget.spend(self.line + 1, steps=_STEPS_PER_NODE)
         with self._budget.nested(self.line + 1):
@@ -171,7 +177,7 @@ class _Reader:
                 yield str(item).lower() if key == "privileged" else str(item)
             elif key == "volumes" and item.get("source"):
                 yield f"{item['source']}:{item.get('target')}{':ro' if item.get('read_only') == 'true' else ''}"
-            elif key == "ports":
+            elif key == "ports" and not any(isinstance(field, list | dict) for field in item.values()):
                 yield ":".join(filter(None, (item.get(name) for name in ("host_ip", "published", "target"))))
             else:
                 yield (item.get("path") or Unknown(_line_of(node), key, "has a form that is not read").mark())
@@ -190,6 +196,8 @@ class _Reader:
         if not isinstance(node, yaml.ScalarNode):
             raise ValueError(f"line {_line_of(node)} has a list or mapping where a text belongs")
         self._budget.spend_on_word(_line_of(node), node.value)
+        if re.search(r"[\ud800-\udfff]", node.value):
+            raise ValueError(f"line {_line_of(node)} has an escape that stands for no character")
         # The words module reserves these characters for its marks.
         return re.sub(r"[\0-\4]", "", node.value)
 

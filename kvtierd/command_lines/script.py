@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import itertools
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -25,7 +26,7 @@ from kvtierd.command_lines.bash.state import (
     ShellState,
 )
 from kvtierd.command_lines.bash.syntax import ScriptParser
-from kvtierd.command_lines.budget import ExpansionBudget
+from kvtierd.command_lines.budget import STEPS_PER_COMMAND, ExpansionBudget
 from kvtierd.command_lines.words import Unknown, is_known, unknowns
 
 MAX_SCRIPT_CHARS: Final = 256 * 1024
@@ -61,6 +62,7 @@ class Command:
         piped: It reads the output of the command before it.
         redirections: As they are written.
         document: The lines of its here-documents, as they are written.
+        subshells: A number for each subshell that it runs in. The innermost is last.
     """
 
     line: int
@@ -72,6 +74,7 @@ class Command:
     piped: bool = False
     redirections: Sequence[str] = ()
     document: Sequence[str] = ()
+    subshells: tuple[int, ...] = ()
 
 
 class Script(NamedTuple):
@@ -143,6 +146,7 @@ class _ScriptPlace(NamedTuple):
     survives_errors: bool = False
     loops: int = 0
     in_sourced_file: bool = False
+    subshells: tuple[int, ...] = ()
 
     def as_condition(self) -> _ScriptPlace:
         return self._replace(is_tested=True, survives_errors=True)
@@ -169,6 +173,7 @@ class _ScriptFollower:
         self._budget = budget
         self._sourced = sourced
         self._jumps: list[_Jump] = []
+        self._subshell_numbers = itertools.count()
 
     def run(self, node: tree.ShellNode, state: ShellState | None, place: _ScriptPlace) -> CommandOutcome:
         """Follows one command. ``state`` is ``None`` if no way leads to it."""
@@ -338,7 +343,8 @@ class _ScriptFollower:
     def _subshell(self, body: tree.ShellNode, state: ShellState, place: _ScriptPlace) -> bool | None:
         """Returns whether it succeeds, since nothing else gets out of it."""
         jumps_before = len(self._jumps)
-        ends = [self.run(body, state, place._replace(loops=0))]
+        inside = place._replace(loops=0, subshells=(*place.subshells, next(self._subshell_numbers)))
+        ends = [self.run(body, state, inside)]
         ends += [jump.outcome for jump in self._jumps[jumps_before:]]
         del self._jumps[jumps_before:]
         may_succeed = any(end.success for end in ends)
@@ -350,6 +356,7 @@ class _ScriptFollower:
     ) -> CommandOutcome:
         self.reached.add(node)
         line = node.line
+        self._budget.spend(line, steps=STEPS_PER_COMMAND)
         # The words come first: in "A=1 B=$A program $A", B sees the new A, but the argument does not.
         words = expander.words(node.words)
         declared = [expander.new_value(assignment, line) for assignment in node.declared]
@@ -517,6 +524,7 @@ class _ScriptFollower:
                 place.piped,
                 node.redirections,
                 node.document,
+                place.subshells,
             )
         )
 

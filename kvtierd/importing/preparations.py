@@ -54,6 +54,14 @@ def after_command(surroundings: Invocation, command: Invocation, redirections: S
     return surroundings.dropping(command.program, command.argv[1] if is_verb_or_script else "")
 
 
+def after_conditional_activation(surroundings: Invocation, python_before: str) -> Invocation:
+    """The only environment that a script may activate is taken; import does not choose between two."""
+    doubt = "which Python runs the engine depends on a condition"
+    if python_before:
+        return surroundings.with_faults(f"{surroundings.where}: {doubt}")
+    return surroundings.with_remark(f"{doubt}; {surroundings.python} is taken")
+
+
 def after_source(surroundings: Invocation, command: Invocation) -> Invocation:
     """The surroundings after ``conda activate``, or ``source`` of a file that was not given."""
     arguments = command.argv[1:]

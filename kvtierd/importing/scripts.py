@@ -7,6 +7,7 @@ taken over, listed as dropped, or stops the import.
 from __future__ import annotations
 
 import dataclasses
+import posixpath
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -21,7 +22,13 @@ from kvtierd.errors import KvtierError
 from kvtierd.importing.found import FoundEngine, StartsEngine, read_named, unknown_error
 from kvtierd.importing.given_files import GivenFiles
 from kvtierd.importing.invocation import Invocation
-from kvtierd.importing.preparations import ENVIRONMENT_OF_CANN, after_command, after_source, only_mentions
+from kvtierd.importing.preparations import (
+    ENVIRONMENT_OF_CANN,
+    after_command,
+    after_conditional_activation,
+    after_source,
+    only_mentions,
+)
 from kvtierd.importing.service_files import file_or_template, is_drop_in, is_unit, writes_unit
 from kvtierd.importing.services import read_service
 from kvtierd.importing.wrappers import ASSIGNMENT, SHELL, bare_engine, shell_call, unwrap
@@ -34,6 +41,7 @@ _PLACEHOLDER: Final = re.compile(r"\bx{1,3}\.x{1,3}\.|^x{3,}\d*$|/path/to/|<[\w 
 # What a search path may refer to: kvtierd expands these at the engine's start.
 _KNOWN_AT_START: Final = re.compile(r"\$\{?(\w*PATH|LD_PRELOAD|(ASCEND|ATB)_\w+)(:?-)?\}?")
 _KEY_OR_CARDS: Final = re.compile(r"\w*API_KEY|ASCEND_RT_VISIBLE_DEVICES")
+_COMMAND_IN_VARIABLE: Final = re.compile(r'((exec|eval|nohup) )?"?\$[{\w]')
 _SHEBANG: Final = re.compile(rf"#!.*\b{SHELL.pattern}\b")
 
 
@@ -264,6 +272,10 @@ class _Search:
         elif command.container is not None or re.fullmatch(r"vllm|sglang|python3?", command.program):
             # A broken line continuation may be the reason why no engine was recognised.
             self._check_continuations(command)
+        self.dead_ends += [
+            f"{self._files.place(part.line, command.file)}: {part.text} {part.why}, and {command.where} runs it"
+            for part in unknowns(posixpath.basename(command.argv[0]))
+        ]
         for word in dict.fromkeys(words[1:]):
             if (file := self._given(command, word)) and not is_compose(self._files.texts[file]):
                 self.started.add(file)
@@ -341,15 +353,26 @@ class _Search:
         file = surroundings.file
         assumed = [f"{self._files.place(u.line, file)}: {u.text} {u.why}" for u in script.assumed]
         surroundings = dataclasses.replace(surroundings, remarks=(*surroundings.remarks, *assumed))
+        # An environment that a subshell has activated ends with it.
+        pythons: dict[tuple[int, ...], str] = {(): surroundings.python}
         for command in script.commands:
             if command.words:
-                here = dataclasses.replace(surroundings, where=self._files.place(command.line, file))
+                shell = command.subshells
+                while shell not in pythons:
+                    shell = shell[:-1]
+                where = self._files.place(command.line, file)
+                here = dataclasses.replace(surroundings, where=where, python=pythons[shell])
                 surroundings = self._read_command(command, here)
+                if command.within and surroundings.python != here.python:
+                    surroundings = after_conditional_activation(surroundings, here.python)
+                pythons[command.subshells] = surroundings.python
         for command in script.unreached:
             is_mention = only_mentions(surroundings.running(command.words))
+            place = self._files.place(command.line, file)
             if not is_mention and self._starts_engine(command.words):
-                place = self._files.place(command.line, file)
                 self.dead_ends.append(f"the script never reaches the engine's command at {place}")
+            elif not self.engines and _COMMAND_IN_VARIABLE.match(" ".join(command.words)):
+                self.dead_ends.append(f"the script never reaches the command at {place}")
 
     def _read_command(self, command: Command, surroundings: Invocation) -> Invocation:
         """Follows one command of a script, and returns the surroundings of the next."""
@@ -362,6 +385,8 @@ class _Search:
         )
         if command.words[0] in {"source", "."} or command.words[1:2] == ("activate",):
             return after_source(surroundings, invocation)
+        if command.words in {("deactivate",), ("conda", "deactivate")}:
+            return dataclasses.replace(surroundings, python="")
         if command.within is BlockKind.LOOP:
             invocation = invocation.with_faults(f"{invocation.where}: the engine is started in a loop")
         engines_before = len(self.engines)

@@ -10,7 +10,7 @@ from typing import Final
 
 from kvtierd.command_lines.bash import tree
 from kvtierd.command_lines.bash.word_syntax import PLACEHOLDER, WordParser
-from kvtierd.command_lines.budget import ExpansionBudget
+from kvtierd.command_lines.budget import STEPS_PER_COMMAND, ExpansionBudget
 
 DECLARES: Final = frozenset({"export", "local", "declare", "readonly", "typeset"})
 _WORD_ENDS: Final = r"(?![^ \t\n;&|<>()])"
@@ -113,7 +113,7 @@ class ScriptParser(WordParser):
     def _command(self) -> tree.ShellNode:
         commands_before = len(self.simple_commands)
         line = self._line
-        self._budget.spend(line)
+        self._budget.spend(line, steps=STEPS_PER_COMMAND)
         if function := self._take(_FUNCTION):
             self._skip_empty_lines()
             with self._budget.nested(line):

@@ -91,3 +91,9 @@ services:
     options = ("--env=SEED=007", "--env=FLAG=no", "--volume=/data:/m:ro")
     assert command.words == ("docker", "run", *options, "engine:1", "serve", "$HOME", "80")
     assert (assumed.line, assumed.text) == (9, "${PORT:-80}")
+
+
+def test_compose_tells_empty_from_unset_and_expands_defaults():
+    text = 'services: {a: {image: i, command: ["${E-a}", "${E:-b}", "${U:-${S}}", "${S:+c}"]}}'
+    (command,) = read_compose(text, {"E": "", "S": "s"}).commands
+    assert command.words[-4:] == ("", "b", "s", "c")
