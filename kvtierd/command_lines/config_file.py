@@ -47,7 +47,10 @@ def join_config_file(line: EngineLine, command: EngineCommand, profile: EnginePr
         return JoinedOptions(line, own, [], remarks)
     file_words = []
     try:
-        for key, value in parse_option_file(command.files[path]).items():
+        in_file = parse_option_file(command.files[path])
+        if not in_file:
+            raise ValueError("it has no options; check that it is the right file, or leave out --config")
+        for key, value in in_file.items():
             file_words += _words(key, value, line.kind, profile, remarks)
     except ValueError as error:
         raise ValueError(f"{path}: {error}") from None
@@ -73,6 +76,7 @@ def _words(key: str, value: Any, kind: str, profile: EngineProfile, remarks: lis
     is_known = option is not None and not option.removed
     takes_value = option is not None and is_known and bool(option.accepts)
     if value == [] or (value is None and kind == "vllm"):  # vLLM takes None for "not set"
+        remarks.append(f"{key} has no value in the file, and is left out")
         return []
     if isinstance(value, bool):
         if takes_value and kind == "sglang":

@@ -100,6 +100,7 @@ def engine_table(
     env = {
         k: v for k, v in engine.env.items() if k not in OWN_VARIABLES and k not in imported.moved_variables
     }
+    paths.note_variables(env)
     secret_files = dict(imported.secret_files)
     table = {"name": name, "plugin": plugin, **settings, "devices": devices, **container, **engine.settings}
     if python:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import posixpath
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,6 +15,7 @@ from kvtierd.plan.option_paths import is_input_option
 REASON: Final = "kvtierd starts the engine in another directory, so the path is absolute"
 # PATH, NAME=PATH or @PATH. A URL, a pattern and the text of a template do not match.
 _RELATIVE: Final = re.compile(r"(?P<front>[\w./-]+=|@)?(?P<path>[\w.][\w./+ -]*)")
+_RELATIVE_ENTRY: Final = re.compile(r"(^|:)\.\.?(/|:|$)")  # ./cache, or the dot in .:/opt/lib
 _FILE_NAME: Final = re.compile(r".+\.(jinja2?|j2|jsonl?|ya?ml|toml|txt|py|pem|crt|key|pt|gguf)")
 _BUILT_IN_TEMPLATE: Final = re.compile(
     r"template_\w+\.jinja"
@@ -76,6 +77,14 @@ class RelativePaths:
             return value
         changed = self.in_value(name, parsed)
         return value if changed == parsed else json.dumps(changed)
+
+    def note_variables(self, env: Mapping[str, str]) -> None:
+        """Variables stay as they are, since nothing tells which of them hold paths."""
+        for name, value in env.items():
+            if _RELATIVE_ENTRY.search(value):
+                self._remarks.append(
+                    f"{name} has a relative path, but the engine gets another directory; write it in full"
+                )
 
     def _in_text(self, name: str, text: str) -> str:
         match = _RELATIVE.fullmatch(text)

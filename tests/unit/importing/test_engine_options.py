@@ -70,6 +70,7 @@ def test_the_secrets_of_a_config_file_stay_in_a_private_file(run, tmp_path, star
     ("script", "config", "why"),
     [
         (f"{VLLM} --config /absent.yaml", "", "/absent.yaml may set"),
+        (f"{VLLM} --config o.yaml", "# nothing", "it has no options"),
         (f"{VLLM} --config=o.yaml", "", "ignores --config=o.yaml"),
         (f"{VLLM} --config o.yaml --config o.yaml", "", "exactly one file"),
         (f"{VLLM} --config o.yaml", "seed: 1\n\tport: 2", "o.yaml: line 2 is not YAML"),
@@ -155,3 +156,8 @@ def test_a_directory_that_exists_is_no_name_on_a_hub(run, tmp_path):
 def test_a_place_to_write_to_may_stay_relative(run):
     result = run(f"{VLLM} --profiler-config.torch_profiler_dir ./traces")
     assert any("./traces stays relative" in remark for remark in result["engines"][0]["remarks"])
+
+
+def test_a_relative_path_in_a_variable_is_named(run):
+    remarks = run(f"HF_HOME=./hub RATIO=.5 {VLLM}")["engines"][0]["remarks"]
+    assert [remark.split()[0] for remark in remarks if "relative path" in remark] == ["HF_HOME"]
