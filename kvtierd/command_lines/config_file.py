@@ -59,8 +59,8 @@ def join_config_file(line: EngineLine, command: EngineCommand, profile: EnginePr
     options = split_options(words, profile)
     file_secrets = [
         name
-        for name, value in options.as_args().items()
-        if name not in own.values and redact({name: value}) != {name: value}
+        for name, texts in options.values.items()
+        if name not in own.values and any(redact({name: text}) != {name: text} for text in texts)
     ]
     remarks.append(f"the options of {path} are in the settings now, and that file is no longer read")
     return JoinedOptions(with_words(line, words), options, file_secrets, remarks)

@@ -559,7 +559,15 @@ _NEW_FIELDS: Final[dict[str, Any]] = {
     "made_by": True,
     "pool": {"pending_restart", "max_rank_bytes", "next_ceilings", "shares"},
     "gateway": {"models": True, "workers": {"__all__": {"served_name", "handover"}}},
-    "units": {"__all__": {"earlier_digest", "kv_keys", "setup", "on_failed_load"}},
+    "units": {
+        "__all__": {
+            "earlier_digest": True,
+            "kv_keys": True,
+            "setup": True,
+            "on_failed_load": True,
+            "talk": {"names_from_file"},
+        }
+    },
 }
 
 

@@ -161,3 +161,9 @@ def test_a_place_to_write_to_may_stay_relative(run):
 def test_a_relative_path_in_a_variable_is_named(run):
     remarks = run(f"HF_HOME=./hub RATIO=.5 {VLLM}")["engines"][0]["remarks"]
     assert [remark.split()[0] for remark in remarks if "relative path" in remark] == ["HF_HOME"]
+
+
+def test_a_key_of_digits_is_a_secret_and_a_count_of_tokens_is_none(run):
+    result = run(f"{VLLM} --config o.yaml", "api-key: 90817263\nmax-num-batched-tokens: 4096")
+    assert "90817263" not in json.dumps(result)
+    assert engine_of(result)["args"]["max-num-batched-tokens"] == 4096
