@@ -37,6 +37,13 @@ def import_engines(
         Path | None,
         typer.Option("--output", metavar="FILE", help="Write the settings to this new file."),
     ] = None,
+    keep_store: Annotated[
+        bool,
+        typer.Option(
+            "--keep-store",
+            help="An engine with another store, such as Mooncake's, keeps it and gets no pool.",
+        ),
+    ] = False,
     inventory: InventoryOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -53,7 +60,7 @@ def import_engines(
     from kvtierd.base.secrets.redact import Redactor, secrets_in
     from kvtierd.importing.toml_text import toml_text
 
-    result = _import(files or (), (output or DEFAULT_OUTPUT).absolute(), inventory)
+    result = _import(files or (), (output or DEFAULT_OUTPUT).absolute(), inventory, keep_store=keep_store)
     text = toml_text(result.tables)
     written = _write(output.absolute(), text, result) if output else []
     redact = Redactor(s for e in result.engines for s in secrets_in((e.found.argv, dict(e.found.env))))
@@ -71,7 +78,7 @@ def import_engines(
         raise typer.Exit(1)
 
 
-def _import(files: Sequence[Path], output: Path, inventory: Path | None) -> ImportResult:
+def _import(files: Sequence[Path], output: Path, inventory: Path | None, *, keep_store: bool) -> ImportResult:
     from kvtierd.command_lines.imported import EngineCommand
     from kvtierd.importing.result import import_engines as convert
     from kvtierd.importing.rights import check_can_be_asked
@@ -106,6 +113,7 @@ def _import(files: Sequence[Path], output: Path, inventory: Path | None) -> Impo
         secret_directory=str(output.parent),
         node=node,
         meta_conf=meta_conf,
+        keep_store=keep_store,
     )
     result.remarks += remarks
     return result
@@ -234,6 +242,8 @@ def _report(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
 
 
 def _next_steps(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
+    from kvtierd.importing.result import gets_pool
+
     if result.has_npus and result.plan.refusals:
         yield "Next: correct what is REFUSED, and leave the old engine running until then."
         if written:
@@ -244,15 +254,17 @@ def _next_steps(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
         secrets = any(engine.secret_files or engine.secrets for engine in result.engines)
         yield f"Next: add --output {DEFAULT_OUTPUT}{', which also writes the secrets to files' if secrets else ''}."
         return
+    others = ", its container and its MetaService" if result.tables["pool"] else " and its container"
     if commands := sorted({engine.found.disable_command for engine in result.engines} - {""}):
         yield "Next: disable the old unit, or systemd starts its engine again and it takes the cards:"
         yield from (f"  {command}" for command in commands)
-        yield "Stop what is left of the old engine, its container and its MetaService. Then:"
+        yield f"Stop what is left of the old engine{others}. Then:"
     else:
-        yield "Next: stop the old engine, its container and its MetaService, and disable any unit that starts them. Then:"
+        yield f"Next: stop the old engine{others}, and disable any unit that starts them. Then:"
     yield "  systemctl enable --now kvtierd"
-    # ``_running`` and ``engines_in_files`` raise if they find no engine.
-    yield f"  kvtierctl verify {result.engines[0].table['name']} --yes --wait 1800"
+    for engine in result.engines:
+        option = "--yes" if gets_pool(engine, result.plan) else "--answer-only"
+        yield f"  kvtierctl verify {engine.table['name']} {option} --wait 1800"
 
 
 def _lines(differences: Sequence[Difference]) -> Iterator[str]:

@@ -17,12 +17,14 @@ class EngineCommand(Record):
         files: The text of each ``@FILE`` in it that could be read, by that word, and of its ``--config`` file, by
             the path as it is written.
         secret_stem: How the names of files for its secrets begin: an absolute path without an extension.
+        keep_store: If its L3 is another store than MemCache, it is to keep that and get no pool.
     """
 
     argv: tuple[str, ...]
     env: dict[str, str] = Field(default_factory=dict)
     files: dict[str, str] = Field(default_factory=dict)
     secret_stem: str = "/engine"  # noqa: S105 - a path
+    keep_store: bool = False
 
 
 class ImportedEngine(Record):
@@ -33,6 +35,7 @@ class ImportedEngine(Record):
         options: The command's options by name, as ``split_options`` has them, with the model under ``model``.
         workers: The devices that it needs on this host; ``None`` if the command does not tell.
         uses_pool: Whether MemCache is its L3.
+        other_store: The name of its L3, if that is not MemCache and ``keep_store`` can keep it.
         memcache: Keys of mmc-local.conf that the command itself has.
         api_key: The key that clients must send.
         secret_files: The content of files that ``settings`` name, by path. They get mode 0600.
@@ -46,6 +49,7 @@ class ImportedEngine(Record):
     options: dict[str, list[str]]
     workers: int | None = 1
     uses_pool: bool = False
+    other_store: str = ""
     memcache: dict[str, str] = Field(default_factory=dict)
     api_key: str = ""
     secret_files: dict[str, str] = Field(default_factory=dict)

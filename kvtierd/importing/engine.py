@@ -72,6 +72,8 @@ def engine_table(
     drivers: Mapping[str, BoundedDriver],
     taken_names: Collection[str],
     secret_directory: str,
+    *,
+    keep_store: bool = False,
 ) -> EngineTable:
     """Asks the drivers to convert the command. Raises ``KvtierError`` (``import.unknown``) if it cannot be understood."""
     remarks = list(engine.remarks)
@@ -80,6 +82,7 @@ def engine_table(
         mounts = container.get("mounts", ())
         paths = RelativePaths(engine, functools.partial(_is_file, engine, mounts), remarks)
         command = _command_with_files(engine, mounts, paths)
+        command = command.model_copy(update={"keep_store": keep_store})
         # The driver is asked twice: its first answer gives the name, which the files for secrets carry.
         plugin, first = next(_conversions(command, drivers))
         name = _name(first, taken_names)

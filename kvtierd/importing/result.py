@@ -25,6 +25,8 @@ from kvtierd.plan.units import engine_id
 from kvtierd.plugins import PluginSet
 from kvtierd.settings import Settings
 
+_TRIAL_POOL = "64GiB"  # any size will do: the trial's refusals are not looked at
+
 
 @dataclasses.dataclass(slots=True)
 class ImportResult:
@@ -53,6 +55,7 @@ def import_engines(
     secret_directory: str,
     node: Mapping[str, Any] = {},
     meta_conf: str = "",
+    keep_store: bool = False,
 ) -> ImportResult:
     """Converts the engines.
 
@@ -61,30 +64,33 @@ def import_engines(
         secret_directory: Where the files with secrets will be.
         node: Keys of ``[node]``.
         meta_conf: The text of the running MetaService's file.
+        keep_store: Engines with another store than MemCache keep it. One that cannot use the pool always does.
 
     Raises:
         KvtierError: ``import.unknown`` or ``import.rights``.
     """
-    engines: list[EngineTable] = []
-    for found_engine in map(within_its_rights, found):
-        engines.append(
-            engine_table(found_engine, plugins.bounded, [e.table["name"] for e in engines], secret_directory)
-        )
-    # The engines' tables are shared, not copied: the steps below change them in place.
-    tables = {
-        "node": dict(node),
-        "pool": {},
-        "meta": meta_runner([e.table for e in engines]),
-        "engine": [e.table for e in engines],
-    }
-    remarks: list[str] = []
-    # The pool's size may depend on the inventory, so 0 stands in for it here.
-    host = take_inventory(safe_to_ask(_settings(tables | {"pool": {"dram": 0}}, engines)))
-    host = host.model_copy(update={"option_files": {}})  # those with the secrets are not written yet
+    found = [within_its_rights(engine) for engine in found]
+    engines = _engine_tables(found, plugins, secret_directory, keep_store=[keep_store] * len(found))
+    tables = _tables(node, engines, engines)
+    host = _ask_host(tables, engines, take_inventory)
+    # Only the drivers know which engines can use a pool, so one is tried out.
+    trial = plan_for(_settings(tables | {"pool": {"dram": _TRIAL_POOL}}, engines), host, plugins)
+    without_pool = [not gets_pool(engine, trial) for engine in engines]
+    if any(without_pool):
+        engines = _engine_tables(found, plugins, secret_directory, keep_store=without_pool)
+    pool_users = [engine for engine in engines if gets_pool(engine, trial)]
+    trial_meta = tables["meta"]
+    tables = _tables(node, engines, pool_users)
+    if tables["meta"] != trial_meta and pool_users:
+        host = _ask_host(tables, engines, take_inventory)
     use_logical_numbers(engines, host.npus)
-    _add_pool(tables, engines, conf_values(meta_conf), host, remarks)
-    if tables["pool"]:
+    remarks: list[str] = []
+    if pool_users:
+        l2_bytes = sum(engine.l2 or 0 for engine in _settings(tables, engines).engine)
+        _add_pool(tables, pool_users, conf_values(meta_conf), host, l2_bytes, remarks)
         remarks += meta_remarks(tables["meta"], tables["engine"])
+    else:
+        remarks.append("no engine would use a pool, so the settings have none, and MemCache is not needed")
     # The old engines hold their ports, cards and hugepages until they are stopped.
     npus = tuple(npu.model_copy(update={"hbm_used_bytes": None, "owner": None}) for npu in host.npus)
     hugepages = tuple(pool.model_copy(update={"free_pages": pool.total_pages}) for pool in host.hugepages)
@@ -97,8 +103,62 @@ def import_engines(
     plan = plan_for(_settings(tables, engines), host, plugins)
     if keep_spare_cards(engines, plan, host.npus):
         plan = plan_for(_settings(tables, engines), host, plugins)
+    remarks += [
+        note.message for note in trial.notes if note.code == "engine.no-pool" and note not in plan.notes
+    ]
+    for engine in engines:
+        engine.remarks += _store_remarks(engine, plan)
     compared = {engine.table["name"]: _compare(engine, plan, plugins) for engine in engines}
     return ImportResult(tables, engines, compared, remarks, with_program_warnings(plan), bool(host.npus))
+
+
+def gets_pool(engine: EngineTable, plan: NodePlan) -> bool:
+    """Whether it uses the plan's pool. One that is left out of the plan is taken to."""
+    unit = plan.unit(engine_id(engine.table["name"]))
+    return unit is None or unit.uses_pool
+
+
+def _engine_tables(
+    found: Sequence[FoundEngine], plugins: PluginSet, secret_directory: str, *, keep_store: Sequence[bool]
+) -> list[EngineTable]:
+    engines: list[EngineTable] = []
+    for engine, keeps in zip(found, keep_store, strict=True):
+        taken_names = [other.table["name"] for other in engines]
+        engines.append(engine_table(engine, plugins.bounded, taken_names, secret_directory, keep_store=keeps))
+    return engines
+
+
+def _tables(
+    node: Mapping[str, Any], engines: Sequence[EngineTable], pool_users: Sequence[EngineTable]
+) -> dict[str, Any]:
+    """The settings without the pool. The engines' tables are shared, not copied: later steps change them in place."""
+    # The pool's users come first, since the others' images and interpreters need not have MemCache.
+    users_first = sorted(engines, key=lambda engine: engine not in pool_users)
+    return {
+        "node": dict(node),
+        "pool": {},
+        "meta": meta_runner([engine.table for engine in users_first]) if pool_users else {},
+        "engine": [engine.table for engine in engines],
+    }
+
+
+def _ask_host(
+    tables: dict[str, Any], engines: Sequence[EngineTable], take_inventory: Callable[[Settings], Inventory]
+) -> Inventory:
+    # The pool's size may depend on the inventory, so 0 stands in for it here.
+    host = take_inventory(safe_to_ask(_settings(tables | {"pool": {"dram": 0}}, engines)))
+    return host.model_copy(update={"option_files": {}})  # those with the secrets are not written yet
+
+
+def _store_remarks(engine: EngineTable, plan: NodePlan) -> list[str]:
+    store = engine.imported.other_store
+    if not store:
+        return []
+    if gets_pool(engine, plan):
+        return [f"to keep {store} as its only L3, import with --keep-store"]
+    return [
+        f"it keeps {store}, which kvtierd does not manage: run its services yourself, outside the engine's container"
+    ]
 
 
 def _settings(tables: Mapping[str, Any], engines: Sequence[EngineTable]) -> Settings:
@@ -128,6 +188,7 @@ def _add_pool(
     engines: Sequence[EngineTable],
     meta: Mapping[str, str],
     host: Inventory,
+    l2_bytes: int,
     remarks: list[str],
 ) -> None:
     confs = [(_local_conf(engine), len(engine.table["devices"])) for engine in engines]
@@ -135,7 +196,6 @@ def _add_pool(
     local = next((conf for conf, _ in confs if conf), {})
     pool, meta_table = old_pool(local, meta, sum(rank_bytes(conf) * ranks for conf, ranks in confs), remarks)
     if "dram" not in pool:
-        l2_bytes = sum(engine.l2 or 0 for engine in _settings(tables, engines).engine)
         if dram := proposed_dram(host, sum(ranks for _, ranks in confs), l2_bytes):
             remarks.append(
                 f"a pool of {dram} is proposed: these cards' share of half the memory that this host can spare"
@@ -189,7 +249,7 @@ def _without(env: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]
 def _compare(engine: EngineTable, plan: NodePlan, plugins: PluginSet) -> list[Difference]:
     unit = plan.unit(engine_id(engine.table["name"]))
     driver = plugins.bounded[engine.table["plugin"]]
-    planned = driver.import_command(EngineCommand(argv=unit.argv)) if unit else None
+    planned = driver.import_command(EngineCommand(argv=unit.argv, keep_store=True)) if unit else None
     if unit is None or planned is None:
         engine.remarks.append("it cannot be planned, so its command is not compared")
         return []

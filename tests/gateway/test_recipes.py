@@ -146,6 +146,29 @@ def test_move_in():
         assert (answer.status, answer.error) == (200, "")
 
 
+def test_move_in_and_keep_mooncake():
+    """tests/unit/importing/test_other_engines.py checks the command that a real engine would get."""
+    transfer = '{"kv_connector": "AscendStoreConnector", "kv_role": "kv_both"}'
+    with hosts("standalone") as lab:
+        node = lab["host-a"]
+        node.settings.write_text("")
+        (node.directory / "conf.d/lab-cluster.toml").unlink()
+        own = node.directory / "conf.d/lab-host.toml"
+        own.write_text(re.sub(r"(?m)^\[pool\]\n(\w.*\n)*", "", own.read_text()))
+        (lab.memory / "host-a/serve.sh").write_text(
+            f"vllm serve {model(lab)} --host 127.0.0.1 --port {node.engine_port} --kv-transfer-config '{transfer}'\n"
+        )
+        lab.follow("keep-store")
+        # The reference engine stands in for vLLM, and takes no connector.
+        imported = node.directory / "conf.d/imported.toml"
+        settings, _, connector = imported.read_text().partition("[engine.args.kv-transfer]")
+        assert "AscendStoreConnector" in connector
+        imported.write_text(settings)
+        (node.directory / "conf.d/lab-engine.toml").write_text(f'[[engine]]\nname = "qwen3"\n{ENGINE}\n')
+        lab.follow("take-over-with-store")
+        assert [unit.kind for unit in node.status().units] == ["engine"]
+
+
 @needs_ansible
 class TestWithPoolHolders:
     placement = "standalone"

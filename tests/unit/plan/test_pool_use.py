@@ -1,10 +1,12 @@
 """An engine gets the node's pool only if it can use it."""
 
 import json
+from unittest.mock import AsyncMock
 
 import pytest
 
 from kvtierd.host.view import HostView
+from kvtierd.node.assembly import inventory_of_this_host
 from kvtierd.node.model_files import with_model_facts
 from kvtierd.plugins import load_plugins
 from tests.support.plan_lab import configured, engine, host, plan
@@ -71,6 +73,17 @@ async def test_by_the_files_behind_a_mount(tmp_path, plugin, architecture, modul
     settings = one_engine(plugin, args=args, runner="docker", image="engine:1", mounts=[f"{tmp_path}:/m"])
     inventory = await with_model_facts(host("a3-16dies"), settings, HostView(), None)
     check(plan(settings, inventory, DRIVERS), why)
+
+
+@pytest.mark.parametrize(
+    ("plugin", "text", "why"),
+    [(VLLM, "runner: pooling", "--runner"), ("sglang", "is-embedding: true", "--is-embedding")],
+)
+async def test_by_the_file_of_options(tmp_path, monkeypatch, plugin, text, why):
+    monkeypatch.setattr("kvtierd.host.inventory.take_inventory", AsyncMock(return_value=host("a3-16dies")))
+    (tmp_path / "options.yaml").write_text(text)
+    settings = one_engine(plugin, args={"config": f"{tmp_path}/options.yaml"})
+    check(plan(settings, await inventory_of_this_host(settings, load_plugins()), DRIVERS), why)
 
 
 def test_a_version_without_the_connector_cannot_be_given_it():

@@ -230,7 +230,7 @@ class SglangDriver:
                 )
             return Tiers(l2=False, l3=False)
         l3 = self._l3_by_default(context) if options.l3 is None else options.l3
-        if l3 and options.l3 is None and (why := why_not_pool(context, options)):
+        if l3 and options.l3 is None and (why := why_not_pool(context, _with_file(context, options))):
             l3 = False
             if remarks is not None:
                 remarks.note("engine.no-pool", f"it runs without the pool: {why}")

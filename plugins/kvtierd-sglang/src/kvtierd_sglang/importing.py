@@ -14,7 +14,7 @@ from kvtierd.plugin_api import (
     read_engine_line,
 )
 from kvtierd_sglang.cards import CARD_FLAGS, card_indexes
-from kvtierd_sglang.flags import EXTRA_CONFIG, read_options
+from kvtierd_sglang.flags import BACKEND_FLAG, EXTRA_CONFIG, read_options
 from kvtierd_sglang.sizing import ranks_of
 
 _SECRETS: Final = ("api-key", "admin-api-key")
@@ -76,11 +76,18 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     if role != "null":
         settings["role"] = role
         args.setdefault("disaggregation-transfer-backend", "mooncake")  # SGLang's default, and not kvtierd's
-    storage = _storage(args.pop(EXTRA_CONFIG, {}), command, remarks)
-    backend = args.pop("hicache-storage-backend", None)
-    if backend and not line.uses_memcache:
-        storage = {}
-        remarks.append(f"its L3 is {backend}; it gets MemCache instead")
+    storage_option = args.pop(EXTRA_CONFIG, {})
+    backend = args.pop(BACKEND_FLAG, "")
+    other_store = "" if line.uses_memcache else str(backend)
+    storage = {} if other_store else _storage(storage_option, command, remarks)
+    if other_store and command.keep_store:
+        args |= _kept_store(other_store, storage_option, command)
+    elif other_store:
+        remarks.append(f"its L3 is {other_store}; it gets MemCache instead")
+    elif line.uses_memcache and "is-embedding" in args:
+        args["l3"] = "on"  # it has shown that it can use the pool
+    if not backend and role != "decode" and args.keys() & _L2_SWITCHES:
+        args["l2"] = "on"  # it keeps its L2 even if it gets no pool
     # The pool's keys are moved out of `storage`; what remains goes back into the engine's args below.
     memcache = {name: str(storage.pop(key)) for key, name in _POOL_KEYS.items() if key in storage}
     checked = read_options(args, ready_deadline_seconds=1, drain_seconds=1)
@@ -103,7 +110,7 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     if "disable-radix-cache" in args and role != "decode":
         args |= {"l2": "off", "l3": "off"}
         remarks.append(
-            "it cannot use the pool with disable-radix-cache; remove that, l2 and l3 from its args"
+            "with disable-radix-cache it gets no pool; to give it one, import it without that option"
         )
     files = {}
     secrets = {}
@@ -122,12 +129,24 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         workers=workers,
         device_indexes=device_indexes,
         uses_pool=line.uses_memcache,
+        other_store=other_store,
         memcache=memcache,
         api_key=secrets.get("api-key", ""),
         secret_files=files,
         reasons=REASONS,
         remarks=tuple(remarks),
     )
+
+
+def _kept_store(backend: str, storage_option: Any, command: EngineCommand) -> dict[str, Any]:
+    """The ``args`` that give the engine its storage back end as it was, and no pool."""
+    is_relative_file = isinstance(storage_option, str) and re.match(r"@[^/]", storage_option)
+    if is_relative_file:  # the engine will run in another directory
+        if storage_option not in command.files:
+            raise ValueError(f"{storage_option[1:]} cannot be read here; write its absolute path")
+        storage_option = _storage(storage_option, command, [])
+    args = {"l3": "off", BACKEND_FLAG: backend}
+    return args | {EXTRA_CONFIG: storage_option} if storage_option else args
 
 
 def _storage(value: Any, command: EngineCommand, remarks: list[str]) -> dict[str, Any]:

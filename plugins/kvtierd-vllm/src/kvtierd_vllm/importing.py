@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from kvtierd.plugin_api import (
     EngineCommand,
+    EngineLine,
     EngineProfile,
     ImportedEngine,
     Remarks,
@@ -18,7 +19,9 @@ from kvtierd.plugin_api import (
 from kvtierd_vllm.api_servers import default_api_servers
 from kvtierd_vllm.arguments import count_of
 from kvtierd_vllm.hosts import API_SERVERS_OPTION, RPC_PORT_OPTION, count_workers, local_ranks
-from kvtierd_vllm.transfer import DEFAULT_CONNECTOR, DIRECT_FIELDS, OPTIONS_KEY, ROLES, SIDES
+from kvtierd_vllm.other_stores import kept_store, other_store
+from kvtierd_vllm.pool_use import embedding_sign
+from kvtierd_vllm.transfer import DEFAULT_CONNECTOR, DIRECT_FIELDS, L3_KEY, OPTIONS_KEY, ROLES, SIDES
 
 _TRANSFER: Final = "kv-transfer-config"
 _SECRETS: Final = {
@@ -55,6 +58,10 @@ REASONS: Final = {
         ("ACL_OP_INIT_MODE", "HCCL_BUFFSIZE", "PYTORCH_NPU", "VLLM_USE_V1"), "as in vllm-ascend's guide"
     ),
 }
+_REASONS_WITH_KEPT_STORE: Final = {
+    _TRANSFER: "its connectors stay; kvtierd always names their port and what a failed load does"
+}
+_EMBEDDING_NAME: Final = re.compile(r"embed|rerank|\b(bge|gte|e5|m3e)\b", re.IGNORECASE)
 
 
 def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEngine | None:
@@ -81,11 +88,17 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         "python": line.python,
     }
     try:
-        role, table = _transfer_options(line.transfer, line.connectors, line.stores)
+        store = other_store(line)
+        keeps_store = bool(store) and command.keep_store
+        if keeps_store:
+            role, table = kept_store(line)
+        else:
+            role, table = _transfer_options(line.transfer, line.connectors, line.stores)
     except (ValueError, TypeError, AttributeError) as error:
         raise ValueError(f"--{_TRANSFER} cannot be read: {error}") from None
-    if line.has_other_store:
-        remarks.append("its store has another back end than MemCache; it gets MemCache")
+    if store and not keeps_store:
+        remarks.append(f"its L3 is {store}; it gets MemCache {'instead' if line.stores else 'beside that'}")
+    remarks += _choose_l3_of_embedding(args, line, given["model"][0])
     workers = count_workers(args, Remarks())
     device_indexes = _device_indexes(args.pop("device-ids")) if workers and "device-ids" in args else ()
     files = {}
@@ -115,12 +128,29 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         workers=workers,
         device_indexes=device_indexes,
         uses_pool=line.uses_memcache,
+        other_store=store,
         api_key=next(iter(secrets.get("api-key", ())), ""),
         moved_variables=tuple(_SECRETS.values()),
         secret_files=files,
-        reasons=REASONS,
+        reasons=REASONS | _REASONS_WITH_KEPT_STORE if keeps_store else REASONS,
         remarks=tuple(remarks),
     )
+
+
+def _choose_l3_of_embedding(args: dict[str, Any], line: EngineLine, model: str) -> list[str]:
+    """Writes ``l3`` for an engine that embeds, where the plan's own choice would change how it has run."""
+    if embedding_sign(args):
+        if line.uses_memcache:
+            args[L3_KEY] = "on"
+        return []
+    is_known_to_generate = bool(line.connectors) or "generate" in (args.get("runner"), args.get("task"))
+    # The plan cannot look at a model that is on a hub or in an image, and a connector may end such an engine.
+    if is_known_to_generate or not _EMBEDDING_NAME.search(model.rstrip("/").rpartition("/")[2]):
+        return []
+    args[L3_KEY] = "off"
+    return [
+        f"by its name it embeds or reranks, so it gets no pool; if it generates, remove {L3_KEY} from its args"
+    ]
 
 
 def _config_value(words: list[str]) -> str | list[str] | bool:

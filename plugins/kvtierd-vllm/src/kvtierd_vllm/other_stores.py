@@ -1,0 +1,41 @@
+"""For ``kvtierctl import``: finds a store that is not MemCache, such as Mooncake's, and writes it as settings."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from kvtierd.plugin_api import EngineLine
+from kvtierd_vllm.transfer import DIRECT_FIELDS, L3_KEY, OPTIONS_KEY, ROLES
+
+_STORE_NAMES: Final = re.compile(r"Store|LMCache|UCM|FlexKV|HF3FS")
+_KEPT_FIELDS: Final = ("kv_connector", "kv_connector_extra_config", "kv_load_failure_policy", *DIRECT_FIELDS)
+
+
+def other_store(line: EngineLine) -> str:
+    """The name of its store's back end or connector; "" if it has none, or uses MemCache."""
+    if line.uses_memcache:
+        return ""
+    for connector in line.stores:
+        extra = connector.get("kv_connector_extra_config") or {}
+        return str(extra.get("backend", "mooncake"))  # vllm-ascend's default
+    names = (str(connector.get("kv_connector")) for connector in line.connectors)
+    return next((name for name in names if _STORE_NAMES.search(name)), "")
+
+
+def kept_store(line: EngineLine) -> tuple[str, dict[str, Any]]:
+    """The role, and the ``args`` that give the engine its connectors as they were, and no pool."""
+    outer = line.connectors[0]
+    table = {name: _without_nulls(outer[name]) for name in _KEPT_FIELDS if outer.get(name) is not None}
+    # The plan must know the port that is really used, which within a MultiConnector is an inner one's.
+    if ports := [connector["kv_port"] for connector in line.connectors if connector.get("kv_port")]:
+        table["kv_port"] = int(ports[-1])
+    role = next((name for name, kv_role in ROLES.items() if kv_role == outer.get("kv_role")), "both")
+    return role, {L3_KEY: "off", OPTIONS_KEY: table}
+
+
+def _without_nulls(value: Any) -> Any:
+    """TOML has no null."""
+    if isinstance(value, dict):
+        return {key: _without_nulls(item) for key, item in value.items() if item is not None}
+    return [_without_nulls(item) for item in value] if isinstance(value, list) else value
