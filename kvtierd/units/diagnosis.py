@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import signal
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from kvtierd.base.wording import unit_name
@@ -36,7 +36,10 @@ _COMPLAINT: Final = re.compile(r"\b(error|fatal|failed|cannot|denied|not found|a
 _LEVEL: Final = re.compile(
     r"(?P<harmless>\b(TRACE|DEBUG|INFO|WARN|WARNING)\b|Warning: |ERROR: ld\.so: .*: ignored)|\bERROR\b|[Ee]rror: "
 )
+_CHILD_DIED: Final = re.compile(r"\(PID: (?P<pid>\d+)\) died with exit code")
 _BAD_OPTION: Final = re.compile(r"error: (argument |unrecognized arguments|the following arguments)")
+# No remedy follows from a quoted statement or from an exception that was handled.
+_BACKGROUND: Final = re.compile(r" at `[^`]*` \([^)]*\)|; raised after .*")
 _REMEDIES: Final = (
     (_BAD_OPTION, "correct its options in the settings and run kvtierctl reload"),
     (
@@ -90,7 +93,7 @@ def diagnose(
     if killed_from_outside:  # the output does not show the cause
         return Diagnosis("", fatal=False)
 
-    cause = crash or _newest_error(output, lines)
+    cause = crash or _newest_error(_clues(output, lines))
     if end.requested:
         return Diagnosis(cause, fatal=False)
     if not cause:
@@ -109,8 +112,9 @@ def advice(spec: UnitSpec, reason: str, hint: str = "") -> str:
 
 
 def _usual_remedy(name: str, reason: str) -> str:
+    own_words = _BACKGROUND.sub("", reason)
     for pattern, remedy in _REMEDIES:
-        if pattern.search(reason):
+        if pattern.search(own_words):
             return remedy
     return f"fix the cause (kvtierctl logs {name})"
 
@@ -172,24 +176,55 @@ def _not_survived(lines: Sequence[str]) -> list[str]:
     return kept[::-1]
 
 
-def _newest_error(output: Sequence[str], prepared: Sequence[str]) -> str:
-    """The newest exception, abort or line of an error. One that only follows from another's end is the last choice."""
+class _Clue(NamedTuple):
+    """What a line of the output says about an error; ``text`` is "" if it says nothing."""
+
+    line: str
+    text: str
+    role: ErrorRole
+
+
+def _clues(output: Sequence[str], prepared: Sequence[str]) -> Iterator[_Clue]:
+    """One for each line, newest first."""
     readers = ErrorReaders()
     errors = [readers.of(line.process).read(line) for line in map(split_line, output)]
-    last_choice = ""
     for line, error in zip(reversed(prepared), reversed(errors), strict=True):
         if error is None:
-            if cause := _newest(_ERROR, [line]):
-                return cause
-        elif error.role is ErrorRole.CONSEQUENCE:
-            last_choice = last_choice or error.describe()
+            yield _Clue(line, _newest(_ERROR, [line]), ErrorRole.EXCEPTION)
         elif error.role is ErrorRole.NOISE:
-            last_choice = last_choice or _newest(_ERROR, [line])
+            yield _Clue(line, _newest(_ERROR, [line]), error.role)
         else:
-            return error.cann.added_to(error.describe())
-        if last_choice and is_routine(line):  # what came before has been survived
+            yield _Clue(line, error.cann.added_to(error.describe()), error.role)
+
+
+def _newest_error(clues: Iterator[_Clue]) -> str:
+    """The cause of an end that was not announced. An error that only follows from another is the last choice."""
+    abort = ""
+    last_choice = ""
+    for clue in clues:
+        if (abort or last_choice) and is_routine(clue.line):  # what came before has been survived
             break
-    return last_choice
+        if clue.role is ErrorRole.ABORT:
+            abort = clue.text
+        elif clue.role is not ErrorRole.EXCEPTION:
+            last_choice = last_choice or clue.text
+        elif clue.text:
+            error = _error_of_dead_child(clue.text, clues) or clue.text
+            # Native libraries often abort while Python exits after an exception.
+            return f"{abort}; before that: {error}" if abort else error
+    return abort or last_choice
+
+
+def _error_of_dead_child(error: str, earlier: Iterator[_Clue]) -> str:
+    """If ``error`` only says that a child has died, the child's own error. The parent may notice minutes later."""
+    if died := _CHILD_DIED.search(error):
+        for clue in earlier:
+            is_of_child = split_line(clue.line).process.endswith(f" pid={died['pid']})")
+            if is_of_child and is_routine(clue.line):
+                break
+            if is_of_child and clue.text and clue.role is not ErrorRole.NOISE:
+                return clue.text
+    return ""
 
 
 def _guess_cause(recent_lines: Sequence[str]) -> str:

@@ -22,9 +22,9 @@ LOG_PREFIX: Final = re.compile(
     re.VERBOSE,
 )
 # The first match counts, because an error or a line of source may quote anything. SGLang's batches have no level.
-_ROUTINE: Final = re.compile(
-    r"(?P<routine>\bINFO\b|(Prefill|Decode) batch\b)|ERROR|Error|Exception|^  |\)   "
-)
+_ROUTINE: Final = re.compile(r"(?P<routine>\bINFO\b|(Prefill|Decode) batch\b)|ERROR|Error|Exception|^  |   ")
+# A progress bar does not end its line, so another process continues it: "0/4 [00:00<?, ?it/s](Worker pid=7) ...".
+_UP_TO_PROGRESS_BAR: Final = re.compile(r".*\[[\d:]{5,9}<[^\]]{1,120}\]")
 _SHUTS_DOWN: Final = re.compile(r"[Ss]hut(ting )?down|terminating")
 
 
@@ -47,6 +47,9 @@ class OutputLine(NamedTuple):
 def split_line(line: str) -> OutputLine:
     line = COLOUR.sub("", line)
     prefix = LOG_PREFIX.match(line)
+    if prefix and not prefix["header"] and (bar := _UP_TO_PROGRESS_BAR.match(line)):
+        line = line[bar.end() :]
+        prefix = LOG_PREFIX.match(line)
     assert prefix is not None  # each of its parts is optional
     rest = line[prefix.end() :].rstrip()
     text = rest.lstrip(" \t|")  # Python draws a bar before the members of an exception group

@@ -18,7 +18,7 @@ CANN_LINES: Final = 100  # after an error, in which CANN may still explain it
 MAX_GAP_LINES: Final = 20  # foreign lines after which a traceback is taken to have broken off
 MAX_STATEMENT_CHARS: Final = 200
 MAX_ORIGIN_CHARS: Final = 500
-FEW_WORDS: Final = 6  # such as "IndexError: list index out of range", which means little without its place
+FEW_WORDS: Final = 6  # such as "ValueError: not supported", which means little without its place
 
 TRACEBACK: Final = "Traceback (most recent call last):"
 REFERS_BACK: Final = re.compile(
@@ -70,9 +70,13 @@ class SourceFrame:
         if is_unfinished and not is_underline and len(self.statement) < MAX_STATEMENT_CHARS:
             self.statement = f"{self.statement} {text}".lstrip()
 
+    @property
+    def raises(self) -> bool:
+        """Whether the statement raises the error on purpose, and so only repeats it."""
+        return self.statement.partition(" ")[0] == "raise"
+
     def describe(self) -> str:
-        repeats_the_error = self.statement.startswith("raise")
-        if not self.statement or repeats_the_error:
+        if not self.statement or self.raises:
             return f"({self.place})"
         statement = shortened(f"at `{self.statement}", MAX_STATEMENT_CHARS)
         return f"{statement}` ({self.place})"
@@ -98,9 +102,10 @@ class LoggedError:
     def describe(self) -> str:
         """One line, without CANN's report."""
         text = shortened(self.message).rstrip(".:")
-        says_little = len(text.split()) <= FEW_WORDS or not _EXCEPTION.match(text)
-        is_assertion = text.startswith("AssertionError")
-        if self.frame and (says_little or is_assertion):
+        says_little = len(text.split()) <= FEW_WORDS
+        # CANN runs operators asynchronously, so its errors come up at some later statement.
+        needs_no_place = bool(self.cann) or (self.frame is not None and self.frame.raises)
+        if self.frame and (says_little or not needs_no_place):
             text = f"{text} {self.frame.describe()}"
         if self.origin and not self._quotes(self.origin):
             text = f"{text}; raised after {shortened(self.origin.describe(), MAX_ORIGIN_CHARS)}"
@@ -229,6 +234,10 @@ class ProcessErrors:
     def _read_detail(self, line: OutputLine) -> LoggedError | None:
         error = self._error
         if error is None:
+            return None
+        begins_another_record = line.header not in {"", error.header}
+        if begins_another_record and error.role is not ErrorRole.ABORT:
+            self.end_error()
             return None
         continues = self._continues_message(line) and not line.text.startswith("For further")
         self._detail_lines_left = max(0, self._detail_lines_left - 1)

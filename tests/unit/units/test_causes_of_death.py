@@ -13,13 +13,15 @@ from kvtierd_vllm.serving import FATAL_PATTERNS
 from kvtierd.base.secrets.redact import Redactor
 from kvtierd.plan.model import RestartPolicy, UnitSpec
 from kvtierd.units.backend import ProcessExit
-from kvtierd.units.diagnosis import diagnose
+from kvtierd.units.diagnosis import advice, diagnose
 from kvtierd.units.first_error import DOUBT_LINES, FirstError
 from kvtierd.units.output_lines import MAX_CAUSE_CHARS
 from kvtierd.units.tracebacks import MAX_STATEMENT_CHARS, TRACEBACK
 
 VLLM = VllmAscendDriver()
 SGLANG = SglangDriver()
+RESTART = RestartPolicy(fatal_patterns=FATAL_PATTERNS)
+SPEC = UnitSpec(id="kvtier-engine-a", kind="engine", name="a", argv=("a",), restart=RESTART)
 SERVED = '(APIServer pid=1) INFO:     127.0.0.1:1 - "GET /health HTTP/1.1" 200 OK'
 CHAINED = ["", "During handling of the above exception, another exception occurred:", ""]
 PLACE = "(pool/client.py:7 in join)"
@@ -64,10 +66,8 @@ def read(lines, driver=VLLM):
 
 def diagnosed(lines, driver=VLLM):
     crash = read(lines, driver).crash
-    restart = RestartPolicy(fatal_patterns=FATAL_PATTERNS)
-    spec = UnitSpec(id="kvtier-engine-a", kind="engine", name="a", argv=("a",), restart=restart)
     end = ProcessExit(1, None, 0.0, requested=False)
-    return diagnose(spec, end, lines, during_start=True, crash=crash.cause if crash else "")
+    return diagnose(SPEC, end, lines, during_start=True, crash=crash.cause if crash else "")
 
 
 def reason(*outputs, driver=VLLM):
@@ -183,13 +183,18 @@ def test_a_killed_worker_comes_before_the_errors_of_the_others():
 
 def test_a_failed_cleanup_does_not_hide_the_first_exception(reason_for):
     cleanup = "AttributeError: 'Client' object has no attribute 'store'"
-    chain = [*traceback(), *CHAINED, *traceback("OSError: between"), *CHAINED, *traceback(cleanup)]
-    assert reason_for(chain) == f"{cleanup}; raised after {ASSERTION}"
+    chain = [*traceback(), *CHAINED, *traceback("OSError: between"), *CHAINED, *traceback(cleanup, "close()")]
+    assert reason_for(chain) == f"{cleanup} at `close()` {PLACE}; raised after {ASSERTION}"
 
 
 def test_a_chain_is_followed_between_the_tracebacks_of_sixteen_ranks():
     last = "ValueError: the pool refuses this client, so check its address"
-    chain = ["WorkerProc failed to start.", *traceback(), *CHAINED, *traceback(last, depth=40)]
+    chain = [
+        "WorkerProc failed to start.",
+        *traceback(),
+        *CHAINED,
+        *traceback(last, "raise ValueError(why)", depth=40),
+    ]
     ranks = [logged(f"Worker_TP{rank}", *chain) for rank in range(16)]
     assert reason(mixed(*ranks)) == f"{last}; raised after {ASSERTION}"
 
@@ -199,6 +204,26 @@ def test_a_worker_that_fails_again_and_shuts_down_has_not_survived():
     assert (
         reason(errors, logged("Worker", "WorkerProc shutting down.", level="INFO"), CORE_FOLLOWS) == ASSERTION
     )
+
+
+def test_a_parent_that_reports_a_dead_child_leads_to_the_childs_error():
+    died = "RuntimeError: Process ApiServer_0 (PID: 1) died with exit code 1"
+    child = logged("ApiServer_0", *traceback())
+    later = [*["INFO the weights are loading"] * 300, "(Worker pid=11) OSError: of another", died]
+    assert reason(child, later) == ASSERTION
+    assert reason(child, logged("ApiServer_0", "served", level="INFO"), later) == died
+
+
+def test_an_abort_during_the_exit_does_not_hide_the_exception():
+    assert (
+        reason(traceback(), ["what(): no context"]) == f"C++ exception: no context; before that: {ASSERTION}"
+    )
+    assert reason(traceback(), [SERVED, "what(): no context"]) == "C++ exception: no context"
+
+
+def test_a_line_may_begin_behind_a_progress_bar():
+    bar = "\rLoading:   0%|     | 0/4 [00:00<?, ?it/s]"
+    assert reason([bar * 2 + line for line in core_fails(*traceback())]) == ASSERTION
 
 
 HARMLESS = traceback("ValueError: harmless")
@@ -222,6 +247,19 @@ def test_a_survived_traceback_is_not_the_cause(earlier):
 
 def test_sglangs_survived_traceback_is_not_the_cause():
     assert reason(HARMLESS, scheduler_fails(*traceback()), driver=SGLANG) == ASSERTION
+
+
+def test_a_later_warning_of_cann_is_not_put_down_to_a_survived_traceback():
+    later = ["[2026-01-02 03:04:05 TP0] Load weight end.", "EL0004: no memory"]
+    found = reason(HARMLESS, later, scheduler_fails(*traceback()), driver=SGLANG)
+    assert found == f"{ASSERTION}; CANN: EL0004: no memory"
+
+
+def test_the_advice_follows_neither_a_handled_exception_nor_a_statement():
+    missing = traceback("ModuleNotFoundError: No module named 'extra'", "import extra")
+    fallback = traceback(statement="assert context_length")
+    assert advice(SPEC, reason(core_fails(*missing))).startswith("install what is missing")
+    assert advice(SPEC, reason(core_fails(*missing, *CHAINED, *fallback))).startswith("fix the cause")
 
 
 def test_a_module_that_the_engine_did_without_does_not_make_a_crash_permanent():
