@@ -15,12 +15,14 @@ Table = Mapping[str, Any]
 _RIGHTS_OPTIONS: Final = ("--user=", "--group-add=", "--userns=", "--cap-drop=", "--security-opt=")
 
 
-def meta_runner(engines: Sequence[Table]) -> dict[str, Any]:
+def meta_runner(engines: Sequence[Table], *, has_pool: bool) -> dict[str, Any]:
     """The keys of ``[meta]`` that give it the MemCache of an engine, and that engine's rights."""
     if len(_users(engines)) == 1:
-        return _runner_of(engines[0])
+        return _runner_of(engines[0]) if has_pool else {}
     # Every engine on the host loads MemCache's libraries from [meta] python, or else from any engine's interpreter.
-    # With several users, these must be root's.
+    # With several users, these must be root's, even without a pool.
+    if not has_pool:
+        return {"python": sys.executable}
     on_host = [engine for engine in engines if "image" not in engine]
     for engine in on_host:
         if "user" not in engine:

@@ -137,7 +137,7 @@ def _tables(
     return {
         "node": dict(node),
         "pool": {},
-        "meta": meta_runner([engine.table for engine in users_first]) if pool_users else {},
+        "meta": meta_runner([engine.table for engine in users_first], has_pool=bool(pool_users)),
         "engine": [engine.table for engine in engines],
     }
 

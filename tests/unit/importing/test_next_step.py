@@ -1,9 +1,12 @@
 """What import tells the operator to do next."""
 
+from pathlib import Path
+
 import pytest
 
 from kvtierd.cli import main
-from tests.unit.importing.test_import import HOST
+
+HOST = Path(__file__).parents[2] / "fixtures/inventory/a2-8cards.json"
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,5 @@
 """An imported engine keeps the user that its process runs as."""
 
-import contextlib
 import os
 import pwd
 import subprocess
@@ -12,22 +11,9 @@ from kvtierd.host.view import HostView
 from kvtierd.importing.engine import engine_table
 from kvtierd.importing.processes import running_engines
 from kvtierd.plugins import load_plugins
+from tests.unit.importing.second_user import acting_as
 
 IS_ROOT = os.geteuid() == 0
-
-
-@contextlib.contextmanager
-def acting_as(uid, gid):
-    """In a default container root lacks CAP_SYS_PTRACE, so only a process's own user can read its environment."""
-    uid_before = os.geteuid()
-    gid_before = os.getegid()
-    try:
-        os.setegid(gid)
-        os.seteuid(uid)
-        yield
-    finally:
-        os.seteuid(uid_before)
-        os.setegid(gid_before)
 
 
 def imported_table(uid, gid):

@@ -29,7 +29,7 @@ from kvtierd.node.assembly import read_inventory
 from kvtierd.node.model_files import with_model_facts
 from kvtierd.settings import Settings, load_settings
 from kvtierd.settings.runtime_dir import record_validated
-from tests.unit.importing.test_process_users import acting_as
+from tests.unit.importing.second_user import acting_as
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act for a second user")
 
@@ -207,6 +207,15 @@ def test_no_engine_inherits_the_interpreter_of_another_user(place, kvtierctl, se
     result = kvtierctl("import", first, other, *RECORDED)
     assert tables_of(result)["meta"]["python"] == sys.executable
     assert f"different users (nobody and {second})" in str(result["remarks"])
+
+
+def test_no_engine_inherits_another_users_interpreter_without_a_pool(place, kvtierctl):
+    serve = "sglang serve --disable-radix-cache --model-path"
+    first = write(place / "a.sh", f"source {place}/env/bin/activate\n{serve} /a", NOBODY)
+    other = write(place / "b.sh", f"ASCEND_RT_VISIBLE_DEVICES=1 {serve} /b --port 8001")
+    result = kvtierctl("import", first, other, *RECORDED)
+    tables = tables_of(result)
+    assert (tables.get("pool"), tables["meta"], result["refusals"]) == (None, {"python": sys.executable}, [])
 
 
 def test_the_user_in_a_container_also_runs_memcache_and_owns_the_key(place, kvtierctl):
