@@ -1,4 +1,4 @@
-"""Gives imported engines the cards of their old containers."""
+"""Gives imported engines the cards of their old containers, and the CPUs of their NUMA nodes."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from kvtierd.importing.engine import EngineTable
 from kvtierd.plan.card_numbers import claimed_dies
 from kvtierd.plan.device_files import die_paths, driver_number, driver_numbers
-from kvtierd.plan.inventory import Npu
+from kvtierd.plan.inventory import Npu, NumaNode
 from kvtierd.plan.model import NodePlan
+from kvtierd.quantities import format_cpu_list, parse_cpu_list
 
 
 def use_logical_numbers(engines: Sequence[EngineTable], npus: Sequence[Npu]) -> None:
@@ -17,6 +18,21 @@ def use_logical_numbers(engines: Sequence[EngineTable], npus: Sequence[Npu]) -> 
     for engine in engines:
         if engine.dies is not None:
             engine.table["devices"] = [logical.get(number, number) for number in engine.table["devices"]]
+
+
+def use_cpus_of_nodes(engines: Sequence[EngineTable], nodes: Sequence[NumaNode]) -> None:
+    """Sets ``cpus`` for the engines that were bound to NUMA nodes."""
+    cpus_by_node = {node.node: node.cpus for node in nodes if node.cpus}
+    for engine in engines:
+        wanted = engine.found.numa_nodes
+        if not cpus_by_node.keys() >= set(wanted):
+            engine.remarks.append(
+                f"this host does not have all of the NUMA nodes {format_cpu_list(wanted)};"
+                " write their CPUs as cpus in [[engine]]"
+            )
+        elif wanted:
+            cpus = parse_cpu_list(",".join(cpus_by_node[node] for node in wanted))
+            engine.table["cpus"] = format_cpu_list(cpus)
 
 
 def keep_spare_cards(engines: Sequence[EngineTable], plan: NodePlan, npus: Sequence[Npu]) -> bool:

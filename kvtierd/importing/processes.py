@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import os
 import pwd
 import re
 import stat
@@ -20,7 +21,10 @@ from kvtierd.host.containers import docker_client
 from kvtierd.host.docker_client import OWNER_LABEL
 from kvtierd.host.view import HostView
 from kvtierd.importing.found import FoundEngine, StartsEngine, unknown_error
+from kvtierd.importing.invocation import Invocation
 from kvtierd.importing.owners import read_as_process, rights_error
+from kvtierd.importing.wrappers import bare_engine
+from kvtierd.quantities import format_cpu_list
 
 CLIENTS: Final = ("docker", "podman")
 # Variables of a login, a terminal, systemd or a container runtime, which say nothing about the engine.
@@ -56,19 +60,17 @@ def running_engines(
     Raises:
         KvtierError: ``import.unknown``: an engine's environment or container cannot be read.
     """
-    # Wrappers, whose command line contains the engine's although they are not the engine.
-    programs = re.compile(
-        r"(ba|da|z)?sh|docker.*|podman|conmon|sudo|nohup|timeout|tini|dumb-init|catatonit|su|runuser"
-    )
-    servers = [
-        p
-        for p in processes.values()
-        if p.argv and not programs.fullmatch(p.program) and starts_engine(p.argv)
-    ]
+    # A wrapper's command line contains the engine's, but it has neither the engine's user nor its variables.
+    commands = {
+        p.pid: bare_engine(Invocation(p.shown, p.argv, {}), starts_engine) for p in processes.values()
+    }
     engines = []
     client = CLIENTS[0]
-    for process in servers:
-        if process.pid in ours or any(parent in servers for parent in ancestors(process, processes)):
+    for process in processes.values():
+        command = commands[process.pid]
+        if command is None or process.pid in ours:
+            continue
+        if any(commands[parent.pid] or parent.pid in ours for parent in ancestors(process, processes)):
             continue
         ids = _ids(view, process.pid)
         if not ids:
@@ -84,7 +86,11 @@ def running_engines(
             container = DockerLine(tuple(_options(inspected)), inspected["Config"]["Image"])
             container = _with_user_of(process, ids, container, inspected["State"]["Pid"], view)
         with contextlib.suppress(psutil.NoSuchProcess):
-            engines.append(_engine(process, ids, container, image_env))
+            engine = _engine(process, ids, container, image_env)
+            remarks = (*engine.remarks, *command.all_remarks())
+            engines.append(
+                dataclasses.replace(engine, argv=command.argv, remarks=remarks, settings=_scheduling(engine))
+            )
     return engines, client
 
 
@@ -205,6 +211,18 @@ def _user_name(uid: int) -> str:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
         return str(uid)
+
+
+def _scheduling(engine: FoundEngine) -> dict[str, Any]:
+    """The settings for what ``taskset``, ``nice`` and their like have done to a process."""
+    live = psutil.Process(engine.pid)
+    settings: dict[str, Any] = {}
+    cpus = set(live.cpu_affinity() or ())
+    if cpus != os.sched_getaffinity(1):  # a unit gets those of process 1 anyway
+        settings["cpus"] = format_cpu_list(cpus)
+    if live.nice() and engine.container is None:
+        settings["nice"] = live.nice()
+    return settings
 
 
 def _prefix(live: psutil.Process) -> str:

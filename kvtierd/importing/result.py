@@ -9,7 +9,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from kvtierd.command_lines.imported import EngineCommand
-from kvtierd.importing.cards import keep_spare_cards, use_logical_numbers
+from kvtierd.importing.cards import keep_spare_cards, use_cpus_of_nodes, use_logical_numbers
 from kvtierd.importing.differences import Difference, differences, planned_env
 from kvtierd.importing.engine import LOCAL_CONF, EngineTable, engine_table, read_engine_file
 from kvtierd.importing.found import FoundEngine, unknown_error
@@ -84,6 +84,7 @@ def import_engines(
     if tables["meta"] != trial_meta and pool_users:
         host = _ask_host(tables, engines, take_inventory)
     use_logical_numbers(engines, host.npus)
+    use_cpus_of_nodes(engines, host.numa_nodes)
     remarks: list[str] = []
     if pool_users:
         l2_bytes = sum(engine.l2 or 0 for engine in _settings(tables, engines).engine)

@@ -58,7 +58,7 @@ def engines_in_files(paths: Sequence[Path], starts_engine: StartsEngine) -> list
         # A file that another one starts counts only there, with the variables and arguments that it gets.
         outermost = [path for path in files.paths if path not in search.started] or files.paths[:1]
         search = _Search(files, starts_engine).read_files(outermost)
-    if len(search.idle) == 1 and search.engines and not any(engine.container for engine in search.engines):
+    if len(search.idle) == 1 and not any(engine.container for engine in search.engines):
         (idle,) = search.idle.values()
         remark = f"it is taken to run in the container of {idle.where}"
         inside = dataclasses.replace(idle, remarks=(*idle.remarks, remark), is_conditional=False)

@@ -87,7 +87,7 @@ def bare_engine(command: Invocation, starts_engine: StartsEngine) -> Invocation 
             return None
         program_words = 3 if command.argv[1:2] == ("-m",) else 2
     # Drivers look past what stands before an engine. If they find it without the program, that is a wrapper.
-    if not starts_engine(command.argv) or starts_engine(command.argv[program_words:]):
+    if not command.argv or not starts_engine(command.argv) or starts_engine(command.argv[program_words:]):
         return None
     return command
 
@@ -172,7 +172,7 @@ def _drop_whole(command: Invocation) -> Invocation:
     syntax = _DROPPED_WHOLE[command.program]
     _, rest = _split_options(command.argv[1:], syntax.options)
     inner = rest[syntax.operands :]
-    command = command.dropping(*command.argv[: len(command.argv) - len(inner)])
+    command = command.dropping(*map(_known, command.argv[: len(command.argv) - len(inner)]))
     is_keyword = command.argv[0] == "time"
     return _after_assignments(command, inner) if is_keyword else command.running(inner)
 

@@ -25,7 +25,7 @@ def imported_table(uid, gid):
         child.stdout.readline()
         processes = {child.pid: Process(child.pid, os.getpid(), "vllm", ("vllm", "serve", "/model"), {})}
         with acting_as(uid, gid):
-            (engine,), _ = running_engines(processes, lambda argv: True, HostView(), frozenset())
+            (engine,), _ = running_engines(processes, lambda argv: "vllm" in argv, HostView(), frozenset())
         return engine_table(engine, load_plugins().bounded, (), "/secrets").table
 
 
