@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import posixpath
+import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final, Self
@@ -36,7 +37,9 @@ class Invocation(FoundEngine):
     @property
     def program(self) -> str:
         """The base name of its first word."""
-        return posixpath.basename(as_written(self.argv[0])) if self.argv else ""
+        word = as_written(self.argv[0]) if self.argv else ""
+        misplaced_assignment = re.match(r"\w+=", word)  # its value may be a secret
+        return misplaced_assignment[0] if misplaced_assignment else posixpath.basename(word)
 
     @property
     def file(self) -> Path:

@@ -24,7 +24,7 @@ _HANDLES_TEXT_OR_FILES: Final = re.compile(
 _SHAPES: Final = re.compile(r"ulimit|umask|renice|taskset|prlimit|sysctl|cpupower|swapoff|modprobe")
 _KERNEL_SETTING: Final = re.compile(r"(^|[> \"'])/(proc/)?sys/")
 ENVIRONMENT_OF_CANN: Final = re.compile(
-    r"(ascend-toolkit|cann[^/]*|atb|memcache_hybrid|memfabric_hybrid)/(latest/)?set_env\.sh"
+    r"(ascend-toolkit|cann[^/]{0,60}|atb|memcache_hybrid|memfabric_hybrid)/(latest/)?set_env\.sh"
 )
 
 
@@ -37,7 +37,7 @@ def only_mentions(command: Invocation) -> bool:
 
 def after_command(surroundings: Invocation, command: Invocation, redirections: Sequence[str]) -> Invocation:
     """Lists a command that has started no engine. It is given without its wrappers."""
-    words = (*command.argv, *redirections)
+    words = (*map(as_written, command.argv), *redirections)
     writes_to_kernel = command.program in {"echo", "printf", "tee"} and any(
         map(_KERNEL_SETTING.search, words)
     )
@@ -45,9 +45,12 @@ def after_command(surroundings: Invocation, command: Invocation, redirections: S
         return surroundings.dropping(*words)
     if _SHAPES.fullmatch(command.program):
         return surroundings.dropping(*command.argv)
-    # The reader has not followed a builtin behind a wrapper or a prompt, as in "sudo export A=1".
-    is_lost_builtin = command.depth > surroundings.depth and command.program in {"export", "unset", "cd"}
-    if _WITHOUT_EFFECT.fullmatch(command.program) and not is_lost_builtin:
+    if command.depth > surroundings.depth and command.program in {"export", "unset"}:
+        return surroundings.with_faults(
+            f"{command.where}: {command.program} has no effect behind a prompt or a wrapper; remove what is before it"
+        )
+    is_lost_cd = command.depth > surroundings.depth and command.program == "cd"
+    if _WITHOUT_EFFECT.fullmatch(command.program) and not is_lost_cd:
         return surroundings
     # Other arguments may be secrets.
     is_verb_or_script = command.argv[1:] and re.fullmatch(r"start|stop|install|.*\.(sh|py)", command.argv[1])

@@ -31,7 +31,7 @@ from kvtierd.importing.preparations import (
 )
 from kvtierd.importing.service_files import file_or_template, is_drop_in, is_unit, writes_unit
 from kvtierd.importing.services import read_service
-from kvtierd.importing.wrappers import ASSIGNMENT, SHELL, bare_engine, shell_call, unwrap
+from kvtierd.importing.wrappers import ASSIGNMENT, SHELL, bare_engine, shell_call, steps_to_unwrap, unwrap
 from kvtierd.plan.environment import is_search_path
 
 MAX_NESTING: Final = 24
@@ -59,10 +59,12 @@ def engines_in_files(paths: Sequence[Path], starts_engine: StartsEngine) -> list
         outermost = [path for path in files.paths if path not in search.started] or files.paths[:1]
         search = _Search(files, starts_engine).read_files(outermost)
     if len(search.idle) == 1 and not any(engine.container for engine in search.engines):
-        (idle,) = search.idle.values()
+        ((name, idle),) = search.idle.items()
         remark = f"it is taken to run in the container of {idle.where}"
         inside = dataclasses.replace(idle, remarks=(*idle.remarks, remark), is_conditional=False)
         search = _Search(files, starts_engine, inside).read_files(outermost)
+        if any(engine.container for engine in search.engines):
+            search.without_engine.pop(name, None)
     if search.faults:
         raise unknown_error(search.faults)
     idle_remarks = [
@@ -84,6 +86,8 @@ def engines_in_files(paths: Sequence[Path], starts_engine: StartsEngine) -> list
         for engine in search.engines
     ]
     unused = [remark for path in files.paths if (remark := _why_unused(path, engines))]
+    if places := ", ".join(search.without_engine.values()):
+        unused.append(f"not taken over, since no engine was found in them: the containers of {places}")
     engines[-1] = dataclasses.replace(
         engines[-1], remarks=(*engines[-1].remarks, *search.dead_ends[:5], *unused)
     )
@@ -106,6 +110,7 @@ class _Search:
 
     Attributes:
         idle: The containers with cards in which no engine starts, by their names or places.
+        without_engine: The places of all containers that no engine is known to run in, likewise.
         started: The given files that another one starts or reads.
         dead_ends: Where an engine may be that the search has not reached.
     """
@@ -115,6 +120,7 @@ class _Search:
     ) -> None:
         self.engines: list[Invocation] = []
         self.idle: dict[str, Invocation] = {}
+        self.without_engine: dict[str, str] = {}
         self.started: set[Path] = set()
         self.dead_ends: list[str] = []
         self.faults: list[str] = []
@@ -125,6 +131,7 @@ class _Search:
         self._open_files: list[Path] = []  # the scripts and compose files that are being read
         self._containers: dict[str, Invocation] = {}
         self._services: list[Invocation] = []  # the last command of each unit
+        self._container_shells: list[str] = []  # the places of "docker exec -it NAME bash"
         self._waiting: list[Invocation] = []  # "docker exec" into containers that are not known yet
 
     def read_files(self, paths: Sequence[Path]) -> _Search:
@@ -141,6 +148,12 @@ class _Search:
         for engine in self.engines:
             if engine.is_conditional and len(self.engines) > 1:
                 self.faults.append(f"{engine.where}: whether this engine starts depends on a condition")
+        if any(engine.container is None for engine in self.engines):
+            self.faults += [
+                f"{where}: the engine may be meant to run in this container's shell; give that container's docker run"
+                " line and no other, or remove this line"
+                for where in self._container_shells
+            ]
         self._check_services()
         return self
 
@@ -193,7 +206,7 @@ class _Search:
         Raises:
             ValueError: A script cannot be read.
         """
-        self._budget.spend(self._line_of(command), steps=4 + len(command.argv) // 4)
+        self._budget.spend(self._line_of(command), steps=steps_to_unwrap(command))
         if command.depth > MAX_NESTING:
             raise ValueError(f"line {self._line_of(command)} has more than {MAX_NESTING} wrappers and shells")
         if only_mentions(command):
@@ -218,8 +231,7 @@ class _Search:
             return None
         if shell is not None or self._start_script(command, command.argv[0], command.argv[1:]):
             return command
-        program = command.program.partition("=")[0]  # a misplaced NAME=VALUE may hold a secret
-        return self._stop_at(command, f"the engine is started through {program}, which is not read")
+        return self._stop_at(command, f"the engine is started through {command.program}, which is not read")
 
     def faults_in(self, command: Invocation, words: Iterable[str], env: Mapping[str, str]) -> Iterator[str]:
         """What is not known in these words and variables of a command."""
@@ -265,7 +277,7 @@ class _Search:
     def _stop_at(self, command: Invocation, why: str) -> Invocation:
         """Stops the import if a command that cannot be followed names an engine, or a given script with one."""
         words = _plain_words(command.argv)
-        reasons = [*self.faults_in(command, command.argv, {}), f"{command.where}: {why}"]
+        reasons = [*command.faults, *self.faults_in(command, command.argv, {}), f"{command.where}: {why}"]
         if self._starts_engine(words):
             is_garbled = PASTE_MARK.search(" ".join(command.argv[:3])) or unknowns(command.argv[0])
             self.faults += reasons[:-1] if is_garbled else reasons
@@ -412,7 +424,8 @@ class _Search:
 
     def _follow_docker(self, command: Invocation) -> Invocation | None:
         if container := read_docker_line(command.argv):
-            return self._make_container(command, container)
+            self._make_container(command, container)
+            return None
         if read_docker_line(command.argv, verbs={"exec"}):
             self._enter_container(command, may_wait=True)
             return None
@@ -422,7 +435,7 @@ class _Search:
             command, f"the engine is started through {command.program} compose, which is not read"
         )
 
-    def _make_container(self, command: Invocation, container: DockerLine) -> Invocation | None:
+    def _make_container(self, command: Invocation, container: DockerLine) -> None:
         made = self._through_client(command, container)
         made = dataclasses.replace(
             made.with_faults(*self.faults_in(command, [container.image], {})),
@@ -442,15 +455,16 @@ class _Search:
         self.follow(made.running((*entrypoint, *container.command)))
         if len(self.engines) == engines_before:
             self._check_continuations(command)
-            if not (made.container and made.container.has_npus):
-                return command
-            self.idle[name] = made
-        return None
+            self.without_engine[name] = made.where
+            if made.container and made.container.has_npus:
+                self.idle[name] = made
 
     def _enter_container(self, command: Invocation, *, may_wait: bool) -> None:
         entered = read_docker_line(command.argv, verbs={"exec"})
         assert entered is not None
         name = as_written(entered.image)
+        if _is_interactive(command.running(entered.command)):
+            self._container_shells.append(command.where)
         made = self._containers.get(name)
         if made is None:
             if may_wait:
@@ -479,7 +493,10 @@ class _Search:
                 inner = inner.as_user(value)
             elif not re.fullmatch(r"env|env-file|workdir|detach|interactive|tty|[dit]+", option):
                 inner = inner.dropping(f"{command.program} exec --{option}")
+        engines_before = len(self.engines)
         other = self.follow(inner)
+        if len(self.engines) > engines_before:
+            self.without_engine.pop(name, None)
         if name in self.idle and other is not None and _is_interactive(other):
             self.idle[name] = other  # the operator types the engine's command into this shell
 

@@ -7,20 +7,24 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import itertools
 import posixpath
 import re
 import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from kvtierd.command_lines.words import unknowns
+from kvtierd.command_lines.words import as_written, unknowns
 from kvtierd.importing.found import StartsEngine
 from kvtierd.importing.invocation import Invocation
 from kvtierd.quantities import format_cpu_list, parse_cpu_list
 
+MAX_OPTIONS: Final = 100
 ASSIGNMENT: Final = re.compile(r"([A-Za-z_]\w*)=(.*)", re.DOTALL)
 SHELL: Final = re.compile(r"(a|ba|da|k|z)?sh")
-_INTERPRETER: Final = re.compile(r".*python.*|py(py)?[\d.]*")
+_INTERPRETER: Final = re.compile(r".{0,40}python.{0,40}|py(py)?[\d.]*")
+# $, root@host:/srv# and [root@host srv]#
+_PROMPT: Final = re.compile(r"(\$|\w++@[^ ]*[#$]|\[\w++@[^ ]++ [^ ]*\][#$]) ")
 # What the sudoers of the common distributions let through, and what they remove even with -E.
 _SUDO_KEEPS: Final = re.compile(r"TZ|TERM|LANG|LANGUAGE|LC_\w+")
 _SUDO_ALWAYS_REMOVES: Final = re.compile(r"PATH|LD_\w+|PYTHON(PATH|HOME|INSPECT|USERBASE)|(BASH_)?ENV")
@@ -71,10 +75,23 @@ def unwrap(command: Invocation) -> Invocation | None:
     Raises:
         ValueError: The wrapper has an option or a value that is not understood.
     """
+    if prompt := _PROMPT.match(as_written(" ".join(command.argv[:3]))):  # the line was copied from a terminal
+        return _after_assignments(command, command.argv[prompt[0].count(" ") :])
     if command.program in _DROPPED_WHOLE:
         return _drop_whole(command)
     reader = _READERS.get(command.program)
     return reader(command) if reader else None
+
+
+def steps_to_unwrap(command: Invocation) -> int:
+    """What ``unwrap`` may cost of the budget. Each option can copy the variables, and each range lists its CPUs."""
+    text = " ".join(command.argv)
+    steps = 4 + len(command.argv) // 4 + len(text) // 32
+    if command.program in _READERS:
+        steps += min(len(text), MAX_OPTIONS) * (1 + len(command.env) // 100)
+    if command.program in {"taskset", "numactl"}:
+        steps += 200 * len(re.findall(r"[0-9]-[0-9]", text))
+    return steps
 
 
 def bare_engine(command: Invocation, starts_engine: StartsEngine) -> Invocation | None:
@@ -147,6 +164,8 @@ def _split_options(
             value = ""
         name = entries[spelling].rstrip("=").rpartition("|")[2]
         options.append((name, value))
+        if len(options) > MAX_OPTIONS:
+            raise ValueError(f"it has more than {MAX_OPTIONS} options")
         if name in last:
             break
     return options, [*plain, *rest]
@@ -156,6 +175,13 @@ def _known(word: str) -> str:
     if unknowns(word):
         raise ValueError("one of its values is not known")
     return word
+
+
+def _user(word: str) -> str:
+    user = _known(word).removeprefix("#")
+    if not user:
+        raise ValueError("its user is empty")  # which must not be taken for root
+    return user
 
 
 def _after_assignments(command: Invocation, words: Sequence[str]) -> Invocation:
@@ -175,11 +201,6 @@ def _drop_whole(command: Invocation) -> Invocation:
     command = command.dropping(*map(_known, command.argv[: len(command.argv) - len(inner)]))
     is_keyword = command.argv[0] == "time"
     return _after_assignments(command, inner) if is_keyword else command.running(inner)
-
-
-def _prompt(command: Invocation) -> Invocation:
-    """The ``$`` of a line that was copied from a guide."""
-    return _after_assignments(command, command.argv[1:])
 
 
 def _exec(command: Invocation) -> Invocation:
@@ -218,13 +239,17 @@ def _sudo(command: Invocation) -> Invocation:
         " -n|--non-interactive -S|--stdin -A|--askpass -k|--reset-timestamp -P|--preserve-groups -p|--prompt="
     )
     options, inner = _split_options(command.argv[1:], known)
+    assignments = list(itertools.takewhile(ASSIGNMENT.fullmatch, inner))
+    if assignments:  # options may follow them too
+        later_options, inner = _split_options(inner[len(assignments) :], known)
+        options += later_options
     user = "root"
     kept = {name for name in command.env if _SUDO_KEEPS.fullmatch(name)}
     if "--login" in dict(options):
         command = _logged_in(command)
     for name, value in options:
         if name == "--user":
-            user = _known(value).removeprefix("#")
+            user = _user(value)
         elif name == "--chdir":
             command = command.in_directory(value)
         elif name == "--preserve-env" and value:
@@ -239,9 +264,8 @@ def _sudo(command: Invocation) -> Invocation:
         command = command.as_user(user)
     if not inner and names & {"--login", "--shell"}:
         inner = ["sh"]
-    return _after_assignments(
-        command.without_variables(name for name in command.env if name not in kept), inner
-    )
+    command = command.without_variables(name for name in command.env if name not in kept)
+    return _after_assignments(command, [*assignments, *inner])
 
 
 def _su(command: Invocation) -> Invocation:
@@ -265,10 +289,10 @@ def _su(command: Invocation) -> Invocation:
     if "--user" in options:
         if options.keys() & {"--command", "--shell", "--login"}:
             raise ValueError("it does not take -u together with -c, -s or -l")
-        return command.as_user(_known(options["--user"])).running(plain)
+        return command.as_user(_user(options["--user"])).running(plain)
     user, *arguments = plain or ["root"]
     script = ("-c", options["--command"]) if "--command" in options else ()
-    return command.as_user(_known(user)).running((options.get("--shell", "sh"), *script, *arguments))
+    return command.as_user(_user(user)).running((options.get("--shell", "sh"), *script, *arguments))
 
 
 def _logged_in(command: Invocation) -> Invocation:
@@ -285,7 +309,7 @@ def _with_unread_profile(command: Invocation) -> Invocation:
 def _gosu(command: Invocation) -> Invocation:
     if len(command.argv) < 2:
         return command.running(())
-    user = _known(command.argv[1])
+    user = _user(command.argv[1])
     if command.container is None and ":" in user:
         user, _, group = user.partition(":")
         command = command.dropping("the group", group)
@@ -410,7 +434,6 @@ def _without_interpreter_options(command: Invocation) -> Invocation:
 
 
 _READERS: Final[Mapping[str, Callable[[Invocation], Invocation | None]]] = {
-    "$": _prompt,
     "exec": _exec,
     "command": _exec,
     "env": _env,

@@ -107,7 +107,9 @@ def process_of(user, shell="/bin/sh", env=None):
 
 def engines_of(process, user):
     with acting_as(user.pw_uid, user.pw_gid):
-        return running_engines({process.pid: process}, lambda argv: True, HostView(), frozenset())[0]
+        return running_engines({process.pid: process}, lambda argv: "vllm" in argv, HostView(), frozenset())[
+            0
+        ]
 
 
 @pytest.mark.skipif(not Path(SYSTEM_PYTHON).exists(), reason="needs an interpreter that every user can run")

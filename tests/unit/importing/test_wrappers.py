@@ -153,6 +153,7 @@ def test_a_given_script_is_followed_as_bash_runs_it(found, vllm, outer, inner):
         ("sudo -Eu svc", "svc", "A B TZ"),
         ("sudo --user=#1000 --preserve-env=B C=3", "1000", "B C TZ"),
         ("sudo -iu svc env A=$A", "svc", "A TZ"),
+        ("[me@host srv]$ sudo C=3 -u svc", "svc", "C TZ"),
         ("runuser -u svc -- sudo", "", "TZ"),
     ],
 )
@@ -217,6 +218,7 @@ def test_an_engine_in_a_container_keeps_its_user_there(imported, files):
     assert (table["docker_args"], table.get("user")) == (["--user=1000"], None)
     assert (table["env"], table["cpus"], table["devices"]) == ({"A": "1"}, "2", [3])
     assert "nothing is taken" not in remarks
+    assert "no engine was found" not in remarks
 
 
 def test_dockers_options_are_kept_or_listed(imported):
@@ -255,6 +257,12 @@ def test_a_file_that_gives_nothing_is_named(found):
     assert engine.remarks[-1].startswith("nothing is taken from b.sh")
 
 
+def test_a_container_without_an_engine_is_named(found):
+    engine = found("docker run -e UNSET proxy\nvllm serve /m")
+    assert engine.container is None
+    assert engine.remarks[-1].endswith("the containers of a.sh:1")
+
+
 def test_a_script_counts_as_often_as_it_is_started(write):
     files = {
         "x/b.sh": "vllm serve /x$1",
@@ -286,6 +294,15 @@ def test_a_script_counts_as_often_as_it_is_started(write):
         ("su - svc\nvllm serve /m", "a.sh:1: this opens a shell of another user"),
         ("su svc <<END\nvllm serve /m\nEND", "a.sh:1: an engine's command is in a here-document"),
         ("nohup " * 30 + "vllm serve /m", "a.sh: line 1 has more than 24 wrappers"),
+        ("sudo -u '' vllm serve /m", "its user is empty"),
+        ("nohup KEY=a/secret vllm serve /m", "through KEY=, which"),
+        ("$ export VLLM_API_KEY=k\n$ vllm serve /m", "a.sh:1: export has no effect"),
+        ("docker run $OPTIONS i vllm serve /m", "a.sh:1: $OPTIONS is not set"),
+        ("docker exec -it -u svc e bash\nvllm serve /m", "a.sh:1: the engine may be meant to run in"),
+        pytest.param(f"sudo -{'H' * 200} vllm serve /m", "more than 100 options", id="options"),
+        pytest.param(
+            f"taskset -c {'0-4000,' * 2000}1 vllm serve /m", "more than kvtierctl reads", id="ranges"
+        ),
         ("bash b.sh", "a.sh:1 starts b.sh, which was not given"),
         (
             {"a.sh": "tmux new 'sh b.sh'", "b.sh": "vllm serve /m"},
