@@ -437,8 +437,8 @@ class _ScriptFollower:
             and (file := self._sourced(arguments[0], state.directory))
         ):
             return self._source(*file, arguments[1:], state, place)
-        if program == "eval":
-            return self._eval(" ".join(arguments), line, state, place)
+        if program == "eval" and (body := self._parse_eval(" ".join(arguments), line)):
+            return self.run(body, state, place)
         if program in BUILTINS:
             # Each argument may add a variable, and each change copies them all.
             changes = len(arguments) + len(declared)
@@ -477,12 +477,18 @@ class _ScriptFollower:
         )
         return CommandOutcome(outcome.line, success, failure)
 
-    def _eval(self, text: str, line: int, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
+    def _parse_eval(self, text: str, line: int) -> tree.CommandList | None:
+        """``None`` if the text is incomplete without its unknown parts, which may close a quote."""
         for unknown in unknowns(text):
             self.assumed.append(
                 Unknown(line, f"eval {unknown.text}", "may set variables, which are not read")
             )
-        return self.run(ScriptParser(text, line, self._budget).parse(), state, place)
+        try:
+            return ScriptParser(text, line, self._budget).parse()
+        except ValueError:
+            if is_known(text):
+                raise
+            return None
 
     def _jump(
         self, keyword: str, arguments: list[str], line: int, state: ShellState, place: _ScriptPlace

@@ -26,6 +26,7 @@ ENDLESS = {
     "functions": doubling("THIS() { LAST; LAST; }", 18) + "n18",
     "eval": "a='eval $a'; eval $a",
     "background jobs": "x & " * 30_000,
+    "long chain": "x && " * 30_000,
     "defaults": "echo " + "${a:-" * 400,
     "substitutions": "echo " + '"$(' * 400,
     "merged mappings": "x: &n0 {k: v}\n" + doubling("THIS: &THIS {<<: [*LAST, *LAST]}") + service("<<: *n30"),

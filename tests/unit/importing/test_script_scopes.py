@@ -51,6 +51,10 @@ def test_the_engine_is_the_one_that_bash_starts(found, script):
         ("export IP=<node ip>\nvllm serve /a", "s.sh:1: <node ip> is a placeholder"),
         ("M=/snapshots/*\nvllm serve $M", "s.sh:2: /snapshots/* is a pattern"),
         ("exec vllm serve /a\n--port 1", "s.sh:2: --port follows a line without a backslash"),
+        (
+            """c="vllm serve 'a b'"\nx || c="vllm serve 'a c'"\neval $c""",
+            "s.sh:2: $c depends on the condition",
+        ),
         ("set -e; false\nvllm serve /a", "never reaches"),
         ('c=(vllm serve /a); exit\n"${c[@]}"', "never reaches"),
         ("if x; then . /a/bin/activate\nelse . /b/bin/activate; fi; vllm serve /a", "s.sh:2: which Python"),
