@@ -35,6 +35,9 @@ from kvtierd.importing.wrappers import ASSIGNMENT, SHELL, bare_engine, shell_cal
 from kvtierd.plan.environment import is_search_path
 
 MAX_NESTING: Final = 24
+_STEPS_PER_PROGRAM: Final = 50  # each plugin is asked whether it is an engine
+_STEPS_PER_ENGINE: Final = 2000  # it is converted and planned
+_STEPS_PER_ARGUMENT: Final = 20  # of an engine
 _STEPS_PER_READ: Final = 2000  # reading as another user starts a process
 # What guides leave to be filled in: xx.xx.xx.1, xxxx, /path/to/model, <node ip>.
 _PLACEHOLDER: Final = re.compile(r"\bx{1,3}\.x{1,3}\.|^x{3,}\d*$|/path/to/|<[\w -]+>$", re.IGNORECASE)
@@ -211,6 +214,7 @@ class _Search:
             raise ValueError(f"line {self._line_of(command)} has more than {MAX_NESTING} wrappers and shells")
         if only_mentions(command):
             return command
+        self._budget.spend(self._line_of(command), steps=_STEPS_PER_PROGRAM)
         if command.program in CLIENT_PROGRAMS:
             return self._follow_docker(command)
         try:
@@ -258,6 +262,8 @@ class _Search:
         return self._files.first_line(command.file) - 1 + int(command.where.rpartition(":")[2])
 
     def _add_engine(self, engine: Invocation) -> None:
+        steps = _STEPS_PER_ENGINE + _STEPS_PER_ARGUMENT * (len(engine.argv) + len(engine.env))
+        self._budget.spend(self._line_of(engine), steps=steps)
         self.faults += engine.faults
         self.faults += self.faults_in(engine, engine.argv, engine.env)
         for name in filter(_KEY_OR_CARDS.fullmatch, engine.variables_removed_by("sudo")):
@@ -381,6 +387,7 @@ class _Search:
         for command in script.unreached:
             is_mention = only_mentions(surroundings.running(command.words))
             place = self._files.place(command.line, file)
+            self._budget.spend(command.line, steps=1 if is_mention else _STEPS_PER_PROGRAM)
             if not is_mention and self._starts_engine(command.words):
                 self.dead_ends.append(f"the script never reaches the engine's command at {place}")
             elif not self.engines and _COMMAND_IN_VARIABLE.match(" ".join(command.words)):

@@ -55,6 +55,7 @@ def test_the_engine_is_the_one_that_bash_starts(found, script):
             """c="vllm serve 'a b'"\nx || c="vllm serve 'a c'"\neval $c""",
             "s.sh:2: $c depends on the condition",
         ),
+        pytest.param("vllm serve /a &\n" * 200, "expands to more than", id="too many engines"),
         ("set -e; false\nvllm serve /a", "never reaches"),
         ('c=(vllm serve /a); exit\n"${c[@]}"', "never reaches"),
         ("if x; then . /a/bin/activate\nelse . /b/bin/activate; fi; vllm serve /a", "s.sh:2: which Python"),
