@@ -10,6 +10,7 @@ from typing import Any, Final
 from kvtierd.command_lines.unit_file import Assignment, Unit, ends_with_backslash
 from kvtierd.quantities import format_cpu_list, parse_cpu_list, size_setting
 
+MAX_CPU_RANGES: Final = 1024
 _TAKEN: Final = (
     "ExecStart", "Environment", "EnvironmentFile", "UnsetEnvironment", "User", "Group", "SupplementaryGroups",
     "DynamicUser", "WorkingDirectory", "CPUAffinity", "AllowedCPUs", "Nice", "MemoryMax",
@@ -29,9 +30,10 @@ _STOPS: Final = {
 _DROPPED: Final = {
     r"(Protect|Private|Restrict|SystemCall|SocketBind|Device)\w+|(ReadOnly|ReadWrite|Inaccessible|NoExec|Exec)(Paths|Directories)"
     r"|NoNewPrivileges|CapabilityBoundingSet|SecureBits|LockPersonality|MemoryDenyWriteExecute|TemporaryFileSystem"
-    r"|ProcSubset|UMask|SELinuxContext|AppArmorProfile|SmackProcessLabel|IPEgressFilterPath": (
+    r"|ProcSubset|SELinuxContext|AppArmorProfile|SmackProcessLabel|IPEgressFilterPath": (
         "THE SANDBOX IS LOST: kvtierd runs the engine with all rights of its user, without {}"
     ),
+    r"UMask": "{} is dropped: under kvtierd, the engine makes its files with the mask 0022",
     r"Exec\w+": "kvtierd does not run the commands of {}; see whether the engine needs them",
     r"RuntimeDirectory|(Load|Set|Import)Credential\w*": (
         "the files of {} vanish with the old unit; see whether the engine needs them"
@@ -134,8 +136,12 @@ def resource_settings(unit: Unit, remarks: list[str]) -> dict[str, Any]:
 
 def _cpus(unit: Unit, key: str) -> set[int]:
     cpus: set[int] = set()
+    range_count = 0
     for directive in unit.all(key):
         ranges = set(re.findall(r"""[^ \t,"']+""", directive.value))
+        range_count += len(ranges)
+        if range_count > MAX_CPU_RANGES:
+            raise ValueError(f"{directive.where}: {key} has more than {MAX_CPU_RANGES:,} ranges")
         try:
             cpus.update(parse_cpu_list(",".join(ranges)))
         except ValueError:

@@ -188,7 +188,7 @@ class _Search:
         for command in service.commands:
             self.started.update(command.sources[1:])
             self.follow(command)
-        self.engines[first:] = map(service.without_login_variables, self.engines[first:])
+        self.engines[first:] = map(service.completed, self.engines[first:])
 
     def _check_services(self) -> None:
         """A unit that seems to start no engine may start that of another file, with its own user and variables."""
@@ -196,7 +196,8 @@ class _Search:
         for command in self._services:
             if not any(command.file in engine.sources for engine in self.engines):
                 why = f"{command.where}: ExecStart runs {command.program}, from which no engine's command is reached"
-                self.dead_ends.append(why)
+                if not any(dead_end.startswith(f"{command.where} ") for dead_end in self.dead_ends):
+                    self.dead_ends.append(why)
                 if has_engine_without_unit:
                     self.faults.append(f"{why}; import the other files without this unit")
 

@@ -15,11 +15,12 @@ from kvtierd.importing.found import read_named
 
 MAX_NAMED_FILES: Final = 32
 MAX_UNIT_LINES: Final = 2000
+MAX_UNIT_CHARS: Final = 128 * 1024
 # systemctl set-property writes into the first two.
 SYSTEM_DIRECTORIES: Final = ("/etc/systemd/system.control", "/run/systemd/system.control", *DIRECTORIES)
 _FIRST_SIGN: Final = re.compile(r"^[ \t]*+(\[(Unit|Service)\][ \t]*$|ExecStart=)", re.MULTILINE)
 # What systemctl cat prints above each file.
-_UNIT_HEADING: Final = re.compile(r"\s*+# (/\S+\.service)[ \t]*\n")
+_UNIT_HEADING: Final = re.compile(r"\s*+# (/\S{1,1000}\.service)[ \t]*\n")
 _DROP_IN_HEADING: Final = re.compile(r"^(?=# /\S+\.conf[ \t]*$)", re.MULTILINE)
 
 
@@ -70,7 +71,7 @@ def _template_of(name: str) -> str:
 def load_service(path: Path, given: Mapping[Path, str]) -> ServiceFiles:
     """Reads one of the given files with its drop-ins. Raises ``ValueError`` with the place."""
     file = file_or_template(path)
-    text = given[path]
+    text = bounded_text(file, given[path])
     directory = Path(os.path.normpath(file.absolute())).parent
     if directory.suffix in {".wants", ".requires"}:
         directory = directory.parent
@@ -90,7 +91,9 @@ def load_service(path: Path, given: Mapping[Path, str]) -> ServiceFiles:
         drop_in_text = given[drop_in] if drop_in in given else read_named(drop_in, file)
         if drop_in_text is None:
             raise ValueError(f"{drop_in}: this drop-in cannot be read as UTF-8 text by the owner of {file}")
-        assignments += parse(str(drop_in), drop_in_text)
+        assignments += parse(str(drop_in), bounded_text(drop_in, drop_in_text))
+        if len(assignments) > MAX_UNIT_LINES:
+            break
     if len(assignments) > MAX_UNIT_LINES:
         raise ValueError(f"{file}: it has more than {MAX_UNIT_LINES:,} directives")
 
@@ -104,6 +107,13 @@ def load_service(path: Path, given: Mapping[Path, str]) -> ServiceFiles:
     for_systemd = tuple(each for each in assignments if not each.section.startswith("X-"))
     unit = Unit(str(file), tuple(map(str, unmasked)), for_systemd)
     return ServiceFiles(unit, name, original.parent, remarks)
+
+
+def bounded_text(file: Path, text: str) -> str:
+    """The text of a unit, a drop-in or an environment file. Raises ``ValueError`` if it is too long for one."""
+    if len(text) > MAX_UNIT_CHARS:
+        raise ValueError(f"{file}: it has more than {MAX_UNIT_CHARS:,} characters")
+    return text
 
 
 def is_for_users(directory: Path) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import grp
+import itertools
 import os
 import posixpath
 import pwd
@@ -18,6 +19,7 @@ from kvtierd.command_lines.budget import ExpansionBudget
 from kvtierd.command_lines.docker import read_docker_line
 from kvtierd.command_lines.unit_file import Assignment, parse_environment_file
 from kvtierd.command_lines.unit_words import DirectiveReader, name_specifiers
+from kvtierd.command_lines.words import as_written
 from kvtierd.importing.directives import directive_faults, dropped_directives, resource_settings
 from kvtierd.importing.found import read_named, unknown_error
 from kvtierd.importing.given_files import GivenFiles
@@ -25,6 +27,7 @@ from kvtierd.importing.invocation import Invocation
 from kvtierd.importing.service_files import (
     MAX_NAMED_FILES,
     ServiceFiles,
+    bounded_text,
     entries_of,
     is_for_users,
     load_service,
@@ -51,11 +54,30 @@ class ImportedService(NamedTuple):
     commands: list[Invocation]
     login_variables: Mapping[str, str]
 
-    def without_login_variables(self, engine: Invocation) -> Invocation:
+    def completed(self, engine: Invocation) -> Invocation:
+        """An engine that its commands start, without the login variables and with the interpreter of its PATH."""
         if engine.container is not None:  # it has only what was passed on purpose
             return engine
         env = {name: value for name, value in engine.env.items() if self.login_variables.get(name) != value}
-        return dataclasses.replace(engine, env=env)
+        return _with_interpreter(dataclasses.replace(engine, env=env))
+
+
+def _with_interpreter(engine: Invocation) -> Invocation:
+    """A unit cannot activate a virtual environment, so it puts that environment at the front of PATH."""
+    is_started_by_systemd = engine.depth == 0  # which does not search the unit's PATH
+    if engine.python or "/" in engine.argv[0] or is_started_by_systemd:
+        return engine
+    system = _SEARCH_PATHS["PATH"].split(":")
+    entries = as_written(engine.env.get("PATH", "")).split(":")
+    own = list(itertools.takewhile(lambda entry: entry.startswith("/") and entry not in system, entries))
+    for directory in own:
+        if all(os.access(Path(directory, name), os.X_OK) for name in (engine.program, "python3")):
+            return dataclasses.replace(engine, python=str(Path(directory, "python3")))
+    if not own:
+        return engine
+    return engine.with_remark(
+        f"if {engine.program} comes from {own[0]}, write its interpreter as python in [[engine]] and [meta]"
+    )
 
 
 def read_service(path: Path, files: GivenFiles, budget: ExpansionBudget) -> ImportedService:
@@ -100,7 +122,12 @@ class _ServiceReader:
             (),
             env,
             directory=self._directory(),
-            remarks=(*self._remarks, *self._lost_groups(), *dropped_directives(self._unit)),
+            remarks=(
+                *self._remarks,
+                *self._user_remarks(),
+                *self._lost_groups(),
+                *dropped_directives(self._unit),
+            ),
             sources=tuple(dict.fromkeys(self._sources)),
             settings=settings,
             disable_command=self._disable_command(),
@@ -213,7 +240,8 @@ class _ServiceReader:
         text = self._files.texts[given] if given else read_named(path, Path(line.file))
         if text is not None:
             self._sources.append(path)
-            return [self._values.accepted(variable) for variable in parse_environment_file(str(path), text)]
+            variables = parse_environment_file(str(path), bounded_text(path, text))
+            return [self._values.accepted(variable) for variable in variables]
         if not _is_missing(path):
             raise ValueError(
                 f"{line.where}: {path} is not UTF-8 text, or you or the unit's owner may not read it"
@@ -224,6 +252,12 @@ class _ServiceReader:
             f"{line.where}: the optional {path} is not on this host; if the engine has it, give a copy as a further file"
         )
         return []
+
+    def _user_remarks(self) -> Iterator[str]:
+        if self._account is None:
+            yield f"{self._unit.file}: this host has no user {self._user}; make it before the engine starts here"
+        if self._is_user_unit:
+            yield f"{self._unit.file}: the variables that systemctl --user show-environment lists are not taken over"
 
     def _lost_groups(self) -> Iterator[str]:
         """kvtierd gives an engine the groups of its account, and no others."""

@@ -83,6 +83,21 @@ def test_a_script_gets_the_units_user_variables_and_arguments(files, start):
     assert (found.user, found.env, found.directory) == ("nobody", {"PORT": "2"}, os.getcwd())
 
 
+def test_the_interpreter_is_that_of_the_units_path():
+    file = unit("Environment=PATH=HERE/tools:HERE/env/bin:/usr/bin", "ExecStart=/usr/bin/env vllm serve /m")
+    assert "write its interpreter" in engine(file).remarks[0]
+    for name in ("tools/python3", "env/bin/python3", "env/bin/vllm"):
+        write(name).chmod(0o755)
+    assert engine(file).python == f"{os.getcwd()}/env/bin/python3"
+    assert engine(unit("Environment=PATH=HERE/env/bin", "ExecStart=vllm serve /m")).python == ""
+
+
+def test_a_user_that_this_host_lacks_is_kept_with_a_note():
+    found = engine(unit("User=NOBODY", START))
+    assert found.user == "NOBODY"
+    assert "has no user NOBODY" in found.remarks[0]
+
+
 def test_a_unit_that_reaches_no_engine_is_not_passed_over():
     script = write("other.sh", "vllm serve /m")
     assert "/nowhere/go.sh" in refusal(unit("ExecStart=/bin/bash /nowhere/go.sh"))
@@ -197,6 +212,7 @@ def test_a_users_unit_cannot_name_a_file_of_roots(optional):
         ("IPAddressDeny=any", "who can reach"),
         ("DeviceAllow=/dev/davinci3 rw", "chooses cards"),
         ("CPUAffinity=numa", "list of CPUs"),
+        pytest.param(f"CPUAffinity={' '.join(map(str, range(2000)))}", "ranges", id="cpu ranges"),
         ("MemoryMax=3GiB", "not a size"),
     ],
 )
