@@ -19,6 +19,7 @@ from kvtierd.command_lines.docker import CLIENT_PROGRAMS, DockerLine, read_docke
 from kvtierd.command_lines.script import BlockKind, Command, Script, read_script
 from kvtierd.command_lines.words import NOT_SET, PASTE_MARK, as_written, unknowns
 from kvtierd.errors import KvtierError
+from kvtierd.importing.container_client import beyond_client, file_variables
 from kvtierd.importing.found import FoundEngine, StartsEngine, read_named, unknown_error
 from kvtierd.importing.given_files import GivenFiles
 from kvtierd.importing.invocation import Invocation
@@ -31,7 +32,7 @@ from kvtierd.importing.preparations import (
 )
 from kvtierd.importing.service_files import file_or_template, is_drop_in, is_unit, writes_unit
 from kvtierd.importing.services import read_service
-from kvtierd.importing.wrappers import ASSIGNMENT, SHELL, bare_engine, shell_call, steps_to_unwrap, unwrap
+from kvtierd.importing.wrappers import SHELL, bare_engine, shell_call, steps_to_unwrap, unwrap
 from kvtierd.plan.environment import is_search_path
 
 MAX_NESTING: Final = 24
@@ -59,7 +60,11 @@ def engines_in_files(paths: Sequence[Path], starts_engine: StartsEngine) -> list
     search = _Search(files, starts_engine).read_files(outermost)
     if search.started:
         # A file that another one starts counts only there, with the variables and arguments that it gets.
-        outermost = [path for path in files.paths if path not in search.started] or files.paths[:1]
+        outermost = [path for path in files.paths if path not in search.started]
+        if not outermost:
+            raise unknown_error(
+                [f"{', '.join(map(str, paths))} start each other, so none is known to be the first"]
+            )
         search = _Search(files, starts_engine).read_files(outermost)
     if len(search.idle) == 1 and not any(engine.container for engine in search.engines):
         ((name, idle),) = search.idle.items()
@@ -171,9 +176,9 @@ class _Search:
         elif is_unit(file, text):
             self._read_service(file)
         elif is_compose(text):
-            env_file, variables = self._env_file(start, ".env") or (file, {})
+            start, variables = self._env_file(start, ".env", may_be_copy=False) or (start, {})
             self._open_files = [file]
-            self._read(read_compose(text, variables, budget=self._budget), start.with_source(env_file))
+            self._read(read_compose(text, variables, budget=self._budget), start)
         else:
             if writes_unit(text):
                 self.dead_ends.append(
@@ -309,6 +314,15 @@ class _Search:
         directory = command.directory or str(command.file.absolute().parent)
         return self._files.find(name, directory, besides=(*self._open_files, command.file))
 
+    def _using(self, command: Invocation, name: str, file: Path) -> Invocation:
+        """Notes that the command starts or reads a given file, and says so if that may be a copy."""
+        self.started.add(file)
+        named = command.path_of(name) or command.file.absolute().parent / name
+        if posixpath.normpath(named) != posixpath.normpath(file.absolute()):
+            remark = f"{file} is taken for {as_written(name)} of {command.file}"
+            command = dataclasses.replace(command, remarks=(*command.remarks, remark))
+        return command.with_source(file)
+
     def _read_named(self, command: Invocation, path: Path) -> str | None:
         """Any of the command's files may have chosen the path, so the owners of all must be able to read it."""
         self._budget.spend(self._line_of(command), steps=_STEPS_PER_READ * len(command.sources))
@@ -320,9 +334,7 @@ class _Search:
         path = command.path_of(name)
         is_script = SHELL.fullmatch(command.program) or name.endswith(".sh")
         if file := self._given(command, name):
-            self.started.add(file)
-            if name.startswith("/") and path != str(file.absolute()):
-                command = command.with_remark(f"{file} is taken for {as_written(name)}")
+            command = self._using(command, name, file)
         elif path and not self._open_files and command.container is None:
             text = self._read_named(command, Path(path))
             if text and (is_script or _SHEBANG.match(text)):
@@ -344,14 +356,14 @@ class _Search:
     def _run_text(
         self, command: Invocation, text: str, first_line: int, arguments: Sequence[str] | None
     ) -> None:
-        sourced_files = []
+        sourced_files: dict[Path, str] = {}
 
         def sourced(name: str, directory: str) -> tuple[str, int] | None:
             file = self._given(dataclasses.replace(command, directory=directory), name)
             # CANN's set_env.sh is not meant by a given file that happens to have its name.
             if file is None or ENVIRONMENT_OF_CANN.search(name):
                 return None
-            sourced_files.append(file)
+            sourced_files[file] = posixpath.join(directory, name)
             return self._files.texts[file], self._files.first_line(file)
 
         script = read_script(
@@ -363,9 +375,8 @@ class _Search:
             budget=self._budget,
             sourced=sourced,
         )
-        for file in dict.fromkeys(sourced_files):
-            self.started.add(file)
-            command = command.with_source(file)
+        for file, name in sourced_files.items():
+            command = self._using(command, name, file)
         self._read(script, command)
 
     def _read(self, script: Script, surroundings: Invocation) -> None:
@@ -414,16 +425,19 @@ class _Search:
         other = self.follow(redirected)
         document = " ".join(command.document)
         self._budget.spend(command.line, chars=8 * (len(document) + sum(map(len, command.redirections))))
-        if document and self._starts_engine(_plain_words([document])):
-            is_only_text = other is not None and only_mentions(other)
-            findings = self.dead_ends if is_only_text else self.faults
-            findings.append(
-                f"{invocation.where}: an engine's command is in a here-document; save that as a script"
-            )
+        why = "an engine's command is in a here-document; save that as a script"
+        if document and (other is None or not only_mentions(other)):
+            self._stop_at(invocation.running((command.words[0], document)), why)
+        elif document and self._starts_engine(_plain_words([document])):
+            self.dead_ends.append(f"{invocation.where}: {why}")
         if other is None or len(self.engines) > engines_before:
             return surroundings
         changes_user = (other.user, other.container) != (surroundings.user, surroundings.container)
-        if changes_user and _is_interactive(other):
+        own_names = ("$0", "${0}", "BASH_SOURCE", other.file.name)
+        starts_itself = not only_mentions(other) and any(
+            name in as_written(" ".join(other.argv)) for name in own_names
+        )
+        if changes_user and (starts_itself or _is_interactive(other)):
             return surroundings.with_faults(
                 f"{other.where}: this opens a shell of another user, in which the engine may be meant to run;"
                 " write runuser -u USER -- before the engine's command instead"
@@ -457,7 +471,12 @@ class _Search:
                 f'write container_client = "{command.program}" under [node] to keep that client'
             )
         name = as_written(container.value("name")) or command.where
-        self._containers[name] = made
+        earlier = self._containers.get(name, made)
+        if (earlier.container, earlier.env) != (made.container, made.env):
+            ambiguity = f"{command.where}: {earlier.where} makes another container named {name}; remove one"
+            self._containers[name] = made.with_faults(ambiguity)
+        else:
+            self._containers[name] = made
         engines_before = len(self.engines)
         entrypoint = [container.value("entrypoint")] if container.value("entrypoint") else []
         self.follow(made.running((*entrypoint, *container.command)))
@@ -465,7 +484,7 @@ class _Search:
             self._check_continuations(command)
             self.without_engine[name] = made.where
             if made.container and made.container.has_npus:
-                self.idle[name] = made
+                self.idle[name] = self._containers[name]
 
     def _enter_container(self, command: Invocation, *, may_wait: bool) -> None:
         entered = read_docker_line(command.argv, verbs={"exec"})
@@ -513,72 +532,32 @@ class _Search:
         # The container's name does not matter, and its variables are checked by their names.
         values = [value for option, value in line.options if option not in {"env", "name"}]
         faults = list(self.faults_in(command, values, {}))
-        faults += [f"{command.where}: {word} {NOT_SET}" for word in line.values("variable")]
-        for word in (*line.client_options, *command.env):
-            if other_daemon := re.match(
-                r"(-H|-c|--(host|context|remote|url)\b|DOCKER_(HOST|CONTEXT)$)", word
-            ):
-                faults.append(
-                    f"{command.where}: with {other_daemon[0]}, the container may be on another host"
-                )
-        if line.client_options:
-            command = command.dropping(command.program, *line.client_options)
         env: dict[str, str] = {}
         for name in line.values("env-file"):
-            if found := self._env_file(command, name):
-                command = command.with_source(found[0])
-                env |= found[1]
+            if found := self._env_file(command, name, may_be_copy=True):
+                command, variables = found
+                env |= variables
             else:
                 faults.append(f"{command.where}: the file of variables {as_written(name)} cannot be read")
-        for entry in line.values("env"):
-            if assignment := ASSIGNMENT.fullmatch(entry.strip()):
-                env[assignment[1]] = assignment[2]
-            elif entry in command.env:
-                env[entry] = command.env[entry]
-            elif entry in command.lost_variables:
-                faults.append(
-                    f"{command.where}: {command.lost_variables[entry]} removes {entry}; write its value"
-                )
-            else:
-                faults.append(f"{command.where}: {as_written(entry).partition('=')[0]} {NOT_SET}")
-        # Limits before the client hold for the client only.
-        limits = [*command.settings, *(["NUMA nodes"] if command.numa_nodes else [])]
-        if limits:
-            command = command.dropping(f"{' and '.join(limits)} of {command.program}'s client")
-        return dataclasses.replace(
-            _deeper(command).with_faults(*faults),
-            env=env,
-            python="",
-            settings={},
-            numa_nodes=(),
-            lost_variables={},
-        )
+        return beyond_client(_deeper(command).with_faults(*faults), line, env)
 
-    def _env_file(self, command: Invocation, name: str) -> tuple[Path, dict[str, str]] | None:
-        """The path and the variables of a file for docker or compose; ``None`` if it cannot be read."""
-        if path := self._given(command, name):
-            self.started.add(path)
-            text: str | None = self._files.texts[path]
+    def _env_file(
+        self, command: Invocation, name: str, *, may_be_copy: bool
+    ) -> tuple[Invocation, dict[str, str]] | None:
+        """The command with this file among its sources, and the file's variables; ``None`` if it cannot be read."""
+        path = Path(command.path_of(name) or command.file.parent / as_written(name))
+        given = self._given(command, name)
+        if given and (may_be_copy or given.absolute() == path.absolute()):
+            text: str | None = self._files.texts[given]
+            command = self._using(command, name, given)
         else:
-            path = Path(command.path_of(name) or command.file.parent / as_written(name))
             text = self._read_named(command, path)
+            command = command.with_source(path)
         if text is None:
             return None
         self._budget.spend(self._line_of(command), steps=text.count("\n"), chars=len(text))
         for_compose = is_compose(self._files.texts.get(command.file, ""))
-        variables = {}
-        for line in map(str.strip, re.sub(r"[\0-\4]", "", text).splitlines()):
-            if assignment := ASSIGNMENT.fullmatch(line.removeprefix("export ")):
-                variables[assignment[1]] = _compose_value(assignment[2]) if for_compose else assignment[2]
-            elif line in command.env:
-                variables[line] = command.env[line]
-        return path, variables
-
-
-def _compose_value(text: str) -> str:
-    """Unlike docker, compose removes quotes and comments from the values in a file."""
-    quoted = re.fullmatch(r"""(['"])(.*?)\1(\s+#.*)?""", text)
-    return quoted[2] if quoted else text.partition(" #")[0].strip()
+        return command, file_variables(text, command.env, for_compose=for_compose)
 
 
 def _plain_words(words: Sequence[str]) -> tuple[str, ...]:

@@ -263,6 +263,13 @@ def test_a_container_without_an_engine_is_named(found):
     assert engine.remarks[-1].endswith("the containers of a.sh:1")
 
 
+def test_a_file_of_another_directory_is_not_taken_silently(found):
+    engine = found({"x/a.sh": ". ./b.sh; vllm serve $M", "y/b.sh": "M=/m"})
+    assert engine.remarks == ("y/b.sh is taken for ./b.sh of x/a.sh",)
+    engine = found({"x/a.yml": "services:\n e: {image: i, command: 'vllm serve ${M:-/x}'}", "y/.env": "M=/y"})
+    assert engine.argv[-1] == "/x"
+
+
 def test_a_script_counts_as_often_as_it_is_started(write):
     files = {
         "x/b.sh": "vllm serve /x$1",
@@ -303,6 +310,13 @@ def test_a_script_counts_as_often_as_it_is_started(write):
         pytest.param(
             f"taskset -c {'0-4000,' * 2000}1 vllm serve /m", "more than kvtierctl reads", id="ranges"
         ),
+        ('[ $(id -u) = 0 ] && exec sudo -u svc "$0"\nvllm serve /m', "a.sh:1: this opens a shell of another"),
+        (f"if x; then {DOCKER} i sh; else {DOCKER} j sh; fi; vllm serve /m", "another container named e"),
+        (
+            {"a.sh": "su svc <<END\nsh b.sh\nEND", "b.sh": "vllm serve /m"},
+            "a.sh:1: an engine's command is in",
+        ),
+        ({"a.sh": "sh b.sh", "b.sh": "sh a.sh; vllm serve /m"}, "start each other"),
         ("bash b.sh", "a.sh:1 starts b.sh, which was not given"),
         (
             {"a.sh": "tmux new 'sh b.sh'", "b.sh": "vllm serve /m"},
