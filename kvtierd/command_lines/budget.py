@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 MAX_STEPS: Final = 300_000
-STEPS_PER_COMMAND: Final = 5  # besides its words; once for parsing it, and once each time that it runs
+STEPS_PER_COMMAND: Final = 15  # besides its words; once for parsing it, and once each time that it runs
 MAX_DEPTH: Final = 40
 MAX_WORD_CHARS: Final = 128 * 1024  # Linux passes no longer argument or variable to a program
 _CHARS_PER_STEP: Final = 32

@@ -92,7 +92,7 @@ class _BoundedLoader(yaml.SafeLoader):
 
     def fetch_more_tokens(self) -> None:
         try:
-            super().fetch_more_tokens()  # type: ignore[no-untyped-call]
+            super().fetch_more_tokens()
         except (OverflowError, ValueError):  # PyYAML passes the number of "\UFFFFFFFF" to chr()
             raise ValueError(f"line {self.line + 1} is not YAML: a number in it is out of range") from None
 
