@@ -76,7 +76,7 @@ def import_engines(
     # Only the drivers know which engines can use a pool, so one is tried out.
     trial = plan_for(_settings(tables | {"pool": {"dram": _TRIAL_POOL}}, engines), host, plugins)
     without_pool = [not gets_pool(engine, trial) for engine in engines]
-    if any(without_pool):
+    if any(without_pool):  # these must not lose a store of their own for a pool that they do not get
         engines = _engine_tables(found, plugins, secret_directory, keep_store=without_pool)
     pool_users = [engine for engine in engines if gets_pool(engine, trial)]
     trial_meta = tables["meta"]
@@ -91,7 +91,7 @@ def import_engines(
         _add_pool(tables, pool_users, conf_values(meta_conf), host, l2_bytes, remarks)
         remarks += meta_remarks(tables["meta"], tables["engine"])
     else:
-        remarks.append("no engine would use a pool, so the settings have none, and MemCache is not needed")
+        remarks.append("no pool is proposed, since no engine would use it")
     # The old engines hold their ports, cards and hugepages until they are stopped.
     npus = tuple(npu.model_copy(update={"hbm_used_bytes": None, "owner": None}) for npu in host.npus)
     hugepages = tuple(pool.model_copy(update={"free_pages": pool.total_pages}) for pool in host.hugepages)

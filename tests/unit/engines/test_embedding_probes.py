@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 
+from kvtierd.daemon.loop import NodeDaemon
 from kvtierd.engines.hangs import watch
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.proof import GenerationProof
@@ -15,7 +16,7 @@ from kvtierd.testing.loopback import Answer, LoopbackServer
 from kvtierd.units.backend import UnitProcess
 from kvtierd.workload.verify.proof import ProofOptions, prove
 from kvtierd.workload.verify.subject import managed
-from tests.support.node_lab import make_node
+from tests.support.node_lab import event_kinds, make_node, unit_spec
 from tests.support.plan_lab import engine, host, plan
 from tests.support.waiting import PATIENCE_SECONDS, until
 
@@ -104,6 +105,20 @@ async def test_the_route_is_found_once_for_each_start(server, planned, probes, p
 async def test_an_engine_that_computes_nothing_fails(planned, probes, plugin, routes, why):
     with pytest.raises(UnitError, match=why):
         await probes.send(planned(plugin, routes).units[0], "1", timeout_seconds=PATIENCE_SECONDS)
+
+
+async def test_an_sglang_that_generates_is_asked_for_no_embedding(server, planned, probes):
+    (spec,) = planned("sglang", {"/model_info": (200, {"is_generation": True}), "/generate": TOKEN}).units
+    for _ in range(2):
+        assert await probes.send(spec, "1", timeout_seconds=PATIENCE_SECONDS) is None
+    assert server.paths() == ["/model_info", "/generate", "/generate"]
+
+
+@pytest.mark.parametrize(("uses_pool", "events"), [(True, ["engine.embeds"]), (False, [])])
+def test_one_that_embeds_with_the_pool_gets_a_warning(tmp_path, uses_pool, events):
+    node = make_node(tmp_path)
+    NodeDaemon._warn_of_embedding_with_pool(mock.Mock(node=node), unit_spec("engine-e", uses_pool=uses_pool))
+    assert event_kinds(node) == events
 
 
 async def test_the_hang_watch_takes_the_route_that_made_it_ready(
