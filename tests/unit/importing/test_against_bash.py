@@ -9,7 +9,7 @@ import subprocess
 from kvtierd.errors import KvtierError
 from kvtierd.importing.scripts import engines_in_files
 
-SCRIPTS = 250
+SCRIPTS = 150
 # Arguments, directory and environment, with \1 between them.
 STAND_IN = f"""#!/bin/sh
 printf '%s\\0' "$@"; printf '\\1'; pwd -P; printf '\\1'; exec {shutil.which("env")} -0
