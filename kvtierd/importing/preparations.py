@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
+import os
 import posixpath
 import re
 from collections.abc import Sequence
@@ -23,6 +25,7 @@ _HANDLES_TEXT_OR_FILES: Final = re.compile(
 # These shape the process or the host. Their arguments are shown, since they say what to set elsewhere.
 _SHAPES: Final = re.compile(r"ulimit|umask|renice|taskset|prlimit|sysctl|cpupower|swapoff|modprobe")
 _KERNEL_SETTING: Final = re.compile(r"(^|[> \"'])/(proc/)?sys/")
+SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 ENVIRONMENT_OF_CANN: Final = re.compile(
     r"(ascend-toolkit|cann[^/]{0,60}|atb|memcache_hybrid|memfabric_hybrid)/(latest/)?set_env\.sh"
 )
@@ -83,3 +86,23 @@ def after_source(surroundings: Invocation, command: Invocation) -> Invocation:
         surroundings = dataclasses.replace(surroundings, python="")
         advice = "write its interpreter as python in [[engine]] and [meta]"
     return surroundings.with_remark(f"what {as_written(what)} sets is not read; {advice}")
+
+
+def with_interpreter_of_path(engine: Invocation) -> Invocation:
+    """Finds a virtual environment that was put at the front of PATH instead of being activated."""
+    is_started_by_systemd = (
+        bool(engine.disable_command) and engine.depth == 0
+    )  # which ignores the unit's PATH
+    if engine.python or engine.container or "/" in engine.argv[0] or is_started_by_systemd:
+        return engine
+    system = SYSTEM_PATH.split(":")
+    entries = as_written(engine.env.get("PATH", "")).split(":")
+    own = list(itertools.takewhile(lambda entry: entry.startswith("/") and entry not in system, entries))
+    for directory in own:
+        if all(os.access(f"{directory}/{name}", os.X_OK) for name in (engine.program, "python3")):
+            return dataclasses.replace(engine, python=posixpath.join(directory, "python3"))
+    if not own:
+        return engine
+    return engine.with_remark(
+        f"if {engine.program} comes from {own[0]}, write its interpreter as python in [[engine]] and [meta]"
+    )

@@ -29,6 +29,7 @@ from kvtierd.importing.preparations import (
     after_conditional_activation,
     after_source,
     only_mentions,
+    with_interpreter_of_path,
 )
 from kvtierd.importing.service_files import file_or_template, is_drop_in, is_unit, writes_unit
 from kvtierd.importing.services import read_service
@@ -237,6 +238,8 @@ class _Search:
             self._start_script(shell.command, shell.file, shell.arguments)
             return command
         if engine := bare_engine(command, self._starts_engine):
+            if any(word.partition("=")[0] == "--help" for word in engine.argv):
+                return command
             self._add_engine(engine)
             return None
         if shell is not None or self._start_script(command, command.argv[0], command.argv[1:]):
@@ -284,7 +287,7 @@ class _Search:
             engine = engine.with_remark(
                 f"where {program} is installed is not known; write its interpreter as python in [[engine]] and [meta]"
             )
-        self.engines.append(engine)
+        self.engines.append(with_interpreter_of_path(engine))
 
     def _stop_at(self, command: Invocation, why: str) -> Invocation:
         """Stops the import if a command that cannot be followed names an engine, or a given script with one."""

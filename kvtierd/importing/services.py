@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import grp
-import itertools
 import os
 import posixpath
 import pwd
@@ -19,11 +18,11 @@ from kvtierd.command_lines.budget import ExpansionBudget
 from kvtierd.command_lines.docker import read_docker_line
 from kvtierd.command_lines.unit_file import Assignment, parse_environment_file
 from kvtierd.command_lines.unit_words import DirectiveReader, name_specifiers
-from kvtierd.command_lines.words import as_written
 from kvtierd.importing.directives import directive_faults, dropped_directives, resource_settings
 from kvtierd.importing.found import read_named, unknown_error
 from kvtierd.importing.given_files import GivenFiles
 from kvtierd.importing.invocation import Invocation
+from kvtierd.importing.preparations import SYSTEM_PATH
 from kvtierd.importing.service_files import (
     MAX_NAMED_FILES,
     ServiceFiles,
@@ -36,7 +35,7 @@ from kvtierd.plan.environment import is_search_path
 
 # What a command finds for ${PATH} and the like, unless the unit sets them.
 _SEARCH_PATHS: Final = {
-    "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+    "PATH": SYSTEM_PATH,
     "LD_LIBRARY_PATH": "",
     "PYTHONPATH": "",
 }
@@ -55,29 +54,11 @@ class ImportedService(NamedTuple):
     login_variables: Mapping[str, str]
 
     def completed(self, engine: Invocation) -> Invocation:
-        """An engine that its commands start, without the login variables and with the interpreter of its PATH."""
+        """An engine that its commands start, without the login variables."""
         if engine.container is not None:  # it has only what was passed on purpose
             return engine
         env = {name: value for name, value in engine.env.items() if self.login_variables.get(name) != value}
-        return _with_interpreter(dataclasses.replace(engine, env=env))
-
-
-def _with_interpreter(engine: Invocation) -> Invocation:
-    """A unit cannot activate a virtual environment, so it puts that environment at the front of PATH."""
-    is_started_by_systemd = engine.depth == 0  # which does not search the unit's PATH
-    if engine.python or "/" in engine.argv[0] or is_started_by_systemd:
-        return engine
-    system = _SEARCH_PATHS["PATH"].split(":")
-    entries = as_written(engine.env.get("PATH", "")).split(":")
-    own = list(itertools.takewhile(lambda entry: entry.startswith("/") and entry not in system, entries))
-    for directory in own:
-        if all(os.access(Path(directory, name), os.X_OK) for name in (engine.program, "python3")):
-            return dataclasses.replace(engine, python=str(Path(directory, "python3")))
-    if not own:
-        return engine
-    return engine.with_remark(
-        f"if {engine.program} comes from {own[0]}, write its interpreter as python in [[engine]] and [meta]"
-    )
+        return dataclasses.replace(engine, env=env)
 
 
 def read_service(path: Path, files: GivenFiles, budget: ExpansionBudget) -> ImportedService:

@@ -362,3 +362,21 @@ def test_a_running_wrapper_is_not_taken_for_its_engine(tmp_path):
     assert (engine.argv, engine.env["OWN"], engine.settings["nice"]) == ((sys.executable, *argv), "1", 19)
     assert engine.settings.get("cpus", format_cpu_list(os.sched_getaffinity(1))) == str(CPU)
     assert of_others == []
+
+
+def test_an_environment_at_the_front_of_path_gives_the_interpreter(found, tmp_path):
+    script = f"export PATH={tmp_path}:$PATH\nvllm serve /m"
+    assert f"if vllm comes from {tmp_path}" in " ".join(found(script).remarks)
+    for name in ("vllm", "python3"):
+        (tmp_path / name).touch(0o755)
+    assert found(script).python == f"{tmp_path}/python3"
+
+
+def test_a_call_for_help_is_no_engine(found):
+    assert found("vllm serve --help >/dev/null\nvllm serve /m").argv == ("vllm", "serve", "/m")
+
+
+@pytest.mark.parametrize(("name", "l3"), [("openPangu-Embedded-7B", None), ("Qwen3-Embedding-8B", "off")])
+def test_a_model_for_embedded_devices_is_no_embedding_model(imported, name, l3):
+    table, _ = imported(f"vllm serve /weights/{name} --seed 1")
+    assert table["args"].get("l3") == l3

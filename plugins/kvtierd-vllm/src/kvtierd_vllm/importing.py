@@ -61,7 +61,8 @@ REASONS: Final = {
 _REASONS_WITH_KEPT_STORE: Final = {
     _TRANSFER: "its connectors stay; kvtierd always names their port and what a failed load does"
 }
-_EMBEDDING_NAME: Final = re.compile(r"embed|rerank|\b(bge|gte|e5|m3e)\b", re.IGNORECASE)
+# openPangu-Embedded generates text.
+_EMBEDDING_NAME: Final = re.compile(r"embed(?!ded)|rerank|\b(bge|gte|e5|m3e)\b", re.IGNORECASE)
 
 
 def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEngine | None:
