@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 MAX_STEPS: Final = 300_000
 STEPS_PER_COMMAND: Final = 15  # besides its words; once for parsing it, and once each time that it runs
 MAX_DEPTH: Final = 40
 MAX_WORD_CHARS: Final = 128 * 1024  # Linux passes no longer argument or variable to a program
+MAX_LINES: Final = 10_000
+_STEPS_PER_LINE: Final = 150  # what a plain command costs
 _CHARS_PER_STEP: Final = 32
 
 
@@ -18,10 +20,14 @@ class ExpansionBudget:
 
     Variables, functions and YAML's aliases can each double the work with every line, so a file's size bounds nothing.
     A step is about the work of reading one short word.
+
+    Args:
+        texts: The given files. Their lines add to the budget, so that a long script that does not expand is read.
     """
 
-    def __init__(self) -> None:
-        self._steps_left = MAX_STEPS
+    def __init__(self, texts: Iterable[str] = ()) -> None:
+        lines = sum(bool(line.strip()) for text in texts for line in text.splitlines())
+        self._steps_left = MAX_STEPS + _STEPS_PER_LINE * min(lines, MAX_LINES)
         self._depth = 0
 
     def spend(self, line: int, *, steps: int = 1, chars: int = 0) -> None:

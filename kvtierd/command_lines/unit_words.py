@@ -124,7 +124,7 @@ class DirectiveReader:
     def command(self, directive: Assignment, env: Mapping[str, str]) -> UnitCommand:
         """The words that the program gets."""
         where = directive.where
-        words = []
+        words: list[str] = []
         for written in _written_words(directive.value, where):
             if written == ";":
                 raise ValueError(

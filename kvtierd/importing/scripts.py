@@ -136,7 +136,7 @@ class _Search:
         self._files = files
         self._starts_engine = starts_engine
         self._inside = inside  # the container in which the scripts are run
-        self._budget = ExpansionBudget()
+        self._budget = ExpansionBudget(files.texts.values())
         self._open_files: list[Path] = []  # the scripts and compose files that are being read
         self._containers: dict[str, Invocation] = {}
         self._services: list[Invocation] = []  # the last command of each unit

@@ -263,7 +263,7 @@ class PolicyController:
         if saved.evict_high is not None or saved.evict_low is not None:
             await self._actions.adjust(lambda a: a.model_copy(update={"evict_high": None, "evict_low": None}))
             thresholds = f"{saved.evict_high}/{saved.evict_low}"
-            did(f"the MetaService's file has the thresholds of the settings again, instead of {thresholds}")
+            did(f"in the MetaService's file, the thresholds {thresholds} are set back to the settings")
         return undone
 
     # -- requests from the master
