@@ -20,7 +20,7 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from kvpack import closure, contents, nfpm, own_python, stage, wheels
+from kvpack import closure, contents, nfpm, offline, own_python, stage, wheels
 from kvpack.nfpm import Package, Release
 
 SOURCE = Path(__file__).resolve().parent.parent
@@ -58,12 +58,19 @@ def main() -> None:
     parser.add_argument("--package-version", help="default: the version of kvtierd")
     parser.add_argument("--release", default="1", help="counts packages of one version")
     parser.add_argument(
-        "--maintainer", default=os.environ.get("KVTIERD_MAINTAINER", "kvtierd <kvtierd@example.org>")
+        "--maintainer", default=os.environ.get("KVTIERD_MAINTAINER") or "kvtierd <kvtierd@example.org>"
     )
     parser.add_argument("--sign-with", type=Path, metavar="KEY", help="file with an OpenPGP secret key")
     parser.add_argument("--fast", action="store_true", help="little or no compression: for tests")
     parser.add_argument("--host-python", action="store_true", help="use the distribution's Python")
+    parser.add_argument("--complete", action="store_true", help="add wheels and checksums, for a release")
     arguments = parser.parse_args()
+    out = arguments.out.resolve()
+    if arguments.complete and any(out.glob("*")):
+        parser.error(
+            f"{out} is not empty, and its files would become part of the release. Name another --out."
+        )
+    architectures = arguments.arch or sorted(wheels.PLATFORMS, reverse=True)
     own = not arguments.host_python and stage.X_Y == own_python.X_Y and shutil.which("micromamba") is not None
     os.umask(0o022)
     release = Release(
@@ -77,10 +84,12 @@ def main() -> None:
     )
     with tempfile.TemporaryDirectory(prefix="kvtierd-packages-") as work:
         forms = arguments.form or ["deb", "rpm"]
-        for index, arch in enumerate(arguments.arch or sorted(wheels.PLATFORMS, reverse=True)):
-            build(
-                arch, forms, release, Path(work), arguments.out.resolve(), arguments.cache, noarch=index == 0
-            )
+        for index, arch in enumerate(architectures):
+            build(arch, forms, release, Path(work), out, arguments.cache, noarch=index == 0)
+    if arguments.complete:
+        offline.collect_wheels(SOURCE, architectures, out / "wheels", arguments.cache, release.epoch)
+        offline.write_checksums(out)  # last, so that an interrupted build has none
+        print(f"The release is in {out}, with wheels for Python {stage.X_Y} and {offline.CHECKSUMS}.")
     if not own:
         print(
             f"These packages have no Python: they install only where the distribution has Python {stage.X_Y}."

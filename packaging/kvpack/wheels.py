@@ -15,6 +15,7 @@ PLATFORMS = {
     for arch in ("x86_64", "aarch64")
 }
 SOURCE_ONLY = frozenset({"sdnotify"})  # pure Python; PyPI has no wheel of it
+SOURCE_ONLY_EPOCH = 315532800  # the time in their wheels: 1980, the earliest that a zip file can hold
 
 
 def target_options(arch: str) -> list[str]:
@@ -48,9 +49,9 @@ def download(entries: Mapping[str, str], arch: str, cache: Path) -> list[Path]:
              *target_options(arch))  # fmt: skip
         source = {name: text for name, text in entries.items() if name in SOURCE_ONLY}
         if source:
-            _pip(
-                "wheel", *_required(source, directory), "--wheel-dir", str(directory), "--no-build-isolation"
-            )
+            # pip's cache may hold a wheel that was built at another time, or by other tools.
+            options = ["--wheel-dir", str(directory), "--no-build-isolation", "--no-cache-dir"]
+            _pip("wheel", *_required(source, directory), *options, epoch=SOURCE_ONLY_EPOCH)
         done.touch()
     return sorted(directory.glob("*.whl"))
 

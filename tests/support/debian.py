@@ -16,8 +16,10 @@ ROOT = Path(__file__).parents[2]
 BUILD_SECONDS = 1800
 SUITE = "bookworm"
 # What a host has anyway; systemd for sysusers and systemctl, which work without a running one.
-PACKAGES = f"python3,python3.{sys.version_info.minor},systemd,passwd,procps,python3-pip,libcap2-bin"
-IMAGE_VERSION = 1  # one more when PACKAGES change
+PACKAGES = (
+    f"python3,python3.{sys.version_info.minor},systemd,passwd,procps,python3-pip,python3-venv,libcap2-bin"
+)
+IMAGE_VERSION = 2  # one more when PACKAGES change
 # An image for containers: no systemd, and what docker mounts into it (its init).
 CONTAINER_PACKAGES = f"python3,python3.{sys.version_info.minor},passwd,tini"
 CONTAINER_IMAGE = f"container-{SUITE}-1"
