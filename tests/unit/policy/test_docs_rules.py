@@ -14,8 +14,9 @@ def test_every_rule_is_documented_and_no_other():
     assert re.findall(r"^\| `([\w-]+)` \|", SECTION, re.MULTILINE) == list(RULES)
 
 
-def test_every_setting_is_explained():
-    assert [key for key in PolicySettings.model_fields if not re.search(rf"`{key}(`| = )", PAGE)] == []
+def test_every_setting_that_has_an_effect_is_explained():
+    left_out = [key for key in PolicySettings.model_fields if not re.search(rf"`{key}(`| = )", PAGE)]
+    assert left_out == ["unbalanced"]  # still accepted; settings.md says that it has no effect
 
 
 def test_the_rules_name_no_setting_that_is_gone():
