@@ -18,11 +18,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session")
 def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """All packages of this checkout; KVTIERD_TEST_DIST names a directory with ones that are built already."""
+    """What make release builds; KVTIERD_TEST_DIST names a directory with packages that are built already."""
     if os.environ.get("KVTIERD_TEST_DIST"):
         return Path(os.environ["KVTIERD_TEST_DIST"])
     directory = tmp_path_factory.mktemp("dist")
-    build_packages(directory)
+    build_packages(directory, "--complete")
     return directory
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shutil
 import subprocess
@@ -12,32 +11,16 @@ import pytest
 import trustme
 
 from tests.packaging.built import deb, needs, rpm
-from tests.support.debian import CannotHaveError, Debian, debian_image
+from tests.packaging.systems import RELEASES, assert_hits, needs_own_python, system
+from tests.support.debian import Debian
 
 PYTHON = "/usr/lib/kvtierd/bin/python"
-PACKAGES = "passwd,gcc,libc6-dev,ca-certificates,rpm"  # the demo compiles the emulated driver
-RELEASES = {11: "bullseye", 12: "bookworm", 13: "trixie"}
 
-pytestmark = pytest.mark.skipif(
-    not shutil.which("micromamba"),
-    reason="without micromamba on PATH the packages have no Python of their own",
-)
-
-
-def system(release: int, directory: Path) -> Debian:
-    suite = RELEASES[release]
-    try:
-        debian = Debian.unpack(debian_image(f"no-python-{suite}-1", PACKAGES, suite), directory)
-    except CannotHaveError as error:
-        pytest.skip(str(error))
-    assert not list(debian.path("/usr/bin").glob("python*"))
-    return debian
+pytestmark = needs_own_python
 
 
 def assert_the_demo_hits(debian: Debian) -> None:
-    demo = json.loads(debian.run("kvtierctl", "demo", "--no-compare", "--json").stdout)
-    assert demo["same_output"]
-    assert max(each["l3_tokens"] for each in demo["passes"]) > 0
+    assert_hits(debian.shell("kvtierctl demo --no-compare --json"))
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -8,6 +8,8 @@ TESTED_IN = {
     "install": "systemd/test_installed.py",
     "rpm": "systemd/test_installed_rpm.py",
     "plugin": "packaging/test_install.py",
+    "offline": "packaging/test_release.py",
+    "wheels": "packaging/test_release.py",
     "container": "packaging/test_container.py",
 }
 

@@ -1,0 +1,35 @@
+"""Guests that have no Python, and what the demo must show in a guest."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.support.debian import CannotHaveError, Debian, debian_image
+
+PACKAGES = "passwd,gcc,libc6-dev,ca-certificates,rpm"  # the demo compiles the emulated driver
+RELEASES = {11: "bullseye", 12: "bookworm", 13: "trixie"}
+
+needs_own_python = pytest.mark.skipif(
+    not shutil.which("micromamba"),
+    reason="without micromamba on PATH the packages have no Python of their own",
+)
+
+
+def system(release: int, directory: Path) -> Debian:
+    suite = RELEASES[release]
+    try:
+        debian = Debian.unpack(debian_image(f"no-python-{suite}-1", PACKAGES, suite), directory)
+    except CannotHaveError as error:
+        pytest.skip(str(error))
+    assert not list(debian.path("/usr/bin").glob("python*"))
+    return debian
+
+
+def assert_hits(demo_json: str) -> None:
+    demo = json.loads(demo_json)
+    assert demo["same_output"], demo
+    assert max(each["l3_tokens"] for each in demo["passes"]) > 0, demo
