@@ -15,7 +15,8 @@ import pytest
 
 from kvtierd.emulator.memory import cleanup, shm_dir_for
 
-EXAMPLE = Path(__file__).parents[2] / "examples/laptop-cluster"
+ROOT = Path(__file__).parents[2]
+EXAMPLE = ROOT / "examples/laptop-cluster"
 DIRECTORY = Path("/tmp/kvtierd-laptop")
 MARK = "LAPTOP_EXAMPLE_TEST"
 
@@ -49,9 +50,13 @@ def _nothing_stays():
 @pytest.mark.usefixtures("_nothing_stays")
 def test_it_runs_as_written(tmp_path):
     commands = re.findall(r"(?m)^\$ (.*)", (EXAMPLE / "README.md").read_text())
-    # Two looks of the test's own, before the three commands that end it all.
+    commands = [
+        re.sub(r"(.*)# exits with 1", r"code=0; \1|| code=$?; test $code = 1", line) for line in commands
+    ]
+    # Three looks of the test's own, before the three commands that end it all.
     commands[-3:-3] = [
         f"kvtierctl -s a.toml doctor --only cluster --only network >{tmp_path}/doctor",
+        f"curl -fsS http://127.0.0.1:9481/ >{tmp_path}/page",
         f"cp -P {DIRECTORY}/a/run/emulation/memory-of {tmp_path}",
     ]
     env = {name: value for name, value in os.environ.items() if not name.startswith("KVTIERD_")}
@@ -59,11 +64,16 @@ def test_it_runs_as_written(tmp_path):
     with (tmp_path / "output").open("w") as file:
         done = subprocess.run(
             ["timeout", "200", "bash", "-exc", "\n".join(commands)],
-            cwd=EXAMPLE, env=env, stdin=subprocess.DEVNULL, stdout=file, stderr=file, check=False,
+            cwd=ROOT, env=env, stdin=subprocess.DEVNULL, stdout=file, stderr=file, check=False,
         )  # fmt: skip
     output = (tmp_path / "output").read_text()
     print(output, *(file.read_text() for file in (*tmp_path.glob("doctor"), *DIRECTORY.glob("*.log"))))
     assert done.returncode == 0
     assert [int(count) > 0 for count in re.findall(r'"l3_tokens": ?(\d+)', output)][:3] == [False, True, True]
+    _, _, after_the_edit = output.partition("PYTHONMALLOC")
+    ready_counts = re.findall(r"engines: (\d) of 3 ready", after_the_edit)
+    assert ready_counts[0] == "2"
+    assert ready_counts[-1] == "3"
+    assert "shared.toml.replaced-" in after_the_edit
     assert left_running() == []
     assert not shm_dir_for(tmp_path).exists()
