@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 UNIT_PREFIX: Final = "kvtier-"
+EMULATED_NOTICE: Final = "EMULATED: not measured on an NPU. The figures show behaviour, not speed."
 # A unit's id as a word of a sentence. In a path or option, or as a service or container, it names another thing.
 _UNIT_ID: Final = re.compile(
     r"(?<![\w/.=@-])(?<!container )kvtier-(?=(?:endpoint|meta|pool|engine|gateway)-[\w-]++(?![./*]\w|[/*]))"

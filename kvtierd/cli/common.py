@@ -101,6 +101,12 @@ def socket_path(settings: Path | None, socket: Path | None, *, needs_settings: b
         return runtime / DEFAULT_SOCKET.name
 
 
+def names_a_node(settings: Path | None, socket: Path | None) -> bool:
+    """Whether an option or a variable names a node's settings or its socket."""
+    _, has_settings = settings_path(settings)
+    return has_settings or bool(socket or chosen["socket"] or os.environ.get("KVTIERD_SOCKET"))
+
+
 def connect(settings: Path | None, socket: Path | None, *, needs_settings: bool = False) -> ControlClient:
     """A client for the daemon; it connects with the first call."""
     from kvtierd.control.client import ControlClient

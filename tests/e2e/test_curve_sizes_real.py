@@ -100,9 +100,7 @@ def draw(curve, real, path):
     axes = figure.subplots()
     label = f"predicted at {POOL_MIB} MiB from one key of {1 / curve.sampling_rate:.0f}"
     axes.plot([p.factor for p in curve.points], [100 * p.hit_rate for p in curve.points], label=label)
-    axes.plot(
-        list(real), [100 * rate for rate in real.values()], "o", label="real MemCache pool of that size"
-    )
+    axes.plot(list(real), [100 * rate for rate in real.values()], "o", label="real MemCache, EMULATED driver")
     axes.set_xticks(list(real), [f"{factor:g}x\n{factor * POOL_MIB:.0f} MiB" for factor in real])
     axes.set(xlabel="pool size", ylabel="hit rate (%)", xlim=(0, 4.2), ylim=(0, 100))
     axes.grid(alpha=0.3)

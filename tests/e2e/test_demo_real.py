@@ -56,6 +56,7 @@ def test_two_demos_at_once_both_pass_keep_their_reports_and_leave_no_process(tmp
         comparison = json.loads(output)["comparison"]
         report = next(Path(file) for file in comparison["files"] if file.endswith("report.json"))
         assert json.loads(report.read_text())["runs"] == comparison["runs"]
+        assert "EMULATED" in report.with_name("comparison.svg").read_text()
 
 
 def test_a_failed_demo_gives_its_cause_once_and_leaves_nothing(tmp_path):

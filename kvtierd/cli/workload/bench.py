@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import json
 from pathlib import Path
@@ -14,13 +15,14 @@ from kvtierd.cli.common import (
     SettingsOption,
     SocketOption,
     connect,
+    names_a_node,
     print_json,
     print_text,
     was_given,
 )
 from kvtierd.cli.completion import EngineArgument, engine_names
 from kvtierd.cli.progress import progress
-from kvtierd.errors import UsageError
+from kvtierd.errors import KvtierError, UsageError
 
 if TYPE_CHECKING:
     from kvtierd.workload.load.runner import LoadSettings
@@ -150,7 +152,7 @@ def run(
     engine, salt, dataset, server, settings, summary {requests, succeeded, failed, seconds, prompt_tokens, output_tokens,
     requests_per_second, output_tokens_per_second, ttft_seconds {count, mean, std, min, max, p50, p75, p90, p95, p99},
     tpot_seconds, inter_token_seconds, e2e_seconds, errors [{kind, count, example}]}, tiers {looked_up_tokens, hit_tokens,
-    hit_rate, l1, l2, l3 {query_tokens, hit_tokens, hit_rate, share}}, timeline, notes.
+    hit_rate, l1, l2, l3 {query_tokens, hit_tokens, hit_rate, share}}, timeline, notes, emulated (null is unknown).
     """
     from kvtierd.workload.load.start import RunRequest, read_api_key, run_load
 
@@ -274,12 +276,17 @@ def _target(
     settings: Path | None,
     socket: Path | None,
 ) -> LoadTarget:
-    from kvtierd.workload.load.target import address_target, engine_target
+    from kvtierd.workload.load.target import address_target, engine_target, is_emulated_at
 
     if (url is None) == (engine is None):
         raise UsageError("name the server with --url, or one of this host's engines with --engine")
     if url is not None:
-        return address_target(url, metrics_url, kind)
+        target = address_target(url, metrics_url, kind)
+        if names_a_node(settings, socket):
+            # A run against an address needs no daemon, so it goes on without an answer.
+            with contextlib.suppress(KvtierError), connect(settings, socket) as client:
+                target = target._replace(emulated=is_emulated_at(client, url))
+        return target
     with connect(settings, socket) as client:
         return engine_target(client, cast("str", engine))
 
@@ -467,7 +474,7 @@ def report(
     Files: report.json, report.txt, report.html (self-contained), and as PNG and SVG ttft-distribution, ttft-over-time
     and comparison. JSON: runs [{label, complete, requests, failed, hit_rate, l1_share, l2_share, l3_share,
     ttft_mean_seconds, ttft_p50_seconds, ttft_p99_seconds, tpot_mean_seconds, e2e_mean_seconds,
-    output_tokens_per_second, ttft_reduction, speed_up, no_speed_up_because}], files.
+    output_tokens_per_second, ttft_reduction, speed_up, no_speed_up_because, emulated}], files.
     """
     from kvtierd.workload.report.write import write_report
 

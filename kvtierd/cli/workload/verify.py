@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvtierd.base.wording import state_sentence
+from kvtierd.base.wording import EMULATED_NOTICE, state_sentence
 from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, load, print_json, print_text
 from kvtierd.cli.completion import engine_names
 from kvtierd.errors import UsageError, WorkloadError
@@ -153,6 +153,8 @@ def verify(
             why=subject.detached,
             code="verify.no-l3",
         )
+    if subject.emulated and not proof.answered:
+        proof = dataclasses.replace(proof, remarks=(*proof.remarks, EMULATED_NOTICE))
     if as_json:
         print_json(_as_dict(proof))
     else:
@@ -250,7 +252,7 @@ def _managed(name: str, settings: Path | None, socket: Path | None, wait_seconds
             hint=f"kvtierctl why {subject.spec.id}",
             code="verify.not-ready",
         )
-    return dataclasses.replace(subject, detached=unit.remark if unit else "")
+    return dataclasses.replace(subject, detached=unit.remark if unit else "", emulated=plan.emulated)
 
 
 def _foreign(url: str, kind: str, env: list[str], api_key_file: Path | None) -> EngineUnderTest:

@@ -186,6 +186,7 @@ def run_load(
     about = {
         "label": request.label,
         "engine": target.engine,
+        "emulated": target.emulated,
         "salt": salt,
         "dataset": dataset,
         "notes": notes,

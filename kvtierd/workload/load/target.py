@@ -9,14 +9,19 @@ from kvtierd.base.wording import unit_name
 from kvtierd.control.client import ControlClient
 from kvtierd.errors import UnitError, WorkloadError
 from kvtierd.workload.load.counters import EngineCounters, driver_for
+from kvtierd.workload.load.http_stream import read_origin
 
 
 class LoadTarget(NamedTuple):
-    """Where to send requests, and where the engine's counters are read, if they can be."""
+    """Where to send requests, and where the engine's counters are read, if they can be.
+
+    ``emulated`` is ``None`` for a server that no daemon has described.
+    """
 
     url: str
     counters: EngineCounters | None
     engine: str = ""
+    emulated: bool | None = None
 
 
 def address_target(url: str, metrics_url: str | None, kind: str | None) -> LoadTarget:
@@ -52,7 +57,26 @@ def engine_target(client: ControlClient, name: str) -> LoadTarget:
     metrics = unit.get("metrics_url")
     plugin = unit.get("plugin")
     counters = EngineCounters(metrics, driver_for(plugin)) if metrics and plugin else None
-    return LoadTarget(base_url, counters, name)
+    return LoadTarget(base_url, counters, name, _plan(client).get("emulated"))
+
+
+def is_emulated_at(client: ControlClient, url: str) -> bool | None:
+    """Whether the node is emulated, if this is the address of its gateway or one of its engines; otherwise ``None``."""
+    plan = _plan(client)
+    urls = [(unit.get("talk") or {}).get("base_url") for unit in plan.get("units", [])]
+    urls.append((plan.get("gateway") or {}).get("url"))
+    is_its_own = _host_and_port(url) in map(_host_and_port, filter(None, urls))
+    return plan.get("emulated") if is_its_own else None
+
+
+def _host_and_port(url: str) -> tuple[str, int]:
+    origin = read_origin(url)
+    host = "127.0.0.1" if origin.host == "localhost" else origin.host
+    return host, origin.port
+
+
+def _plan(client: ControlClient) -> dict[str, Any]:
+    return dict(json.loads(client.get_plan().plan_json))
 
 
 def engine_unit(client: ControlClient, name: str) -> dict[str, Any]:
@@ -61,7 +85,7 @@ def engine_unit(client: ControlClient, name: str) -> dict[str, Any]:
     Raises:
         UnitError: there is none.
     """
-    units = [u for u in json.loads(client.get_plan().plan_json).get("units", []) if u.get("kind") == "engine"]
+    units = [u for u in _plan(client).get("units", []) if u.get("kind") == "engine"]
     for unit in units:
         if name in {
             unit["id"],

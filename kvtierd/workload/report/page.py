@@ -9,7 +9,7 @@ from typing import Any
 
 from kvtierd.base.readable import readable
 from kvtierd.workload.report.plots import RenderedPlot
-from kvtierd.workload.report.rows import Row
+from kvtierd.workload.report.rows import Row, emulation_notice
 from kvtierd.workload.report.table import comparison_tables, run_text
 
 _STYLE = """
@@ -26,10 +26,12 @@ th { font-weight: 600; border-bottom: 2px solid #888 }
 img { max-width: 100%; height: auto }
 pre { background: #f6f6f6; padding: .8rem; white-space: pre-wrap; font-size: 13px }
 .note { color: #555 }
+.emulated { position: sticky; top: 0; padding: .5rem .8rem; font-weight: 600; color: #fff; background: #8a4fbf }
 """
 _LEGEND = (
-    "TTFT: time to first token; saving and speed-up compare its mean with the first run. L1, L2, L3: share of prompt"
-    " tokens found in that tier. TPOT: mean time per output token. E2E: mean time per request."
+    "TTFT: time to first token; saving and speed-up compare its mean with the first run. L1, L2, L3: share of all"
+    " prompt tokens found in that tier; they add up to the hit rate. TPOT: mean time per output token."
+    " E2E: mean time per request."
 )
 
 
@@ -42,6 +44,7 @@ def page(
     parts = [
         "<!doctype html>\n<html lang=en><meta charset=utf-8><meta name=viewport content='width=device-width'>",
         f"<title>{_text(title)}</title><style>{_STYLE}</style>",
+        _origin(rows),
         f"<h1>{_text(title)}</h1>",
         _table(main, rows, "main"),
         _table(details, rows, "details"),
@@ -63,6 +66,15 @@ def page(
     ]
     parts.append(f"<p class=note>{_text(made_by)}</p></html>\n")
     return "".join(parts)
+
+
+def _origin(rows: Sequence[Row]) -> str:
+    """Keeps a forwarded page from passing for a measurement on an NPU."""
+    if notice := emulation_notice(rows):
+        return f"<p class=emulated>{_text(notice)}</p>"
+    if any(row["emulated"] is None for row in rows):
+        return "<p class=note>It was not recorded whether the server ran on an NPU or in emulation.</p>"
+    return ""
 
 
 def _table(table: Sequence[Sequence[str]], rows: Sequence[Row], css_class: str) -> str:

@@ -7,8 +7,10 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from kvtierd.base.readable import readable
 from kvtierd.workload.load.measure import RequestRecord
 from kvtierd.workload.needs import need
+from kvtierd.workload.report.rows import emulation_notice
 
 PURPOSE: Final = "draw the plots of a report"
 COLORS: Final = (
@@ -77,7 +79,7 @@ def distribution_plot(runs: Sequence[RunData]) -> RenderedPlot:
         if lines:  # named one by one: by itself a legend leaves out labels that begin with _
             labels = [line.get_label() for line in lines]
             axes.legend(lines, labels, loc="best", fontsize=9, frameon=False)
-    return _plotted(figure, "ttft-distribution", "Time to first token: distribution")
+    return _plotted(figure, runs, "ttft-distribution", "Time to first token: distribution")
 
 
 def timeline_plot(runs: Sequence[RunData]) -> RenderedPlot:
@@ -97,7 +99,7 @@ def timeline_plot(runs: Sequence[RunData]) -> RenderedPlot:
             above.tick_params(labelbottom=False)
             if not column:
                 above.set_ylabel("time to first token, s")
-                below.set_ylabel("hit rate")
+                below.set_ylabel("share of all tokens")
             good = [r for r in run.records if r.ok and r.ttft_seconds is not None]
             step = max(1, len(good) // MAX_POINTS)
             above.plot(
@@ -118,7 +120,7 @@ def timeline_plot(runs: Sequence[RunData]) -> RenderedPlot:
             _hit_rates(below, run.timeline)
             below.set_xlabel("seconds since the run's start")
         figure.axes[0].set_ylim(bottom=0)  # last: a limit ends the autoscaling of all shared axes
-    return _plotted(figure, "ttft-over-time", "Time to first token and hit rate over time")
+    return _plotted(figure, runs, "ttft-over-time", "Time to first token and hit rate over time")
 
 
 def comparison_plot(runs: Sequence[RunData]) -> RenderedPlot:
@@ -157,14 +159,14 @@ def comparison_plot(runs: Sequence[RunData]) -> RenderedPlot:
             text = "unknown" if rate is None else f"{rate:.1%}"
             right.text(place, bottoms[place] + 0.015, text, ha="center", fontsize=8)
         right.set_ylim(0, 1.05)
-        right.set_ylabel("share of prompt tokens found")
+        right.set_ylabel("share of all prompt tokens found")
         for axes in (left, right):
             axes.set_xticks(range(len(runs)), [_wrapped(run.label) for run in runs])
             axes.grid(visible=False, axis="x")
         handles, _ = right.get_legend_handles_labels()
         for axes in (left, right) if handles else (left,):
             axes.legend(loc="upper center", bbox_to_anchor=(0.5, 1.14), ncols=3, frameon=False)
-    return _plotted(figure, "comparison", "Runs compared")
+    return _plotted(figure, runs, "comparison", "Runs compared")
 
 
 def _hit_rates(axes: Any, timeline: Sequence[Mapping[str, Any]]) -> None:
@@ -202,10 +204,13 @@ def _legend(axes: Any) -> None:
         axes.legend(loc="best", fontsize=9, frameon=False)
 
 
-def _plotted(figure: Any, name: str, title: str) -> RenderedPlot:
+def _plotted(figure: Any, runs: Sequence[RunData], name: str, title: str) -> RenderedPlot:
     pyplot = _pyplot()
     try:
         with pyplot.rc_context(_STYLE):
+            # In the picture itself, because a plot is often passed on without its report.
+            if notice := emulation_notice([run.row for run in runs]):
+                figure.suptitle(readable(notice), color="#8a4fbf", fontweight="bold", fontsize=11)
             png = io.BytesIO()
             svg = io.StringIO()
             figure.savefig(png, format="png", dpi=130, metadata={"Software": None})

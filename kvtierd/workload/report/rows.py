@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from kvtierd.base.wording import EMULATED_NOTICE
+
 Row = dict[str, Any]
 
 
@@ -38,6 +40,8 @@ def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> st
             return f"no request of {name} succeeded"
         if not run["complete"]:
             return f"{name} is not complete ({run['ended']})"
+    if {was_emulated(base), was_emulated(other)} == {True, False}:
+        return "only one of the two runs was emulated"
     if _sent(base) != _sent(other):
         return "the two runs did not do the same work (requests, concurrency, length of answers or arrival differ)"
     tiers = other.get("tiers")
@@ -49,6 +53,25 @@ def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> st
     if before is not None and tiers["hit_rate"] <= before:
         return f"it had no more hits than the first run ({tiers['hit_rate']:.1%} and {before:.1%})"
     return ""
+
+
+def was_emulated(result: Mapping[str, Any]) -> bool | None:
+    """Whether a run was emulated. ``None`` is unknown, as for a foreign server or a run of 0.3.0 or earlier."""
+    recorded: bool | None = result.get("emulated")
+    source = (result.get("tiers") or {}).get("source", "")
+    if recorded is None and source.endswith("read as refengine"):
+        return True  # the reference engine computes on a CPU wherever it runs
+    return recorded
+
+
+def emulation_notice(rows: Sequence[Mapping[str, Any]]) -> str:
+    """The warning for whatever shows these runs; "" if none of them is known to be emulated."""
+    labels = [row["label"] for row in rows if row.get("emulated")]
+    if not labels:
+        return ""
+    if len(labels) == len(rows):
+        return EMULATED_NOTICE
+    return f"EMULATED, not measured on an NPU: {', '.join(labels)}"
 
 
 def _sent(run: Mapping[str, Any]) -> tuple[Any, ...]:
@@ -68,6 +91,7 @@ def _row(result: Mapping[str, Any], number: int) -> Row:
     return {
         "label": result.get("label") or f"run {number}",
         "complete": result["complete"],
+        "emulated": was_emulated(result),
         "ended": result["ended"],
         "requests": summary["requests"],
         "failed": summary["failed"],

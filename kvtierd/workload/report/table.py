@@ -6,7 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from kvtierd.base.readable import readable
-from kvtierd.workload.report.rows import Row
+from kvtierd.base.wording import EMULATED_NOTICE
+from kvtierd.workload.report.rows import Row, emulation_notice, was_emulated
 
 MAX_TABLE_COLUMNS = 100
 _METRICS = (
@@ -22,6 +23,8 @@ def run_text(result: Mapping[str, Any]) -> str:
     """One run: latencies, throughput, hits by tier, errors, notes."""
     summary = result["summary"]
     lines = [_headline(result)]
+    if was_emulated(result):
+        lines.append(EMULATED_NOTICE)
     head = ("", *(c.upper() for c in _COLUMNS))
     body = [
         (name, *("-" if not summary[key] else _cell(summary[key][c], c) for c in _COLUMNS))
@@ -52,6 +55,8 @@ def comparison_text(rows: Sequence[Row]) -> str:
         if lines:
             lines.append("")
         lines += _labelled(["RUN", *labels], grid([[name.upper() for name in head], *body], left=0))
+    if notice := emulation_notice(rows):
+        lines.insert(0, notice)
     lines += [
         f"no speed-up is reported for {row['label']}: {row['no_speed_up_because']}"
         for row in rows
@@ -73,9 +78,9 @@ def comparison_tables(rows: Sequence[Row]) -> list[list[list[str]]]:
     details = (
         ("Requests", "requests", str),
         ("Failed", "failed", str),
-        ("L1", "l1_share", percent),
-        ("L2", "l2_share", percent),
-        ("L3", "l3_share", percent),
+        ("L1 of all", "l1_share", percent),
+        ("L2 of all", "l2_share", percent),
+        ("L3 of all", "l3_share", percent),
         ("TPOT", "tpot_mean_seconds", duration),
         ("E2E", "e2e_mean_seconds", duration),
         ("Tokens/s", "output_tokens_per_second", "{:.1f}".format),
@@ -193,4 +198,8 @@ def _tiers(tiers: Mapping[str, Any]) -> list[str]:
             percent(tiers["hit_rate"]),
         )
     )
-    return [*grid(rows), f"(tokens, by the counters at {tiers['source']})"]
+    return [
+        *grid(rows),
+        f"(tokens, by the counters at {tiers['source']})",
+        "(a tier is asked for what the tiers above missed, and its hit rate is a share of that)",
+    ]

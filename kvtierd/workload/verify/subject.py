@@ -39,6 +39,7 @@ class EngineUnderTest:
     holds_pool: bool = False
     l3_optional: bool = False
     detached: str = ""
+    emulated: bool = False
 
     async def ask(self, call: HttpCall, *, timeout_seconds: float) -> bytes:
         """One request, with its key. Raises ``UnitError``."""

@@ -184,3 +184,10 @@ def evaluated(text):
     space = {name: name for name in names}
     exec("\n".join(line for line in lines if not line.startswith("from ")), space)
     return space
+
+
+def test_an_address_needs_no_daemon_even_if_one_is_named(run, dataset, tmp_path):
+    with serving(FakeOpenAi()) as url:
+        code, out, err = run(*form(url, dataset, tmp_path, "--json", "--socket", tmp_path / "none"))
+    assert code == 0, err
+    assert json.loads(out)["emulated"] is None

@@ -99,6 +99,8 @@ def test_files(tmp_path):
             assert height > 300
         if file.suffix == ".svg":
             assert ET.fromstring(data).tag.endswith("svg")
+        if file.suffix != ".png":
+            assert b"EMULATED" not in data
     report = json.loads((tmp_path / "out" / "report.json").read_text())
     assert [r["label"] for r in report["runs"]] == ["no cache", "prefix cache + pool"]
     assert report["runs"][1]["speed_up"] == made.rows[1]["speed_up"]
@@ -210,3 +212,31 @@ def test_tables_fit_100_columns_with_every_figure(label):
 def test_the_timeline_has_room_for_a_run_that_is_slower_than_the_first():
     plot = timeline_plot([RunData("fast", records(0.1), [], {}), RunData("slow", records(800), [], {})])
     assert "800" in {text.strip() for text in ET.fromstring(plot.svg).itertext()}
+
+
+def test_every_file_of_an_emulated_report_says_so(tmp_path):
+    runs = [run_directory(tmp_path / run["label"], run | {"emulated": True}) for run in (COLD, WARM)]
+    made = write_report(runs, tmp_path / "out")
+    texts = [file for file in made.files if file.suffix in {".svg", ".txt", ".html"}]
+    assert len(texts) == 5
+    assert [file.name for file in texts if "EMULATED" not in file.read_text()] == []
+    shown = Shown((tmp_path / "out/report.html").read_text()).text
+    assert shown.index("EMULATED") < shown.index("3.74 x")
+    assert "EMULATED" in run_text(WARM | {"emulated": True})
+
+
+def test_an_emulated_run_beside_a_real_one_is_named_and_gives_no_speed_up():
+    rows = rows_of([COLD | {"emulated": True}, WARM | {"emulated": False}])
+    assert comparison_text(rows).startswith("EMULATED, not measured on an NPU: no cache\n")
+    assert rows[1]["speed_up"] is None
+
+
+def test_a_run_of_an_earlier_release_does_not_pass_for_one_on_an_npu():
+    def shown(run):
+        return Shown(page(rows_of([run]), [run], [], made_by="us")).text
+
+    assert "emulated" not in COLD
+    assert "not recorded" in shown(COLD)
+    assert "not recorded" not in shown(COLD | {"emulated": False})
+    tiers = COLD["tiers"] | {"source": "http://e/metrics, read as refengine"}
+    assert "EMULATED" in shown(COLD | {"tiers": tiers})
