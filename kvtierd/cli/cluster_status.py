@@ -53,7 +53,8 @@ def render(reply: pb.ClusterStatusReply) -> RenderableType:
         shown_state = "stopped" if node.stopped else node.state
         state = styled(shown_state.replace("-", " "), style=_STYLES.get(shown_state, "bold red"))
         table.add_row(node.name + (" *" if node.this_node else ""), role_text(node), state, *_figures(node))
-    parts: list[RenderableType] = [styled(_headline(reply)), "", table]
+    head = styled(_headline(reply), ("  EMULATED" if reply.emulated else "", "bold magenta"))
+    parts: list[RenderableType] = [head, "", table]
     if hidden := nodes[MAX_ROWS:]:
         unwell = sum(bool(_faults(node)) for node in hidden)
         parts.append(f"and {len(hidden)} more, {unwell} of them with problems; --json lists all")
@@ -99,7 +100,7 @@ def _figures(node: pb.ClusterNode) -> tuple[str, str]:
 def _totals(reply: pb.ClusterStatusReply) -> list[str]:
     answering = [node for node in reply.nodes if node.HasField("engines_planned")]
     scope = "" if len(answering) == len(reply.nodes) else f" ({len(answering)} of {len(reply.nodes)} nodes)"
-    rates = [f"{tier.name} {tier.hit_rate:.1%}" for tier in reply.tiers if tier.HasField("hit_rate")]
+    rates = [_hit_rate(tier) for tier in reply.tiers if tier.HasField("hit_rate")]
     lines = [
         f"engines{scope}: {sum(n.engines_ready for n in answering)} of {sum(n.engines_planned for n in answering)} ready",
         f"hit rate{scope}: {', '.join(rates) or 'no running engine has had a request'}",
@@ -110,6 +111,11 @@ def _totals(reply: pb.ClusterStatusReply) -> list[str]:
             line += f" at the master's last look; these nodes bring {format_size(brought_bytes)} now"
         lines.append(line)
     return lines
+
+
+def _hit_rate(tier: pb.ClusterTier) -> str:
+    whole = "all tokens" if tier.name == "L1" else "the rest"
+    return f"{tier.name} {tier.hit_rate:.1%} of {whole}"
 
 
 def _is_taken_out(node: pb.ClusterNode) -> bool:

@@ -50,7 +50,7 @@ def status(
     JSON with --cluster: cluster, mode, master, epoch, pool_capacity_bytes, pool_used_bytes, at; tiers [{name, query_tokens,
     hit_tokens, hit_rate}]; nodes [{name, role, voter, witness, this_node, version, state ("ok", "problems", "no-answer",
     "too-old"), engines_ready, engines_planned, pool_bytes, planned_pool_bytes, problems, notes, stopped (on purpose)}];
-    notes (where the engines of one model differ).
+    notes (where the engines of one model differ); emulated.
     """
     if cluster:
         cluster_status(settings, socket, watch=watch, as_json=as_json)

@@ -47,7 +47,10 @@ def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) 
     parts: list[RenderableType] = [head]
     if reply.role:
         parts.append(styled(_role_line(reply), style="" if reply.master else "yellow"))
-    parts += ["", _tiers(reply, in_full=in_full), *map(styled, _ssd_lines(reply, in_full=in_full))]
+    parts += ["", _tiers(reply, in_full=in_full)]
+    if any(tier.HasField("hit_rate") for tier in reply.tiers[1:]):
+        parts.append(styled("each hit rate is a share of what the tiers above missed", style="dim"))
+    parts += map(styled, _ssd_lines(reply, in_full=in_full))
     parts += ["", _units(reply, summed_up), ""]
     if reply.HasField("gateway"):
         parts.append(styled(_gateway_line(reply.gateway, reply.node)))

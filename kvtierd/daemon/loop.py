@@ -481,7 +481,10 @@ class NodeDaemon:
         return self._controller.counts if self._controller is not None else {}
 
     def _surroundings(self) -> Surroundings:
-        return Surroundings(self._cluster_status.recent())
+        answers = self._cluster_status.recent()
+        if answers is None:
+            return Surroundings(awaited=self._cluster_status.known_nodes())
+        return Surroundings(answers)
 
     def _exporter_problem(self) -> str:
         return self._metrics_server.problem

@@ -9,9 +9,12 @@ import os
 import signal
 import subprocess
 import sys
+from urllib.request import urlopen
 
 import pytest
 
+from kvtierd.settings import load_settings
+from tests.support.fake_openai import FakeOpenAi, serving
 from tests.support.gateway_clients import Load, ask, reference_texts
 from tests.support.gateway_lab import TINY, GatewayNode, edit_settings, kvtierctl, wait_for_workers
 from tests.support.samples import check_sample
@@ -60,6 +63,30 @@ def test_the_samples_of_the_manual():
         sample(node, "status-trouble", "status", code=1)
         sample(node, "events", "events -u engine-ref2 -n 3")
         sample(node, "why", "why engine-ref2", may_be_longer=True)  # a busy host adds events
+
+
+def test_whatever_shows_a_figure_of_an_emulated_node_says_so(tmp_path):
+    dataset = tmp_path / "qa.jsonl"
+    dataset.write_text('{"question": "Why?", "answer": ""}\n')
+    outputs = (str(tmp_path / str(number)) for number in itertools.count())
+    with GatewayNode(count=1) as node, serving(FakeOpenAi()) as foreign_url:
+
+        def bench(*target):
+            load = ("--dataset", str(dataset), "--max-tokens", "2", "--output", next(outputs), "--json")
+            return json.loads(kvtierctl(node, "bench", "run", *target, *load))["emulated"]
+
+        exporter = f"http://{load_settings(node.settings).observe.exporter}"
+        with urlopen(f"{exporter}/status.json", timeout=30) as answer:
+            first_load = json.load(answer)
+        assert first_load["emulated"] is True
+        with urlopen(f"{exporter}/metrics", timeout=30) as answer:
+            assert b"\nkvtierd_emulated 1.0\n" in answer.read()
+        assert "EMULATED" in kvtierctl(node, "status", "--cluster")
+        assert "EMULATED" in kvtierctl(node, "verify", "ref", "--yes", "--length", "400")
+        assert bench("--engine", "ref") is True
+        assert bench("--url", node.url) is True
+        assert bench("--url", f"http://localhost:{node.engine_port}/v1") is True
+        assert bench("--url", foreign_url) is None
 
 
 def test_an_apply_is_a_note_until_it_is_done_also_when_the_daemon_is_killed():

@@ -1,4 +1,4 @@
-"""The status page in a headless Chromium (Debian's packages chromium and chromium-driver), driven over WebDriver."""
+"""The status page in a headless Chromium."""
 
 from __future__ import annotations
 
@@ -6,15 +6,13 @@ import asyncio
 import base64
 import contextlib
 import dataclasses
-import json
 import os
-import shutil
 from pathlib import Path
 
 import pytest
 
 from kvtierd.base.events import Event
-from kvtierd.base.http import http_request
+from kvtierd.base.wording import EMULATED_NOTICE
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
@@ -23,101 +21,14 @@ from kvtierd.daemon.verbs.cluster_status import cluster_message
 from kvtierd.observe.snapshot import PoolWindow, TierWindow
 from kvtierd.pool.machine import TierView
 from kvtierd.units.unit_state import UnitState
-from kvtierd.workload.demo import free_ports
 from kvtierd.workload.report.write import write_report
+from tests.support.browser import HAS_CHROMIUM, NO_CHROMIUM, browser
 from tests.support.cluster_samples import healthy_peers, healthy_summaries
 from tests.support.full_snapshot import NOW, UNIX, full, pool, snapshot, unit
 from tests.unit.workload.report.sample_runs import COLD, WARM, result, run_directory
 
-needs_chromium = pytest.mark.skipif(
-    shutil.which("chromedriver") is None or shutil.which("chromium") is None,
-    reason="Chromium is not here (apt-get install chromium chromium-driver)",
-)
-pytestmark = needs_chromium
+pytestmark = pytest.mark.skipif(not HAS_CHROMIUM, reason=NO_CHROMIUM)
 EVIL = "<img src=x onerror=\"document.title='pwned'\"><script>document.title='pwned'</script>&amp;"
-
-
-class Browser:
-    def __init__(self, url, session):
-        self._base = f"{url}/session/{session}"
-
-    async def _call(self, path, body=None, method="POST"):
-        answer = await http_request(
-            self._base + path, method=method, json_body=body, timeout_seconds=30, max_body_bytes=32 * 1024**2
-        )
-        value = json.loads(answer.body)["value"]
-        assert answer.status == 200, value
-        return value
-
-    async def open(self, url):
-        await self._call("/url", {"url": url})
-
-    async def run(self, script):
-        return await self._call("/execute/sync", {"script": script, "args": []})
-
-    async def until(self, script, seconds=15.0):
-        for _ in range(int(seconds / 0.1)):
-            if value := await self.run(script):
-                return value
-            await asyncio.sleep(0.1)
-        raise AssertionError(f"never true: {script}\n{await self.run('return document.body.innerText')}")
-
-    async def texts(self, selector):
-        found = await self.run(f"return [...document.querySelectorAll('{selector}')].map(e => e.innerText)")
-        return [" ".join(text.split()) for text in found]
-
-    async def screenshot(self):
-        return base64.b64decode(await self._call("/screenshot", method="GET"))
-
-    async def complaints(self):
-        return [e["message"] for e in await self._call("/se/log", {"type": "browser"})]
-
-    async def quit(self):
-        await self._call("", method="DELETE")
-
-
-@contextlib.asynccontextmanager
-async def browser(folder, width=1200, height=1500):
-    (port,) = free_ports(1)
-    with (folder / "chromedriver.log").open("wb") as log:
-        driver = await asyncio.create_subprocess_exec(
-            "chromedriver", f"--port={port}", stdout=log, stderr=log
-        )
-    url = f"http://127.0.0.1:{port}"
-    try:
-        for _ in range(100):
-            with contextlib.suppress(Exception):
-                if json.loads((await http_request(f"{url}/status")).body)["value"]["ready"]:
-                    break
-            await asyncio.sleep(0.1)
-        arguments = [
-            "--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--no-first-run",
-            f"--user-data-dir={folder / 'profile'}", f"--window-size={width},{height}",
-            # No internet: every name but ours fails.
-            "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1",
-        ]  # fmt: skip
-        options = {"args": arguments, "binary": shutil.which("chromium")}
-        wish = {
-            "browserName": "chrome",
-            "goog:chromeOptions": options,
-            "goog:loggingPrefs": {"browser": "ALL"},
-        }
-        answer = await http_request(
-            f"{url}/session",
-            method="POST",
-            json_body={"capabilities": {"alwaysMatch": wish}},
-            timeout_seconds=60,
-        )
-        made = json.loads(answer.body)["value"]
-        assert "sessionId" in made, made
-        session = Browser(url, made["sessionId"])
-        try:
-            yield session
-        finally:
-            await session.quit()
-    finally:
-        driver.terminate()
-        await driver.wait()
 
 
 @contextlib.asynccontextmanager
@@ -384,3 +295,34 @@ async def test_a_half_finished_change_and_stopped_hosts_are_notes(tmp_path):
         }
         assert await page.texts("#nodes td:nth-child(3)") == ["ok", "stopped", "ok", "stopped"]
         assert "note: the restart of engine-a waits: n1 restarts an engine" in await page.texts("#nodes .why")
+
+
+async def test_emulation_stays_in_sight_however_far_the_page_is_scrolled(tmp_path):
+    states = [full()]
+    async with serving(lambda: states[-1]) as (_, url), browser(tmp_path, height=600) as page:
+        await page.open(url)
+        await page.until("return document.getElementById('node').textContent === 'host-0'")
+        assert "EMULATED" not in await page.run("return document.body.innerText")
+        states.append(full(emulated=True))
+        await page.until("return document.body.innerText.includes('EMULATED')")
+        await page.run("scrollTo(0, document.body.scrollHeight)")
+        assert (
+            await page.run("return document.elementFromPoint(innerWidth / 2, 10).innerText")
+            == EMULATED_NOTICE
+        )
+
+
+async def test_the_first_load_lists_the_nodes_before_they_have_answered(tmp_path):
+    around = [Surroundings(awaited=healthy_peers(2).peers)]
+    async with serving(full, lambda: around[-1]) as (_, url), browser(tmp_path) as page:
+        await page.open(url)
+        await page.until("return document.querySelectorAll('#nodes tr').length")
+        assert await page.texts("#nodes tr") == [
+            "n1 (here) master being asked ? ?",
+            "n2 follower being asked ? ?",
+        ]
+        around.append(Surroundings(cluster_message(healthy_peers(2), healthy_summaries(2))))
+        rates = await page.until("return document.getElementById('cluster').textContent")
+        assert rates.endswith("L1 31.2 % of all tokens, L3 68.7 % of the rest")
+        assert await page.texts("#nodes td:nth-child(3)") == ["ok", "ok"]
+        assert await page.complaints() == []

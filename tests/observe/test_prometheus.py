@@ -300,3 +300,11 @@ def test_a_dashboard_is_what_grafana_takes(name):
         }
         assert not cells & mine, f"{panel['title']} lies over another"
         cells |= mine
+
+
+@pytest.mark.parametrize("file", sorted(DASHBOARDS.glob("*.json")), ids=lambda file: file.stem)
+def test_a_dashboard_begins_with_whether_its_figures_are_emulated(file):
+    first = json.loads(file.read_text())["panels"][0]
+    assert first["gridPos"]["y"] == 0
+    assert first["targets"][0]["expr"].startswith("max(kvtierd_emulated{")
+    assert first["fieldConfig"]["defaults"]["mappings"][0]["options"]["1"]["text"] == "EMULATED"

@@ -135,6 +135,7 @@ def full(*, notes=("the settings have changed",), gateway=None, **more):
             for n in range(1, 9)
         ),
         "actions": {("pool-small", "done"): 2, ("zero-hits", "said"): 1},
+        "emulated": False,
     }  # fmt: skip
     state = ExporterState(**(figures | more))
 

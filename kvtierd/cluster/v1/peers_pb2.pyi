@@ -416,7 +416,7 @@ class HelloReply(_message.Message):
     def __init__(self, facts: _Optional[_Union[NodeFacts, _Mapping]] = ..., view: _Optional[_Union[View, _Mapping]] = ..., received_unix_seconds: _Optional[float] = ..., sent_unix_seconds: _Optional[float] = ..., summary: _Optional[_Union[NodeSummary, _Mapping]] = ...) -> None: ...
 
 class NodeSummary(_message.Message):
-    __slots__ = ("engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "tiers", "problems", "notes", "stopped", "engines")
+    __slots__ = ("engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "tiers", "problems", "notes", "stopped", "engines", "emulated")
     class RunningEngine(_message.Message):
         __slots__ = ("unit", "model", "role", "weights", "weights_digest", "image", "options", "image_digest")
         class OptionsEntry(_message.Message):
@@ -465,6 +465,7 @@ class NodeSummary(_message.Message):
     NOTES_FIELD_NUMBER: _ClassVar[int]
     STOPPED_FIELD_NUMBER: _ClassVar[int]
     ENGINES_FIELD_NUMBER: _ClassVar[int]
+    EMULATED_FIELD_NUMBER: _ClassVar[int]
     engines_ready: int
     engines_planned: int
     pool_bytes: int
@@ -474,7 +475,8 @@ class NodeSummary(_message.Message):
     notes: _containers.RepeatedScalarFieldContainer[str]
     stopped: bool
     engines: _containers.RepeatedCompositeFieldContainer[NodeSummary.RunningEngine]
-    def __init__(self, engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[NodeSummary.TierCounts, _Mapping]]] = ..., problems: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., stopped: _Optional[bool] = ..., engines: _Optional[_Iterable[_Union[NodeSummary.RunningEngine, _Mapping]]] = ...) -> None: ...
+    emulated: bool
+    def __init__(self, engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[NodeSummary.TierCounts, _Mapping]]] = ..., problems: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., stopped: _Optional[bool] = ..., engines: _Optional[_Iterable[_Union[NodeSummary.RunningEngine, _Mapping]]] = ..., emulated: _Optional[bool] = ...) -> None: ...
 
 class TakeOverRequest(_message.Message):
     __slots__ = ("cluster", "sender", "epoch")

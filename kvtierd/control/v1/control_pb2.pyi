@@ -248,7 +248,7 @@ class ClusterTier(_message.Message):
     def __init__(self, name: _Optional[str] = ..., query_tokens: _Optional[int] = ..., hit_tokens: _Optional[int] = ..., hit_rate: _Optional[float] = ...) -> None: ...
 
 class ClusterStatusReply(_message.Message):
-    __slots__ = ("cluster", "mode", "master", "epoch", "nodes", "tiers", "pool_capacity_bytes", "pool_used_bytes", "at", "notes")
+    __slots__ = ("cluster", "mode", "master", "epoch", "nodes", "tiers", "pool_capacity_bytes", "pool_used_bytes", "at", "notes", "emulated")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     MASTER_FIELD_NUMBER: _ClassVar[int]
@@ -259,6 +259,7 @@ class ClusterStatusReply(_message.Message):
     POOL_USED_BYTES_FIELD_NUMBER: _ClassVar[int]
     AT_FIELD_NUMBER: _ClassVar[int]
     NOTES_FIELD_NUMBER: _ClassVar[int]
+    EMULATED_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     mode: str
     master: str
@@ -269,7 +270,8 @@ class ClusterStatusReply(_message.Message):
     pool_used_bytes: int
     at: float
     notes: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, cluster: _Optional[str] = ..., mode: _Optional[str] = ..., master: _Optional[str] = ..., epoch: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[ClusterTier, _Mapping]]] = ..., pool_capacity_bytes: _Optional[int] = ..., pool_used_bytes: _Optional[int] = ..., at: _Optional[float] = ..., notes: _Optional[_Iterable[str]] = ...) -> None: ...
+    emulated: bool
+    def __init__(self, cluster: _Optional[str] = ..., mode: _Optional[str] = ..., master: _Optional[str] = ..., epoch: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[ClusterTier, _Mapping]]] = ..., pool_capacity_bytes: _Optional[int] = ..., pool_used_bytes: _Optional[int] = ..., at: _Optional[float] = ..., notes: _Optional[_Iterable[str]] = ..., emulated: _Optional[bool] = ...) -> None: ...
 
 class SwitchoverRequest(_message.Message):
     __slots__ = ("node", "wait_seconds", "max_wait_seconds")

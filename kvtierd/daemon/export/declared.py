@@ -54,6 +54,7 @@ class ExporterState:
         events: The latest events, newest last; only for the status page.
         actions: Number of policy actions and advice since kvtierd started, by rule and outcome.
         status: Builds the status of the same moment; only for the status page, so a scrape does not pay for it.
+        emulated: ``None`` without a plan.
     """
 
     now_seconds: float
@@ -67,6 +68,7 @@ class ExporterState:
     events: Sequence[Event] = ()
     actions: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
     status: Callable[[], pb.StatusReply] = pb.StatusReply
+    emulated: bool | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -182,6 +184,8 @@ def _left_out(state: ExporterState) -> int:
 _NODE: Final[MetricGroup[ExporterState]] = MetricGroup((), _one, (
     Metric("kvtierd_build_info", "Always 1: the version of kvtierd and the name of the node.",
            lambda n: {(n.version, n.snapshot.node if n.snapshot else ""): 1}, ("version", "node")),
+    Metric("kvtierd_emulated", "1 if this node runs in emulation, so that no figure comes from an NPU.",
+           lambda n: n.emulated),
     Metric("kvtierd_problems", "Number of problems that kvtierctl status lists.", lambda n: len(n.problems)),
     Metric("kvtierd_paused", "1 while an operator has paused this node.", lambda n: n.cluster.paused),
     Age("kvtierd_picture_age_seconds", "Age of the latest snapshot.",

@@ -128,6 +128,7 @@ class MetricsServer:
             events=node.events.last(SHOWN_EVENTS),
             actions=dict(self._actions()),
             status=lambda: status_message(state),
+            emulated=state.plan.emulated if state.plan else None,
         )
 
     async def close(self) -> None:

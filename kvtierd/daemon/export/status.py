@@ -30,9 +30,11 @@ class Surroundings:
 
     Attributes:
         cluster: ``None`` until the nodes have been asked.
+        awaited: The nodes that are being asked meanwhile. One that is down delays all answers by seconds.
     """
 
     cluster: pb.ClusterStatusReply | None = None
+    awaited: Sequence[pb.Peer] = ()
 
 
 class History:
@@ -73,7 +75,9 @@ class History:
 def status_json(state: ExporterState, history: History, around: Surroundings | None = None) -> bytes:
     """The status as JSON; ``null`` is unknown."""
     document = _from_status(state.status()) | _details(state, history)
-    document["cluster_status"] = _nodes(around.cluster) if around and around.cluster else None
+    around = around or Surroundings()
+    document["cluster_status"] = _nodes(around.cluster) if around.cluster else None
+    document["awaited_nodes"] = [_awaited_node(peer) for peer in around.awaited[:MAX_SHOWN]]
     return json.dumps(document, separators=(",", ":"), allow_nan=False).encode()
 
 
@@ -134,11 +138,16 @@ def _nodes(reply: pb.ClusterStatusReply) -> dict[str, Any]:
     return cluster
 
 
+def _awaited_node(peer: pb.Peer) -> dict[str, Any]:
+    return {name: getattr(peer, name) for name in ("name", "role", "voter", "witness", "this_node")}
+
+
 def _details(state: ExporterState, history: History) -> dict[str, Any]:
     """The page's heading, the figures that it has in common with the metrics, and its events and history."""
     snapshot = state.snapshot
     document: dict[str, Any] = {
         "version": state.version,
+        "emulated": state.emulated,
         "node": snapshot.node if snapshot is not None else "",
         "at": state.now_unix_seconds,
         "age_seconds": state.now_seconds - snapshot.now_seconds if snapshot is not None else None,

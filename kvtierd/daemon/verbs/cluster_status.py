@@ -63,6 +63,10 @@ class ClusterStatusVerbs:
         # leaves a margin.
         return self._reply if age_seconds < due_seconds + 2 * ASK_SECONDS else None
 
+    def known_nodes(self) -> Sequence[pb.Peer]:
+        """The nodes and their roles, which are known without asking."""
+        return self._peers().peers
+
     async def _ask(self) -> None:
         membership = self._node.membership
         summaries = await membership.network.heartbeat.ask_summaries(ASK_SECONDS)
@@ -96,6 +100,7 @@ class ClusterStatusVerbs:
             notes=_bounded_lines(self._status.change_notes(), "notes"),
             stopped=self._node.is_stopped,
             engines=self._running_engines()[:MAX_ENGINES],
+            emulated=state.plan is not None and state.plan.emulated,
         )
         while summary.engines and summary.ByteSize() > MAX_SUMMARY_BYTES:
             summary.engines.pop()
@@ -207,6 +212,7 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | Non
             node.state = "no-answer"
             node.stopped = peer.stopped
             node.problems.append(peer.problem or f"no answer within {ASK_SECONDS:g} s")
+    reply.emulated = any(summary.emulated for summary in answers.values())
     reply.notes.extend(engine_differences(answers))
     reply.tiers.extend(_sum_tiers(filter(None, summaries.values())))
     return reply

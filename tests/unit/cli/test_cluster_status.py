@@ -37,7 +37,7 @@ def test_a_healthy_cluster(run):
         "n3 follower ok 2 of 2 256 GiB",
         "",
         "engines: 6 of 6 ready",
-        "hit rate: L1 31.2%, L3 68.7%",
+        "hit rate: L1 31.2% of all tokens, L3 68.7% of the rest",
         "pool: 612 GiB of 768 GiB used",
     ]
 
@@ -60,7 +60,7 @@ def test_a_silent_node_and_an_old_one_are_not_healthy(run):
     code, lines = run(peers, summaries)
     assert code == 1
     assert lines[4:6] == ["n2 follower too old ? ?", "n3 follower no answer ? ?"]
-    assert "hit rate (1 of 3 nodes): L1 31.2%, L3 68.7%" in lines
+    assert "hit rate (1 of 3 nodes): L1 31.2% of all tokens, L3 68.7% of the rest" in lines
     assert lines[-2].startswith("! n2: kvtierd 0.2.0 is too old")
     assert lines[-1] == "! n3: there is no route to it"
     code, lines = run(peers, summaries, "--json")
@@ -136,3 +136,10 @@ def test_a_host_that_was_taken_out_reads_as_stopped_with_the_released_state_and_
     assert not any(line.startswith("!") for line in lines)
     node = json.loads("".join(run(peers, summaries, "--json")[1]))["nodes"][2]
     assert (node["state"], node["stopped"]) == ("no-answer", True)
+
+
+def test_one_emulated_node_marks_the_totals(run):
+    summaries = healthy_summaries()
+    assert "EMULATED" not in run(healthy_peers(), summaries)[1][0]
+    summaries["n3"].emulated = True
+    assert "EMULATED" in run(healthy_peers(), summaries)[1][0]

@@ -75,3 +75,9 @@ def test_what_is_not_healthy_is_never_summed_up():
 def test_all_sums_nothing_up():
     text = "\n".join(lines(node(16, 16), in_full=True))
     assert (text.count("engine-e15"), text.count("pool-15"), text.count("SSD /dev")) == (4, 2, 4)
+
+
+def test_hit_rates_say_what_they_are_a_share_of():
+    assert any("tiers above missed" in line for line in lines(node(1, 1)))
+    only_l1 = pb.StatusReply(tiers=[pb.Tier(name="L1", hit_rate=0.5)])
+    assert not any("tiers above" in line for line in lines(only_l1))

@@ -116,23 +116,34 @@ function showProblems(s) {
   $("well").hidden = problems.length > 0;
   $("well").textContent = s.cluster.role && !s.cluster_status ? "None on this node." : "None.";
 }
+function rateBase(tier) { return tier.name === "L1" ? "of all tokens" : "of the rest"; }
+function nodeCells(n) {
+  const kind = n.witness ? " (witness)" : n.voter ? "" : " (observer)";
+  return [[n.name + (n.this_node ? " (here)" : ""), "w"], [(n.role || NONE) + kind, "w"]];
+}
+function showAwaitedNodes(nodes) {
+  $("cluster").textContent = "";
+  $("more-nodes").textContent = "";
+  fill("nodes", nodes.map(n => row([...nodeCells(n), ["being asked", "w dim"], ["?", "n"], ["?", "n"], ["", "why"]])));
+}
 function showNodes(s) {
   const c = s.cluster_status;
   $("node-box").hidden = !s.cluster.role;
-  const rates = (c?.tiers || []).filter(t => t.hit_rate !== null).map(t => `${t.name} ${percent(t.hit_rate)}`).join(", ");
-  const partial = c?.nodes.some(n => n.engines_planned === null) ? " (without the nodes whose figures are unknown)" : "";
-  $("cluster").textContent = c ? rates && `Hit rate since the engines started: ${rates}${partial}` : "The other nodes are being asked.";
-  fill("nodes", (c?.nodes || []).map(n => {
-    const kind = n.witness ? " (witness)" : n.voter ? "" : " (observer)", none = n.engines_planned === null && !n.stopped ? "?" : NONE;
+  if (!c) return showAwaitedNodes(s.awaited_nodes);
+  const rates = c.tiers.filter(t => t.hit_rate !== null).map(t => `${t.name} ${percent(t.hit_rate)} ${rateBase(t)}`).join(", ");
+  const partial = c.nodes.some(n => n.engines_planned === null) ? " (without the nodes whose figures are unknown)" : "";
+  $("cluster").textContent = rates && `Hit rate since the engines started: ${rates}${partial}`;
+  fill("nodes", c.nodes.map(n => {
+    const none = n.engines_planned === null && !n.stopped ? "?" : NONE;
     const pool = bytes(n.pool_bytes) + (n.pool_bytes === n.planned_pool_bytes ? "" : " of " + bytes(n.planned_pool_bytes));
     const state = n.stopped ? "stopped" : n.state;
     const remarks = el("div");
     remarks.append(...n.problems.map(text => el("div", text)), ...n.notes.map(text => el("div", "note: " + text, "warn")));
-    return row([[n.name + (n.this_node ? " (here)" : ""), "w"], [(n.role || NONE) + kind, "w"],
+    return row([...nodeCells(n),
       [state.replace("-", " "), "w " + (GOOD[state] || "warn")], [n.engines_planned ? `${n.engines_ready} of ${n.engines_planned}` : none, "n"],
       [n.planned_pool_bytes ? pool : none, "n"], [remarks.hasChildNodes() ? remarks : "", "why"]]);
   }));
-  $("more-nodes").textContent = c?.more_nodes ? `${c.more_nodes} more: kvtierctl status --cluster --json lists all.` : "";
+  $("more-nodes").textContent = c.more_nodes ? `${c.more_nodes} more: kvtierctl status --cluster --json lists all.` : "";
 }
 function showWorkers(routing, here) {
   const order = w => [w.model, w.role, w.node, w.unit].join(" ");
@@ -180,6 +191,7 @@ function showSsd(t) {
 function show(s) {
   document.title = "kvtierd " + s.node;
   $("node").textContent = s.node || "no plan yet";
+  $("emulated").hidden = !s.emulated && !s.cluster_status?.emulated;
   const known = s.cluster.master ? "follows " + s.cluster.master : "knows no master";
   const part = !s.cluster.role ? "single node" : s.cluster.role === "master" ? "master of the cluster" : known;
   $("about").textContent = "kvtierd " + s.version + " \u00b7 " + part + (s.cluster.paused ? " \u00b7 paused" : "");
@@ -206,7 +218,7 @@ function show(s) {
   showGateway(s.gateway, s.routing);
   const minutes = spanMinutes(h, [...s.tiers.map(t => t.name), "evicted"]);
   $("span").textContent = minutes < 60 ? `Last ${minutes} minutes` : "Last hour";
-  const charts = s.tiers.map(t => chart(h, minutes, t.name, t.name + " hit rate, " + t.where, 1, v => 100 * v + " %"));
+  const charts = s.tiers.map(t => chart(h, minutes, t.name, `${t.name}, ${t.where}: hits as a share ${rateBase(t)}`, 1, v => 100 * v + " %"));
   if (p) charts.push(chart(h, minutes, "evicted", "Evicted keys per second", axisTop(h.evicted), v => number(v, 1)));
   fill("charts", charts);
   const engines = new Map(s.engines.map(e => [e.unit, e]));
@@ -230,16 +242,20 @@ function show(s) {
   $("fresh").className = s.age_seconds !== null && s.age_seconds > 10 ? "warn" : "dim";
 }
 async function poll() {
+  let pauseMs = 2000;
   try {
     const answer = await fetch("/status.json", {cache: "no-store", signal: AbortSignal.timeout(5000)});
     if (!answer.ok) throw new Error("status " + answer.status);
-    show(await answer.json());
+    const status = await answer.json();
+    show(status);
+    // The nodes normally answer at once, but the exporter repeats its own answer for half a second.
+    if (status.awaited_nodes.length) pauseMs = 600;
   } catch (error) {
     $("fresh").textContent = "kvtierd does not answer: these figures are stale";
     $("fresh").className = "bad";
     $("well").hidden = true;
     fill("problems", [el("li", $("fresh").textContent)]);
   }
-  setTimeout(poll, document.hidden ? 15000 : 2000);
+  setTimeout(poll, document.hidden ? 15000 : pauseMs);
 }
 poll();
