@@ -22,7 +22,7 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test test-fast test-slow test-e2e sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages release lint lint-workflows coverage proto docs-checks engine-versions model-classes bench bench-load bench-engines bench-hangs lock lock-python clean
+.PHONY: help setup demo test test-fast test-slow test-e2e sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-load bench-engines bench-hangs lock lock-python clean
 .DEFAULT_GOAL := help
 
 ##@ Everyday
@@ -215,6 +215,10 @@ proto: setup  ## regenerate the gRPC code from proto/
 
 docs-checks: setup  ## write docs/checks.md anew from doctor's checks
 	$(BIN)/python -m kvtierd.doctor.page > docs/checks.md
+
+docs-samples: setup  ## renew the manual's samples of output and the picture of the status page, from a node under traffic (Chromium, 7 minutes)
+	$(BIN)/python -m tests.support.readme_samples
+	UPDATE_GOLDENS=1 $(BIN)/pytest tests/gateway/test_what_it_says.py tests/unit/test_manual.py -k test_the_samples
 
 model-classes: setup  ## record the defaults of transformers' model classes, for kvtierctl size --config
 	@$(SET_UP_VLLM)

@@ -36,9 +36,7 @@ def stage_system(root: Path, source: Path, *, version: str, epoch: int) -> None:
     for name, text in man.pages(version, date).items():
         write_gzip(root / f"usr/share/man/man{name[-1]}" / f"{name}.gz", text)
     write_text(root / "usr/share/bash-completion/completions/kvtierctl", completion.bash())
-    documents = root / "usr/share/doc/kvtierd"
-    for path, text in manual.installed_files(source).items():
-        write_text(documents / path, text)
+    manual.install(source, root / "usr/share/doc/kvtierd")
 
 
 def stage_format(

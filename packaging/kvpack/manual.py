@@ -9,6 +9,8 @@ import os.path
 import re
 from pathlib import Path
 
+from kvpack.stage import write_text
+
 FILES = (
     "README.md",
     "docs/*.md",
@@ -17,11 +19,12 @@ FILES = (
     "examples/**/*",
     "plugins/*/README.md",
 )
+BITMAPS = "docs/*.png"
 _RELATIVE_LINK = re.compile(r"\[(?P<label>[^\[\]]+)\]\((?P<path>[\w./-]+)(?P<anchor>#[\w-]*)?\)")
 
 
 def installed_files(source: Path) -> dict[Path, str]:
-    """The text of each file, by its path below the package's directory of documents."""
+    """The content of each text file, by its path below the package's directory of documents."""
     texts = {
         path.relative_to(source): path.read_text(encoding="utf-8")
         for pattern in FILES
@@ -29,10 +32,21 @@ def installed_files(source: Path) -> dict[Path, str]:
         if path.is_file()
     }
     shipped = {*texts, *(directory for path in texts for directory in path.parents)}
+    shipped.update(path.relative_to(source) for path in source.glob(BITMAPS))
     return {
         _installed(path): _relinked(path, text, shipped) if path.suffix == ".md" else text
         for path, text in texts.items()
     }
+
+
+def install(source: Path, documents: Path) -> None:
+    """Writes the manual with its pictures into the package's directory of documents."""
+    for path, text in installed_files(source).items():
+        write_text(documents / path, text)
+    for bitmap in source.glob(BITMAPS):
+        copy = documents / _installed(bitmap.relative_to(source))
+        copy.write_bytes(bitmap.read_bytes())
+        copy.chmod(0o644)
 
 
 def _installed(path: Path) -> Path:

@@ -11,27 +11,39 @@ _FIGURE = re.compile(r"(?<![\w-])\d[\d.:%hms-]*(?: [KMG]?i?B\b)?|(?<= )-(?=\s)")
 
 
 def pages():
-    return [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
+    return [*sorted(ROOT.glob("README*.md")), *sorted(ROOT.glob("docs/*.md"))]
 
 
 def wording(text):
     return _FIGURE.sub("N", text).split()
 
 
+def samples_named(name):
+    """Each block of that name, with its page."""
+    found = [
+        (page, block) for page in pages() for block in BLOCK.finditer(page.read_text()) if block[2] == name
+    ]
+    assert found, f"no page has the sample {name}"
+    return found
+
+
+def _transcript(command, output):
+    return f"$ kvtierctl {command}\n{output.rstrip()}\n"
+
+
+def write_sample(name, command, output):
+    for page, block in samples_named(name):
+        page.write_text(page.read_text().replace(block[0], f"{block[1]}{_transcript(command, output)}```"))
+
+
 def check_sample(name, command, output, *, may_be_longer=False):
     """The manual shows this output, but for its figures. ``UPDATE_GOLDENS=1`` writes it there."""
-    shown, found = f"$ kvtierctl {command}\n{output.rstrip()}\n", 0
-    for page in pages():
-        text = page.read_text()
-        for block in [block for block in BLOCK.finditer(text) if block[2] == name]:
-            found += 1
-            if os.environ.get("UPDATE_GOLDENS") == "1":
-                page.write_text(text.replace(block[0], f"{block[1]}{shown}```"))
-            elif may_be_longer:
-                words = iter(wording(shown))
-                assert all(word in words for word in wording(block[3])), shown
-            else:
-                assert wording(block[3]) == wording(shown), (
-                    f"{page.name}: run this test with UPDATE_GOLDENS=1"
-                )
-    assert found, f"no page has the sample {name}"
+    if os.environ.get("UPDATE_GOLDENS") == "1":
+        write_sample(name, command, output)
+    shown = _transcript(command, output)
+    for page, block in samples_named(name):
+        if may_be_longer:
+            words = iter(wording(shown))
+            assert all(word in words for word in wording(block[3])), shown
+        else:
+            assert wording(block[3]) == wording(shown), f"{page.name}: run this test with UPDATE_GOLDENS=1"

@@ -15,9 +15,7 @@ def files():
 
 
 def test_every_link_leads_to_an_installed_file(files, tmp_path):
-    for path, text in files.items():
-        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / path).write_text(text)
+    manual.install(ROOT, tmp_path)
     links = [
         (page, target)
         for page, text in files.items()
