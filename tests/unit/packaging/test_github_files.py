@@ -1,0 +1,23 @@
+"""The workflows have no logic of their own, and the issue form agrees with the README. See also make lint-workflows."""
+
+import re
+from pathlib import Path
+
+import yaml
+
+ROOT = Path(__file__).parents[3]
+
+
+def test_the_workflows_only_call_what_runs_in_any_checkout():
+    workflows = [yaml.safe_load(file.read_text()) for file in (ROOT / ".github/workflows").iterdir()]
+    jobs = [job for workflow in workflows for job in workflow["jobs"].values()]
+    commands = {step["run"] for job in jobs for step in job["steps"] if "run" in step}
+    assert commands == {".ci/run", "make release"}
+
+
+def test_the_issue_form_has_a_field_for_each_command_that_the_readme_asks_for():
+    form = yaml.safe_load((ROOT / ".github/ISSUE_TEMPLATE/hardware.yml").read_text())
+    fields = [field["attributes"] for field in form["body"]]
+    readme = (ROOT / "README.md").read_text()
+    (block,) = re.findall(r"(?s)# Send a report from hardware\n.*?```console\n(.*?)```", readme)
+    assert [f"# {field['label']}" for field in fields if "render" in field] == block.splitlines()
