@@ -1,1 +1,1 @@
-"""Benchmarks of what kvtierd promises. Run them with ``make bench``; they are measurements, not tests."""
+"""Benchmarks, with guards against getting worse. README.md says how to run them."""

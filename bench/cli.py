@@ -2,51 +2,40 @@
 
 from __future__ import annotations
 
-import os
-import resource
-import statistics
-import subprocess
-import sys
+from pathlib import Path
 
-from bench.report import Row, print_table
+from bench.cpu import on_one_core, python_cpu_seconds
+from bench.ratios import ratio_guard
+from bench.report import Row, report_and_exit
 from kvtierd.workload.demo import DemoNode
 
-RUNS = 5
-MAX_SECONDS = 0.6
-_TYPER = "import typer\ndef verb(flag: bool = False): pass\ntyper.run(verb)"
-FLOORS = {
-    "Python importing typer": "import typer",
-    "an empty typer program with one flag": _TYPER,
-    "the same with grpc, protobuf and rich": f"import grpc, google.protobuf.empty_pb2, rich.console\n{_TYPER}",
-}
+ROOT = Path(__file__).parent.parent
+PAIRS = 5
+LIBRARIES = "import grpc, google.protobuf.empty_pb2, pydantic.fields, rich.console, typer"
+MAX_RATIOS = {"--help": 0.42, "version": 1.2, "status": 1.45, "conf check": 2.3, "plan": 2.5}
 
 
-def processor_seconds(*arguments: str) -> float:
-    """Median user and system time of a Python process, after one run that caches its bytecode."""
-    environment = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}
-    taken = []
-    for _ in range(RUNS + 1):
-        before = resource.getrusage(resource.RUSAGE_CHILDREN)
-        subprocess.run(
-            [sys.executable, *arguments], env=environment, check=True, stdout=subprocess.DEVNULL, timeout=60
-        )
-        after = resource.getrusage(resource.RUSAGE_CHILDREN)
-        taken.append(after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime)
-    return statistics.median(taken[1:])
+def libraries_cpu_seconds() -> float:
+    return python_cpu_seconds("-c", LIBRARIES)
+
+
+def _verb_row(verb: str, settings: Path, *arguments: str) -> Row:
+    command = ["-m", "kvtierd.cli", "--settings", str(settings), *verb.split(), *arguments]
+    pairs = [(python_cpu_seconds(*command), libraries_cpu_seconds()) for _ in range(PAIRS)]
+    return ratio_guard(f"kvtierctl {verb}, CPU", pairs, "libraries", MAX_RATIOS[verb])
 
 
 def rows() -> list[Row]:
-    found = []
-    with DemoNode(lambda _: None, pool="256MiB", orderly=False) as node:
-        file = str(node.settings)
-        for words in (["--help"], ["version"], ["status"], ["conf", "check", file]):
-            seconds = processor_seconds("-m", "kvtierd.cli", "--settings", file, *words)
-            what = f"kvtierctl {' '.join(words[:2])}, processor time, median of {RUNS}"
-            found.append(Row(what, f"{seconds:.2f} s", f"<= {MAX_SECONDS} s", seconds <= MAX_SECONDS))
-    for what, code in FLOORS.items():
-        found.append(Row(f"  {what}", f"{processor_seconds('-c', code):.2f} s", "-", holds=True))
-    return found
+    inventory = ROOT / "tests/fixtures/inventory/a2-2cards.json"
+    with DemoNode(lambda _: None, pool="256MiB", orderly=False) as node, on_one_core():
+        return [
+            _verb_row("--help", node.settings),
+            _verb_row("version", node.settings),
+            _verb_row("status", node.settings),
+            _verb_row("conf check", node.settings, str(node.settings)),
+            _verb_row("plan", ROOT / "examples/single-host-a2.toml", "--json", "--inventory", str(inventory)),
+        ]
 
 
 if __name__ == "__main__":
-    print_table(rows())
+    report_and_exit(rows())

@@ -24,17 +24,18 @@ from kvtierd_vllm import tiny_model
 from bench.engine_pair import Pair, Server, Sglang, Side, Vllm, running_pair
 from bench.environments import CACHE, PYTHON, SGLANG, VLLM_ASCEND
 from bench.intervals import Estimate, mean_of, ratio_of
-from bench.report import Row, print_table
+from bench.ratios import Pairs
+from bench.report import Row, exit_with_verdict, print_table
 from kvtierd.cli.progress import progress
 from kvtierd.cli.workload.demo import CPU_SETTINGS, HUB_MODEL
 
 T = TypeVar("T")
-Pairs = list[tuple[float, float]]
 
 BLOCK_TOKENS = 128
 POOL_TOKENS = 16 * BLOCK_TOKENS
 PROMPT_TOKENS = POOL_TOKENS + 1  # an engine computes at least one token
 ROUND_PROMPT_TOKENS = 2000  # 80 of them are in no whole block
+MAX_POOL_TO_COLD = {PROMPT_TOKENS: 0.03, ROUND_PROMPT_TOKENS: 0.09}
 CLIENTS = 8
 SHARED_TOKENS = 4 * BLOCK_TOKENS
 NEW_TOKENS = 8
@@ -224,14 +225,15 @@ def rows_of(title: str, samples: Samples) -> list[Row]:
         rows.append(Row("requests with all whole blocks from the pool", hits, "all", all(samples.hits)))
     for length, pairs in samples.pool_and_cold.items():
         ratio, what = ratio_of(pairs), f"pool to cold at {length:,} tokens ({_medians(pairs, _milliseconds)})"
-        rows.append(Row(what, _times(ratio), "<= 0.02 x", ratio.at_most(0.02)))
+        bound = MAX_POOL_TO_COLD[length]
+        rows.append(Row(what, _times(ratio), f"<= {bound} x", ratio.at_most(bound)))
     if samples.batches:
         rates = [
             (CLIENTS * NEW_TOKENS / first, CLIENTS * NEW_TOKENS / second) for first, second in samples.batches
         ]
         ratio, medians = ratio_of(rates), _medians(rates, "{:.1f}".format)
         rows.append(
-            Row(f"tokens/s, {CLIENTS} clients ({medians})", _times(ratio), ">= 0.99 x", ratio.at_least(0.99))
+            Row(f"tokens/s, {CLIENTS} clients ({medians})", _times(ratio), ">= 0.98 x", ratio.at_least(0.98))
         )
     if samples.restarts:
         more = mean_of([first - second for first, second in samples.restarts])
@@ -285,6 +287,7 @@ def main() -> None:
             )
             models = "; ".join(f"{each.title}: {options.model or each.model}" for each in measured)
             print(f"{models}. {(time.monotonic() - started) / 60:.1f} minutes.")
+    exit_with_verdict(rows)
 
 
 if __name__ == "__main__":

@@ -1,10 +1,17 @@
-"""The processor time of other processes."""
+"""The processor time of other processes, and the core on which they spend it."""
 
 from __future__ import annotations
 
 import contextlib
+import os
+import resource
+import subprocess
+import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
+
+import psutil
 
 
 def cpu_seconds(pid: int) -> float:
@@ -19,3 +26,33 @@ def tree_cpu_seconds(*pids: int) -> float:
         with contextlib.suppress(OSError):  # it has just ended
             total += tree_cpu_seconds(*map(int, (task / "children").read_text().split()))
     return total
+
+
+def python_cpu_seconds(*arguments: str) -> float:
+    """Of a new Python process, which may cache its bytecode."""
+    environment = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    subprocess.run(
+        [sys.executable, *arguments], env=environment, check=True, stdout=subprocess.DEVNULL, timeout=60
+    )
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+
+
+@contextlib.contextmanager
+def on_one_core() -> Iterator[None]:
+    """Keeps this process and its descendants on one core, so that no time depends on where the scheduler puts them."""
+    cores = os.sched_getaffinity(0)
+    _move_to({max(cores)})
+    try:
+        yield
+    finally:
+        _move_to(cores)
+
+
+def _move_to(cores: set[int]) -> None:
+    this = psutil.Process()
+    for process in (this, *this.children(recursive=True)):
+        for task in Path(f"/proc/{process.pid}/task").glob("*"):
+            with contextlib.suppress(ProcessLookupError):  # it has just ended
+                os.sched_setaffinity(int(task.name), cores)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import statistics
+import contextlib
+import sqlite3
 import tempfile
 import time
 from pathlib import Path
 
-from bench.report import Row
+from bench.ratios import cpu_seconds_of, in_turns, ratio_guard, yardstick
+from bench.report import Row, report_and_exit
 from kvtierd.observe.snapshot import (
     EngineSnapshot,
     HostSnapshot,
@@ -24,7 +26,10 @@ from kvtierd.settings.policy import PolicySettings
 
 GIB = 1024**3
 STEPS = 300
-EVENTS = 5000
+JOURNAL_ROUNDS = 25
+WRITES = 200
+MAX_DECIDE_RATIO = 0.75
+MAX_JOURNAL_RATIO = 5
 
 
 def large_snapshot(now: float) -> Snapshot:
@@ -56,41 +61,46 @@ def large_snapshot(now: float) -> Snapshot:
 
 
 def decide_time() -> list[Row]:
-    decider, taken = Decider(PolicySettings()), []
+    decider = Decider(PolicySettings())
+    pairs = []
     for i in range(STEPS):
         snapshot = large_snapshot(100.0 + i)
         started = time.process_time()
         for proposal in decider.step(snapshot):
             decider.outcome(proposal.id, ok=True, text="", now_seconds=snapshot.now_seconds)
-        taken.append(time.process_time() - started)
-    median, most = statistics.median(taken), max(taken)
+        pairs.append((time.process_time() - started, cpu_seconds_of(yardstick)))
     return [
-        Row(
-            f"decide, 8 engines and 256 segments, CPU, median (most) of {STEPS}",
-            f"{median * 1000:.1f} ({most * 1000:.1f}) ms", "<= 30 ms with observing", most <= 0.030,
-        )
-    ]  # fmt: skip
+        ratio_guard("deciding for 8 engines and 256 segments, CPU", pairs, "yardstick", MAX_DECIDE_RATIO),
+        Row(f"  the longest of {STEPS}", f"{max(seconds for seconds, _ in pairs) * 1000:.1f} ms"),
+    ]
 
 
 def journal_rate() -> list[Row]:
     proposal = Proposal(
         "pool-small", "pool", AddHolder("b", GIB), "the pool turns over 3.00 times an hour", numbers={"n": 1}
     )
-    with tempfile.TemporaryDirectory(dir=Path.cwd()) as directory:  # a disk, not a tmpfs
-        journal = ActionJournal(Path(directory), "a")
-        started = time.perf_counter()
-        for _ in range(EVENTS // 2):
-            journal.end(journal.begin(proposal), "done", "verified")
-        taken = time.perf_counter() - started
-        lost = journal.unwritten
-        journal.close()
-    rate = EVENTS / taken
-    return [
-        Row(
-            f"journal of actions, {EVENTS} committed writes", f"{rate:.0f}/s", ">= 1,000/s",
-            rate >= 1000 and not lost,
+    with (
+        tempfile.TemporaryDirectory(dir=Path.cwd()) as directory,  # a disk, not a tmpfs
+        contextlib.closing(ActionJournal(Path(directory), "a")) as journal,
+        contextlib.closing(sqlite3.connect(Path(directory, "bare.sqlite"), isolation_level=None)) as bare,
+    ):
+        bare.executescript(
+            "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; CREATE TABLE texts (text)"
         )
-    ]  # fmt: skip
+
+        def write_journal() -> None:
+            for _ in range(WRITES // 2):
+                journal.end(journal.begin(proposal), "done", "verified")
+
+        def write_bare() -> None:
+            for _ in range(WRITES):
+                bare.execute("INSERT INTO texts VALUES (?)", ("x" * 400,))
+
+        pairs = in_turns(write_journal, write_bare, JOURNAL_ROUNDS)
+    return [
+        ratio_guard(f"journal of actions: {WRITES} commits, CPU", pairs, "bare SQLite", MAX_JOURNAL_RATIO),
+        Row("journal of actions: lost writes", str(journal.unwritten), "0", not journal.unwritten),
+    ]
 
 
 def rows() -> list[Row]:
@@ -98,6 +108,4 @@ def rows() -> list[Row]:
 
 
 if __name__ == "__main__":
-    from bench.report import print_table
-
-    print_table(rows())
+    report_and_exit(rows())

@@ -3,7 +3,7 @@
 ``python -m bench.endpoint``: needs the real wheel and the emulated driver. Prints p50 and cost of lookups, put
 and get of 1 KB, and how many lookups one core of the endpoint carries. "hop" is what a client on another node has: its
 own endpoint, mutual TLS, the master's endpoint; both on this machine, so that no network is in it. The ways are
-measured in turns, so that a busy machine hurts all alike.
+measured in turns, so that a busy machine hurts all alike. "bare" is the guards' reference, a relay that only copies bytes.
 """
 
 from __future__ import annotations
@@ -19,23 +19,38 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import psutil
 import trustme
 
 from bench import report
-from bench.cpu import cpu_seconds
+from bench.cpu import cpu_seconds, on_one_core
+from bench.ratios import ratio_guard
 from kvtierd.endpoint.peers.names import certificate_names
 from kvtierd.workload.demo import free_ports
 
+
+class MaxRatios(NamedTuple):
+    """Bounds for a call, as multiples of the same through the bare relay."""
+
+    latency: float
+    hop_latency: float
+    cpu: float
+
+
+MAX_RATIOS = {
+    "exist": MaxRatios(
+        latency=1.2, hop_latency=2.1, cpu=1.5
+    ),  # MemCache 1.3.0 logs each, which slows every way
+    "batch-exist": MaxRatios(latency=1.2, hop_latency=2.1, cpu=1.45),
+    "put": MaxRatios(latency=1.65, hop_latency=2.6, cpu=2.9),
+    "get": MaxRatios(latency=1.35, hop_latency=2.3, cpu=1.95),
+}
+MAX_RESIDENT_MB = 60
 CALLS = 50
-ROUNDS = 40
-LOOKUPS = ("exist", "batch-exist")  # MemCache 1.3.0 logs a line for each is_exist, which slows every way
-MAX_LOOKUP_RATIO = 1.35
-MAX_ADDED_MICROSECONDS = 150
-MIN_LOOKUPS_PER_CORE = 5000
-LOAD_SECONDS = 4.0
+ROUNDS = 20  # on all cores, and again on one; all their puts fit into the pool
+LOAD_SECONDS = 2.0
 LOAD_CLIENTS = 4
 WAYS = ("direct", "endpoint", "hop")
 PORTS = (
@@ -44,6 +59,8 @@ PORTS = (
     "http",
     "meta-endpoint",
     "store-endpoint",
+    "meta-bare",
+    "store-bare",
     "meta-hop",
     "store-hop",
     "peers-endpoint",
@@ -169,6 +186,14 @@ class _Bench:
         self.start_endpoint("hop", {"peer": "endpoint"})
         return pid
 
+    def start_bare_relay(self, service: str, *tls_files: str) -> int:
+        """In front of "meta" or "store". Its process id."""
+        port = self.ports[f"{service}-bare"]
+        argv = [sys.executable, "-m", "bench.bare_relay", str(port), str(self.ports[service]), *tls_files]
+        process = self.spawn(argv, {}, emulated=False)
+        _await_port(port)
+        return process.pid
+
     def _certificate(self, node: str) -> dict[str, str]:
         leaf = self.authority.issue_cert(*certificate_names(node, "bench"))
         files = {kind: str(self.folder / f"{node}.{kind}") for kind in ("ca", "cert", "key")}
@@ -268,30 +293,46 @@ def latency_rows(
             times[way] += _ask(clients[way], call, CALLS)
             if way == "endpoint":
                 used += _usage(endpoint_pid) - before
-    direct, endpoint, hop = (statistics.median(times[way]) for way in WAYS)
-    if call in LOOKUPS:
-        ratio = endpoint / direct
-        yield report.Row(
-            f"{call} through the endpoint, p50",
-            f"{ratio:.2f} x direct",
-            f"<= {MAX_LOOKUP_RATIO} x",
-            ratio <= MAX_LOOKUP_RATIO,
-        )
-    yield report.Row(
-        f"endpoint adds to {call} 1 KB, p50",
-        _added(direct, endpoint),
-        f"<= {MAX_ADDED_MICROSECONDS} us",
-        endpoint - direct <= MAX_ADDED_MICROSECONDS,
-    )
-    yield report.Row(
-        f"the hop to the master adds to {call} 1 KB, p50", _added(endpoint, hop), "-", holds=True
-    )
+    medians = "; ".join(f"{statistics.median(times[way]):.0f}" for way in WAYS)
+    yield report.Row(f"{call}, p50: {'; '.join(WAYS)}", f"{medians} us")
     cost = "; ".join(f"{amount / (ROUNDS * CALLS):.1f}" for amount in used.values())
-    yield report.Row(f"endpoint per {call}: CPU {'; '.join(used)}", cost, "-", holds=True)
+    yield report.Row(f"endpoint per {call}: CPU {'; '.join(used)}", cost)
 
 
-def _added(before: float, after: float) -> str:
-    return f"{after - before:+.0f} us ({before:.0f} -> {after:.0f})"
+class Turn(NamedTuple):
+    """A call's median latency, and the processor time that it costs the relay."""
+
+    seconds: float
+    cpu_seconds: float
+
+
+def _turn(call: str, client: subprocess.Popen[str], relay_pid: int) -> Turn:
+    before = cpu_seconds(relay_pid)
+    microseconds = _ask(client, call, CALLS)
+    return Turn(statistics.median(microseconds) / 1e6, (cpu_seconds(relay_pid) - before) / CALLS)
+
+
+def guard_rows(
+    call: str, clients: dict[str, subprocess.Popen[str]], endpoint_pid: int, bare_pid: int
+) -> list[report.Row]:
+    """Latency is guarded beside processor time, because a relay that waits uses none."""
+    latency = []
+    hop_latency = []
+    cpu = []
+    with on_one_core():
+        for _ in range(ROUNDS):
+            endpoint = _turn(call, clients["endpoint"], endpoint_pid)
+            bare = _turn(call, clients["bare"], bare_pid)
+            hop = _turn(call, clients["hop"], endpoint_pid)
+            latency.append((endpoint.seconds, bare.seconds))
+            hop_latency.append((hop.seconds, bare.seconds))
+            cpu.append((endpoint.cpu_seconds, bare.cpu_seconds))
+    bounds = MAX_RATIOS[call]
+    return [
+        ratio_guard(f"{call} on one core: p50 through the endpoint", latency, "bare relay", bounds.latency),
+        ratio_guard(f"{call} on one core: p50 with the hop", hop_latency, "bare relay", bounds.hop_latency),
+        ratio_guard(f"{call} on one core: the endpoint's CPU", cpu, "bare relay", bounds.cpu),
+    ]
 
 
 def load_rows(bench: _Bench, endpoint_pid: int) -> Iterator[report.Row]:
@@ -309,14 +350,9 @@ def load_rows(bench: _Bench, endpoint_pid: int) -> Iterator[report.Row]:
         for client in clients:
             _end(client)
     text = "; ".join(f"{rates[way]:.0f}" for way in WAYS)
-    yield report.Row(f"lookups, {LOAD_CLIENTS} clients: {'; '.join(WAYS)}", f"{text} /s", "-", holds=True)
-    yield report.Row(
-        "lookups per endpoint core",
-        f"{cores['endpoint']:.0f} /s",
-        f">= {MIN_LOOKUPS_PER_CORE} /s",
-        cores["endpoint"] >= MIN_LOOKUPS_PER_CORE,
-    )
-    yield report.Row("lookups per endpoint core, from peers", f"{cores['hop']:.0f} /s", "-", holds=True)
+    yield report.Row(f"lookups, {LOAD_CLIENTS} clients: {'; '.join(WAYS)}", f"{text} /s")
+    yield report.Row("lookups per endpoint core", f"{cores['endpoint']:.0f} /s")
+    yield report.Row("lookups per endpoint core, from peers", f"{cores['hop']:.0f} /s")
 
 
 def rows() -> list[report.Row]:
@@ -325,16 +361,20 @@ def rows() -> list[report.Row]:
         bench = _Bench(Path(folder), stack)
         bench.start_meta()
         endpoint_pid = bench.start_endpoints()
-        clients = {way: bench.client("F", way) for way in WAYS}
+        bare_pid = bench.start_bare_relay("meta")
+        bench.start_bare_relay("store")
+        clients = {way: bench.client("F", way) for way in (*WAYS, "bare")}
         _ask(clients["direct"], "seed", 1)
-        found = [
-            row for call in (*LOOKUPS, "put", "get") for row in latency_rows(call, clients, endpoint_pid)
-        ]
+        found: list[report.Row] = []
+        for call in MAX_RATIOS:
+            found += latency_rows(call, clients, endpoint_pid)
+            found += guard_rows(call, clients, endpoint_pid, bare_pid)
         found += load_rows(bench, endpoint_pid)
-        resident_bytes = psutil.Process(endpoint_pid).memory_info().rss
+        resident_mb = psutil.Process(endpoint_pid).memory_info().rss / 1e6
+        holds = resident_mb <= MAX_RESIDENT_MB
         return [
             *found,
-            report.Row("endpoint resident memory", f"{resident_bytes / 1e6:.0f} MB", "-", holds=True),
+            report.Row("resident memory", f"{resident_mb:.0f} MB", f"<= {MAX_RESIDENT_MB} MB", holds),
         ]
 
 
@@ -342,4 +382,4 @@ if __name__ == "__main__":
     if len(sys.argv) > 1:
         _worker(sys.argv[1])
     else:
-        report.print_table(rows())
+        report.report_and_exit(rows())

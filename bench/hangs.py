@@ -25,7 +25,7 @@ from pathlib import Path
 import psutil
 
 from bench.environments import PYTHON, SOURCE
-from bench.report import Row, print_table
+from bench.report import Row, report_and_exit
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.workload.demo import DemoNode
 
@@ -161,7 +161,7 @@ def measure(node: DemoNode, *, whole: bool) -> Iterator[Row]:
 
     core(node).suspend()
     seconds = seconds_until(lambda: (unit := engine(node)).pid != pid and unit.state == "ready")
-    yield Row("EngineCore stopped: restarted and ready after", f"{seconds:.0f} s", "", True)
+    yield Row("EngineCore stopped: restarted and ready after", f"{seconds:.0f} s")
 
 
 def main() -> None:
@@ -184,7 +184,7 @@ def main() -> None:
                     rows.append(row)
             finally:
                 kvtierctl(node, "events")
-    print_table(rows)
+    report_and_exit(rows)
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from bench.report import Row, print_table
+from bench.report import Row, report_and_exit
 from kvtierd.host.weight_samples import SAMPLE_BYTES, SETTLED_SECONDS
 from kvtierd.node.identities import READ_SECONDS, Identities
 from kvtierd.plan.model import KeyPlan
@@ -56,4 +56,4 @@ def rows() -> list[Row]:
 
 
 if __name__ == "__main__":
-    print_table(rows())
+    report_and_exit(rows())

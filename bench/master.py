@@ -24,9 +24,10 @@ from typing import Any
 
 import uvloop
 
-from bench.cpu import tree_cpu_seconds
+from bench.cpu import on_one_core, tree_cpu_seconds
 from bench.endpoint import _ask, _await_port, _Bench
-from bench.report import Row, print_table
+from bench.ratios import ratio_guard
+from bench.report import Row, report_and_exit
 from bench.simulated_hosts import CLUSTER, SimulatedDie, SimulatedHost, connect_all, look_up
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.endpoint.peers.certificates import Certificates
@@ -36,11 +37,14 @@ from kvtierd.workload.demo import free_ports
 HOSTS = 100
 DIES = 16
 BUSY_HOSTS = 4
-ROUNDS = 7
-ROUND_SECONDS = 0.25
+ROUNDS = 15
+ROUND_SECONDS = 0.1
 TRIAL_SECONDS = 2.0
 CORES = (2, 4, 8, 16, 32)
 CALLS_PER_DIE = (30, 100)
+MAX_LOOKUP_RATIO = 1.8
+MAX_TRIAL_LOOKUP_RATIO = 2.6
+MAX_RECONNECT_RATIO = 1.8
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -151,7 +155,12 @@ async def _share_row(what: str, setup: Setup) -> Row:
 
 async def cost_rows(bench: MasterBench) -> tuple[list[Row], LookupCost]:
     """The dies of a few hosts ask without pause. Also returns the cost with two processes."""
-    setups = {"one": bench.endpoint(relay_processes=1), "two": bench.endpoint(relay_processes=2)}
+    setups = {
+        "one process": bench.endpoint(relay_processes=1),
+        "two processes": bench.endpoint(relay_processes=2),
+    }
+    bare_pid = bench.start_bare_relay("meta", bench.tls["cert"], bench.tls["key"])
+    setups["bare relay"] = Setup(bench.ports["meta-bare"], (bare_pid,))
     if shutil.which("haproxy"):
         setups["HAProxy alone"] = bench.haproxy(Setup(bench.ports["meta"], ()))
         plain = bench.endpoint(relay_processes=1, tls=None, insecure=True)
@@ -159,27 +168,30 @@ async def cost_rows(bench: MasterBench) -> tuple[list[Row], LookupCost]:
     dies: dict[str, list[SimulatedDie]] = {name: [] for name in setups}
     for (name, setup), host in itertools.product(setups.items(), bench.hosts[:BUSY_HOSTS]):
         dies[name] += await connect_all([host], DIES, setup.port, hello=setup.control_socket is not None)
-    rounds = [
-        {name: (await measure(bench, setup, dies[name], ROUND_SECONDS))[0] for name, setup in setups.items()}
-        for _ in range(ROUNDS)
-    ]
-    us = {name: statistics.median(r[name].relay_us for r in rounds) for name in setups}
-    rise = statistics.median(r["two"].relay_us / r["one"].relay_us - 1 for r in rounds)
-    one, two = us.pop("one"), us.pop("two")
-    cost = LookupCost(two, statistics.median(r["two"].meta_us for r in rounds))
-    found = [
-        Row("master: time a lookup from peers", f"{one:.0f} us", "<= 60 us", one <= 60),
-        Row("master: the same, two relay processes", f"{two:.0f} us", "<= 60 us", two <= 60),
-        Row("master: rise with two processes", f"{100 * rise:+.0f} %", "<= 10 %", rise <= 0.1),
-        await _share_row("master: lookups of each process", setups["two"]),
-        Row("master: the MetaService's time a lookup", f"{cost.meta_us:.0f} us", "-", holds=True),
-        *(Row(f"master: time a lookup, {name}", f"{v:.0f} us", "-", holds=True) for name, v in us.items()),
-    ]
+
+    async def one_round() -> dict[str, LookupCost]:
+        return {
+            name: (await measure(bench, setup, dies[name], ROUND_SECONDS))[0]
+            for name, setup in setups.items()
+        }
+
+    rounds = [await one_round() for _ in range(ROUNDS)]
+    relay_us = {name: statistics.median(costs[name].relay_us for costs in rounds) for name in setups}
+    meta_us = statistics.median(costs["two processes"].meta_us for costs in rounds)
+    cost = LookupCost(relay_us["two processes"], meta_us)
+    found = [Row(f"CPU a lookup: {name}", f"{us:.0f} us") for name, us in relay_us.items()]
+    found.append(Row("CPU a lookup: the MetaService", f"{meta_us:.0f} us"))
+    with on_one_core():
+        rounds = [await one_round() for _ in range(ROUNDS)]
+    for name in ("one process", "two processes"):
+        pairs = [(costs[name].relay_us / 1e6, costs["bare relay"].relay_us / 1e6) for costs in rounds]
+        found.append(ratio_guard(f"CPU a lookup on one core: {name}", pairs, "bare relay", MAX_LOOKUP_RATIO))
+    found.append(await _share_row("lookups of each process", setups["two processes"]))
     for die in itertools.chain(*dies.values()):
         die.transport.abort()
     for calls in CALLS_PER_DIE:
-        what = f"master: hosts at {calls} calls/s a die, {'/'.join(map(str, CORES))} cores"
-        found.append(Row(what, "/".join(str(hosts_served(cost, n, calls)) for n in CORES), "-", holds=True))
+        what = f"hosts at {calls} calls/s a die, {'/'.join(map(str, CORES))} cores"
+        found.append(Row(what, "/".join(str(hosts_served(cost, n, calls)) for n in CORES)))
     return found, cost
 
 
@@ -189,21 +201,27 @@ async def trial_rows(bench: MasterBench, cost: LookupCost) -> list[Row]:
     control, name = _control(setup), f"{HOSTS} hosts"
     dies = await connect_all(bench.hosts, DIES, setup.port)
     started, before = time.monotonic(), tree_cpu_seconds(*setup.pids)
+    hosts_before = time.process_time()
     links = await control.cut()
     cut_seconds = time.monotonic() - started
     async with asyncio.timeout(10):
         for die in dies:
             await die.lost.wait()
     dies = await connect_all(bench.hosts, DIES, setup.port)
-    back = f"{time.monotonic() - started:.1f} s ({tree_cpu_seconds(*setup.pids) - before:.1f} core s)"
+    back = f"{time.monotonic() - started:.1f} s"
+    reconnect = (tree_cpu_seconds(*setup.pids) - before, time.process_time() - hosts_before)
     rate = 1e6 / (cost.relay_us + cost.meta_us)
     paced, latencies = await measure(bench, setup, dies, TRIAL_SECONDS, rate)
-    full, _ = await measure(bench, setup, dies, TRIAL_SECONDS)
+    hit_share = len(latencies) / (len(latencies) + sum(die.misses for die in dies))
+    with on_one_core():
+        full, _ = await measure(bench, setup, dies, TRIAL_SECONDS)
+    lookup = (full.relay_us / 1e6, full.meta_us / 1e6)
     answered = len(latencies) / (rate * TRIAL_SECONDS)
     percentiles = statistics.quantiles(latencies, n=100)
     quiesce_seconds = await control.quiesce(10)
     await control.close()
     figures = {
+        f"answered of {rate:.0f} lookups/s": f"{100 * answered:.1f} %",
         "p50, p99 at that rate": f"{percentiles[49] * 1e3:.1f}, {percentiles[98] * 1e3:.1f} ms",
         "cores at that rate (computed: 1)": f"{(paced.relay_us + paced.meta_us) * rate / 1e6:.2f}",
         "relays + MetaService a lookup, at that rate": f"{paced.relay_us:.0f} + {paced.meta_us:.0f} us",
@@ -212,9 +230,10 @@ async def trial_rows(bench: MasterBench, cost: LookupCost) -> list[Row]:
         "quiesce": f"{quiesce_seconds:.2f} s",
     }
     return [
-        Row(f"{name}: hits at {rate:.0f} lookups/s", f"{100 * answered:.1f} %", ">= 99 %", answered >= 0.99),
-        Row(f"{name}: time a lookup from peers", f"{full.relay_us:.0f} us", "<= 60 us", full.relay_us <= 60),
-        *(Row(f"{name}: {what}", text, "-", holds=True) for what, text in figures.items()),
+        Row(f"{name}: lookups that hit", f"{100 * hit_share:.1f} %", ">= 99 %", hit_share >= 0.99),
+        ratio_guard(f"{name}: CPU a lookup on one core", [lookup], "MetaService", MAX_TRIAL_LOOKUP_RATIO),
+        ratio_guard(f"{name}: CPU to reconnect", [reconnect], "the hosts'", MAX_RECONNECT_RATIO),
+        *(Row(f"{name}: {what}", text) for what, text in figures.items()),
         await _share_row(f"{name}: lookups of each process", setup),
     ]
 
@@ -236,4 +255,4 @@ def rows() -> list[Row]:
 
 
 if __name__ == "__main__":
-    print_table(rows())
+    report_and_exit(rows())

@@ -15,7 +15,7 @@ import sys
 import threading
 from collections.abc import Iterator
 
-from bench.report import Row, print_table
+from bench.report import Row, report_and_exit
 from kvtierd.base.clock import boottime_seconds
 from tests.support.cluster_lab import Cluster
 
@@ -107,4 +107,4 @@ def rows(count: int) -> list[Row]:
 
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # cleans up
-    print_table(rows(int(sys.argv[1]) if len(sys.argv) > 1 else 50))
+    report_and_exit(rows(int(sys.argv[1]) if len(sys.argv) > 1 else 50))

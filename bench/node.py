@@ -1,4 +1,4 @@
-"""Measurements of the daemon on one host: plan, start, rest, adoption, and the MetaService's death."""
+"""Measurements of the daemon on one host: start, rest, adoption, and the MetaService's death."""
 
 from __future__ import annotations
 
@@ -9,19 +9,20 @@ import os
 import signal
 import socket
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
-from pathlib import Path
-from typing import Literal
+from concurrent.futures import ThreadPoolExecutor
+from typing import Literal, NamedTuple
 
 import psutil
 
+from bench.cli import libraries_cpu_seconds
 from bench.cpu import cpu_seconds
-from bench.report import Row, print_table
+from bench.ratios import cpu_seconds_of, ratio_guard, yardstick
+from bench.report import Row, report_and_exit
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.errors import KvtierError
 from kvtierd.node.assembly import cache_directory
@@ -29,10 +30,10 @@ from kvtierd.workload.demo import DemoNode, free_ports
 from tests.support.guest import CannotBootError, booted
 from tests.support.real_tier import RawClient, RealTier
 
-ROOT = Path(__file__).parent.parent
-
-
-REST_SECONDS = 60.0  # the longest period of the daemon's routine work
+REST_SECONDS = 60  # the longest period of the daemon's routine work
+RESTARTS = 5
+MAX_REST_RATIO = 3.9
+MAX_START_RATIO = 5.4
 LOAD = {"size": 4096, "threads": 2, "pause_seconds": 0.005}
 
 
@@ -40,25 +41,12 @@ def quiet(_text: str) -> None:
     pass
 
 
-def plan_time() -> list[Row]:
-    """The whole process, and beside it what its two largest libraries take to import in the same run."""
-    plan = [
-        "-m", "kvtierd.cli", "plan", "--json", "--settings", str(ROOT / "examples/single-host-a2.toml"),
-        "--inventory", str(ROOT / "tests/fixtures/inventory/a2-2cards.json"),
-    ]  # fmt: skip
-    libraries = ["-c", "import pydantic.types, pydantic.fields, typer._adapters"]
-    taken: dict[str, list[float]] = {"plan": [], "libraries": []}
-    for _ in range(7):
-        for what, arguments in (("plan", plan), ("libraries", libraries)):
-            started = time.perf_counter()
-            subprocess.run([sys.executable, *arguments], check=True, stdout=subprocess.DEVNULL)
-            taken[what].append(time.perf_counter() - started)
-    median, base = statistics.median(taken["plan"]), statistics.median(taken["libraries"])
-    text = f"{median:.2f} s = {median / base:.1f} x"
-    return [
-        Row("kvtierctl plan, whole process, median of 7", text, "<= 0.5 s", median <= 0.5),
-        Row("  of it: Python, pydantic and typer alone (1 x)", f"{base:.2f} s", "-", holds=True),
-    ]
+class Restart(NamedTuple):
+    """From exec to READY=1, and from there until all units are known and ready again."""
+
+    ready_seconds: float
+    ready_cpu_seconds: float
+    adopted_seconds: float
 
 
 def _node_of_eight(backend: Literal["shim", "systemd"]) -> DemoNode:
@@ -72,13 +60,29 @@ def _node_of_eight(backend: Literal["shim", "systemd"]) -> DemoNode:
 
 
 def eight_units() -> list[Row]:
-    with _node_of_eight("shim") as node:
-        rows = _at_rest(node, "shim")
+    """The daemons of both backends rest during the same minute."""
+    with ThreadPoolExecutor(1) as thread:
+        on_systemd = thread.submit(rest_on_systemd)
+        with _node_of_eight("shim") as node:
+            return [*_at_rest(node, "shim"), *on_systemd.result(), *_restart_rows(node)]
+
+
+def _restart_rows(node: DemoNode) -> list[Row]:
+    restarts = []
+    pairs = []
+    for _ in range(RESTARTS):
         node.stop_daemon(signal.SIGKILL)
-        ready, adopted = _restart(node)
-        rows.append(Row("daemon ready after exec", f"{ready:.2f} s", "<= 1.5 s", ready <= 1.5))
-        rows.append(Row("8 units adopted and ready after READY", f"{adopted:.2f} s", "<= 1 s", adopted <= 1))
-        return rows
+        reference_seconds = libraries_cpu_seconds()
+        restart = _restart(node)
+        restarts.append(restart)
+        pairs.append((restart.ready_cpu_seconds, reference_seconds))
+    ready = statistics.median(restart.ready_seconds for restart in restarts)
+    adopted = statistics.median(restart.adopted_seconds for restart in restarts)
+    return [
+        Row("daemon ready after exec", f"{ready:.2f} s"),
+        ratio_guard("daemon ready after exec, CPU", pairs, "libraries", MAX_START_RATIO),
+        Row("8 units adopted and ready after READY", f"{adopted:.2f} s", "<= 1 s", adopted <= 1),
+    ]
 
 
 def _wake_ups(pid: int) -> Counter[int]:
@@ -97,19 +101,28 @@ def _at_rest(node: DemoNode, backend: str) -> list[Row]:
     readers = [child for child in daemon.children() if child.name() == "journalctl"]
     wake_ups = _wake_ups(daemon.pid)
     before = {process.pid: cpu_seconds(process.pid) for process in (daemon, *readers)}
-    time.sleep(REST_SECONDS)
-    share, *others = ((cpu_seconds(pid) - seconds) / REST_SECONDS for pid, seconds in before.items())
-    rate = (_wake_ups(daemon.pid) - wake_ups).total() / REST_SECONDS
+    started = time.monotonic()
+    yardsticks = []
+    for _ in range(REST_SECONDS):
+        time.sleep(1)
+        yardsticks.append(cpu_seconds_of(yardstick))
+    rested_seconds = time.monotonic() - started
+    share, *others = ((cpu_seconds(pid) - seconds) / rested_seconds for pid, seconds in before.items())
+    rate = (_wake_ups(daemon.pid) - wake_ups).total() / rested_seconds
     rss_bytes = daemon.memory_info().rss
+    pair = (share, statistics.fmean(yardsticks))
     rows = [
-        Row(f"{backend}: daemon at rest with 8 units, 1 s scrapes: share of a core",
-            f"{share:.2%}, {rate:.0f} wake-ups/s", "<= 2 %", share <= 0.02),
-        Row("  resident memory", f"{rss_bytes / 1e6:.1f} MB", "<= 110 MB", rss_bytes <= 110e6),
-    ]  # fmt: skip
+        Row(
+            f"{backend}: daemon at rest with 8 units, 1 s scrapes",
+            f"{share:.2%} of a core, {rate:.0f} wake-ups/s",
+        ),
+        ratio_guard(f"{backend}: CPU for a second of rest", [pair], "yardstick", MAX_REST_RATIO),
+        Row(f"{backend}: resident memory", f"{rss_bytes / 1e6:.1f} MB", "<= 110 MB", rss_bytes <= 110e6),
+    ]
     if readers:
         pss_bytes = sum(reader.memory_full_info().pss for reader in readers)
         text = f"{sum(others):.2%}, {pss_bytes / 1e6:.1f} MB PSS"
-        rows.append(Row(f"  beside it: {len(readers)} journalctl", text, "-", holds=True))
+        rows.append(Row(f"  beside it: {len(readers)} journalctl", text))
     return rows
 
 
@@ -119,12 +132,11 @@ def rest_on_systemd() -> list[Row]:
         with booted("rest") as guest:
             done = guest.run(sys.executable, "-m", "bench.node", "--in-guest", timeout=300)
     except CannotBootError as error:
-        return [Row("systemd: daemon at rest", f"not here: {error}", "-", holds=True)]
+        return [Row("systemd: daemon at rest", f"not here: {error}")]
     return [Row(*fields) for fields in json.loads(done.stdout)]
 
 
-def _restart(node: DemoNode) -> tuple[float, float]:
-    """Seconds from exec to READY=1, and from there until all units are known and ready again."""
+def _restart(node: DemoNode) -> Restart:
     with (
         tempfile.TemporaryDirectory() as directory,
         socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify,
@@ -138,12 +150,14 @@ def _restart(node: DemoNode) -> tuple[float, float]:
         while b"READY=1" not in notify.recv(4096):
             pass
         ready = time.monotonic()
-    while True:
+        ready_cpu_seconds = cpu_seconds(node.daemon_pid)
+    while time.monotonic() - ready < 30:
         with contextlib.suppress(KvtierError):
             units = node.status().units
             if len(units) == 8 and all(u.state == "ready" and u.restarts == 0 for u in units):
-                return ready - started, time.monotonic() - ready
+                return Restart(ready - started, ready_cpu_seconds, time.monotonic() - ready)
         time.sleep(0.02)
+    raise TimeoutError("the daemon did not adopt its units")
 
 
 @contextlib.contextmanager
@@ -214,7 +228,7 @@ def _answers(port: int) -> bool:
 
 
 def rows() -> list[Row]:
-    return [*plan_time(), *eight_units(), *rest_on_systemd(), *meta_service_killed()]
+    return [*eight_units(), *meta_service_killed()]
 
 
 if __name__ == "__main__":
@@ -222,4 +236,4 @@ if __name__ == "__main__":
         with _node_of_eight("systemd") as in_guest:
             print(json.dumps([dataclasses.astuple(row) for row in _at_rest(in_guest, "systemd")]))
     else:
-        print_table(rows())
+        report_and_exit(rows())

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -16,7 +15,8 @@ import time
 import tracemalloc
 from pathlib import Path
 
-from bench.report import Row, print_table
+from bench.ratios import Pairs, cpu_seconds_of, in_turns, ratio_guard, yardstick
+from bench.report import Row, report_and_exit
 from kvtierd.daemon.export.families import encode, metric_families
 from kvtierd.daemon.export.status import History, status_json
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
@@ -37,9 +37,11 @@ ROOT = Path(__file__).parent.parent
 
 FIXTURES = ROOT / "tests" / "fixtures" / "memcache"
 ENGINES, SEGMENTS = 8, 256
-ROUNDS = 400
+ROUNDS = 100
 FILLING = 370  # steps of 10 s: an hour of history
-LOG_MB = 200
+LOG_MB = 20
+LOG_ROUNDS = 9
+MAX_RATIOS = {"snapshot": 1.8, "cycle": 2.9, "scrape": 7.2, "status.json": 0.95, "log": 2.4}
 
 
 def _metrics_text() -> str:
@@ -78,7 +80,7 @@ def snapshot() -> list[Row]:
     """From answers that are there to a snapshot, with an hour of history behind it."""
     text, state, builder = _metrics_text(), _pool_state(), SnapshotBuilder()
     log = MetaLogCounts()
-    taken: list[float] = []
+    pairs: Pairs = []
     for second in range(3700):
         engines = tuple(_engine(n, second) for n in range(ENGINES))
         measured = second >= 3700 - ROUNDS
@@ -90,11 +92,9 @@ def snapshot() -> list[Row]:
         pool = PoolSample("1", state, at, metrics, at, log=log)
         builder.take(NodeSample(at, "host-a", "host-a", is_master=True, engines=engines, pool=pool))
         if measured:
-            taken.append(time.process_time() - started)
-    median = 1000 * statistics.median(taken)
-    worst = 1000 * sorted(taken)[int(0.99 * len(taken))]
-    what = f"one snapshot, {ENGINES} engines, {SEGMENTS} segments (p99 {worst:.1f} ms)"
-    return [Row(what, f"{median:.1f} ms CPU", "<= 30 ms", median <= 30)]
+            pairs.append((time.process_time() - started, cpu_seconds_of(yardstick)))
+    what = f"one snapshot, {ENGINES} engines, {SEGMENTS} segments, CPU"
+    return [ratio_guard(what, pairs, "yardstick", MAX_RATIOS["snapshot"])]
 
 
 SERVER = """
@@ -126,20 +126,18 @@ def cycle() -> list[Row]:
     try:
         server.stdin.write(_metrics_text().encode())
         server.stdin.close()
-        taken = asyncio.run(_cycles(f"http://127.0.0.1:{int(server.stdout.readline())}"))
+        pairs = asyncio.run(_cycles(f"http://127.0.0.1:{int(server.stdout.readline())}"))
     finally:
         server.kill()
         server.wait()
-    median = 1000 * statistics.median(taken)
-    worst = 1000 * sorted(taken)[int(0.99 * len(taken))]
-    what = f"observe and decide, {ENGINES} engines, {SEGMENTS} segments (p99 {worst:.1f} ms)"
-    return [Row(what, f"{median:.1f} ms CPU", "<= 30 ms", median <= 30)]
+    what = f"observe and decide, {ENGINES} engines, {SEGMENTS} segments, CPU"
+    return [ratio_guard(what, pairs, "yardstick", MAX_RATIOS["cycle"])]
 
 
-async def _cycles(url: str) -> list[float]:
+async def _cycles(url: str) -> Pairs:
     second = 0
     state = _pool_state()
-    taken: list[float] = []
+    pairs: Pairs = []
     sample = b"".join((FIXTURES / "mmc-meta.log").read_bytes().splitlines(keepends=True)[:200])
     owners = {n: (f"n{n // 8}", f"kvtier-pool-{n % 8}") for n in range(SEGMENTS)}
     with tempfile.TemporaryDirectory() as folder:
@@ -170,7 +168,7 @@ async def _cycles(url: str) -> list[float]:
             host_seconds=0.0,
         )
         decider = Decider(PolicySettings())
-        for step in range(FILLING + ROUNDS // 2):
+        for step in range(FILLING + ROUNDS):
             measured = step >= FILLING
             second += 1 if measured else 10
             with log.open("ab") as file:
@@ -179,35 +177,47 @@ async def _cycles(url: str) -> list[float]:
             seen = await observer.step()
             decider.step(seen)
             if measured:
-                taken.append(time.process_time() - started)
+                pairs.append((time.process_time() - started, cpu_seconds_of(yardstick)))
         assert seen.pool is not None
         assert len(seen.pool.segments) == SEGMENTS
         assert 3600 in seen.pool.windows
         assert not seen.pool.problem
         assert not observer.problems
         await observer.close()
-    return taken
+    return pairs
 
 
 def scrape() -> list[Row]:
     """All families of a crowded node as text, and the status page's JSON, made anew each time."""
     state, history = crowded(ENGINES, SEGMENTS), History()
-    rows = []
-    for what, make in (
-        ("scrape", lambda: encode(metric_families(state), openmetrics=True)),
-        ("status.json", lambda: status_json(state, history)),
-    ):
-        taken = []
-        body = b""
-        for _ in range(100):
-            started = time.process_time()
-            body = make()
-            taken.append(time.process_time() - started)
-        median = 1000 * statistics.median(taken)
-        series = sum(not line.startswith(b"#") for line in body.splitlines()) if what == "scrape" else 0
-        told = f"{what}, {len(body) // 1024} KiB" + (f", {series} series" if series else "")
-        rows.append(Row(told, f"{median:.1f} ms CPU", "<= 20 ms", median <= 20))
-    return rows
+
+    def metrics() -> bytes:
+        return encode(metric_families(state), openmetrics=True)
+
+    series = sum(not line.startswith(b"#") for line in metrics().splitlines())
+    status_kib = len(status_json(state, history)) // 1024
+    scrapes = in_turns(metrics, yardstick, ROUNDS)
+    statuses = in_turns(lambda: status_json(state, history), yardstick, ROUNDS)
+    return [
+        ratio_guard(f"a scrape of {series} series, CPU", scrapes, "yardstick", MAX_RATIOS["scrape"]),
+        ratio_guard(
+            f"status.json of {status_kib} KiB, CPU", statuses, "yardstick", MAX_RATIOS["status.json"]
+        ),
+    ]
+
+
+def _follow(path: Path) -> None:
+    follower = LogFollower(path, from_start=True)
+    counts = MetaLogCounts()
+    while lines := follower.read():
+        counts.add(lines)
+    follower.close()
+
+
+def _split_into_words(path: Path) -> None:
+    with path.open("rb") as file:
+        for line in file:
+            line.split()
 
 
 def follow_log() -> list[Row]:
@@ -218,26 +228,14 @@ def follow_log() -> list[Row]:
         with path.open("wb") as file:
             for _ in range(LOG_MB * 1_000_000 // len(sample)):
                 file.write(sample)
-        speeds = []
-        for _ in range(3):
-            follower, counts, total = LogFollower(path, from_start=True), MetaLogCounts(), 0
-            started = time.process_time()
-            while lines := follower.read():
-                counts.add(lines)
-                total += len(lines)
-            speeds.append(total / 1e6 / (time.process_time() - started))
-            follower.close()
-        follower, counts = LogFollower(path, from_start=True), MetaLogCounts()
+        pairs = in_turns(lambda: _follow(path), lambda: _split_into_words(path), LOG_ROUNDS)
         tracemalloc.start()
-        while lines := follower.read():
-            counts.add(lines)
-        peak = tracemalloc.get_traced_memory()[1] / 1e6
+        _follow(path)
+        peak_mb = tracemalloc.get_traced_memory()[1] / 1e6
         tracemalloc.stop()
-        follower.close()
-    speed = statistics.median(speeds)
     return [
-        Row(f"following mmc-meta.log, {LOG_MB} MB", f"{speed:.0f} MB/s", ">= 50 MB/s", speed >= 50),
-        Row("  memory that it takes", f"{peak:.1f} MB", "<= 2 MB", peak <= 2),
+        ratio_guard(f"following {LOG_MB} MB of mmc-meta.log, CPU", pairs, "splitting", MAX_RATIOS["log"]),
+        Row("following mmc-meta.log, memory", f"{peak_mb:.1f} MB", "<= 2 MB", peak_mb <= 2),
     ]
 
 
@@ -246,4 +244,4 @@ def rows() -> list[Row]:
 
 
 if __name__ == "__main__":
-    print_table(rows())
+    report_and_exit(rows())

@@ -24,7 +24,7 @@ from typing import Any
 import psutil
 import structlog
 
-from bench.report import Row, print_table
+from bench.report import Row, report_and_exit
 
 OBSERVERS = 500
 VOTERS = ("v1", "v2", "v3")
@@ -218,7 +218,7 @@ def rows(observers: int = OBSERVERS) -> list[Row]:
 
 def main() -> None:
     if len(sys.argv) < 3:
-        print_table(rows(int(sys.argv[1]) if len(sys.argv) > 1 else OBSERVERS))
+        report_and_exit(rows(int(sys.argv[1]) if len(sys.argv) > 1 else OBSERVERS))
         return
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 65536)), hard))

@@ -16,7 +16,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench.report import Row, print_table
+from bench.report import Row, report_and_exit
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.memcache import framing
 from kvtierd.node.assembly import cache_directory
@@ -55,7 +55,7 @@ class _Recorder(socketserver.ThreadingTCPServer):
         with self.lock:
             text = f"{self.mergeable / self.calls:.1%} of {self.calls} ({self.lookups} lookups)"
             self.calls = self.lookups = self.mergeable = 0
-        return Row(f"calls that could be merged: {what}", text, "-", holds=True)
+        return Row(f"calls that could be merged: {what}", text)
 
 
 class _Link(socketserver.BaseRequestHandler):
@@ -123,4 +123,4 @@ def rows() -> list[Row]:
 
 
 if __name__ == "__main__":
-    print_table(rows())
+    report_and_exit(rows())

@@ -37,6 +37,7 @@ class SimulatedDie(Receiver):
         self.transport = cast("asyncio.Transport", None)
         self.lost = asyncio.Event()
         self.latencies_seconds: list[float] = []
+        self.misses = 0
         self.repeat = False
         self.sent_at: float | None = None
         self._reply: asyncio.Future[bytes] | None = None
@@ -72,6 +73,8 @@ class SimulatedDie(Receiver):
         # Only the MetaService has the key, so a miss made up on the way does not count.
         if framing.lookup_hits(framing.Opcode.BATCH_IS_EXIST, data, 1):
             self.latencies_seconds.append(time.perf_counter() - self.sent_at)
+        else:
+            self.misses += 1
         self.sent_at = None
         if self.repeat:
             self.look_up()

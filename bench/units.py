@@ -1,4 +1,4 @@
-"""What a unit backend costs: a start over a plain exec, and finding units again; and whether it loses last output.
+"""What a unit backend costs: a start, and finding units again; and whether it loses last output.
 
 ``python -m bench.units`` alone prints it.
 For systemd's figures inside a booted one: ``python tests/support/guest.py .venv/bin/python -m bench.units``.
@@ -7,14 +7,19 @@ For systemd's figures inside a booted one: ``python tests/support/guest.py .venv
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
-import statistics
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
 
-from bench.report import Row, print_table
+import structlog
+
+from bench.ratios import ratio_guard
+from bench.report import Row, report_and_exit
 from kvtierd.plan.model import RestartPolicy, UnitSpec
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.choice import systemd_problem
@@ -25,6 +30,7 @@ from kvtierd.units.systemd.backend import SystemdBackend
 ROUNDS = 20
 UNITS = 16
 SHORT_RUNS = 100
+MAX_START_RATIOS = {"shim": 10, "systemd": 4}
 SLEEP = ("/bin/sleep", "300")
 
 
@@ -32,15 +38,11 @@ def _spec(number: int) -> UnitSpec:
     return UnitSpec(id=f"kvtier-engine-bench{number}", kind="engine", name=f"bench{number}", argv=SLEEP)
 
 
-async def _plain_exec() -> float:
-    taken = []
-    for _ in range(ROUNDS):
-        started = time.perf_counter()
-        process = await asyncio.create_subprocess_exec(*SLEEP)
-        taken.append(time.perf_counter() - started)
-        process.kill()
-        await process.wait()
-    return statistics.median(taken)
+def _empty_python_seconds() -> float:
+    started = time.perf_counter()
+    # With a timeout, the end would be polled for, and noticed late.
+    subprocess.run([sys.executable, "-I", "-S", "-c", ""], check=True)
+    return time.perf_counter() - started
 
 
 async def _complete_reasons(backend: UnitBackend) -> int:
@@ -69,16 +71,14 @@ async def _complete_reasons(backend: UnitBackend) -> int:
 
 
 async def _measure(make: Callable[[Path], UnitBackend], base: Path) -> list[Row]:
-    plain = await _plain_exec()
     backend = make(base)
     name = backend.name
-    taken = []
+    starts = []
     for _ in range(ROUNDS):
         started = time.perf_counter()
         await backend.start(_spec(0))
-        taken.append(time.perf_counter() - started)
+        starts.append((time.perf_counter() - started, _empty_python_seconds()))
         await backend.stop(_spec(0).id, signal="SIGKILL", timeout_seconds=5)
-    over = (statistics.median(taken) - plain) * 1000
     complete = await _complete_reasons(backend)
     for number in range(UNITS):
         await backend.start(_spec(number))
@@ -92,11 +92,8 @@ async def _measure(make: Callable[[Path], UnitBackend], base: Path) -> list[Row]
         await successor.stop(process.unit_id, signal="SIGKILL", timeout_seconds=5)
         await successor.forget(process.unit_id)
     await successor.close()
-    # The promise is systemd's: a shim is an interpreter of its own.
-    promise = "<= 50 ms" if name == "systemd" else "-"
     return [
-        Row(f"{name}: unit start over a plain exec, median of {ROUNDS}", f"{over:.0f} ms", promise,
-            name != "systemd" or over <= 50),
+        ratio_guard(f"{name}: a unit's start", starts, "empty Python", MAX_START_RATIOS[name]),
         Row(f"{name}: {UNITS} units found again by another daemon", f"{adopted:.2f} s", "<= 1 s", adopted <= 1),
         Row(f"{name}: complete reasons, {SHORT_RUNS} starts of a process that ends at once", str(complete),
             str(SHORT_RUNS), complete == SHORT_RUNS),
@@ -107,14 +104,15 @@ async def _all(base: Path) -> list[Row]:
     rows = await _measure(lambda path: ShimBackend(path / "run", path / "log"), base / "shim")
     problem = await systemd_problem()
     if problem is not None:
-        return [*rows, Row("systemd: unit start, adoption", f"not here: {problem}", "-", holds=True)]
+        return [*rows, Row("systemd: unit start, adoption", f"not here: {problem}")]
     return [*rows, *await _measure(lambda path: SystemdBackend(path / "run"), base / "systemd")]
 
 
 def rows() -> list[Row]:
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     with tempfile.TemporaryDirectory(prefix="kvtierd-bench-") as directory:
         return asyncio.run(_all(Path(directory)))
 
 
 if __name__ == "__main__":
-    print_table(rows())
+    report_and_exit(rows())

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from bench.report import Row, print_table
+from bench.report import Row, report_and_exit
 from tests.support import full_pool
 from tests.support.demo_node import units
 from tests.support.full_pool import client_of, event_kinds, pool_node
@@ -66,7 +66,7 @@ def _saves_a_second(client: Any, block_bytes: int) -> float:
     return saved / (time.monotonic() - began)
 
 
-def _saves_row(block_bytes: int) -> Row:
+def _saves_row(block_bytes: int, at_least: float) -> Row:
     with (
         pool_node("512MiB") as gated,
         client_of(gated) as gated_client,
@@ -81,12 +81,12 @@ def _saves_row(block_bytes: int) -> Row:
     ratio = statistics.median(with_gate / without for with_gate, without in pairs)
     rate = statistics.median(with_gate for with_gate, _ in pairs)
     what = f"saves a second of {block_bytes >> 10:,} KiB, beside no gate"
-    return Row(what, f"{ratio:.2f} x ({rate:,.0f})", ">= 0.8 x", ratio >= 0.8)
+    return Row(what, f"{ratio:.2f} x ({rate:,.0f})", f">= {at_least} x", ratio >= at_least)
 
 
 def _gate_rows() -> Iterator[Row]:
-    yield _saves_row(64 << 10)  # nearly all the work is in the calls
-    yield _saves_row(1 << 20)  # 128 tokens in 16 layers with one KV head: small for a real model
+    yield _saves_row(64 << 10, 0.6)  # nearly all the work is in the calls
+    yield _saves_row(1 << 20, 0.8)  # 128 tokens in 16 layers with one KV head: small for a real model
 
     with pool_node() as node, client_of(node) as client:
         _churn(client, 6, 0.0)
@@ -123,4 +123,4 @@ def rows() -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    print_table(rows())
+    report_and_exit(rows())

@@ -13,12 +13,13 @@ import sys
 import tempfile
 from pathlib import Path
 
-from bench.report import Row, print_table
+from bench.report import Row, report_and_exit
 from kvtierd.workload.dataset.sample import write_sample
 
 RECORDS = 830  # ten times these are 200 MB
 ROUNDS = 3
-MAX_LENGTHS = (8192, 2400)  # all records; 30 MB of output
+# By --max-length: all records, and 30 MB of output, where the start takes most of the time.
+MIN_SPEED_UPS = {8192: 3, 2400: 1.5}
 ARGUMENTS = ["--top-n", "100000", "--min-length", "0", "--repeat", "2", "--output-format", "qa"]
 OURS = [sys.executable, "-m", "kvtierd.cli", "dataset", "convert"]
 
@@ -48,7 +49,7 @@ def rows(script: str | None = None) -> list[Row]:
         write_sample(small, records=RECORDS, shortest=1024, longest=8000, seed=1)
         source.write_bytes(small.read_bytes() * 10)
         tenth = _run(OURS, small, output)[1]
-        for max_length in MAX_LENGTHS:
+        for max_length, at_least in MIN_SPEED_UPS.items():
             limit, ours, theirs = ["--max-length", str(max_length)], [], []
             for _ in range(ROUNDS):
                 ours.append(_run([*OURS, *limit], source, output))
@@ -64,11 +65,13 @@ def rows(script: str | None = None) -> list[Row]:
                     raise SystemExit("the two outputs differ")
                 other = statistics.median(s for s, _ in theirs)
                 measured = f"{other:.2f} s CPU: {other / seconds:.1f} x"
-                result.append(Row("  the published script", measured, ">= 3 x", other / seconds >= 3))
+                result.append(
+                    Row("  the published script", measured, f">= {at_least} x", other / seconds >= at_least)
+                )
         write_sample(small, records=1, shortest=1024, longest=1024, seed=1)
-        result.append(Row("start-up (one record)", f"{_run(OURS, small, output)[0]:.2f} s CPU", "", True))
+        result.append(Row("start-up (one record)", f"{_run(OURS, small, output)[0]:.2f} s CPU"))
     return result
 
 
 if __name__ == "__main__":
-    print_table(rows(sys.argv[1] if len(sys.argv) > 1 else None))
+    report_and_exit(rows(sys.argv[1] if len(sys.argv) > 1 else None))

@@ -22,7 +22,7 @@ from pathlib import Path
 import uvloop
 
 from bench.environments import CACHE, PYTHON
-from bench.report import Row, print_table
+from bench.report import Row, report_and_exit
 from kvtierd.workload.demo import free_ports
 from kvtierd.workload.load.client import Dialect, OpenAiClient
 from kvtierd.workload.load.http_stream import read_origin
@@ -120,12 +120,7 @@ def beside_vllm(url: str, cpu: int, directory: Path) -> list[Row]:
     )
     if done.returncode != 0:
         return [
-            Row(
-                "vllm bench serve",
-                "did not run: " + (done.stdout + done.stderr).strip().splitlines()[-1],
-                "",
-                True,
-            )
+            Row("vllm bench serve", "did not run: " + (done.stdout + done.stderr).strip().splitlines()[-1])
         ]
     theirs = json.loads((directory / "vllm.json").read_text())
     ttfts = sorted(theirs["ttfts"])
@@ -137,9 +132,9 @@ def beside_vllm(url: str, cpu: int, directory: Path) -> list[Row]:
     return [
         Row(
             f"{EXACT_STREAMS} streams, delay {SIDE_DELAY_SECONDS} s: TTFT over it, p50 / p99",
-            told(mine["p50"], mine["p99"]), "", True,
+            told(mine["p50"], mine["p99"])
         ),
-        Row("  the same by vllm bench serve", told(quantile(ttfts, 50), quantile(ttfts, 99)), "", True),
+        Row("  the same by vllm bench serve", told(quantile(ttfts, 50), quantile(ttfts, 99))),
     ]  # fmt: skip
 
 
@@ -174,4 +169,4 @@ def rows(*, vllm: bool) -> list[Row]:
 
 
 if __name__ == "__main__":
-    print_table(rows(vllm="--vllm" in sys.argv))
+    report_and_exit(rows(vllm="--vllm" in sys.argv))

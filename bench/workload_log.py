@@ -9,7 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from bench.report import Row, print_table
+from bench.report import Row, report_and_exit
 
 MAX_SECONDS_PER_GB = 25
 _INFO = "chat-1  | \x1b[0;36m({} pid={})\x1b[0;0m INFO 03-04 10:00:01 [x.py:1] {}\n"
@@ -47,4 +47,4 @@ def rows(megabytes: int = 1000) -> list[Row]:
 
 
 if __name__ == "__main__":
-    print_table(rows(*map(int, sys.argv[1:2])))
+    report_and_exit(rows(*map(int, sys.argv[1:2])))

@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from bench.report import Row, print_table
+from bench.report import Row, report_and_exit
 
 REQUESTS = 1_000_000
 BLOCKS = 30
@@ -89,14 +89,10 @@ def rows() -> list[Row]:
         Row(
             "  hit rate at the knee, of an endless pool",
             f"{exact['knee']['hit_rate']:.1%}, {exact['max_hit_rate']:.1%}",
-            "",
-            True,
         ),
         Row(
             f"the same with --sample {SAMPLE}: time, peak memory",
             f"{fast_seconds:.0f} s ({fast_cpu_seconds:.0f} s CPU), {fast_peak / 1e6:.0f} MB",
-            "",
-            True,
         ),
         Row(
             "  hit rate at the knee is off by",
@@ -130,4 +126,4 @@ def qa_rows() -> list[Row]:
 
 
 if __name__ == "__main__":
-    print_table(qa_rows() if sys.argv[1:] == ["qa"] else rows())
+    report_and_exit(qa_rows() if sys.argv[1:] == ["qa"] else rows())
