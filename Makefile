@@ -167,8 +167,8 @@ sim-policy: setup  ## the rules in the loop with a modelled pool, SEEDS=N runs e
 
 ##@ Benchmarks
 
-bench: setup  ## the benchmarks, printed as a table
-	$(BIN)/python -m bench
+bench: setup  ## what kvtierd costs; fails if a guard against getting worse is missed; BENCH_ARGS="PART ..." (minutes)
+	$(BIN)/python -m bench $(BENCH_ARGS)
 
 bench-load: setup  ## what the load generator of kvtierctl bench carries on one core, and how exact it is
 	$(BIN)/python -m bench.workload_load
