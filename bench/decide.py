@@ -21,7 +21,7 @@ from kvtierd.observe.snapshot import (
 )
 from kvtierd.policy.decider import Decider
 from kvtierd.policy.journal import ActionJournal
-from kvtierd.policy.proposals import AddHolder, Proposal
+from kvtierd.policy.proposals import ActionState, AddHolder, Proposal
 from kvtierd.settings.policy import PolicySettings
 
 GIB = 1024**3
@@ -90,7 +90,7 @@ def journal_rate() -> list[Row]:
 
         def write_journal() -> None:
             for _ in range(WRITES // 2):
-                journal.end(journal.begin(proposal), "done", "verified")
+                journal.end(journal.begin(proposal), ActionState.DONE, "verified")
 
         def write_bare() -> None:
             for _ in range(WRITES):

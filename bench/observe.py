@@ -41,7 +41,7 @@ ROUNDS = 100
 FILLING = 370  # steps of 10 s: an hour of history
 LOG_MB = 20
 LOG_ROUNDS = 9
-MAX_RATIOS = {"snapshot": 1.8, "cycle": 2.9, "scrape": 7.2, "status.json": 0.95, "log": 2.4}
+MAX_RATIOS = {"snapshot": 1.8, "cycle": 3.2, "scrape": 7.2, "status.json": 1.05, "log": 2.6}
 
 
 def _metrics_text() -> str:

@@ -30,7 +30,7 @@ from kvtierd.units.systemd.backend import SystemdBackend
 ROUNDS = 20
 UNITS = 16
 SHORT_RUNS = 100
-MAX_START_RATIOS = {"shim": 10, "systemd": 4}
+MAX_START_RATIOS = {"shim": 10, "systemd": 3}
 SLEEP = ("/bin/sleep", "300")
 
 
