@@ -82,8 +82,11 @@ def distribution_plot(runs: Sequence[RunData]) -> RenderedPlot:
     return _plotted(figure, runs, "ttft-distribution", "Time to first token: distribution")
 
 
-def timeline_plot(runs: Sequence[RunData]) -> RenderedPlot:
-    """TTFT of each request at its start, and under it the share of prompt tokens found, by tier; a column a run."""
+def timeline_plot(runs: Sequence[RunData], event_seconds: Mapping[str, float] | None = None) -> RenderedPlot:
+    """TTFT of each request at its start, and under it the share of prompt tokens found, by tier; a column a run.
+
+    ``event_seconds`` names moments that are marked in every run.
+    """
     pyplot = _pyplot()
     with pyplot.rc_context(_STYLE):
         # At most three runs side by side, so that the text stays readable at the page's width.
@@ -118,6 +121,8 @@ def timeline_plot(runs: Sequence[RunData]) -> RenderedPlot:
             above.update_datalim([(0, 0)])
             above.margins(y=0.1)
             _hit_rates(below, run.timeline)
+            for event, seconds in (event_seconds or {}).items():
+                _mark_event(above, below, event, seconds)
             below.set_xlabel("seconds since the run's start")
         figure.axes[0].set_ylim(bottom=0)  # last: a limit ends the autoscaling of all shared axes
     return _plotted(figure, runs, "ttft-over-time", "Time to first token and hit rate over time")
@@ -169,6 +174,12 @@ def comparison_plot(runs: Sequence[RunData]) -> RenderedPlot:
     return _plotted(figure, runs, "comparison", "Runs compared")
 
 
+def _mark_event(above: Any, below: Any, event: str, seconds: float) -> None:
+    for axes in (above, below):
+        axes.axvline(seconds, color="#333333", linestyle="--", linewidth=1)
+    above.text(seconds, 1, f" {event}", transform=above.get_xaxis_transform(), va="top", fontsize=9)
+
+
 def _hit_rates(axes: Any, timeline: Sequence[Mapping[str, Any]]) -> None:
     axes.set_ylim(0, 1.05)
     points = [p for p in timeline if p.get("looked_up")]
@@ -190,7 +201,8 @@ def _hit_rates(axes: Any, timeline: Sequence[Mapping[str, Any]]) -> None:
         alpha=0.75,
         step="pre",
     )
-    _legend(axes)
+    # Above the axes, because the areas can fill them.
+    axes.legend(loc="lower right", bbox_to_anchor=(1, 1), ncols=3, fontsize=8, borderaxespad=0)
 
 
 def _pyplot() -> Any:
