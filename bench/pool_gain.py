@@ -145,7 +145,7 @@ def _run_data(side: Side, began: float) -> RunData:
         hits = {tier: _hit_tokens(answers, tier) for tier in ("l1", "l3") if side.share(tier)}
         timeline.append({"seconds": end_seconds, "looked_up": _prompt_tokens(answers), **hits})
     records = [_record(number, answer, began) for number, answer in enumerate(side.answers)]
-    return RunData(side.label, records, timeline, {})
+    return RunData(side.label, records, timeline, {"label": side.label, "emulated": True})
 
 
 def _summary(side: Side) -> str:
@@ -202,7 +202,7 @@ def main() -> None:
         print(_summary(side))
     rows = _rows(*sides)
     print_table(rows)
-    plot = timeline_plot([_run_data(side, began) for side in sides])
+    plot = timeline_plot([_run_data(side, began) for side in sides], fault_seconds)
     arguments.plot.write_text(plot.svg, encoding="utf-8")
     print(f"The plot is in {arguments.plot}.")
 
