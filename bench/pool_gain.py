@@ -52,7 +52,8 @@ class Side:
 
     @property
     def mean_ttft_seconds(self) -> float:
-        return statistics.fmean(answer.ttft_seconds for answer in self.answers if not answer.error)
+        """An answer that the model ends at once has no text, and so no TTFT."""
+        return statistics.fmean(answer.ttft_seconds for answer in self.answers if answer.text)
 
 
 def _prompt_tokens(answers: Sequence[Answer]) -> int:
@@ -125,7 +126,7 @@ def _record(number: int, answer: Answer, began: float) -> RequestRecord:
         turn=0,
         started_seconds=answer.sent_at - began,
         lag_seconds=0.0,
-        ttft_seconds=answer.ttft_seconds,
+        ttft_seconds=answer.ttft_seconds if answer.text else None,
         e2e_seconds=None,
         tpot_seconds=None,
         prompt_tokens=None,
