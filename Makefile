@@ -22,7 +22,7 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test test-fast test-slow test-e2e sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-load bench-engines bench-hangs lock lock-python clean
+.PHONY: help setup demo test test-fast test-slow test-e2e sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gain bench-load bench-engines bench-hangs lock lock-python clean
 .DEFAULT_GOAL := help
 
 ##@ Everyday
@@ -169,6 +169,9 @@ sim-policy: setup  ## the rules in the loop with a modelled pool, SEEDS=N runs e
 
 bench: setup  ## what kvtierd costs; fails if a guard against getting worse is missed; BENCH_ARGS="PART ..." (minutes)
 	$(BIN)/python -m bench $(BENCH_ARGS)
+
+bench-gain: setup  ## three engines behind the gateway with and without the pool, through two faults, with a plot; BENCH_ARGS="--help" (four minutes)
+	$(BIN)/python -m bench.pool_gain $(BENCH_ARGS)
 
 bench-load: setup  ## what the load generator of kvtierctl bench carries on one core, and how exact it is
 	$(BIN)/python -m bench.workload_load

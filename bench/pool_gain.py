@@ -19,7 +19,8 @@ from pathlib import Path
 
 from kvtierd_refengine.model import PRESETS
 
-from bench.report import Row, print_table
+from bench.report import Row, exit_with_verdict, print_table
+from kvtierd.base.wording import EMULATED_NOTICE
 from kvtierd.cli.progress import progress
 from kvtierd.workload.load.measure import RequestRecord
 from kvtierd.workload.load.prompts import filler
@@ -142,7 +143,9 @@ def _run_data(side: Side, began: float) -> RunData:
     timeline = []
     for step, group in itertools.groupby(side.answers, lambda one: (one.sent_at - began) // STEP_SECONDS):
         answers = list(group)
-        end_seconds = min((step + 1) * STEP_SECONDS, side.answers[-1].sent_at - began)
+        end_seconds = (step + 1) * STEP_SECONDS
+        if end_seconds > (1 + len(FAULTS)) * PHASE_SECONDS:
+            break  # the few requests after the end make no whole step
         hits = {tier: _hit_tokens(answers, tier) for tier in ("l1", "l3") if side.share(tier)}
         timeline.append({"seconds": end_seconds, "looked_up": _prompt_tokens(answers), **hits})
     records = [_record(number, answer, began) for number, answer in enumerate(side.answers)]
@@ -198,7 +201,7 @@ def main() -> None:
             fault_seconds[fault] = time.monotonic() - began
             _suffer(sides, prompts, fault)
 
-    print("EMULATED: reference engines on the CPU; nothing ran on an NPU")
+    print(EMULATED_NOTICE)
     for side in sides:
         print(_summary(side))
     rows = _rows(*sides)
@@ -206,6 +209,7 @@ def main() -> None:
     plot = timeline_plot([_run_data(side, began) for side in sides], fault_seconds)
     arguments.plot.write_text(plot.svg, encoding="utf-8")
     print(f"The plot is in {arguments.plot}.")
+    exit_with_verdict(rows)
 
 
 if __name__ == "__main__":

@@ -202,7 +202,9 @@ def _hit_rates(axes: Any, timeline: Sequence[Mapping[str, Any]]) -> None:
         step="pre",
     )
     # Above the axes, because the areas can fill them.
-    axes.legend(loc="lower right", bbox_to_anchor=(1, 1), ncols=3, fontsize=8, borderaxespad=0)
+    axes.legend(
+        loc="lower right", bbox_to_anchor=(1, 1), ncols=3, fontsize=8, handlelength=1, borderaxespad=0
+    )
 
 
 def _pyplot() -> Any:
