@@ -13,6 +13,7 @@ from kvpack.stage import write_text
 
 FILES = (
     "README.md",
+    "README.zh-CN.md",
     "docs/*.md",
     "docs/*.svg",
     "docs/dashboards/*",

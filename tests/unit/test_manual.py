@@ -112,7 +112,8 @@ def test_mistakes_are_found():
 def test_the_readme_lists_every_page():
     listed = links("\n".join(re.findall(r"(?m)^\|.*", (ROOT / "README.md").read_text())))
     pages = {*ROOT.glob("docs/*.md"), *ROOT.glob("plugins/kvtierd-*/README.md")}
-    assert pages - {ROOT / link for link in listed} == set()
+    translations = set(ROOT.glob("docs/*.zh-CN.md"))  # their English pages link to them
+    assert pages - translations - {ROOT / link for link in listed} == set()
 
 
 @pytest.mark.parametrize("host", ["a2-2cards", "a2-8cards"])

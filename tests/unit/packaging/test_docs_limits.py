@@ -7,7 +7,7 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 GENERATED = {"settings", "kvtierctl", "checks", "metrics", "plugin-api"}
-PAGES = {page.stem: page.read_text() for page in ROOT.glob("docs/*.md")}
+PAGES = {page.stem: page.read_text() for page in ROOT.glob("docs/*.md") if not page.match("*.zh-CN.md")}
 WRITTEN = sorted(PAGES.keys() - GENERATED)
 VERSIONS = dict(
     re.findall(r"(?ms)^## \[(.+?)\][^\n]*\n(.*?)(?=^## |\Z)", (ROOT / "CHANGELOG.md").read_text())
