@@ -121,6 +121,12 @@ def _gateway_outage(before: NodePlan, after: NodePlan, restarted: set[str]) -> l
     new = after.unit(old.id)
     if new is None or new.ports[:1] != old.ports[:1]:
         return [f"all that come to port {old.ports[0]}, where no gateway will listen any more"]
-    if old.id in restarted and not can_restart_in_place(old, new):
+    # A restart in place keeps all sockets, that of the metrics too.
+    keeps_sockets = _sockets(before, old.id) == _sockets(after, old.id)
+    if old.id in restarted and not (keeps_sockets and can_restart_in_place(old, new)):
         return [f"all that come while {old.id} restarts, since this change closes its port"]
     return []
+
+
+def _sockets(plan: NodePlan, unit: str) -> set[tuple[str, int]]:
+    return {(use.address, use.port) for use in plan.ports if use.unit == unit}

@@ -52,7 +52,8 @@ class NodeContext:
         self.emulated = self.series == "emulated"
         self.toolchain = toolchain if self.emulated else toolchain.model_copy(update={"emulation": None})
         self.max_holders = None if self.emulated else len(inventory.npus)  # one per die
-        self.ports = PortPlan(inventory, self.remarks, owned_pids=owned_pids)
+        earlier_ports = earlier.ports if earlier else ()
+        self.ports = PortPlan(inventory, self.remarks, owned_pids=owned_pids, earlier=earlier_ports)
         self.standalone = settings.cluster.mode == "standalone"
         self.master = self._master_name(master)
         self.install = find_install(settings.meta, inventory)

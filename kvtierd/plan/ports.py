@@ -6,11 +6,15 @@ Configured ports never move; default ports do (the MetaService's HTTP port 8000 
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
 
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import PortUse
 from kvtierd.plan.remarks import Remarks
+
+# A port that is further from its default was written in the settings, and ends with that setting.
+_MAX_KEPT_MOVE = 32
 
 
 def addresses_overlap(first: str, second: str) -> bool:
@@ -27,12 +31,19 @@ class PortPlan:
     """Collects uses and finds free ports for defaults. Explicit ports must be claimed before defaults."""
 
     def __init__(
-        self, inventory: Inventory, remarks: Remarks, *, owned_pids: AbstractSet[int] = frozenset()
+        self,
+        inventory: Inventory,
+        remarks: Remarks,
+        *,
+        owned_pids: AbstractSet[int] = frozenset(),
+        earlier: Iterable[PortUse] = (),
     ) -> None:
         self._remarks = remarks
         self._uses: list[PortUse] = []
         self._foreign = [o for o in inventory.ports_in_use if o.pid is None or o.pid not in owned_pids]
         self._foreign_ports = {owner.port for owner in self._foreign}
+        own_ports = {owner.port for owner in inventory.ports_in_use if owner.pid in owned_pids}
+        self._listening = {(use.unit, use.purpose): use.port for use in earlier if use.port in own_ports}
 
     @property
     def uses(self) -> tuple[PortUse, ...]:
@@ -68,7 +79,7 @@ class PortPlan:
             self._remarks.refuse(
                 "port.taken",
                 f"port {port} for {unit} ({purpose}) is held by {who}",
-                f"end that process, or choose another port{f': {setting}' if setting else ''}",
+                f"choose another port{f' ({setting})' if setting else ''}, or end that process if it is not needed",
             )
         self._uses.append(PortUse(port=port, address=address or "127.0.0.1", unit=unit, purpose=purpose))
         return port
@@ -80,10 +91,12 @@ class PortPlan:
 
         ``avoid`` are ports that others will claim later because the operator wrote them.
         """
-        port = preferred
+        # Going back to a default that has become free would restart the unit at the next apply.
+        present = self._listening.get((unit, purpose), preferred)
+        port = present if 0 < present - preferred <= _MAX_KEPT_MOVE else preferred
         while port in avoid or not self.is_free(port):
             port += 1
-        if port != preferred:
+        if preferred in avoid or not self.is_free(preferred):
             self._remarks.note(
                 "port.moved",
                 f"port {preferred} is taken, so {unit} ({purpose}) uses {port}; to choose: {setting}",

@@ -3,7 +3,7 @@
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.node.request_cost import failing_requests, other_engines, renamed_engines
 from kvtierd.plan.changes import compare_plans
-from kvtierd.plan.model import GatewayPlan, NodePlan, Worker
+from kvtierd.plan.model import GatewayPlan, NodePlan, PortUse, Worker
 from tests.support.mentions import Mentions
 from tests.support.node_lab import unit_spec
 
@@ -89,6 +89,15 @@ def test_without_a_gateway_each_engine_loses_its_own():
 def test_engines_that_must_stop_together_are_an_outage():
     two = {A: "chat", B: "chat"}
     assert cost(plan(two), plan(two), together=[A, B]) == [Mentions(A, B, "serves nothing")]
+
+
+def test_another_address_or_metrics_port_closes_the_gateway_s_port():
+    def listening(address, port):
+        use = PortUse(address=address, port=port, unit="kvtier-gateway-main", purpose="any")
+        return plan({A: "chat"}, gateway={"argv": (address, str(port))}).model_copy(update={"ports": (use,)})
+
+    for after in (listening("127.0.0.1", 82), listening("10.0.0.1", 81)):
+        assert cost(listening("127.0.0.1", 81), after) == [Mentions("closes its port")]
 
 
 def test_a_gateway_costs_requests_only_if_its_port_closes():

@@ -201,6 +201,20 @@ def test_vllm_s_default_port_makes_the_metrics_port_give_way():
     assert "port.moved" in codes(made.notes)
 
 
+@pytest.mark.parametrize(
+    ("meta", "listens_on", "expected"),
+    [({}, 8001, 8001), ({}, 1, 8000), ({"metrics_port": 9100}, 9100, 8000)],
+)
+def test_a_default_port_that_has_moved_stays_while_its_unit_listens(meta, listens_on, expected):
+    def host_with(port):
+        owner = PortOwner(address="127.0.0.1", port=port, pid=7)
+        return host("a2-2cards").model_copy(update={"ports_in_use": (owner,)})
+
+    earlier = plan(configured(meta=meta, engine=[engine()]), host_with(8000))
+    made = plan(configured(engine=[engine()]), host_with(listens_on), earlier=earlier, owned_pids={7})
+    assert made.meta.metrics_url == f"http://127.0.0.1:{expected}"
+
+
 def test_a_written_port_does_not_give_way_but_is_refused():
     made = plan(configured(meta={"metrics_port": 8000}, engine=[engine(port=8000)]), host("a2-2cards"))
     assert codes(made.refusals) == ["port.collision"]
