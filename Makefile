@@ -138,7 +138,7 @@ test-host: $(VENV)/.packages-ready  ## the quick start, cards, containers and up
 	@$(SET_UP_ASCEND)
 	$(BIN)/pytest -rs tests/host $(PYTEST_ARGS)
 
-test-packages: $(VENV)/.packages-ready  ## the release and the sdist: built, checked, installed into a small Debian (20 minutes)
+test-packages: $(VENV)/.packages-ready  ## the release and the sdist: built, checked, installed into a small Debian (25 minutes)
 	$(BIN)/pytest -rs tests/packaging --ignore tests/packaging/test_aarch64.py $(PYTEST_ARGS)
 
 test-aarch64: $(VENV)/.packages-ready  ## the arm64 packages' demo on an emulated aarch64 machine (root, a quarter of an hour)

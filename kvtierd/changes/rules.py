@@ -76,7 +76,8 @@ def why_halted(attempt: Attempt, unit: str) -> str:
     return (
         f"{engine_of(attempt)} did not come back from a change{taken_back} ({attempt.cause});"
         f" make the change work on {attempt.node}, or correct it here, or take it back here (kvtierctl rollback,"
-        f" or the old link or tag), or go ahead with kvtierctl restart --force {unit_name(unit)}"
+        f" or restore the weights' link or the image's tag),"
+        f" or go ahead with kvtierctl restart --force {unit_name(unit)}"
     )
 
 

@@ -78,7 +78,9 @@ def outcome_lines(
         lines.append("not in force     the pool's new size; the note says what brings it")
     if not lines:
         lines.append(
-            "the settings are applied; no unit restarts" if reply.changed_settings else "nothing changed"
+            "the settings are applied; no unit restarts"
+            if reply.changed_settings
+            else "nothing changed in what runs"
         )
     return [*lines, *_not_serving(reply), *(note for note in _notes(reply) if note not in announced_lines)]
 

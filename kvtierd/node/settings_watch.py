@@ -32,7 +32,9 @@ class SettingsWatch:
             return (
                 f"the settings were edited and are not valid; kvtierctl conf check {self._node.settings_file}"
             )
-        return "the settings were edited, and the changes are not in force; kvtierctl apply"
+        return (
+            "the settings were edited, and the changes are not in force; kvtierctl apply --dry-run shows them"
+        )
 
     async def refresh(self) -> None:
         """Looks at the files, but does not wait for a file system that hangs."""

@@ -354,7 +354,8 @@ def check_memory(
         remarks.refuse(
             "memory.shm",
             f"the pool's {format_size(total_bytes(planned))} do not fit into /dev/shm, which has {format_size(shm_bytes)}",
-            f"mount -o remount,size={total_bytes(planned)} /dev/shm; in a container: docker run --shm-size",
+            f"lower [pool] dram, or mount -o remount,size={total_bytes(planned)} /dev/shm;"
+            " in a container: docker run --shm-size",
         )
     host_bytes = inventory.memory_total_bytes
     reserve_bytes = host_reserve_bytes(pool, inventory.memory_total_bytes)

@@ -133,7 +133,7 @@ async def test_a_failed_engine_is_named_when_nothing_changes(lab):
     lab.node.supervisor.show(A, "failed", pid=None)
     failed = f"not serving      {A} has failed: exit 1"
     assert failed in await lab.dry_run()
-    assert outcome_lines(await lab.applier.reload(True), "") == ["nothing changed", failed]
+    assert outcome_lines(await lab.applier.reload(True), "") == ["nothing changed in what runs", failed]
 
 
 async def test_a_record_that_cannot_be_read_or_written_refuses_no_settings(lab):
