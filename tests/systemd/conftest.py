@@ -47,8 +47,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         if "/test_systemd.py" not in report.nodeid and "/guest/" not in report.nodeid
     ]
     for nodeid, word in sorted(rows, key=lambda row: row[0].split("::")[0]):
-        file, name = nodeid.split("/")[-1].split("::")[:2]
+        path, _, name = nodeid.partition("::")
         what, _, how = name.removeprefix("test_").replace("_", " ").partition("[")
-        room = file.removeprefix("test_").removesuffix(".py").replace("_", " ")
+        room = Path(path).stem.removeprefix("test_").replace("_", " ")
         where = f"cgroup {how.rstrip(']')}" if how else ""
         terminalreporter.write_line(f"{room:<13}  {where:<9}  {word:<7}  {what}")
