@@ -9,7 +9,7 @@ import pytest
 from kvtierd.emulator.build import ensure_driver
 from tests.support.real_tier import RealTier
 from tests.support.waiting import wait_until
-from tests.versions.wheels import directory_of
+from tests.versions.wheels import STALLS_IN_JOINS, directory_of
 
 pytestmark = [pytest.mark.real]
 HERE = Path(__file__).parent
@@ -51,8 +51,7 @@ class TransferRank:
         return self.ask(label, f"send {decode.target}") == "0" and decode.ask(label, "read") == label
 
 
-@pytest.mark.parametrize("version", ["1.1.6", "1.2.1", "1.3.0"])
-def test_no_handover_depends_on_the_first_prefill_engine(tier):
+def hand_over_around_a_kill(tier):
     first = TransferRank(tier, "Prefill")
     second = TransferRank(tier, "Prefill")
     decode = TransferRank(tier, "Decode")
@@ -61,6 +60,24 @@ def test_no_handover_depends_on_the_first_prefill_engine(tier):
     assert second.hands_over("after-the-kill", decode)
     assert second.hands_over("to-a-newcomer", TransferRank(tier, "Decode"))
     assert TransferRank(tier, "Prefill").hands_over("after-its-restart", decode)
+
+
+@pytest.mark.parametrize("version", ["1.1.6", "1.2.1", "1.3.0"])
+def test_no_handover_depends_on_the_first_prefill_engine(tier, version):
+    """A stalled join is chance, whereas a handover that needs the killed rank would fail at each attempt."""
+    attempts_left = 3 if version == STALLS_IN_JOINS else 1
+    while True:
+        attempts_left -= 1
+        try:
+            hand_over_around_a_kill(tier)
+        except AssertionError as error:
+            has_stalled = "no progress" in str(error)
+            if not (has_stalled and attempts_left):
+                raise
+            for unit in tier.units:
+                unit.kill()
+        else:
+            return
 
 
 @pytest.mark.parametrize("version", ["1.0.4"])

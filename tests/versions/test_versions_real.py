@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import signal
 import site
 import subprocess
@@ -19,7 +20,7 @@ from kvtierd.pool.machine import LOST_MEMBER_REMEDY
 from kvtierd.workload.demo import REFERENCE_ENGINE, DemoNode
 from tests.support.demo_node import TEXT, ask, endpoint_status, kvtierctl, quiet, units
 from tests.support.waiting import wait_until
-from tests.versions.wheels import RELEASES, directory_of
+from tests.versions.wheels import RELEASES, STALLS_IN_JOINS, directory_of
 
 pytestmark = [pytest.mark.real]
 FIXTURES = Path(__file__).parents[1] / "fixtures" / "memcache"
@@ -69,9 +70,26 @@ def running(version, placement, directory):
     with node:
         try:
             assert node.status().memcache_version == version
+            wait_joined(node)
             yield node
         finally:  # shown with a failure
             print(kvtierctl_output(node, "status"), kvtierctl_output(node, "events"))
+
+
+def wait_joined(node):
+    """Waits for an engine that has just started. Where its join can stall, it follows the manual's advice."""
+    node.wait_ready()
+    if node.status().memcache_version != STALLS_IN_JOINS:
+        return
+
+    def has_joined():
+        if "it has not joined yet" in units(node)["engine-ref"].reason:
+            node.restart_engine()
+        url = f"http://127.0.0.1:{node.engine_port}/metrics"
+        metrics = asyncio.run(http_request(url, timeout_seconds=30)).body.decode()
+        return re.search(r"^refengine:l3_attached\S* 1", metrics, re.MULTILINE)
+
+    wait_until(has_joined, 120, "the engine joins the pool", max_poll_seconds=1)
 
 
 def kvtierctl_output(node, *arguments):
@@ -117,7 +135,7 @@ def test_start_hit_killed_metaservice_and_hit_again(version, placement, tmp_path
         assert {name for name, unit in units(node).items() if unit.pid != before[name].pid} == {"meta-main"}
 
         node.restart_engine()  # a newcomer to the new MetaService
-        node.wait_ready()
+        wait_joined(node)
         check_hit(node)
         assert ask(node).text == first.text
         kvtierctl(node, "purge", "--yes")
@@ -171,5 +189,5 @@ def test_a_holder_that_dies_with_an_old_metaservice_gets_a_remedy_that_works(tmp
         assert ask(node).text == first.text
         kvtierctl(node, "stop", "--all")
         kvtierctl(node, "start", "--all")
-        node.wait_ready()
+        wait_joined(node)
         check_hit(node)
