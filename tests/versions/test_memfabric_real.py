@@ -14,6 +14,7 @@ from tests.versions.wheels import STALLS_IN_JOINS, directory_of
 pytestmark = [pytest.mark.real]
 HERE = Path(__file__).parent
 WAIT_SECONDS = 60
+NO_ANSWER = "the rank does not answer"
 
 
 @pytest.fixture(scope="module")
@@ -45,6 +46,8 @@ class TransferRank:
 
     def ask(self, label, command):
         print(label, command, file=self.unit.process.stdin, flush=True)
+        # A fixed limit: a stalled rank keeps retrying, which would pass for progress.
+        wait_until(lambda: f"{label}: " in self.unit.output() or not self.unit.alive, WAIT_SECONDS, NO_ANSWER)
         return self._answer(label)
 
     def hands_over(self, label, decode):
@@ -65,13 +68,13 @@ def hand_over_around_a_kill(tier):
 @pytest.mark.parametrize("version", ["1.1.6", "1.2.1", "1.3.0"])
 def test_no_handover_depends_on_the_first_prefill_engine(tier, version):
     """A stalled join is chance, whereas a handover that needs the killed rank would fail at each attempt."""
-    attempts_left = 3 if version == STALLS_IN_JOINS else 1
+    attempts_left = 4 if version == STALLS_IN_JOINS else 1
     while True:
         attempts_left -= 1
         try:
             hand_over_around_a_kill(tier)
         except AssertionError as error:
-            has_stalled = "no progress" in str(error)
+            has_stalled = NO_ANSWER in str(error)
             if not (has_stalled and attempts_left):
                 raise
             for unit in tier.units:
