@@ -18,7 +18,9 @@ SWITCHOVERS = 3
 MAX_FAILOVER_LEASES = 1.75
 MAX_HITS_SECONDS = 6  # clients reconnect with a heartbeat, every 2 s
 MAX_SWITCHOVER_SECONDS = 10
-MAX_CALL_SECONDS = 0.2  # a held call is answered after 80 ms
+MAX_PUT_SECONDS = 0.2  # a held put is answered after 80 ms
+# A get waits for the new master, since a miss could harm its engine. So this time does follow the machine's speed.
+MAX_CALL_SECONDS = 1
 
 
 def rows() -> list[Row]:
@@ -88,14 +90,17 @@ def _switchover(lab: Cluster) -> list[Row]:
     with raw_clients(lab) as clients:
         runs = [switch_under_load(lab, clients) for _ in range(SWITCHOVERS)]
     longest = [run.longest_seconds for run in runs]
+    longest_puts = [run.longest_put_seconds for run in runs]
     misses = [run.misses for run in runs]
-    lost, wrong = sum(run.lost for run in runs), sum(run.wrong for run in runs)
+    lost = [run.lost for run in runs]
+    wrong = sum(run.wrong for run in runs)
     durations = [run.seconds for run in runs]
     return [
         _seconds_guard("switchovers: until the reply (the median counts)", durations, MAX_SWITCHOVER_SECONDS),
+        _seconds_guard("switchovers: the longest put (the median counts)", longest_puts, MAX_PUT_SECONDS),
         _seconds_guard("switchovers: the longest call (the median counts)", longest, MAX_CALL_SECONDS),
         Row("switchovers: failed puts and gets of the worse client", " ".join(map(str, misses))),
-        Row("switchovers: keys lost", str(lost)),
+        Row("switchovers: keys lost", " ".join(map(str, lost)), "0", not any(lost)),
         Row("switchovers: values read wrong", str(wrong), "0", not wrong),
     ]
 

@@ -52,7 +52,7 @@ class Load:
         self._stop = threading.Event()
         self._lock = threading.Lock()
         self.counts: Counter[str] = Counter()
-        self.longest_seconds = 0.0
+        self.longest_seconds = {"put": 0.0, "get_into": 0.0}
         self.written: list[str] = []
         self._threads = [threading.Thread(target=self._run, args=(n,), daemon=True) for n in range(threads)]
         for thread in self._threads:
@@ -63,8 +63,10 @@ class Load:
         try:
             return function(*arguments)
         finally:
+            seconds = time.monotonic() - started
+            call = function.__name__
             with self._lock:
-                self.longest_seconds = max(self.longest_seconds, time.monotonic() - started)
+                self.longest_seconds[call] = max(self.longest_seconds[call], seconds)
 
     def _run(self, number: int) -> None:
         rng, count, mine = random.Random(number), 0, []
@@ -91,7 +93,8 @@ class Load:
         stuck = sum(thread.is_alive() for thread in self._threads)
         return {
             **self.counts,
-            "longest_seconds": self.longest_seconds,
+            "longest_seconds": max(self.longest_seconds.values()),
+            "longest_put_seconds": self.longest_seconds["put"],
             "stuck": stuck,
             "written": self.written,
         }

@@ -23,6 +23,7 @@ class SwitchoverRun:
 
     seconds: float
     longest_seconds: float
+    longest_put_seconds: float
     misses: int
     kept: int
     lost: int
@@ -66,6 +67,7 @@ def switch_under_load(
     return SwitchoverRun(
         seconds=reply.seconds,
         longest_seconds=max(r["longest_seconds"] for r in results),
+        longest_put_seconds=max(r["longest_put_seconds"] for r in results),
         misses=max(r.get("failed_puts", 0) + r.get("gets_miss", 0) for r in results),
         kept=read.count("ok"),
         lost=read.count("miss"),
