@@ -122,7 +122,7 @@ test-workload: setup  ## bench run and compare, and hit rates by size, over the 
 test-conf: setup  ## conf check against the real MemCache; SEED=S generates other files, RECORD=1 renews the verdicts that make test replays (root, minutes)
 	SEED=$(SEED) RECORD=$(RECORD) $(BIN)/pytest -rs tests/e2e -m conf $(PYTEST_ARGS)
 
-test-memcache-versions: setup  ## the daemon on the real MemCache 1.0 to 1.3, as a table; installs them into a cache; RECORD=1 renews the answers that make test replays (minutes)
+test-memcache-versions: setup  ## the daemon on the real MemCache 1.0 to 1.3, as a table; installs them into a cache; RECORD=1 renews the answers that make test replays (a quarter of an hour)
 	$(BIN)/python tests/versions/wheels.py
 	RECORD=$(RECORD) $(BIN)/pytest -rs tests/versions $(PYTEST_ARGS)
 
