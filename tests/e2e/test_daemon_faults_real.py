@@ -36,11 +36,13 @@ def test_sigterm_leaves_the_units_running(node):
 def test_a_pool_holder_that_dies_owing_an_answer_does_not_hang_the_meta_service(node):
     """It copies what it knows to each pool holder and waits for the answer, under the lock that it needs for all else."""
     pool, meta = units(node)["pool-0"].pid, units(node)["meta-main"].pid
+    node.client.pause(on=True)  # or the daemon may replace the frozen holder before this test kills it
     os.kill(pool, signal.SIGSTOP)
     for number in range(4):
         ask(node, f"{number} " + TEXT, 1)  # written: the MetaService tells the frozen holder
     time.sleep(1)
     os.kill(pool, signal.SIGKILL)
+    node.client.pause(on=False)
     wait_until(lambda: (u := units(node)["pool-0"]).state == "ready" and u.pid not in {0, pool})
     wait_until(lambda: not node.status().problems)
     assert units(node)["meta-main"].pid == meta
