@@ -125,6 +125,9 @@ class Restarter:
                 return
             self._warn_if_last(unit)
             async with self._in_order:
+                # A start that was in progress when the turn was given may have ended by now.
+                if restart.is_fulfilled_by(node.view(unit)):
+                    return
                 log.debug("restart.quiescing", unit=unit)
                 await self._pool.quiesce(unit)
                 # A stop during these waits drops the restart, which must not start the unit again.

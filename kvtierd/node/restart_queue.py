@@ -70,6 +70,10 @@ class Restart:
     def pending(self) -> bool:
         return self.state in {"waiting", "running"}
 
+    def is_fulfilled_by(self, unit: UnitView | None) -> bool:
+        """Whether the unit runs as another instance than the one that this was asked for."""
+        return unit is not None and unit.pid is not None and not _same_instance(self, unit)
+
     def end(self, state: Literal["done", "failed", "dropped"], detail: str) -> None:
         self.state = state
         self.detail = detail
@@ -392,7 +396,7 @@ class RestartQueue:
             return
         state_changed = unit.since_unix_seconds != restart.before.since_unix_seconds
         failed_since = unit.state is UnitState.FAILED and state_changed
-        new_instance = unit.pid is not None and not _same_instance(restart, unit)
+        new_instance = restart.is_fulfilled_by(unit)
         if unit.state is UnitState.STOPPED and (state_changed or restart.requester != "operator"):
             restart.end("dropped", "it is stopped")
         elif new_instance and self._lacks_its_change(restart):

@@ -84,6 +84,12 @@ class Managed:
         return self.process is not None and self.process.running
 
     @property
+    def is_starting_as_planned(self) -> bool:
+        """Whether a start for the current plan has begun and has not yet made a process."""
+        has_no_process_yet = self.status.state is UnitState.STARTING and not self.running
+        return has_no_process_yet and self.started_for == self.spec_digest
+
+    @property
     def instance(self) -> str | None:
         """Changes with every restart, also a failed one in place. ``process.instance`` changes only with the process."""
         if self.process is None:

@@ -262,7 +262,11 @@ class Supervisor:
         """
         managed = self._get(unit_id)
         self._intents.discard(unit_id)
-        managed.restart_requested = reason
+        if managed.is_starting_as_planned:
+            # A restart request would be kept until that start is over, and would then stop the new process.
+            managed.start_requested = True
+        else:
+            managed.restart_requested = reason
         managed.stopped_for_now = False
         managed.automatic_requests += automatic
         managed.reset_port_conflict()

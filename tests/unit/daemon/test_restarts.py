@@ -62,6 +62,18 @@ async def test_one_that_is_stopped_during_the_drain_is_not_started_again(node):
     assert await one_round(node, lambda: node.restarts.drop(A, "stopped")) == []
 
 
+@pytest.mark.parametrize(("run", "restarted"), [("1", [A]), ("2", [])], ids=["same process", "new process"])
+async def test_a_process_that_starts_after_the_turn_was_given_is_not_stopped(node, run, restarted):
+    node.queue_restart(Restart(A, "settings", "why", drain=False))
+    restarter = Restarter(node, make_pool(node), GatewayMembership(node, str), None)
+    restarter.round(None)
+
+    node.supervisor.show(A, "starting", run=run)
+    await asyncio.gather(*restarter._tasks._tasks)
+
+    assert node.supervisor.restarted == restarted
+
+
 async def test_a_group_that_is_left_without_an_engine_is_said(node):
     node.supervisor.show(B, "stopped", pid=None)
     node.queue_restart(Restart(A, "settings", "why"))

@@ -334,17 +334,6 @@ async def test_a_backend_that_cannot_look_is_shown_and_nothing_is_started(world:
     assert (world.view().state, world.view().reason) == (UnitState.READY, "")
 
 
-async def test_requests_made_while_an_action_runs_are_not_lost(world: World) -> None:
-    world.plan = [spec()]
-    world.backend.hold["start", "kvtier-engine-a"] = asyncio.Event()
-    await world.steps()
-    world.supervisor.request_restart("kvtier-engine-a", "test")
-    await world.steps()
-    world.backend.hold["start", "kvtier-engine-a"].set()
-    await world.steps(8)
-    assert [call for call, _ in world.backend.calls] == ["start", "stop", "start"]
-
-
 async def test_a_start_that_can_never_work_is_failed_until_start_is_asked_for(world: World) -> None:
     world.plan = [spec()]
     world.backend.refuse["start", "kvtier-engine-a"] = UnitError("no such program", code="unit.exec")
@@ -570,6 +559,26 @@ async def test_a_restart_of_a_stopped_unit_starts_it(world: World) -> None:
     world.supervisor.request_restart("kvtier-engine-a", "operator")
     await world.steps()
     assert world.view().state is UnitState.READY
+
+
+@pytest.mark.parametrize(
+    ("planned_meanwhile", "calls"),
+    [(spec(), ["start"]), (spec(argv=("changed",)), ["start", "stop", "start"])],
+    ids=["same plan", "changed plan"],
+)
+async def test_a_start_in_progress_serves_a_restart_unless_it_is_outdated(world, planned_meanwhile, calls):
+    start_returns = world.backend.hold["start", spec().id] = asyncio.Event()
+    world.plan = [spec()]
+    await world.steps()
+    world.plan = [planned_meanwhile]
+    await world.steps()
+
+    world.supervisor.request_restart(spec().id, "its settings changed")
+    start_returns.set()
+    await world.steps(8)
+
+    assert [call for call, _unit in world.backend.calls] == calls
+    assert (world.view().state, world.view().stale) == (UnitState.READY, False)
 
 
 async def test_requests_for_unknown_units_name_the_known_ones(world: World) -> None:
