@@ -89,7 +89,8 @@ async def choose_backend(wanted: Wanted, runtime: Path, logs: Path) -> Choice:
     services = await asyncio.to_thread(pids_under_systemd, runtime)
     problem = None if wanted == "shim" else await systemd_problem()
     kind, note = decide(wanted, problem, shims, len(services))
-    _log.info("unit backend", backend=kind, wanted=wanted, systemd=problem or "usable", note=note)
+    systemd_state = "not checked" if wanted == "shim" else problem or "usable"
+    _log.info("unit backend", backend=kind, wanted=wanted, systemd=systemd_state, note=note)
     if kind == "systemd":
         from kvtierd.units.systemd.backend import SystemdBackend
 
