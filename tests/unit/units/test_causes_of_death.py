@@ -293,6 +293,19 @@ def test_a_prompt_that_quotes_errors_stays_out_of_the_reason():
     assert reason([prompt], scheduler_fails(*traceback()), [prompt], driver=SGLANG) == ASSERTION
 
 
+@pytest.mark.parametrize(
+    ("driver", "sign"),
+    [(VLLM, "EngineCore encountered a fatal error"), (SGLANG, "Scheduler hit an exception")],
+)
+def test_a_driver_does_not_cut_a_secret_in_its_fatal_line(driver, sign):
+    secret = "Zq8" * 6
+    lines = [f"ERROR {sign}: {'x' * length} {secret}" for length in range(1, MAX_CAUSE_CHARS + 50, 7)]
+    shown = [read([line], driver).crash.cause for line in lines]
+    assert secret in shown[0]
+    assert max(map(len, shown)) <= MAX_CAUSE_CHARS
+    assert "Zq" not in "".join(map(Redactor([secret]), shown))
+
+
 @pytest.mark.parametrize("limit", [MAX_STATEMENT_CHARS, MAX_CAUSE_CHARS])
 def test_no_cut_leaves_a_part_of_a_secret(limit):
     secret = "Zq8" * 6

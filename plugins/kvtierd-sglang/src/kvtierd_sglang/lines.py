@@ -15,7 +15,6 @@ from kvtierd.plugin_api import EngineObservation
 
 GIB: Final = 1024**3
 MAX_LINE_CHARS: Final = 65536
-_MAX_FATAL_CHARS: Final = 400
 READY: Final = "The server is fired up and ready to roll!"
 LISTENS: Final = "Uvicorn running on "
 """The only startup line that is missing when the port is taken: the warm-up goes to the port's owner."""
@@ -205,4 +204,4 @@ def _fatal(text: str) -> EngineObservation | None:
     at = min(positions)
     if _CLIENT_TEXT.search(text, 0, at):
         return None
-    return EngineObservation(fatal=text[at : at + _MAX_FATAL_CHARS].strip())
+    return EngineObservation(fatal=text[at:].strip())

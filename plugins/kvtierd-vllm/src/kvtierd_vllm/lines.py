@@ -167,7 +167,7 @@ def fatal_message(text: str) -> str | None:
         at = text.find(sign)
         if at >= 0:
             start = text.rfind("] ", 0, at) + 2  # behind "[core.py:1512] "
-            return text[start if start >= 2 else at :].strip()[:300]
+            return text[start if start >= 2 else at :].strip()
     return None
 
 
