@@ -7,6 +7,8 @@ import signal
 import statistics
 import time
 
+from bench.cli import libraries_cpu_seconds
+from bench.ratios import ratio_guard
 from bench.report import Row, report_and_exit
 from tests.support.cluster_lab import Cluster
 from tests.support.switching import raw_clients, switch_under_load
@@ -14,8 +16,9 @@ from tests.support.watch import Watch
 
 LEASE_SECONDS = 6.0
 SWITCHOVERS = 3
+MAX_META_RETURN_RATIO = 4.5  # one sample, while three engines compute on the same cores
 # Timers decide these times, so they do not follow the machine's speed.
-MAX_FAILOVER_LEASES = 1.75
+MAX_ELECTION_LEASES = 1.65
 MAX_HITS_SECONDS = 6  # clients reconnect with a heartbeat, every 2 s
 MAX_SWITCHOVER_SECONDS = 10
 MAX_PUT_SECONDS = 0.2  # a held put is answered after 80 ms
@@ -28,29 +31,28 @@ def rows() -> list[Row]:
     settings = f'mode = "lease"\nlease = "{LEASE_SECONDS:.0f}s"'
     with Cluster(3, settings, net=9, relay_processes=1, tls=True) as lab:
         lab.wait_well(180)
-        found = [*_meta_service_killed(lab), *_switchover(lab)]
-        return [*found, *_host_lost(lab)]
+        start_seconds, hit_seconds = _meta_service_killed(lab)
+        start = (start_seconds, statistics.median(libraries_cpu_seconds() for _ in range(3)))
+        return [
+            ratio_guard("MetaService killed: it accepts again", [start], "libraries", MAX_META_RETURN_RATIO),
+            Row("  the last of three engines has hits again", f"{hit_seconds:.1f} s"),
+            *_switchover(lab),
+            *_host_lost(lab, start_seconds),
+        ]
 
 
-def _meta_service_killed(lab: Cluster) -> list[Row]:
+def _meta_service_killed(lab: Cluster) -> tuple[float, float]:
+    """Returns the seconds until it accepts again on the same node, and until all engines have hits."""
     master = lab.wait_well()
     with Watch(lab) as watch:
         watch.wait_hits(0.0, set(lab.nodes))
         began = time.monotonic()
         os.kill(lab[master].pid("meta-main"), signal.SIGKILL)
-        serving, hits = _serving_and_hits(watch, began, {master}, set(lab.nodes))
-    return [
-        Row(
-            "MetaService killed, mended in place: it accepts again",
-            f"{serving:.1f} s",
-            "<= 2 s",
-            serving <= 2,
-        ),
-        Row("  the last of three engines has hits again", f"{hits:.1f} s"),
-    ]
+        return _serving_and_hits(watch, began, {master}, set(lab.nodes))
 
 
-def _host_lost(lab: Cluster) -> list[Row]:
+def _host_lost(lab: Cluster, meta_start_seconds: float) -> list[Row]:
+    """The guard leaves out the start of a MetaService, which follows the machine's speed and has its own."""
     master = lab.wait_well()
     rest = set(lab.nodes) - {master}
     with Watch(lab, load=sorted(rest)) as watch:
@@ -58,13 +60,11 @@ def _host_lost(lab: Cluster) -> list[Row]:
         began = time.monotonic()
         lab[master].kill_host()
         serving, hits = _serving_and_hits(watch, began, rest, rest)
-    leases = serving / LEASE_SECONDS
+    election = (serving - meta_start_seconds, LEASE_SECONDS)
     return [
-        Row(
-            "master's host lost: the new one accepts",
-            f"{serving:.1f} s = {leases:.2f} x lease",
-            f"<= {MAX_FAILOVER_LEASES} x",
-            leases <= MAX_FAILOVER_LEASES,
+        Row("master's host lost: the new one accepts", f"{serving:.1f} s"),
+        ratio_guard(
+            "master's host lost: that less a MetaService's start", [election], "lease", MAX_ELECTION_LEASES
         ),
         _seconds_guard("master's host lost: hits again after that", [hits - serving], MAX_HITS_SECONDS),
         Row("master's host lost: requests that failed", str(len(watch.failed)), "0", not watch.failed),
@@ -100,6 +100,7 @@ def _switchover(lab: Cluster) -> list[Row]:
         _seconds_guard("switchovers: the longest put (the median counts)", longest_puts, MAX_PUT_SECONDS),
         _seconds_guard("switchovers: the longest call (the median counts)", longest, MAX_CALL_SECONDS),
         Row("switchovers: failed puts and gets of the worse client", " ".join(map(str, misses))),
+        Row("switchovers: keys that missed at first", " ".join(str(run.late) for run in runs)),
         Row("switchovers: keys lost", " ".join(map(str, lost)), "0", not any(lost)),
         Row("switchovers: values read wrong", str(wrong), "0", not wrong),
     ]

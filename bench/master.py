@@ -139,6 +139,14 @@ def hosts_served(cost: LookupCost, cores: int, calls_per_die: int) -> int:
     return int(cores * 1e6 / (cost.relay_us + cost.meta_us) / (DIES * calls_per_die))
 
 
+def _capacity_rows(cost: LookupCost) -> list[Row]:
+    found = []
+    for calls in CALLS_PER_DIE:
+        what = f"hosts at {calls} calls/s a die, {'/'.join(map(str, CORES))} cores"
+        found.append(Row(what, "/".join(str(hosts_served(cost, cores, calls)) for cores in CORES)))
+    return found
+
+
 def _control(setup: Setup) -> EndpointControl:
     assert setup.control_socket is not None
     return EndpointControl(setup.control_socket)
@@ -189,9 +197,6 @@ async def cost_rows(bench: MasterBench) -> tuple[list[Row], LookupCost]:
     found.append(await _share_row("lookups of each process", setups["two processes"]))
     for die in itertools.chain(*dies.values()):
         die.transport.abort()
-    for calls in CALLS_PER_DIE:
-        what = f"hosts at {calls} calls/s a die, {'/'.join(map(str, CORES))} cores"
-        found.append(Row(what, "/".join(str(hosts_served(cost, n, calls)) for n in CORES)))
     return found, cost
 
 
@@ -235,6 +240,7 @@ async def trial_rows(bench: MasterBench, cost: LookupCost) -> list[Row]:
         ratio_guard(f"{name}: CPU to reconnect", [reconnect], "the hosts'", MAX_RECONNECT_RATIO),
         *(Row(f"{name}: {what}", text) for what, text in figures.items()),
         await _share_row(f"{name}: lookups of each process", setup),
+        *_capacity_rows(paced),  # a lookup costs more on many quiet links than on a few busy ones
     ]
 
 

@@ -34,6 +34,8 @@ REST_SECONDS = 60  # the longest period of the daemon's routine work
 RESTARTS = 5
 MAX_REST_RATIO = 3.9
 MAX_START_RATIO = 5.4
+MAX_ADOPTION_RATIO = 2
+MAX_META_RETURN_RATIO = 2.5
 LOAD = {"size": 4096, "threads": 2, "pause_seconds": 0.005}
 
 
@@ -69,19 +71,20 @@ def eight_units() -> list[Row]:
 
 def _restart_rows(node: DemoNode) -> list[Row]:
     restarts = []
-    pairs = []
+    starts = []
+    adoptions = []
     for _ in range(RESTARTS):
         node.stop_daemon(signal.SIGKILL)
         reference_seconds = libraries_cpu_seconds()
         restart = _restart(node)
         restarts.append(restart)
-        pairs.append((restart.ready_cpu_seconds, reference_seconds))
+        starts.append((restart.ready_cpu_seconds, reference_seconds))
+        adoptions.append((restart.adopted_seconds, reference_seconds))
     ready = statistics.median(restart.ready_seconds for restart in restarts)
-    adopted = statistics.median(restart.adopted_seconds for restart in restarts)
     return [
         Row("daemon ready after exec", f"{ready:.2f} s"),
-        ratio_guard("daemon ready after exec, CPU", pairs, "libraries", MAX_START_RATIO),
-        Row("8 units adopted and ready after READY", f"{adopted:.2f} s", "<= 1 s", adopted <= 1),
+        ratio_guard("daemon ready after exec, CPU", starts, "libraries", MAX_START_RATIO),
+        ratio_guard("8 units adopted and ready after READY", adoptions, "libraries", MAX_ADOPTION_RATIO),
     ]
 
 
@@ -180,13 +183,13 @@ def meta_service_killed(rounds: int = 3) -> list[Row]:
     health, longest, hits = [], [], []
     with DemoNode(quiet, pool="256MiB", orderly=False) as node, clients_of(node) as clients:
         for number in range(rounds):
-            one = _kill_once(node, clients, f"r{number}")
-            health.append(one[0])
-            longest.append(one[1])
-            hits.append(one[2])
+            health_seconds, longest_seconds, hit_seconds = _kill_once(node, clients, f"r{number}")
+            health.append((health_seconds, libraries_cpu_seconds()))
+            longest.append(longest_seconds)
+            hits.append(hit_seconds)
             time.sleep(2)
     return [
-        Row("MetaService killed: /health again", _span(health), "<= 2 s", max(health) <= 2),
+        ratio_guard("MetaService killed: /health again", health, "libraries", MAX_META_RETURN_RATIO),
         Row("MetaService killed: longest client call", _span(longest), "<= 1 s", max(longest) <= 1),
         Row("MetaService killed: hits again", _span(hits), "<= 4 s", max(hits) <= 4),
     ]

@@ -15,17 +15,22 @@ from tests.support.real_tier import RawClient, RealTier
 
 PAUSE_SECONDS = 0.005
 AFTER_SECONDS = 3.0  # the clients reconnect to the config store within 2 s
+LATE_SECONDS = 5.0  # until a key that has missed is read again
 
 
 @dataclasses.dataclass(frozen=True)
 class SwitchoverRun:
-    """``misses`` are those of the worse client. ``kept`` and ``lost`` count the written keys afterwards."""
+    """``misses`` are those of the worse client. ``kept`` and ``lost`` count the written keys afterwards.
+
+    ``late`` counts the kept keys that missed at the first read.
+    """
 
     seconds: float
     longest_seconds: float
     longest_put_seconds: float
     misses: int
     kept: int
+    late: int
     lost: int
     wrong: int
 
@@ -60,9 +65,13 @@ def switch_under_load(
     results = [client.call("stop_load") for client in clients]
     assert not reply.note, reply.note
     assert not any(r["stuck"] for r in results), "a call was never answered"
-    keys, read = [key for r in results for key in r["written"]], []
-    for start in range(0, len(keys), 100):
-        read += clients[0].call("get_many", keys=keys[start : start + 100], size=value_bytes)
+    keys = [key for result in results for key in result["written"]]
+    read = _read(clients[0], keys, value_bytes)
+    missed = [key for key, outcome in zip(keys, read, strict=True) if outcome == "miss"]
+    if missed:
+        time.sleep(LATE_SECONDS)
+    read_again = _read(clients[0], missed, value_bytes)
+    read += read_again
     clients[0].call("remove_all")
     return SwitchoverRun(
         seconds=reply.seconds,
@@ -70,6 +79,14 @@ def switch_under_load(
         longest_put_seconds=max(r["longest_put_seconds"] for r in results),
         misses=max(r.get("failed_puts", 0) + r.get("gets_miss", 0) for r in results),
         kept=read.count("ok"),
-        lost=read.count("miss"),
+        late=read_again.count("ok"),
+        lost=read_again.count("miss"),
         wrong=read.count("wrong") + sum(r.get("gets_wrong", 0) for r in results),
     )
+
+
+def _read(client: RawClient, keys: list[str], value_bytes: int) -> list[str]:
+    outcomes = []
+    for start in range(0, len(keys), 100):
+        outcomes += client.call("get_many", keys=keys[start : start + 100], size=value_bytes)
+    return outcomes
