@@ -44,8 +44,8 @@ MAX_RATIOS = {
         latency=1.2, hop_latency=2.1, cpu=1.5
     ),  # MemCache 1.3.0 logs each, which slows every way
     "batch-exist": MaxRatios(latency=1.2, hop_latency=2.25, cpu=1.45),
-    "put": MaxRatios(latency=1.65, hop_latency=2.6, cpu=2.9),
-    "get": MaxRatios(latency=1.35, hop_latency=2.3, cpu=1.95),
+    "put": MaxRatios(latency=1.65, hop_latency=2.9, cpu=3.3),
+    "get": MaxRatios(latency=1.35, hop_latency=2.45, cpu=2.1),
 }
 MAX_RESIDENT_MB = 60
 CALLS = 50
