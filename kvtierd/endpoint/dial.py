@@ -199,7 +199,8 @@ class Dialer:
         try:
             answer = await self._ask(peer, hop_client, hello)
             # No await from this check to ``set_protocol``: the new protocol would not hear of a loss in between.
-            if hop_client.lost:
+            # ``hop_client.lost`` would not do. TLS reports a loss one turn of the loop later, to the protocol that it had.
+            if hop_client.transport.is_closing():
                 raise self._failed(peer, "closed behind its answer")
             protocol = opener()
             # Before ``set_protocol``, at which uvloop looks for the ``get_buffer`` that this call may add.

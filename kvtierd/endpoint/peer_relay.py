@@ -302,7 +302,8 @@ class PeerRelay:
         server = ServerConnection(inbound)
         await asyncio.get_running_loop().connect_accepted_socket(lambda: server, connection.sockets.pop())
         # No await from this check to ``set_protocol``: a loss in between would not reach ``gone``.
-        if pending.lost or server.transport.is_closing():
+        # ``pending.lost`` would not do. TLS reports a loss one turn of the loop later, to the protocol that it had.
+        if pending.transport.is_closing() or server.transport.is_closing():
             server.abort()
             raise LinkRefusal("hung-up")
         connection.inbound = inbound
