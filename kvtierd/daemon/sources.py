@@ -155,6 +155,7 @@ class NodeSources:
             evict_high_percent=high,
             evict_low_percent=low,
             owners=self._owners(),
+            ignored_handshakes_seconds=self._link.ignored_handshakes_seconds,
         )
 
     def _gateway(self) -> GatewayTarget | None:

@@ -26,7 +26,7 @@ from kvtierd.endpoint.identity import find_client
 from kvtierd.endpoint.peers.hop import HopReply, Port
 from kvtierd.endpoint.relay.pump import Receiver
 from kvtierd.endpoint.state import EndpointState
-from kvtierd.endpoint.targets import PeerTarget
+from kvtierd.endpoint.targets import NO_HANDSHAKE, PeerTarget
 from kvtierd.memcache import framing
 
 _log = logging.getLogger(__name__)
@@ -124,7 +124,7 @@ class BackendWatcher:
                     return
             except TimeoutError:
                 silent = True
-                self._lost(f"{target} does not answer a handshake", gone=False)
+                self._lost(f"{target} {NO_HANDSHAKE}", gone=False)
             except MetaGoneError as error:
                 silent = False
                 self._lost(str(error), gone=True)

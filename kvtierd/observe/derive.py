@@ -72,6 +72,7 @@ class PoolSample:
         owners: Rank -> node and unit, where known.
         metrics_base_url: ``http://HOST:PORT`` to scrape, if any.
         log_file: The mmc-meta.log to follow, if any.
+        ignored_handshakes_seconds: For how long it has answered no new client; 0 while it does.
     """
 
     instance: str | None
@@ -86,6 +87,7 @@ class PoolSample:
     owners: Mapping[int, tuple[str, str]] = dataclasses.field(default_factory=dict)
     metrics_base_url: str | None = None
     log_file: str | None = None
+    ignored_handshakes_seconds: float = 0.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -331,6 +333,7 @@ class _PoolHistory:
             in_use = dram.allocated_bytes if dram is not None else None
             mean = in_use / stored if in_use is not None and stored else None
         silent = state is None and self._instance is not None
+        silent_seconds = now_seconds - self._answered_seconds if silent else 0.0
         snapshot = PoolSnapshot(
             at_seconds=self._answered_seconds,
             instance=sample.instance or "",
@@ -342,7 +345,7 @@ class _PoolHistory:
             evict_high_percent=sample.evict_high_percent,
             evict_low_percent=sample.evict_low_percent,
             windows=self._windows(now_seconds, capacity, mean),
-            hung_seconds=max(0.0, now_seconds - self._answered_seconds) if silent else 0.0,
+            hung_seconds=max(silent_seconds, sample.ignored_handshakes_seconds),
             totals={n: total for n in COUNTERS if (total := self._counters.total(n)) is not None},
             log_errors=dict(sample.log.errors) if sample.log is not None else {},
             told_thresholds=sample.log.thresholds if sample.log is not None else None,

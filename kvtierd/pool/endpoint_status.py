@@ -8,6 +8,7 @@ from __future__ import annotations
 from pydantic import AliasPath, BaseModel, Field
 
 from kvtierd.base.tasks import TaskFailure
+from kvtierd.endpoint.targets import NO_HANDSHAKE
 
 
 class EndpointClient(BaseModel, frozen=True, populate_by_name=True):
@@ -92,6 +93,12 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
     def is_open(self) -> bool:
         """Whether requests pass and new clients may join."""
         return self.mode == "serve" and self.admission == "all"
+
+    @property
+    def meta_ignores_handshakes(self) -> bool:
+        """Whether this node's own MetaService has its port open, but answers no new client."""
+        is_local = self.target is not None and "peer" not in self.target
+        return is_local and not self.reachable and (self.last_error or "").endswith(NO_HANDSHAKE)
 
     @property
     def survivors_missing(self) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Sequence
 
 from kvtierd.base.tasks import suppressed
@@ -28,6 +29,8 @@ from kvtierd.settings.cluster import PeerSettings
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
+UNREACHED_SECONDS = 10.0  # a shorter gap comes with every restart of the MetaService, and is no problem
+
 
 class PoolLink:
     """Other components read its attributes; only its own methods change them.
@@ -49,6 +52,9 @@ class PoolLink:
         self.endpoint: EndpointControl | None = None
         self.status: EndpointStatus | None = None
         self._endpoint_is_old = False  # at its last answer
+        self._contact: object = None  # see ``_time_contact``
+        self._contact_since_seconds = 0.0
+        self._contact_seconds = 0.0
         self.recovery = ClientRecovery()
         self.drains = PoolDrains(node, lambda: self.endpoint, lambda: self.keeper)
         self._endpoint_events = EndpointEvents(node.events)
@@ -109,10 +115,35 @@ class PoolLink:
         with suppressed("ask the endpoint for its status", KvtierError):
             status = await self.ask_status()
         self.status = status
+        self._time_contact()
         if status is not None:
             self._endpoint_is_old = status.gate is None
             self._endpoint_events.report(status)
             await self._reload_peers()
+
+    def _time_contact(self) -> None:
+        """Measures for how long the endpoint has said the same about reaching one MetaService."""
+        status = self.status
+        now = time.monotonic()
+        contact = None
+        # During a replay or a purge the MetaService may be slow to answer, and its progress is watched instead.
+        is_busy = self.keeper is not None and self.keeper.is_busy
+        if status is not None and not is_busy:
+            instance = self._node.supervisor.instance(META_ID)
+            contact = (status.epoch, instance, status.reachable, status.meta_ignores_handshakes)
+        if contact is None or contact != self._contact:
+            self._contact = contact
+            self._contact_since_seconds = now
+        self._contact_seconds = now - self._contact_since_seconds
+
+    @property
+    def ignored_handshakes_seconds(self) -> float:
+        """For how long this node's MetaService has answered no new client; 0 while it does.
+
+        It accepts in one thread, which a connection that sends nothing blocks. Its health checks still pass then.
+        """
+        is_ignoring = self.status is not None and self.status.meta_ignores_handshakes
+        return self._contact_seconds if is_ignoring else 0.0
 
     async def _reload_peers(self) -> None:
         """Has the endpoint read its file again, once for each plan with other peers."""
@@ -202,9 +233,9 @@ class PoolLink:
         return exists and self.tier.state != "joinable"
 
     def problems(self, views: Sequence[UnitView]) -> list[str]:
-        """Says why the pool is not ready, and what only an operator can do about it."""
+        """Says why the pool is not ready or out of reach, and what only an operator can do about it."""
         if not self.is_unready:
-            return []
+            return self._reach_problems() if self._contact_seconds >= UNREACHED_SECONDS else []
         plan = self._node.plan
         problems = [self.tier.describe()]
         if self.tier.state != "meta_up" or plan is None:
@@ -214,12 +245,16 @@ class PoolLink:
             for v in views
             if plan.pool.placement == "engine" and v.kind == "engine" and v.state is UnitState.STOPPED
         ]
-        if self.status is not None and not self.status.reachable:
-            problems.append(
-                f"the endpoint does not reach the MetaService ({self.status.last_error or 'no answer'});"
-                " if that lasts, kvtierctl doctor checks the connection"
-            )
-        return problems
+        return problems + self._reach_problems()
+
+    def _reach_problems(self) -> list[str]:
+        if self.status is None or self.status.reachable:
+            return []
+        problem = (
+            f"the endpoint does not reach the MetaService ({self.status.last_error or 'no answer'});"
+            " if that lasts, kvtierctl doctor checks the connection"
+        )
+        return [problem]
 
     def _masters_tier(self) -> TierView:
         membership = self._node.membership

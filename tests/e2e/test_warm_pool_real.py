@@ -5,10 +5,13 @@ CI runs the first test. tests/cluster/test_warm_cluster_real.py has more rounds 
 
 import os
 import signal
+import socket
+import tomllib
 
 import pytest
 
 from kvtierd.errors import KvtierError
+from kvtierd.memcache.framing import ANONYMOUS_HANDSHAKE
 from tests.support import full_pool
 from tests.support.demo_node import endpoint_status, units
 from tests.support.full_pool import client_of, event_kinds, pool_node
@@ -110,6 +113,28 @@ def test_a_frozen_unit_is_replaced(unit):
         assert client.read_blocks(keys=full_pool.listed_keys(node))["wrong"] == 0
         if unit == "pool-0":
             assert units(node)["meta-main"].pid == before["meta-main"].pid
+
+
+@pytest.mark.cluster
+@pytest.mark.timeout(300)
+def test_a_meta_service_that_accepts_nobody_is_named_and_replaced():
+    with pool_node() as node:
+        blocked = units(node)["meta-main"].pid
+        meta = tomllib.loads(node.settings.read_text())["meta"]
+        # Its only accepting thread waits for this connection's handshake. An engine that starts now cannot join.
+        with (
+            socket.create_connection(("127.0.0.1", meta["backend_port"])),
+            socket.create_connection(("127.0.0.1", meta["port"])) as newcomer,
+        ):
+            newcomer.sendall(ANONYMOUS_HANDSHAKE)
+
+            wait_until(lambda: any("does not reach" in problem for problem in node.status().problems), 60)
+            assert (units(node)["meta-main"].state, node.status().tier_state) == ("ready", "joinable")
+            wait_until(lambda: units(node)["meta-main"].pid not in (0, blocked), 150)
+
+        wait_until(lambda: not node.status().problems, 60)
+        with client_of(node) as client:
+            full_pool.wait_until_usable(client)
 
 
 @pytest.mark.cluster
