@@ -6,6 +6,7 @@ The tests share a cluster: each begins when everything is well again, and brings
 from __future__ import annotations
 
 import os
+import re
 import signal
 import time
 from collections.abc import Iterator
@@ -75,6 +76,23 @@ def test_switchovers_keep_values_right_and_a_crash_after_them_counts_as_one(lab:
 def test_a_switchover_under_load(lab: Cluster) -> None:
     run, target = switch_over(lab, "switchover")
     assert not [e for e in lab[target].client.events() if e.kind == "tier.purged" and e.at > _wall(run)]
+
+
+def test_no_role_is_given_up_for_a_node_that_cannot_be_elected_yet(lab: Cluster) -> None:
+    returning = lab[lab.master()]
+    returning.stop_daemon()  # a planned stop extends the lease, which the node waits out again after its start
+    returning.kill_host()
+    master = lab[lab.master(120, but={returning.name})]
+    returning.start_daemon()
+    lab.wait_well(120)
+    before = (lab.epoch(), master.pid("meta-main"))
+
+    refused = master.kvtierctl("switchover", returning.name)
+
+    assert refused.returncode == 1
+    assert (lab.epoch(), master.pid("meta-main")) == before
+    time.sleep(int(re.search(r"try again in (\d+) s", refused.stderr)[1]))
+    assert master.kvtierctl("switchover", returning.name).returncode == 0
 
 
 def test_a_paused_node_does_not_become_the_master(lab: Cluster) -> None:

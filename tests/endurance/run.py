@@ -127,7 +127,7 @@ class Run:
             target.node, target.other = target.other, target.node
         wanted = target.node.name if target.is_master else SPARED
         if master != wanted:
-            self.lab[master].client.switchover(wanted, DEADLINE_SECONDS)
+            wait_for(f"{wanted} can be elected", lambda: self.lab.try_switchover(master, wanted))
             self._wait_recovered()
 
     def _master(self) -> ClusterNode:

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Collection
 from typing import Any
 
+from kvtierd.errors import KvtierError
 from tests.endurance import small_bounds
 from tests.endurance.week import SPARED, SPEED
 from tests.support.cluster_lab import LEASE, Cluster
@@ -84,6 +85,16 @@ class WeekCluster(Cluster):
             ahead_seconds = self.week_seconds() * (1 - 1 / SPEED)
             for node in self.nodes.values():
                 node.set_clock(ahead_seconds + self.clock_errors_seconds.get(node.name, 0))
+
+    def try_switchover(self, master: str, to: str) -> bool:
+        """False if the node has started too recently, and the operator is told to try again."""
+        try:
+            self[master].client.switchover(to, DEADLINE_SECONDS)
+        except KvtierError as error:
+            if error.stable_code == "cluster.not-fit" and "cannot become the master yet" in error.message:
+                return False
+            raise
+        return True
 
     def wait_for_failover(self, gone: Collection[str]) -> None:
         def serves(status: Any) -> bool:

@@ -225,6 +225,23 @@ class LeaseCoordinator:
         await resign.done
         await self._outbox.settle(HAND_OVER_SECONDS)
 
+    def seconds_until_electable(self, master: str) -> float:
+        """How long it takes until ``master`` can hand over to this node; 0 if it can now.
+
+        A voter that has just started stays silent for as long as its last promise may run. That is up to a minute if
+        a master had extended its lease. And only a voter that backs ``master`` acts on the release of its lease.
+        """
+        config = self._config
+        # ``check_successor`` refuses a younger node, but only when the old MetaService has ended already.
+        young_seconds = max(0.0, config.promise_seconds - self._network.facts().uptime_seconds)
+        if self._elector is None:
+            return young_seconds
+        voter = self._elector.voter
+        if voter.state is not None and voter.state.granted_to == master:
+            return young_seconds
+        silent_seconds = max(young_seconds, voter.promise_until_seconds - self._now())
+        return silent_seconds + config.renew_seconds
+
     def extend_lease(self) -> None:
         """Asks for the longest lease, before a planned stop; the leadership state shows when a majority has granted it."""
         self._extension_due = True

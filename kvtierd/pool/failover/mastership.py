@@ -50,6 +50,7 @@ from kvtierd.units.shutdown import is_shutting_down
 from kvtierd.units.unit_state import UnitState
 
 PREPARE_POLL_SECONDS = 0.1
+MAX_ELECTABLE_WAIT_SECONDS = 10.0  # enough after a start with the default lease
 EXTEND_POLL_SECONDS = 0.05
 EXTEND_TIMEOUT_SECONDS = 5.0
 FRESH_VIEW_SECONDS = 10.0  # an older view may not know of ranks that have joined since
@@ -141,6 +142,7 @@ class Mastership:
         Raises:
             ClusterError: ``cluster.not-master``: the claim does not match the cached view; ``cluster.not-fit``.
         """
+        await self._wait_until_electable(sender)  # first, so that the checks below are fresh
         if self._membership.is_master or not self._membership.knows_as_master(sender, epoch):
             raise ClusterError(
                 f"{self._membership.name} does not know {sender} as the master (epoch {epoch})",
@@ -178,6 +180,21 @@ class Mastership:
             raise
         if (meta := self._node.view(META_ID)) is not None:
             self.handover.prepared(meta.instance)
+
+    async def _wait_until_electable(self, master: str) -> None:
+        """Keeps the master from stepping down for a node that cannot campaign. Raises ``ClusterError``."""
+        coordinator = self._membership.coordinator
+        if not isinstance(coordinator, LeaseCoordinator) or self._membership.is_master:
+            return
+        wait_seconds = coordinator.seconds_until_electable(master)
+        if wait_seconds > MAX_ELECTABLE_WAIT_SECONDS:
+            raise ClusterError(
+                f"{self._membership.name} cannot become the master yet",
+                why="it takes no part in elections until a lease that it granted before its start has ended",
+                hint=f"try again in {wait_seconds:.0f} s; nothing was given up",
+                code="cluster.not-fit",
+            )
+        await asyncio.sleep(wait_seconds)
 
     async def extend_lease(self) -> None:
         """Before a planned stop of the daemon: lets the MetaService run until the next daemon has started.
