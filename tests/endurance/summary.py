@@ -43,8 +43,11 @@ ROTATED = {
     "journal's write-ahead log": (r"state/actions\.sqlite-wal", 4 * MIB, ""),
     "stack dump": (r"logs/stacks/.*", MIB, ""),
     "MemFabric trace": (r".*/ptracer_\d+\.dat", 11 * MIB, ""),
+    # A sparse file with four bytes for each pid, of which Linux has 2**22 at most.
+    "endpoint's request numbers": (r"run/endpoint\.numbers", 16 * MIB, ""),
 }
 DAEMON_OUTPUT = "kvtierd.log"  # goes to journald in production
+TEST_CLIENT = "raw_client"  # keeps the pool full during one fault, and never grows old
 FAILED = "FAILED"
 Row = tuple[object, ...]
 Samples = list[dict[str, Any]]
@@ -107,6 +110,8 @@ def process_rows(samples: Samples) -> Iterator[Row]:
         if len(life) < LASTING_SAMPLES:
             break
         middle = life[len(life) // 2]
+        if middle["kind"] == TEST_CLIENT:
+            continue
         allowance_bytes = max(MEMORY_ALLOWANCE_BYTES, MEMORY_ALLOWANCE_SHARE * middle["memory_bytes"])
         memory = trend([reading["memory_bytes"] for reading in life], allowance_bytes)
         counts = [_count_trend(life, key) for key in ("descriptors", "threads")]
