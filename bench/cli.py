@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 from bench.cpu import on_one_core, python_cpu_seconds
@@ -17,6 +18,13 @@ MAX_RATIOS = {"--help": 0.42, "version": 1.2, "status": 1.45, "conf check": 2.3,
 
 def libraries_cpu_seconds() -> float:
     return python_cpu_seconds("-c", LIBRARIES)
+
+
+def libraries_wall_seconds() -> float:
+    """The reference for a time of waiting, which also grows when a hypervisor takes the processor away."""
+    started = time.monotonic()
+    libraries_cpu_seconds()
+    return time.monotonic() - started
 
 
 def _verb_row(verb: str, settings: Path, *arguments: str) -> Row:

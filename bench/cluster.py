@@ -7,7 +7,7 @@ import signal
 import statistics
 import time
 
-from bench.cli import libraries_cpu_seconds
+from bench.cli import libraries_wall_seconds
 from bench.ratios import ratio_guard
 from bench.report import Row, report_and_exit
 from tests.support.cluster_lab import Cluster
@@ -32,7 +32,7 @@ def rows() -> list[Row]:
     with Cluster(3, settings, net=9, relay_processes=1, tls=True) as lab:
         lab.wait_well(180)
         start_seconds, hit_seconds = _meta_service_killed(lab)
-        start = (start_seconds, statistics.median(libraries_cpu_seconds() for _ in range(3)))
+        start = (start_seconds, statistics.median(libraries_wall_seconds() for _ in range(3)))
         return [
             ratio_guard("MetaService killed: it accepts again", [start], "libraries", MAX_META_RETURN_RATIO),
             Row("  the last of three engines has hits again", f"{hit_seconds:.1f} s"),

@@ -181,7 +181,10 @@ def measure(connector: Connector, options: argparse.Namespace, samples: Samples)
     settings = (connector.environment / CPU_SETTINGS).read_text() + connector.settings
     settings += f"model = {json.dumps(str(_directory_of(options.model or connector.model)))}\n"
     rounds = options.rounds or connector.rounds
-    with progress(quiet=False) as say, running_pair(settings, connector.api, say) as pair:
+    with (
+        progress(quiet=False) as say,
+        running_pair(settings, connector.api, say, metrics_by_hand=options.metrics_by_hand) as pair,
+    ):
         for number in range(1, rounds + 1):
             where = f"{connector.title}, round {number} of {rounds}"
             if number > 1 and "restart" in options.part:
@@ -271,6 +274,9 @@ def main() -> None:
     )
     parser.add_argument(
         "--model", help=f"for all connectors: a directory, a name on huggingface.co, or {TINY}"
+    )
+    parser.add_argument(
+        "--metrics-by-hand", action="store_true", help="the SGLang that is started by hand keeps metrics too"
     )
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)

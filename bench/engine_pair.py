@@ -157,7 +157,7 @@ class UnderKvtierd(Side):
 
 
 class ByHand(Side):
-    def __init__(self, directory: Path, planned: UnitSpec, api: type[Server]) -> None:
+    def __init__(self, directory: Path, planned: UnitSpec, api: type[Server], *, metrics: bool) -> None:
         self._directory = directory
         port, meta_port, self._store_port, metrics_port = free_ports(4)
         self.server = api(port)
@@ -178,7 +178,7 @@ class ByHand(Side):
         self._env = {**planned.env, "HOME": str(directory)}
         self._env["MMC_META_CONFIG_PATH"] = str(directory / "mmc-meta.conf")
         command = planned.argv[planned.argv.index("--") + 1 :]  # behind the emulation's launcher
-        self._argv = [word for word in command if word not in _OBSERVING_FLAGS]
+        self._argv = [word for word in command if metrics or word not in _OBSERVING_FLAGS]
         if planned.kv_keys and planned.kv_keys.link:  # by hand, keys do not name the weights
             self._argv = [word.replace(*planned.kv_keys.link) for word in self._argv]
         self._argv[self._argv.index("--port") + 1] = str(port)
@@ -240,7 +240,9 @@ class Pair(NamedTuple):
 
 
 @contextlib.contextmanager
-def running_pair(settings: str, api: type[Server], say: Callable[[str], None]) -> Iterator[Pair]:
+def running_pair(
+    settings: str, api: type[Server], say: Callable[[str], None], *, metrics_by_hand: bool
+) -> Iterator[Pair]:
     """Both engines, ready. ``settings`` are the lines of the ``[[engine]]`` table."""
     with contextlib.ExitStack() as stack:
         node = DemoNode(
@@ -249,7 +251,8 @@ def running_pair(settings: str, api: type[Server], say: Callable[[str], None]) -
         )  # fmt: skip
         kvtierd = UnderKvtierd(stack.enter_context(node), api)
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvtierd-by-hand-")))
-        by_hand = stack.enter_context(contextlib.closing(ByHand(directory, kvtierd.unit, api)))
+        by_hand = ByHand(directory, kvtierd.unit, api, metrics=metrics_by_hand)
+        stack.callback(by_hand.close)
         by_hand.start()
         node.wait_ready()
         by_hand.wait_for_a_token()

@@ -19,7 +19,7 @@ from typing import Literal, NamedTuple
 
 import psutil
 
-from bench.cli import libraries_cpu_seconds
+from bench.cli import libraries_cpu_seconds, libraries_wall_seconds
 from bench.cpu import cpu_seconds
 from bench.ratios import cpu_seconds_of, ratio_guard, yardstick
 from bench.report import Row, report_and_exit
@@ -79,7 +79,7 @@ def _restart_rows(node: DemoNode) -> list[Row]:
         restart = _restart(node)
         restarts.append(restart)
         starts.append((restart.ready_cpu_seconds, reference_seconds))
-        adoptions.append((restart.adopted_seconds, reference_seconds))
+        adoptions.append((restart.adopted_seconds, libraries_wall_seconds()))
     ready = statistics.median(restart.ready_seconds for restart in restarts)
     return [
         Row("daemon ready after exec", f"{ready:.2f} s"),
@@ -184,7 +184,7 @@ def meta_service_killed(rounds: int = 3) -> list[Row]:
     with DemoNode(quiet, pool="256MiB", orderly=False) as node, clients_of(node) as clients:
         for number in range(rounds):
             health_seconds, longest_seconds, hit_seconds = _kill_once(node, clients, f"r{number}")
-            health.append((health_seconds, libraries_cpu_seconds()))
+            health.append((health_seconds, libraries_wall_seconds()))
             longest.append(longest_seconds)
             hits.append(hit_seconds)
             time.sleep(2)
