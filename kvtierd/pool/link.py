@@ -52,9 +52,9 @@ class PoolLink:
         self.endpoint: EndpointControl | None = None
         self.status: EndpointStatus | None = None
         self._endpoint_is_old = False  # at its last answer
-        self._contact: object = None  # see ``_time_contact``
-        self._contact_since_seconds = 0.0
-        self._contact_seconds = 0.0
+        self._reachability: object = None  # see ``_time_reachability``
+        self._reachability_since_seconds = 0.0
+        self._same_reachability_seconds = 0.0
         self.recovery = ClientRecovery()
         self.drains = PoolDrains(node, lambda: self.endpoint, lambda: self.keeper)
         self._endpoint_events = EndpointEvents(node.events)
@@ -115,26 +115,26 @@ class PoolLink:
         with suppressed("ask the endpoint for its status", KvtierError):
             status = await self.ask_status()
         self.status = status
-        self._time_contact()
+        self._time_reachability()
         if status is not None:
             self._endpoint_is_old = status.gate is None
             self._endpoint_events.report(status)
             await self._reload_peers()
 
-    def _time_contact(self) -> None:
+    def _time_reachability(self) -> None:
         """Measures for how long the endpoint has said the same about reaching one MetaService."""
         status = self.status
         now = time.monotonic()
-        contact = None
+        reachability = None
         # During a replay or a purge the MetaService may be slow to answer, and its progress is watched instead.
         is_busy = self.keeper is not None and self.keeper.is_busy
         if status is not None and not is_busy:
             instance = self._node.supervisor.instance(META_ID)
-            contact = (status.epoch, instance, status.reachable, status.meta_ignores_handshakes)
-        if contact is None or contact != self._contact:
-            self._contact = contact
-            self._contact_since_seconds = now
-        self._contact_seconds = now - self._contact_since_seconds
+            reachability = (status.epoch, instance, status.reachable, status.meta_ignores_handshakes)
+        if reachability is None or reachability != self._reachability:
+            self._reachability = reachability
+            self._reachability_since_seconds = now
+        self._same_reachability_seconds = now - self._reachability_since_seconds
 
     @property
     def ignored_handshakes_seconds(self) -> float:
@@ -143,7 +143,7 @@ class PoolLink:
         It accepts in one thread, which a connection that sends nothing blocks. Its health checks still pass then.
         """
         is_ignoring = self.status is not None and self.status.meta_ignores_handshakes
-        return self._contact_seconds if is_ignoring else 0.0
+        return self._same_reachability_seconds if is_ignoring else 0.0
 
     async def _reload_peers(self) -> None:
         """Has the endpoint read its file again, once for each plan with other peers."""
@@ -235,7 +235,7 @@ class PoolLink:
     def problems(self, views: Sequence[UnitView]) -> list[str]:
         """Says why the pool is not ready or out of reach, and what only an operator can do about it."""
         if not self.is_unready:
-            return self._reach_problems() if self._contact_seconds >= UNREACHED_SECONDS else []
+            return self._reach_problems() if self._same_reachability_seconds >= UNREACHED_SECONDS else []
         plan = self._node.plan
         problems = [self.tier.describe()]
         if self.tier.state != "meta_up" or plan is None:
