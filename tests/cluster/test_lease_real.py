@@ -13,6 +13,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from kvtierd.errors import KvtierError
 from tests.cluster.faults import (
     FaultRun,
     freeze_the_masters_daemon,
@@ -21,6 +22,7 @@ from tests.cluster.faults import (
     switch_over,
 )
 from tests.support.cluster_lab import Cluster
+from tests.support.mentions import raises_code
 from tests.support.switching import raw_clients, switch_under_load
 from tests.support.waiting import wait_until
 
@@ -90,6 +92,8 @@ def test_no_role_is_given_up_for_a_node_that_cannot_be_elected_yet(lab: Cluster)
     refused = master.kvtierctl("switchover", returning.name)
 
     assert refused.returncode == 1
+    with raises_code(KvtierError, "cluster.unreachable", "yet"):
+        master.client.switchover(returning.name, 60)
     assert (lab.epoch(), master.pid("meta-main")) == before
     time.sleep(int(re.search(r"try again in (\d+) s", refused.stderr)[1]))
     assert master.kvtierctl("switchover", returning.name).returncode == 0

@@ -91,7 +91,7 @@ class WeekCluster(Cluster):
         try:
             self[master].client.switchover(to, DEADLINE_SECONDS)
         except KvtierError as error:
-            if error.stable_code == "cluster.not-fit" and "cannot become the master yet" in error.message:
+            if error.stable_code == "cluster.unreachable" and "cannot become the master yet" in error.message:
                 return False
             raise
         return True

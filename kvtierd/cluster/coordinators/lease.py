@@ -22,7 +22,7 @@ from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.tasks import Background
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.observer import cannot_promote_error
-from kvtierd.cluster.coordinators.outbox import Outbox, check_successor
+from kvtierd.cluster.coordinators.outbox import REACH_SECONDS, Outbox, check_successor
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.elector import Elector
 from kvtierd.cluster.election.epoch_store import EpochStore
@@ -225,6 +225,11 @@ class LeaseCoordinator:
         await resign.done
         await self._outbox.settle(HAND_OVER_SECONDS)
 
+    async def check_hand_over(self, to: str) -> None:
+        """Raises the ``ClusterError`` with which ``hand_over`` would refuse this successor."""
+        await self._network.reach(to, REACH_SECONDS)  # its last heartbeat may name too short an uptime
+        await check_successor(self._network, self._config.others, to, self._config.promise_seconds)
+
     def seconds_until_electable(self, master: str) -> float:
         """How long it takes until ``master`` can hand over to this node; 0 if it can now.
 
@@ -232,7 +237,7 @@ class LeaseCoordinator:
         a master had extended its lease. And only a voter that backs ``master`` acts on the release of its lease.
         """
         config = self._config
-        # ``check_successor`` refuses a younger node, but only when the old MetaService has ended already.
+        # The master refuses a younger node, in ``check_successor``.
         young_seconds = max(0.0, config.promise_seconds - self._network.facts().uptime_seconds)
         if self._elector is None:
             return young_seconds

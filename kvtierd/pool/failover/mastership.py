@@ -140,7 +140,8 @@ class Mastership:
             seconds: How long the MetaService may run before this node is the master.
 
         Raises:
-            ClusterError: ``cluster.not-master``: the claim does not match the cached view; ``cluster.not-fit``.
+            ClusterError: ``cluster.not-master``: the claim does not match the cached view; ``cluster.not-fit``;
+                ``cluster.unreachable``: this node has started too recently.
         """
         await self._wait_until_electable(sender)  # first, so that the checks below are fresh
         if self._membership.is_master or not self._membership.knows_as_master(sender, epoch):
@@ -192,7 +193,7 @@ class Mastership:
                 f"{self._membership.name} cannot become the master yet",
                 why="it takes no part in elections until a lease that it granted before its start has ended",
                 hint=f"try again in {wait_seconds:.0f} s; nothing was given up",
-                code="cluster.not-fit",
+                code="cluster.unreachable",
             )
         await asyncio.sleep(wait_seconds)
 

@@ -574,14 +574,15 @@ async def test_nothing_is_handed_over_to_a_witness(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("trouble", ["unreachable", "new"])
-async def test_nothing_is_handed_over_to_a_node_that_could_not_take_it(scene, trouble):
+@pytest.mark.parametrize("step", ["check_hand_over", "hand_over"])
+async def test_nothing_is_handed_over_to_a_node_that_could_not_take_it(scene, trouble, step):
     await scene.gain()
     if trouble == "new":
         scene.network.uptimes["b"] = 0.5
     else:
         scene.network.unreachable.add("b")
     with pytest.raises(ClusterError) as raised:
-        await scene.coordinator.hand_over("b")
+        await getattr(scene.coordinator, step)("b")
     assert raised.value.stable_code == "cluster.unreachable"
     assert scene.leadership.role == "master"
     assert not any(what == "resign" for what, _ in scene.elector.seen)

@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 
 from kvtierd.base.events import Event
+from kvtierd.cluster.coordinators.lease import LeaseCoordinator
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import ClusterError, MemcacheError
@@ -157,6 +158,19 @@ async def test_a_target_that_does_not_fit_is_refused_with_what_differs(tmp_path:
     cluster.node.membership.network.links["b"].facts = NodeFacts("b", memcache_version="1.2.0", world_size=32)  # type: ignore[union-attr]
     with raises_code(ClusterError, "cluster.not-fit", "world_size", "32", "16", "memcache_version"):
         await cluster.verbs.switchover("b", 5.0)
+
+
+async def test_the_metaservice_is_not_ended_for_a_target_that_the_election_would_refuse(tmp_path):
+    cluster = FakeCluster(tmp_path)
+    membership = cluster.node.membership
+    coordinator = mock.Mock(LeaseCoordinator, mode="lease", leadership=membership.leadership)
+    coordinator.check_hand_over.side_effect = ClusterError("b is too young", code="cluster.unreachable")
+    with (
+        mock.patch.object(type(membership), "coordinator", coordinator),
+        raises_code(ClusterError, "cluster.unreachable", "too young"),
+    ):
+        await cluster.verbs.switchover("b", 5.0)
+    assert "end-meta" not in cluster.calls
 
 
 async def test_only_the_master_can_hand_over(tmp_path: Path) -> None:
