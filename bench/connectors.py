@@ -291,6 +291,8 @@ def main() -> None:
             print(
                 "\nIn parentheses: the medians, with kvtierd to by hand, and the pairs. In brackets: the 95 % interval."
             )
+            if options.metrics_by_hand:
+                print("The SGLang that was started by hand kept metrics too.")
             models = "; ".join(f"{each.title}: {options.model or each.model}" for each in measured)
             print(f"{models}. {(time.monotonic() - started) / 60:.1f} minutes.")
     exit_with_verdict(rows)

@@ -75,11 +75,13 @@ def _restart_rows(node: DemoNode) -> list[Row]:
     adoptions = []
     for _ in range(RESTARTS):
         node.stop_daemon(signal.SIGKILL)
-        reference_seconds = libraries_cpu_seconds()
+        # While no daemon runs, so that a busier daemon cannot slow its own reference.
+        reference_cpu_seconds = libraries_cpu_seconds()
+        reference_wall_seconds = libraries_wall_seconds()
         restart = _restart(node)
         restarts.append(restart)
-        starts.append((restart.ready_cpu_seconds, reference_seconds))
-        adoptions.append((restart.adopted_seconds, libraries_wall_seconds()))
+        starts.append((restart.ready_cpu_seconds, reference_cpu_seconds))
+        adoptions.append((restart.adopted_seconds, reference_wall_seconds))
     ready = statistics.median(restart.ready_seconds for restart in restarts)
     return [
         Row("daemon ready after exec", f"{ready:.2f} s"),
