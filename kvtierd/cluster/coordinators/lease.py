@@ -22,7 +22,8 @@ from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.tasks import Background
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.observer import cannot_promote_error
-from kvtierd.cluster.coordinators.outbox import REACH_SECONDS, Outbox, check_successor
+from kvtierd.cluster.coordinators.outbox import Outbox
+from kvtierd.cluster.coordinators.successor import check_successor, wait_until_old_enough
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.elector import Elector
 from kvtierd.cluster.election.epoch_store import EpochStore
@@ -225,9 +226,9 @@ class LeaseCoordinator:
         await resign.done
         await self._outbox.settle(HAND_OVER_SECONDS)
 
-    async def check_hand_over(self, to: str) -> None:
-        """Raises the ``ClusterError`` with which ``hand_over`` would refuse this successor."""
-        await self._network.reach(to, REACH_SECONDS)  # its last heartbeat may name too short an uptime
+    async def wait_for_successor(self, to: str) -> None:
+        """Returns when ``hand_over`` would accept this voter, or raises the ``ClusterError`` of its refusal."""
+        await wait_until_old_enough(self._network, to, self._config.promise_seconds)
         await check_successor(self._network, self._config.others, to, self._config.promise_seconds)
 
     def seconds_until_electable(self, master: str) -> float:

@@ -11,7 +11,6 @@ from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
 
 MAX_SENDS = 8  # unanswered, per voter; further messages are dropped, which the protocol tolerates
-REACH_SECONDS = 2.0
 
 
 class Outbox:
@@ -53,44 +52,3 @@ class Outbox:
         with suppressed(f"sending an election message to {to}", ClusterError):
             for answer in await self._network.elect(to, message, self._timeout_seconds):
                 self._answered(answer)
-
-
-async def check_successor(
-    network: PeerNetwork, others: tuple[str, ...], to: str, promise_seconds: float
-) -> None:
-    """Checks that a voter can become the master now, before the lease is released.
-
-    Args:
-        network: This node's.
-        others: The other voters.
-        to: The one that is to become the master.
-        promise_seconds: For so long a voter that has just started stays silent.
-
-    Raises:
-        ClusterError: ``cluster.no-such-node``, ``cluster.unreachable``.
-    """
-    witnesses = {peer.name for peer in network.settings.peers if peer.witness}
-    candidates = [name for name in others if name not in witnesses]
-    if to not in candidates:
-        raise ClusterError(
-            f"{to} cannot become the master",
-            why="it is a witness, which only votes" if to in witnesses else "it is not another voter",
-            hint=f"choose one of {', '.join(candidates)}",
-            code="cluster.no-such-node",
-        )
-    if not network.just_heard(to) and not await network.reach(to, REACH_SECONDS):
-        raise ClusterError(
-            f"{to} cannot be reached, so it cannot become the master",
-            why=network.contact(to).problem,
-            hint="choose another node; nothing was given up",
-            code="cluster.unreachable",
-        )
-    # The uptime comes from the last heartbeat, which the check above has shown to be fresh.
-    up_seconds = network.uptime_seconds(to)
-    if up_seconds < promise_seconds:
-        raise ClusterError(
-            f"{to} cannot become the master yet",
-            why=f"it was started {up_seconds:.0f} s ago; a voter waits for {promise_seconds:.0f} s first",
-            hint="try again in a moment; nothing was given up",
-            code="cluster.unreachable",
-        )

@@ -151,8 +151,8 @@ class ClusterVerbs:
         # Its MetaService first: starting one takes seconds, in which nobody would have hits.
         await membership.network.prepare(to, old_epoch, PERMIT_SECONDS, PREPARE_SECONDS)
         if isinstance(membership.coordinator, LeaseCoordinator):
-            # An older target does not wait until it is electable. Refuse it while the MetaService here still runs.
-            await membership.coordinator.check_hand_over(to)
+            # A target of an older release does not wait until it is electable. Wait while the MetaService here still runs.
+            await membership.coordinator.wait_for_successor(to)
         await Switchover(node, self._pool, self._mastership, self._steps, to).run()
         ends_at = max(began + wait_seconds, time.monotonic() + MIN_WAIT_SECONDS)
         view = await self._wait_until_served(old_epoch, ends_at, max(stall_seconds, MIN_WAIT_SECONDS))

@@ -17,6 +17,7 @@ from kvtierd.cluster.coordination import (
     LEASE_EPOCH_FILE,
 )
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator
+from kvtierd.cluster.coordinators.successor import MAX_ELECTABLE_WAIT_SECONDS
 from kvtierd.cluster.election.config import MAX_LEASE_SECONDS
 from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState
 from kvtierd.cluster.peers.events import one_line
@@ -50,7 +51,6 @@ from kvtierd.units.shutdown import is_shutting_down
 from kvtierd.units.unit_state import UnitState
 
 PREPARE_POLL_SECONDS = 0.1
-MAX_ELECTABLE_WAIT_SECONDS = 10.0  # enough after a start with the default lease
 EXTEND_POLL_SECONDS = 0.05
 EXTEND_TIMEOUT_SECONDS = 5.0
 FRESH_VIEW_SECONDS = 10.0  # an older view may not know of ranks that have joined since

@@ -9,7 +9,8 @@ from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordinators import lease as module
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator
-from kvtierd.cluster.coordinators.outbox import MAX_SENDS, check_successor
+from kvtierd.cluster.coordinators.outbox import MAX_SENDS
+from kvtierd.cluster.coordinators.successor import check_successor, wait_until_old_enough
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.elector import Elector
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
@@ -574,7 +575,7 @@ async def test_nothing_is_handed_over_to_a_witness(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("trouble", ["unreachable", "new"])
-@pytest.mark.parametrize("step", ["check_hand_over", "hand_over"])
+@pytest.mark.parametrize("step", ["wait_for_successor", "hand_over"])
 async def test_nothing_is_handed_over_to_a_node_that_could_not_take_it(scene, trouble, step):
     await scene.gain()
     if trouble == "new":
@@ -586,6 +587,30 @@ async def test_nothing_is_handed_over_to_a_node_that_could_not_take_it(scene, tr
     assert raised.value.stable_code == "cluster.unreachable"
     assert scene.leadership.role == "master"
     assert not any(what == "resign" for what, _ in scene.elector.seen)
+
+
+async def test_a_successor_that_has_just_started_is_waited_for(scene, monkeypatch):
+    clock = asyncio.get_running_loop().time
+    started = clock()
+
+    async def heartbeat(name, _seconds):
+        scene.network.uptimes[name] = 0.25 + clock() - started
+        await asyncio.sleep(0.001)
+        return True
+
+    monkeypatch.setattr(scene.network, "reach", heartbeat)
+    scene.network.heard = {"b"}
+    await scene.coordinator.wait_for_successor("b")
+    assert clock() - started == pytest.approx(CONFIG.promise_seconds - 0.25, abs=0.01)
+
+
+@pytest.mark.parametrize("promise_seconds", [1.0, 30.0])
+async def test_nobody_waits_for_a_successor_that_is_old_enough_or_far_too_young(scene, promise_seconds):
+    scene.network.uptimes["b"] = 2.0
+    clock = asyncio.get_running_loop().time
+    started = clock()
+    await wait_until_old_enough(scene.network, "b", promise_seconds)
+    assert clock() - started < 0.01
 
 
 async def test_only_the_master_hands_over_and_nobody_is_promoted(scene):

@@ -164,7 +164,7 @@ async def test_the_metaservice_is_not_ended_for_a_target_that_the_election_would
     cluster = FakeCluster(tmp_path)
     membership = cluster.node.membership
     coordinator = mock.Mock(LeaseCoordinator, mode="lease", leadership=membership.leadership)
-    coordinator.check_hand_over.side_effect = ClusterError("b is too young", code="cluster.unreachable")
+    coordinator.wait_for_successor.side_effect = ClusterError("b is too young", code="cluster.unreachable")
     with (
         mock.patch.object(type(membership), "coordinator", coordinator),
         raises_code(ClusterError, "cluster.unreachable", "too young"),
