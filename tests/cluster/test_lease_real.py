@@ -28,6 +28,8 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
+POOL_BYTES = 3 * 64 * 2**20
+
 
 @pytest.fixture(scope="module")
 def started() -> Iterator[Cluster]:
@@ -65,7 +67,10 @@ def test_sigstop_of_the_meta_service(lab: Cluster) -> None:
 
 def test_switchovers_keep_values_right_and_a_crash_after_them_counts_as_one(lab: Cluster) -> None:
     with raw_clients(lab) as clients:
-        runs = [switch_under_load(lab, clients, size, threads=2) for size in (4096, 512 * 1024)]
+        runs = [
+            switch_under_load(lab, clients, 4096, threads=2),
+            switch_under_load(lab, clients, 512 * 1024, threads=2, after_bytes=POOL_BYTES),
+        ]
     assert all(run.kept and not run.wrong for run in runs), runs
     assert runs[1].lost, "large values were to be evicted"
     master, since = lab[lab.wait_well()], time.time()

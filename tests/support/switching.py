@@ -12,6 +12,7 @@ from kvtierd.emulator.build import ensure_driver
 from kvtierd.node.assembly import cache_directory
 from tests.support.cluster_lab import Cluster
 from tests.support.real_tier import RawClient, RealTier
+from tests.support.waiting import wait_until
 
 PAUSE_SECONDS = 0.005
 AFTER_SECONDS = 3.0  # the clients reconnect to the config store within 2 s
@@ -50,9 +51,12 @@ def raw_clients(lab: Cluster) -> Iterator[list[RawClient]]:
 
 
 def switch_under_load(
-    lab: Cluster, clients: list[RawClient], value_bytes: int = 4096, threads: int = 1
+    lab: Cluster, clients: list[RawClient], value_bytes: int = 4096, threads: int = 1, after_bytes: int = 0
 ) -> SwitchoverRun:
-    """Hands over to the next node while the clients put new keys and get earlier ones. Empties the pool afterwards."""
+    """Hands over to the next node while the clients put new keys and get earlier ones. Empties the pool afterwards.
+
+    The switchover begins only when the clients have written ``after_bytes``, however slow the machine is.
+    """
     master, names = lab.wait_well(), list(lab.nodes)
     for number, client in enumerate(clients):
         prefix = f"s{lab.epoch()}-{number}"
@@ -60,6 +64,7 @@ def switch_under_load(
             "start_load", prefix=prefix, size=value_bytes, threads=threads, pause_seconds=PAUSE_SECONDS
         )
     time.sleep(3)
+    wait_until(lambda: _keys_written(clients) * value_bytes >= after_bytes, 120, "the clients' writes")
     reply = lab[master].client.switchover(names[(names.index(master) + 1) % len(names)], 60)
     time.sleep(AFTER_SECONDS)
     results = [client.call("stop_load") for client in clients]
@@ -83,6 +88,10 @@ def switch_under_load(
         lost=read_again.count("miss"),
         wrong=read.count("wrong") + sum(r.get("gets_wrong", 0) for r in results),
     )
+
+
+def _keys_written(clients: list[RawClient]) -> int:
+    return sum(len(client.call("written_so_far")) for client in clients)
 
 
 def _read(client: RawClient, keys: list[str], value_bytes: int) -> list[str]:
