@@ -72,7 +72,7 @@ def test_an_aborted_drain_goes_back_in_and_a_frozen_gateway_blocks_no_stop() -> 
 
 
 def test_nodes_take_turns_and_the_list_outlives_their_daemons() -> None:
-    cluster = Cluster(3, hosts=Loopback(net=123))
+    cluster = Cluster(3, hosts=Loopback(net=124))
     port, metrics_port = unused_ports(2, *cluster.nodes.values())
     gateway = f'[gateway]\nnodes = ["a"]\nport = {port}\nmetrics_port = {metrics_port}\n'
     for name, node in cluster.nodes.items():

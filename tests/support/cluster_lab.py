@@ -51,7 +51,10 @@ class Hosts(Protocol):
 
 
 class Loopback:
-    """All on this machine, each behind 127.0.<net>.<number>."""
+    """All on this machine, each behind 127.0.<net>.<number>.
+
+    Each file of a suite needs a net of its own: the peers use the default ports, and files may run side by side.
+    """
 
     def __init__(self, net: int) -> None:
         self._net = net
