@@ -46,9 +46,12 @@ def vllm_reranker(_model):
 
 
 def sglang_embedding(_model):
-    return (
-        environment(SGLANG) / "engine.toml"
-    ).read_text() + 'args.is-embedding = true\nenv.LAB_FORK = "1"\n'
+    """Its /health computes nothing: the gateway asks every 2 s, so the engine would never be idle for a probe."""
+    return f"""{(environment(SGLANG) / "engine.toml").read_text()}
+args.is-embedding = true
+env.LAB_FORK = "1"
+env.SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION = "0"
+"""
 
 
 def post(url, body):
