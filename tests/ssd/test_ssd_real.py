@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import json
 import os
 import re
@@ -29,6 +30,7 @@ pytestmark = [pytest.mark.real, pytest.mark.root, pytest.mark.timeout(600)]
 DRAM_BYTES = 64 * MIB
 VALUE_BYTES = 256 * 1024
 VALUES = 2 * DRAM_BYTES // VALUE_BYTES
+MAX_REFUSED_SECONDS = 15  # MemCache evicts nothing that is leased, and a lease lasts 10 s
 PROMPTS = [f"document {i} " + " ".join(f"w{i}x{k}" for k in range(50)) for i in range(3)]
 
 
@@ -64,15 +66,27 @@ class SsdNode:
         assert not found["wrong"], found
         return found["ok"] / count
 
+    def store(self, key, version):
+        """Repeats the put if need be: MemCache refuses a writer that outruns its eviction."""
+        put = functools.partial(self.client.put, key, size=VALUE_BYTES, version=version)
+        began = time.monotonic()
+        if result := put():
+            wait_until(lambda: put() == 0, MAX_REFUSED_SECONDS, f"the pool takes {key}")
+            print(f"{key} was refused with {result} for {time.monotonic() - began:.2f} s")
+
     def hit_rate(self, prefix, version=0):
-        """Of the second pass over twice the DRAM. As in an engine, a miss is written again."""
-        self.write(prefix, version=version)
+        """Of the second pass over twice the DRAM. As in an engine, a miss is written again.
+
+        Every value is stored, since lost ones would make the working set smaller.
+        """
+        for i in range(VALUES):
+            self.store(f"{prefix}-{i}", version)
         found = Counter()
         for i in range(VALUES):
             result = self.client.get_into(f"{prefix}-{i}", size=VALUE_BYTES, version=version)
             found[result] += 1
             if result == "miss":
-                self.client.put(f"{prefix}-{i}", size=VALUE_BYTES, version=version)
+                self.store(f"{prefix}-{i}", version)
         assert not found["wrong"], found
         return found["ok"] / VALUES
 
