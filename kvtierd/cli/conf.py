@@ -130,9 +130,9 @@ def _settings(file: Path) -> list[dict[str, Any]]:
 
 
 def _engine_arguments(file: Path, settings: Settings) -> list[dict[str, Any]]:
-    """Validates the engines' options against the plugins' recorded profiles, without probing a host."""
+    """Has the engines' options checked by their drivers and the recorded profiles, without probing a host."""
     from kvtierd.node.assembly import plan_for
-    from kvtierd.plan.engines import ARGUMENTS
+    from kvtierd.plan.engines import ARGUMENT_CODES
     from kvtierd.plan.inventory import Inventory
     from kvtierd.plugins import load_plugins
 
@@ -149,7 +149,7 @@ def _engine_arguments(file: Path, settings: Settings) -> list[dict[str, Any]]:
         findings = [(r.code, r.message, r.hint, "error") for r in plan.refusals]
         findings += [(n.code, n.message, "", "warning") for n in plan.notes]
         for code, message, hint, severity in findings:
-            if code == ARGUMENTS:
+            if code in ARGUMENT_CODES:
                 by_message[message] = {"file": str(file), "line": None, "key": "", "code": code}
                 by_message[message] |= {"message": message, "hint": hint, "severity": severity}
     return list(by_message.values())

@@ -73,6 +73,19 @@ CONTAINER_REMOVAL_SECONDS = 10.0
 PLUGIN_FAILED = "engine.plugin-failed"
 ARGUMENTS = "engine.arguments"
 PLUGIN_MISSING = "engine.plugin-missing"
+# The codes of mistakes in ``args`` that need no host to be found. The drivers were released with different names.
+ARGUMENT_CODES = frozenset(
+    {
+        ARGUMENTS,
+        "engine.arg-ours",
+        "engine.arg-twice",
+        "engine.arg-unknown",
+        "engine.arg-value",
+        "engine.argument-twice",
+        "engine.bad-argument",
+        "engine.owned-argument",
+    }
+)
 
 # These names become the keys of EngineTalk.flush and no_flush. UPPER_TIERS has two of them.
 FLUSHES: dict[str, frozenset[Tier]] = {

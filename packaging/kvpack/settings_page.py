@@ -15,7 +15,8 @@ kvtierd reads three sources; a later one overrides an earlier one:
 2. `conf.d/*.toml` beside that file, in name order. An `[[engine]]` with a known name changes it; a new name adds one.
 3. Environment variables `KVTIERD_<SECTION>__<KEY>`, such as `KVTIERD_POOL__DRAM=64GiB`. Lists and tables are JSON there.
 
-`kvtierctl conf check FILE` reports each mistake with file, line and key. Unknown keys are errors.
+`kvtierctl conf check FILE` reports mistakes with file, line and key, and those in an engine's `args` with the engine's
+name. Unknown keys are errors. `kvtierctl plan` adds what depends on the host, such as its memory, cards and engines.
 
 A **size** is text such as `"64GiB"`: KiB, MiB, GiB and TiB count by 1024; kB, MB, GB and TB by 1000.
 A **duration** is text such as `"500ms"`, `"10s"` or `"2m"`. The `args` of an engine are described by its plugin:

@@ -131,6 +131,31 @@ def test_conf_check_of_bad_settings(run, tmp_path):
     assert "NOT OK" in out
 
 
+@pytest.mark.parametrize(
+    ("plugin", "args", "code"),
+    [
+        ("refengine", "args.max-model-length = 4096", "engine.arg-unknown"),
+        ("refengine", 'args.block-size = "many"', "engine.arg-value"),
+        ("sglang", "args.enable-metrics = true", "engine.arg-ours"),
+        ("sglang", "args.page-size = 128\nargs.page_size = 128", "engine.arg-twice"),
+        ("vllm-ascend", "args.port = 8000", "engine.owned-argument"),
+        ("vllm-ascend", 'args.load-guard = "perhaps"', "engine.bad-argument"),
+        ("vllm-ascend", "args.max-num-seqs = 8\nargs.max_num_seqs = 8", "engine.argument-twice"),
+    ],
+)
+def test_conf_check_reports_the_args_that_a_driver_refuses(run, tmp_path, plugin, args, code):
+    path = tmp_path / "s.toml"
+    engine = f'name = "chat"\nplugin = "{plugin}"\nmodel = "/data/chat"\ndevices = [0]\nport = 8113\n'
+    path.write_text(f'[pool]\ndram = "64GiB"\n[[engine]]\n{engine}')
+    assert run("conf", "check", path)[0] == 0
+
+    path.write_text(f"{path.read_text()}{args}\n")
+    exit_code, out, _ = run("conf", "check", path, "--json")
+    errors = [problem for problem in json.loads(out)["problems"] if problem["severity"] == "error"]
+    assert (exit_code, [error["code"] for error in errors]) == (1, [code])
+    assert errors[0]["message"].startswith("engine chat: ")
+
+
 def test_conf_check_ignores_this_shell_s_environment(run, monkeypatch):
     monkeypatch.setenv("KVTIERD_POOL__DRAM", "nonsense")
     assert run("conf", "check", "examples/emulation.toml")[0] == 0
