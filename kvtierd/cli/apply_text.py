@@ -61,15 +61,17 @@ def dry_run_lines(reply: pb.ReloadReply) -> list[str]:
 def outcome_lines(
     reply: pb.ReloadReply, stale_label: str, announced_lines: Collection[str] = ()
 ) -> list[str]:
-    """What was done. It does not repeat the settings and notes that ``cost_lines`` has announced."""
+    """What was done. It does not repeat the settings, reasons and notes that ``cost_lines`` has announced."""
     settings = [line for line in setting_lines(reply.changed_settings) if f"  {line}" not in announced_lines]
     lines = [f"setting changed  {line}" for line in settings]
     lines += [f"file written     {path}" for path in reply.changed_files]
     lines += [f"unit added       {unit}" for unit in reply.new_units]
     lines += [f"unit removed     {unit}" for unit in reply.removed_units]
-    halted_units = {sentence.partition(": ")[0] for sentence in reply.halted_restarts}
+    halted_units = set(map(_halted_unit, reply.halted_restarts))
     lines += [f"{stale_label:<17}{unit}" for unit in reply.stale_units if unit not in halted_units]
-    lines += [f"held back        {sentence}" for sentence in reply.halted_restarts]
+    for sentence in reply.halted_restarts:
+        is_announced = any(line.endswith(sentence) for line in announced_lines)
+        lines.append(f"held back        {_halted_unit(sentence) if is_announced else sentence}")
     lines += [
         f"unit changed     {unit} (down; its next start uses the new command line and files)"
         for unit in reply.changed_down_units
@@ -83,6 +85,10 @@ def outcome_lines(
             else "nothing changed in what runs"
         )
     return [*lines, *_not_serving(reply), *(note for note in _notes(reply) if note not in announced_lines)]
+
+
+def _halted_unit(sentence: str) -> str:
+    return sentence.partition(": ")[0]
 
 
 def _cached_blocks(reply: pb.ReloadReply) -> str:

@@ -155,6 +155,14 @@ async def test_a_halted_restart_is_not_said_to_be_under_way(lab):
     assert lines == [Mentions("engine.a.env.X"), Mentions("held back", "it failed on b")]
 
 
+async def test_the_announced_reason_for_a_halt_is_not_repeated(lab):
+    why_halted = mock.AsyncMock(return_value={A: "it failed on b"})
+    lab.applier = SettingsApplier(lab.node, mock.AsyncMock(), why_halted=why_halted)
+    lab.edit('"a1"', '"a2"')
+    reply = await lab.applier.reload(True)
+    assert outcome_lines(reply, "unit restarting", cost_lines(reply)) == [f"held back        {A}"]
+
+
 async def test_the_preview_does_not_wait_for_weights_that_hang(lab, monkeypatch):
     monkeypatch.setattr("kvtierd.node.apply.HALT_CHECK_SECONDS", 0)
     lab.applier = SettingsApplier(lab.node, mock.AsyncMock(), why_halted=lambda *_: asyncio.Future())
