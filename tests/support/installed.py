@@ -15,6 +15,7 @@ from typing import Any
 
 from kvtierd.node.assembly import cache_directory
 from tests.support.guest import Guest
+from tests.support.releases import build_driver
 
 PACKAGES = ("kvtierd_", "kvtierd-plugin-vllm_", "kvtierd-plugin-refengine_")
 DEB_ARCH = {"x86_64": "amd64", "aarch64": "arm64"}
@@ -79,8 +80,10 @@ class Host:
         script = f"cd {directory}; export EDITOR='cp /mnt/kvtierd.toml'; set -e\n" + "\n".join(lines)
         return self.run("bash", "-c", script, check=check)
 
-    def allow_emulation(self) -> None:
-        """The emulated driver made outside, since there is no C compiler in the guest."""
+    def allow_emulation(self, release: str | None = None) -> None:
+        """Copies in the checkout's emulated driver, and that of ``release``: the guest has no C compiler."""
+        if release:
+            build_driver(release, cache_directory())
         self.run("mkdir", "-p", "/var/cache/kvtierd", "/etc/systemd/system/kvtierd.service.d")
         self.run("cp", "-a", str(cache_directory()), "/var/cache/kvtierd/")
         # Releases before 0.4 need a drop-in, which they bring.

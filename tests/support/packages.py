@@ -39,7 +39,7 @@ def build(out: Path, *arguments: str, source: Path = ROOT, python: str = sys.exe
     return out
 
 
-def released(commit: str = RELEASED_COMMITS[0]) -> Path:
+def released(commit: str) -> Path:
     """The .deb files of a release, built from the history once and kept in the user's cache directory."""
 
     def fill(out: Path) -> None:

@@ -2,7 +2,9 @@
 
 import os
 import subprocess
+import sys
 import sysconfig
+import tempfile
 import venv
 from pathlib import Path
 
@@ -33,6 +35,16 @@ def install(source, environment):
     paths = [source, *source.glob("plugins/*/src"), sysconfig.get_path("purelib")]
     (site / "kvtierd.pth").write_text("".join(f"{path}\n" for path in paths))
     return str(environment / "bin" / "python")
+
+
+def build_driver(version, cache):
+    """Builds a release's emulated driver in ``cache``. It looks for it under a hash of its own source."""
+    code = (
+        "import pathlib, sys, kvtierd.emulator.build as build; build.ensure_driver(pathlib.Path(sys.argv[1]))"
+    )
+    with tempfile.TemporaryDirectory() as directory:
+        source = unpack(version, Path(directory, "source"))
+        subprocess.run([sys.executable, "-c", code, cache], cwd=source, check=True, timeout=120)
 
 
 def require_mount_namespace():

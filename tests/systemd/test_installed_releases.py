@@ -10,19 +10,20 @@ import pytest
 
 from tests.support.guest import INSTALLING, CannotBootError, booted
 from tests.support.installed import ENGINE_PORT, Host
-from tests.support.packages import RELEASED_COMMITS, released
+from tests.support.packages import released
+from tests.support.releases import RELEASES
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 
 
-@pytest.fixture(params=RELEASED_COMMITS)
+@pytest.fixture(params=RELEASES)
 def host(request: pytest.FixtureRequest, dist: Path) -> Iterator[Host]:
     """Runs the released version, which is ``this`` here; ``next`` is the checkout's."""
     try:
         with booted("releases", extra=INSTALLING) as guest:
-            made = Host(guest, (released(request.param), dist))
+            made = Host(guest, (released(RELEASES[request.param]), dist))
             made.install("this")
-            made.allow_emulation()
+            made.allow_emulation(request.param)
             made.stand_in_for_hugepages()
             made.type(["$EDITOR /etc/kvtierd/kvtierd.toml", "systemctl enable --now kvtierd"])
             yield made

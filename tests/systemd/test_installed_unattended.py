@@ -14,8 +14,10 @@ import pytest
 from tests.support.guest import INSTALLING, CannotBootError, booted
 from tests.support.installed import APT_GET, SETTINGS, Host
 from tests.support.packages import released
+from tests.support.releases import RELEASES
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
+RELEASE = "0.1.0"
 # Prints a line at the first token, and the stream's last line at its end.
 CLIENT = """
 import json, urllib.request
@@ -34,9 +36,9 @@ def host(dist: Path) -> Iterator[Host]:
     """Runs the released version, which is ``this`` here; ``next`` is the checkout's."""
     try:
         with booted("unattended", extra=INSTALLING) as guest:
-            made = Host(guest, (released(), dist))
+            made = Host(guest, (released(RELEASES[RELEASE]), dist))
             made.install("this")
-            made.allow_emulation()
+            made.allow_emulation(RELEASE)
             made.stand_in_for_hugepages()
             made.type(["$EDITOR /etc/kvtierd/kvtierd.toml", "systemctl enable --now kvtierd"])
             yield made
