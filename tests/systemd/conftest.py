@@ -50,5 +50,6 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         path, _, name = nodeid.partition("::")
         what, _, how = name.removeprefix("test_").replace("_", " ").partition("[")
         room = Path(path).stem.removeprefix("test_").replace("_", " ")
-        where = f"cgroup {how.rstrip(']')}" if how else ""
+        variant = how.rstrip("]")
+        where = f"cgroup {variant}" if variant in {"v1", "v2"} else variant
         terminalreporter.write_line(f"{room:<13}  {where:<9}  {word:<7}  {what}")
