@@ -109,6 +109,11 @@ def test_readiness_has_a_deadline_since_a_taken_port_leaves_sglang_running() -> 
     assert "--drain" not in launch.argv
 
 
+def test_the_first_restart_after_a_crash_waits_half_a_second() -> None:
+    """With the end of its old processes, a longer delay uses up the 3 s that a restart may cost beside one by hand."""
+    assert DRIVER.launch(context(args={"tp-size": 2})).restart.first_seconds == 0.5
+
+
 def test_a_pool_holder_of_its_own_leaves_the_ranks_without_memory_but_with_the_same_maximum() -> None:
     launch = DRIVER.launch(context(pool=pool(placement="standalone", clients=2, providers=1)))
     extra = json.loads(value_of(launch.argv, "--hicache-storage-backend-extra-config") or "")

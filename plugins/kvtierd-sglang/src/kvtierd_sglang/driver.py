@@ -161,7 +161,6 @@ class SglangDriver:
                 timeout_seconds=_HEALTH_SECONDS,
             ),
             restart=RestartPolicy(
-                first_seconds=1.0,
                 limit=6,
                 fatal_patterns=(
                     lines.PORT_TAKEN,
