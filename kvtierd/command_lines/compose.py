@@ -52,7 +52,7 @@ _SAME: Final = frozenset(
 # $$, $NAME, ${NAME:-default} with one level of braces in the default, or any other "${".
 _VARIABLE: Final = re.compile(
     r"\$(?:\$|(?P<bare_name>[A-Za-z_]\w*)"
-    r"|\{(?P<name>\w++)(?:(?P<operator>:?[-?+])(?P<operand>(?:[^{}]|\{[^{}]*+\})*+))?\}"
+    r"|\{(?P<name>\w++)(?:(?P<operator>:?[-?+])(?P<operand>(?>(?:[^{}]++|\{[^{}]*+\})*)))?\}"
     r"|\{[^}]*\}?)"
 )
 

@@ -15,7 +15,7 @@ from kvtierd.command_lines.words import PASTE_MARK
 
 _STEPS_PER_VALUE: Final = 20  # each word goes through several readers after this one
 _PART: Final = re.compile(
-    r"""'((?:[^'\\]++|\\.)*+)'|"((?:[^"\\]++|\\.)*+)"|((?:[^ \t\n\r'"\\]++|\\.)++)""", re.DOTALL
+    r"""'((?>(?:[^'\\]++|\\.)*))'|"((?>(?:[^"\\]++|\\.)*))"|((?>(?:[^ \t\n\r'"\\]++|\\.)+))""", re.DOTALL
 )
 _WORD: Final = re.compile(rf"""(?:{_PART.pattern})+|(?P<unclosed>['"\\])""", re.DOTALL)
 _ESCAPE: Final = re.compile(
