@@ -4,6 +4,7 @@
 #   find-python.sh [X.Y]           one that is installed, else one that uv or micromamba fetches; with X.Y only that version
 #   find-python.sh --named PYTHON  this one, if it fits
 #   find-python.sh --no-fetch      like the first, but succeeds without a path where it would fetch one
+#   find-python.sh --oldest        the first release that fits, X.Y.0, fetched into .cache if need be; else the oldest installed
 #
 # The versions that fit are the classifiers in pyproject.toml: those on which kvtierd runs and for which MemCache has wheels.
 set -eu
@@ -14,8 +15,9 @@ if [[ ${1:-} == 3.* ]]; then
     versions=("$1")
     wanted="Python $1"
 fi
-fetched_version=${versions[0]}
-micromamba_prefix=$root/.cache/python-$fetched_version
+micromamba_prefix=$root/.cache/python-${versions[0]}
+first_release=${versions[0]}.0
+first_release_directory=$root/.cache/python-$first_release # only --oldest looks here
 venv_advice=""
 
 # Of a virtual environment it names the base interpreter, since that environment may be the one to be made again.
@@ -24,12 +26,12 @@ import importlib.util, os, sys
 kind = "" if sys.implementation.name == "cpython" else "-" + sys.implementation.name
 has_venv = all(importlib.util.find_spec(name) for name in ("venv", "ensurepip"))
 path = os.path.realpath(getattr(sys, "_base_executable", sys.executable))
-print("%d.%d" % sys.version_info[:2] + sys.abiflags + kind, has_venv, path)'
+print("%d.%d" % sys.version_info[:2] + sys.abiflags + kind, "%d.%d.%d" % sys.version_info[:3], has_venv, path)'
 
-# Prints the interpreter's path and ends the script if it fits. Otherwise $reason says why it does not.
-take_if_it_fits() {
-    local version has_venv path
-    read -r version has_venv path <<<"$(timeout 60 "$1" -I -c "$QUESTION" 2>/dev/null </dev/null)"
+# Asks an interpreter for its $release and $path. Fails if the interpreter does not fit, and $reason says why.
+examine_python() {
+    local version has_venv
+    read -r version release has_venv path <<<"$(timeout 60 "$1" -I -c "$QUESTION" 2>/dev/null </dev/null)"
     if [[ -z $version ]]; then
         reason="does not run as Python 3"
     elif [[ " ${versions[*]} " != *" $version "* ]]; then
@@ -38,6 +40,14 @@ take_if_it_fits() {
         reason="lacks the module venv or ensurepip"
         venv_advice="$1 $reason. On Debian or Ubuntu, run as root: apt install python$version-venv"
     else
+        return 0
+    fi
+    return 1
+}
+
+# Prints the interpreter's path and ends the script if the interpreter fits.
+take_if_it_fits() {
+    if examine_python "$1"; then
         echo "$path"
         exit 0
     fi
@@ -47,27 +57,68 @@ is_on_path() {
     command -v "$1" >/dev/null
 }
 
-take_an_installed_one() {
-    local candidates python version
-    mapfile -t candidates < <(type -aP python3 "${versions[@]/#/python}")
+# Prints the places where a Python may be installed, the preferred one first.
+list_candidates() {
+    local version
+    type -aP python3 "${versions[@]/#/python}" || true
     for version in "${versions[@]}"; do
-        candidates+=("${PYENV_ROOT:-${HOME:-}/.pyenv}"/versions/*/bin/python"$version")
+        printf '%s\n' "${PYENV_ROOT:-${HOME:-}/.pyenv}"/versions/*/bin/python"$version"
     done
-    for python in "${candidates[@]}" "$micromamba_prefix/bin/python3"; do
-        take_if_it_fits "$python"
-    done
+    echo "$micromamba_prefix/bin/python3"
     if is_on_path uv; then
-        for python in "$(uv --color never python dir)"/*/bin/python3; do
-            take_if_it_fits "$python"
-        done
+        printf '%s\n' "$(uv --color never python dir)"/*/bin/python3
     fi
 }
 
+take_an_installed_one() {
+    local candidates python
+    mapfile -t candidates < <(list_candidates)
+    for python in "${candidates[@]}"; do
+        take_if_it_fits "$python"
+    done
+}
+
+# Takes the first release if that is installed. Otherwise $others has "RELEASE PATH" for each Python that fits.
+take_the_first_release() {
+    local candidates python
+    mapfile -t candidates < <(list_candidates)
+    others=()
+    for python in "$first_release_directory"/*/bin/python3 "${candidates[@]}"; do
+        examine_python "$python" || continue
+        [[ $release != "$first_release" ]] || take_if_it_fits "$python"
+        others+=("$release $path")
+    done
+}
+
+take_the_oldest_other() {
+    ((${#others[@]})) || return 0
+    read -r release path <<<"$(printf '%s\n' "${others[@]}" | sort --version-sort)"
+    echo "Python $first_release is not installed, so the oldest installed one is used: $release." \
+        "To fetch $first_release, this script needs micromamba or uv on PATH, and a network." >&2
+    take_if_it_fits "$path"
+}
+
+# fetch_with VERSION TAKE COMMAND...: runs the command, then the function TAKE.
 fetch_with() {
-    if "$root/packaging/step.sh" "Fetching Python $fetched_version with $1" "$@" >&2; then
-        take_an_installed_one
+    local version=$1 take=$2
+    shift 2
+    if "$root/packaging/step.sh" "Fetching Python $version with $1" "$@" >&2; then
+        "$take"
     fi
-    echo "$1 could not fetch Python $fetched_version." >&2
+    echo "$1 could not fetch Python $version." >&2
+}
+
+# fetch_python VERSION TAKE PREFIX: tries uv, then micromamba, which installs into PREFIX.
+fetch_python() {
+    local version=$1 take=$2 prefix=$3
+    if is_on_path uv; then
+        UV_PYTHON_INSTALL_BIN=0 fetch_with "$version" "$take" uv python install "$version" # puts nothing on the user's PATH
+    fi
+    if is_on_path micromamba; then
+        rm -rf "$prefix" # micromamba refuses what an interrupted fetch has left
+        fetch_with "$version" "$take" micromamba create --yes --quiet --prefix "$prefix" \
+            --override-channels --channel conda-forge "python=$version"
+    fi
 }
 
 fail() {
@@ -82,20 +133,22 @@ if [[ ${1:-} == --named ]]; then
         "Name another, or let make look for one: make setup PYTHON="
 fi
 
-take_an_installed_one
-if [[ ${1:-} == --no-fetch ]] && { is_on_path uv || is_on_path micromamba; }; then
-    exit 0
-fi
-if is_on_path uv; then
-    UV_PYTHON_INSTALL_BIN=0 fetch_with uv python install "$fetched_version" # puts nothing on the user's PATH
-fi
-if is_on_path micromamba; then
-    rm -rf "$micromamba_prefix" # micromamba refuses what an interrupted fetch has left
-    fetch_with micromamba create --yes --quiet --prefix "$micromamba_prefix" --override-channels --channel conda-forge \
-        "python=$fetched_version"
+if [[ ${1:-} == --oldest ]]; then
+    take_the_first_release
+    UV_PYTHON_INSTALL_DIR=$first_release_directory \
+        fetch_python "$first_release" take_the_first_release "$first_release_directory/conda-forge"
+    take_the_oldest_other
+else
+    take_an_installed_one
+    if [[ ${1:-} == --no-fetch ]] && { is_on_path uv || is_on_path micromamba; }; then
+        exit 0
+    fi
+    fetch_python "${versions[0]}" take_an_installed_one "$micromamba_prefix"
 fi
 [[ -z $venv_advice ]] || fail "$venv_advice"
 fail "kvtierd with MemCache's wheels needs $wanted, and none was found. Do one of these, then run make again:" \
-    "  - Put uv or micromamba on PATH, with which make fetches one: pipx install uv, or pip install uv" \
+    "  - Put micromamba on PATH, with which make fetches one. Choose this to build packages: only then do they carry" \
+    "    their own Python. See https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html" \
+    "  - For the demo and the tests, uv fetches one too: pipx install uv, or pip install uv" \
     "  - Install the distribution's, if it has one: apt install python${versions[-1]}-venv, or dnf install python${versions[-1]}" \
     "  - Name one that is not on PATH: make setup PYTHON=/path/to/python3"

@@ -22,7 +22,10 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 VERSIONS = re.findall(r"Python :: (3\.\d+)", "\n".join(PROJECT["classifiers"]))
 RANGE = f"Python {VERSIONS[0]} to {VERSIONS[-1]}"
 TOO_NEW = f"3.{int(VERSIONS[-1].removeprefix('3.')) + 1}"
-TOOLS = "as cat cp dirname flock head ld ls make mkdir mktemp printf rm sed stat tail timeout touch xargs"
+FIRST_RELEASE = f"{VERSIONS[0]}.0"
+TOOLS = (
+    "as cat cp dirname flock head ld ls make mkdir mktemp printf rm sed sort stat tail timeout touch xargs"
+)
 REAL_PYTHON = os.path.realpath(sys._base_executable)
 COMPILER = shutil.which("cc") or shutil.which("gcc")
 
@@ -57,6 +60,7 @@ class Machine:
 
     def __init__(self, home):
         self.home = home
+        self.environment = {"HOME": str(home), "PATH": f"{home}/the bin:{home}/later"}
         self.checkout = home / "a checkout"
         plugins = ROOT.glob("plugins/*/pyproject.toml")
         tops = [ROOT / name for name in ("Makefile", "pyproject.toml", "requirements.lock")]
@@ -84,21 +88,29 @@ class Machine:
         return self.add_program("the bin/cc", f'PATH={path} exec "{COMPILER}" {options} "$@"')
 
     def add_python(self, name="the bin/python3", version=VERSIONS[0], change=""):
-        code = DISGUISED_PYTHON.format(pip=PIP, version=tuple(map(int, version.split("."))), change=change)
+        release = (*map(int, version.split(".")), 7)[:3]
+        code = DISGUISED_PYTHON.format(pip=PIP, version=release, change=change)
         return self.add_program(name, f'exec {shlex.join([REAL_PYTHON, "-ISc", code])} "$0" "$@"')
 
     def add_fetchers(self, *, working):
-        self.add_python("download/bin/python3")
-        uv = "mkdir ~/uv; cp -r ~/download ~/uv/cpython" if "uv" in working else "exit 1"
-        self.add_program("the bin/uv", f'case "$*" in *"python dir") echo ~/uv;; *) {uv};; esac')
-        micromamba = 'mkdir -p "$5"; cp -r ~/download/bin "$5"' if "micromamba" in working else "exit 1"
+        """Adds a uv and a micromamba; the working ones deliver the version that they are asked for."""
+        for version in (VERSIONS[0], FIRST_RELEASE):
+            self.add_python(f"download/python={version}/bin/python3", version)
+        place = '"${UV_PYTHON_INSTALL_DIR:-$HOME/uv}"'
+        uv = f"mkdir -p {place}; cp -r ~/download/python=$3 {place}/cpython" if "uv" in working else "exit 1"
+        self.add_program("the bin/uv", f'case "$*" in *"python dir") echo {place};; *) {uv};; esac')
+        micromamba = 'mkdir -p "$5"; cp -r ~/download/$9/bin "$5"' if "micromamba" in working else "exit 1"
         self.add_program("the bin/micromamba", micromamba)
+
+    def find_python(self, *arguments):
+        command = [self.checkout / "packaging/find-python.sh", *arguments]
+        return subprocess.run(command, env=self.environment, capture_output=True, text=True)
 
     def start(self, *variables):
         return subprocess.Popen(
             ["make", "--silent", "setup", *variables],
             cwd=self.checkout,
-            env={"HOME": str(self.home), "PATH": f"{self.home}/the bin:{self.home}/later"},
+            env=self.environment,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -170,6 +182,52 @@ def test_a_python_is_fetched_once(machine, working, place):
 def test_fetches_that_fail_end_with_advice(machine):
     machine.add_fetchers(working=[])
     assert machine.refusal() == InOrder("uv could not", "micromamba could not", RANGE, "PYTHON=")
+
+
+def test_the_first_advice_is_the_one_that_serves_packages_too(machine):
+    assert machine.refusal() == InOrder("micromamba", "to build packages", "install uv")
+
+
+@pytest.mark.parametrize("fetcher", ["uv", "micromamba"])
+def test_the_oldest_python_is_fetched_once_and_no_other_mode_takes_it(machine, fetcher):
+    newer = machine.add_python()
+    machine.add_fetchers(working=[fetcher])
+    first = machine.find_python("--oldest")
+    assert f"Fetching Python {FIRST_RELEASE} with {fetcher}" in first.stderr
+    assert first.stdout.startswith(f"{machine.checkout}/.cache/")
+    second = machine.find_python("--oldest")
+    assert (second.returncode, second.stdout, second.stderr) == (0, first.stdout, "")
+    newer.unlink()
+    assert machine.find_python("--no-fetch").stdout == ""
+
+
+def test_an_installed_first_release_is_not_fetched(machine):
+    machine.add_python()
+    machine.add_fetchers(working=["uv", "micromamba"])
+    oldest = machine.add_python("later/python3", FIRST_RELEASE)
+    found = machine.find_python("--oldest")
+    assert (found.stdout, found.stderr) == (f"{oldest}\n", "")
+
+
+@pytest.mark.parametrize("has_fetchers", [False, True])
+def test_without_the_first_release_the_oldest_that_fits_is_taken_and_named(machine, has_fetchers):
+    if has_fetchers:
+        machine.add_fetchers(working=[])
+    minor = VERSIONS[0]
+    usual = machine.add_python(version=f"{minor}.10")
+    machine.add_python("later/python3", "3.10")
+    machine.add_python(f"later/python{minor}", f"{minor}.1", WITHOUT_ENSUREPIP)
+    oldest = machine.add_python(f".pyenv/versions/a b/bin/python{minor}", f"{minor}.2")
+    found = machine.find_python("--oldest")
+    assert (found.returncode, found.stdout) == (0, f"{oldest}\n")
+    assert found.stderr == InOrder(f"{FIRST_RELEASE} is not installed", f"{minor}.2", "micromamba")
+    assert machine.find_python().stdout == f"{usual}\n"
+
+
+def test_without_any_python_there_is_no_oldest(machine):
+    found = machine.find_python("--oldest")
+    assert (found.returncode, found.stdout) == (1, "")
+    assert RANGE in found.stderr
 
 
 @pytest.mark.parametrize(
