@@ -1,7 +1,8 @@
 """Reads a shell script into the commands that it would run, with their variables expanded. Nothing is run. Pure.
 
 A condition that the script's own values decide is followed. Of any other, both branches are read: what they set
-differently is unknown afterwards, and their commands say so. So is what a loop changes.
+differently is unknown afterwards, and their commands say so. So is what a loop changes, unless the loop only unsets
+known names.
 """
 
 from __future__ import annotations
@@ -191,7 +192,7 @@ class _ScriptFollower:
             case tree.CaseCommand():
                 return self._case(node, state, place)
             case tree.LoopCommand():
-                return self._loop(node, state, place)
+                return self._unroll_unset_loop(node, state, place) or self._loop(node, state, place)
             case tree.NextLoopItem():
                 return CommandOutcome(
                     line, state.with_unknown(node.variable, line, "is the variable of a loop"), state
@@ -320,6 +321,25 @@ class _ScriptFollower:
             elif ending == ";;":
                 outcomes.append(outcome)
         return self._one_of(node.line, [*outcomes, unmatched, falling_through])
+
+    def _unroll_unset_loop(
+        self, node: tree.LoopCommand, state: ShellState, place: _ScriptPlace
+    ) -> CommandOutcome | None:
+        """Follows ``for v in A B; do unset $v; done`` item by item. Returns ``None`` for any other loop."""
+        head = node.condition
+        only_unsets = all(map(_is_unset, node.body.commands)) and "unset" not in state.functions
+        if not isinstance(head, tree.NextLoopItem) or not only_unsets:
+            return None
+        expander = WordExpander(state, self._budget, self.assumed)
+        items = expander.words(head.items)
+        if not items or not all(item.isidentifier() for item in items):
+            return None
+        outcome = CommandOutcome(node.line, expander.state)
+        for item in items:
+            if before := self._after(outcome):
+                with_item = before.assign(NewValue(head.variable, item), node.line, self._budget)
+                outcome = self.run(node.body, with_item, place)
+        return outcome
 
     def _loop(self, node: tree.LoopCommand, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
         """Reads the body again until a round makes nothing more unknown. That round stands for all of them."""
@@ -544,6 +564,11 @@ class _ScriptFollower:
         self._budget.spend(line, chars=len(previous.words))
         self.commands[-1] = dataclasses.replace(previous, words=(*previous.words, mark))
         return True
+
+
+def _is_unset(command: tree.ShellNode) -> bool:
+    words = command.words if isinstance(command, tree.SimpleCommand) else []
+    return bool(words) and words[0].written == "unset"
 
 
 def _is_question(command: tree.ShellNode) -> bool:

@@ -78,7 +78,7 @@ def unwrap(command: Invocation) -> Invocation | None:
     if prompt := _PROMPT.match(as_written(" ".join(command.argv[:3]))):  # the line was copied from a terminal
         return _after_assignments(command, command.argv[prompt[0].count(" ") :])
     if command.program in _DROPPED_WHOLE:
-        return _drop_whole(command)
+        return _drop_whole(command, _DROPPED_WHOLE[command.program])
     reader = _READERS.get(command.program)
     return reader(command) if reader else None
 
@@ -194,13 +194,27 @@ def _after_assignments(command: Invocation, words: Sequence[str]) -> Invocation:
     return dataclasses.replace(command, argv=tuple(rest), env=env)
 
 
-def _drop_whole(command: Invocation) -> Invocation:
-    syntax = _DROPPED_WHOLE[command.program]
+def _drop_whole(command: Invocation, syntax: _Syntax) -> Invocation:
     _, rest = _split_options(command.argv[1:], syntax.options)
     inner = rest[syntax.operands :]
     command = command.dropping(*map(_known, command.argv[: len(command.argv) - len(inner)]))
     is_keyword = command.argv[0] == "time"
     return _after_assignments(command, inner) if is_keyword else command.running(inner)
+
+
+def _flock(command: Invocation) -> Invocation:
+    """Drops the lock of ``flock FILE COMMAND`` and of ``flock FILE -c SCRIPT``."""
+    known = (
+        "-s|--shared -x|-e|--exclusive -u|--unlock -n|--nb|--nonblocking|--nonblock -w|--wait|--timeout="
+        " -E|--conflict-exit-code= -o|--close -F|--no-fork --verbose"
+    )
+    inner = _drop_whole(command, _Syntax(known, 1))
+    match inner.argv:
+        case ("-c" | "--command", script):
+            return inner.running(("sh", "-c", script))
+        case ("-c" | "--command", *_):
+            raise ValueError("its -c takes exactly one word")
+    return inner
 
 
 def _exec(command: Invocation) -> Invocation:
@@ -437,6 +451,7 @@ _READERS: Final[Mapping[str, Callable[[Invocation], Invocation | None]]] = {
     "exec": _exec,
     "command": _exec,
     "env": _env,
+    "flock": _flock,
     "sudo": _sudo,
     "su": _su,
     "runuser": _su,

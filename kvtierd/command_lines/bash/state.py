@@ -253,7 +253,8 @@ class CommandOutcome(NamedTuple):
 
 
 def _mark(line: int, name: str, why: str) -> str:
-    return Unknown(line, name if " " in name else f"${name}", why).mark()
+    is_variable = name.isidentifier() or name == ARGUMENTS
+    return Unknown(line, f"${name}" if is_variable else name, why).mark()
 
 
 def _either(

@@ -150,7 +150,7 @@ class ScriptParser(WordParser):
             case "until":
                 return tree.LoopCommand(line, tree.NegatedCommand(line, self._list("do")), self._list("done"))
             case _:
-                return self._for(line)
+                return self._for(keyword, line)
 
     def _if(self, line: int) -> tree.IfCommand:
         branches = [(self._list("then"), self._list())]
@@ -159,22 +159,31 @@ class ScriptParser(WordParser):
         self._take_closing("else")
         return tree.IfCommand(line, branches, self._list("fi"))
 
-    def _for(self, line: int) -> tree.LoopCommand:
+    def _for(self, keyword: str, line: int) -> tree.LoopCommand:
         condition: tree.ShellNode
         if self._sees("(("):
             condition = tree.ArithmeticCommand(line, self._arithmetic())
         else:
-            condition = tree.NextLoopItem(line, self._word().written)
+            variable = self._word().written
+            items = self._read_loop_items()
+            condition = tree.NextLoopItem(line, variable, items if keyword == "for" else [])
         self._skip_empty_lines()
-        if self._sees("in"):
-            while self._word().written:
-                self._take(_BLANKS)
         self._take_text(";")
         self._skip_empty_lines()
         if self._take_text("{"):
             return tree.LoopCommand(line, condition, self._list("}"))
         self._take_closing("do")
         return tree.LoopCommand(line, condition, self._list("done"))
+
+    def _read_loop_items(self) -> list[tree.ShellWord]:
+        items = []
+        self._skip_empty_lines()
+        if self._take_text("in"):
+            self._take(_BLANKS)
+            while (item := self._word()).written:
+                items.append(item)
+                self._take(_BLANKS)
+        return items
 
     def _case(self, line: int) -> tree.CaseCommand:
         command = tree.CaseCommand(line, self._word(), [])

@@ -152,9 +152,10 @@ class LoopCommand(ShellNode):
 
 @dataclasses.dataclass(eq=False)
 class NextLoopItem(ShellNode):
-    """The condition of ``for variable in ...``."""
+    """The condition of ``for variable in items``. ``items`` is empty without ``in``, and for ``select``."""
 
     variable: str
+    items: list[ShellWord]
 
 
 @dataclasses.dataclass(eq=False)

@@ -107,6 +107,11 @@ def assert_as_it_runs(engine):
         "env -C /etc --chdir=bin @",
         "env -S '-u T_A T_C=\"x y\" nice' -n 2 @",
         "setsid -w env T_C=3 nohup @",
+        "flock % @ --port 8001",
+        "flock -xn -E 9 --close % env T_C=3 @",
+        "flock -sF -w5 --timeout=5 % @",
+        "flock --nonblock % -c 'T_C=3 @ --port 800$T_A'",
+        "exec 9>%; flock -n 9 || exit 1; @",
         "exec -c @",
         "command stdbuf -oL -e 0 timeout -k 5 --foreground 1m @",
         "time -p T_C=3 @",
@@ -123,10 +128,35 @@ def assert_as_it_runs(engine):
         "su - nobody -s /bin/sh -w T_B -c '@'",
     ],
 )
-def test_a_wrapper_is_read_as_the_real_program_acts(found, vllm, line):
+def test_a_wrapper_is_read_as_the_real_program_acts(found, vllm, line, tmp_path):
+    line = line.replace("%", str(tmp_path / "lock"))
     if "nobody" in line and (os.geteuid() != 0 or not shutil.which(line.split()[0])):
         pytest.skip("changing the user needs root, and util-linux on its PATH")
     assert_as_it_runs(found(f"cd /usr; export T_A=1 T_B=2\n{line.replace('@', f'{vllm} serve /m')}"))
+
+
+@pytest.mark.parametrize(
+    "loop",
+    [
+        "for v in http_proxy https_proxy; do unset $v; done",
+        "for v in T_A T_B; do unset $v; done",
+        'N="A B"; for v in $N\ndo\n  unset -v "T_$v"\ndone; export T_LAST=$v',
+        'N=(T_A T_D); for v in "${N[@]}"; do unset $v; unset T_B; done',
+    ],
+)
+def test_a_loop_unsets_the_variables_that_bash_unsets(found, vllm, loop):
+    assert_as_it_runs(found(f"cd /usr; export T_A=1 T_B=2 T_C=3\n{loop}\n{vllm} serve /m"))
+
+
+def test_a_lock_is_listed_and_unset_proxies_are_left_out(imported):
+    table, remarks = imported(
+        "export http_proxy=http://proxy:3128 KEPT=1 ASCEND_RT_VISIBLE_DEVICES=4\n"
+        "for v in http_proxy https_proxy; do unset $v; done\n"
+        "flock -n /run/serve.lock vllm serve /m --port 8113"
+    )
+    assert (table["model"], table["port"], table["devices"]) == ("/m", 8113, [4])
+    assert table["env"] == {"KEPT": "1"}
+    assert "flock -n /run/serve.lock (line 3)" in remarks
 
 
 @pytest.mark.parametrize(
@@ -295,6 +325,9 @@ def test_a_script_counts_as_often_as_it_is_started(write):
         ("sudo -u $WHO vllm serve /m", "a.sh:1: $WHO is not set"),
         ("$WRAPPER vllm serve /m", "a.sh:1: $WRAPPER is not set"),
         ("timeout $LIMIT vllm serve /m", "a.sh:1: $LIMIT is not set"),
+        ("flock /l -c vllm serve /m", "through flock, and its -c takes exactly one word"),
+        ("for v in $(cat names); do unset $v; done; vllm serve /m", "a.sh:1: $v depends"),
+        ("select v in A B; do unset $v; done; vllm serve /m", "a.sh:1: $v depends"),
         ("numactl -C +0-3 vllm serve /m", "not a plain list"),
         ("VLLM_API_KEY=k sudo -u svc vllm serve /m", "a.sh:1: sudo removes VLLM_API_KEY"),
         (f"A=1 sudo {DOCKER} -e A i vllm serve /m", "a.sh:1: sudo removes A"),
