@@ -65,9 +65,11 @@ def test_other_repetitions_are_allowed(source):
 
 
 def test_the_advised_form_ends_after_the_last_whole_repetition():
-    assert re.match(r"(?>(?: *+\w++)*)", "a b  ")[0] == "a b"
+    assert re.match(r"(?>(?: *+(?:a++|b))*)", "a b  ")[0] == "a b"
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 11, 5), reason="this Python matches the form rightly")
+@pytest.mark.skipif(
+    sys.version_info >= (3, 11, 1), reason="later Pythons may have the correction; CI runs 3.11.0"
+)
 def test_control_the_forbidden_form_matches_too_much():
-    assert re.match(r"(?: *+\w++)*+", "a b  ")[0] == "a b  "
+    assert re.match(r"(?: *+(?:a++|b))*+", "a b  ")[0] == "a b  "
