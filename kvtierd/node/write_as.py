@@ -25,22 +25,30 @@ def write_as(account: Account, path: str, data: bytes, *, mode: int) -> None:
     """``write_atomic`` with this user's rights, for root.
 
     Raises:
-        StateError: The user cannot write there, or it took too long.
+        StateError: The user cannot write there, or the child was killed or took too long.
     """
     who = (*account.owner, *account.process["extra_groups"])
     command = [sys.executable, "-I", "-S", "-c", _BOOT, _IMPORT_ROOT, path, str(mode), *map(str, who)]
     try:
         done = subprocess.run(command, input=data, capture_output=True, timeout=TIMEOUT_SECONDS, check=False)
-        why = done.stderr.decode(errors="replace").strip() if done.returncode else ""
+        why = _describe_failure(done) if done.returncode else ""
     except (OSError, subprocess.TimeoutExpired) as error:
         why = str(error)
     if why:
         raise StateError(
             f"{path} cannot be written as {account.name}",
             why=why.splitlines()[-1],
-            hint="check owner and mode of its directories",
+            hint="check owner and mode of its directories, and that the host has free memory",
             code="state.not-writable",
         )
+
+
+def _describe_failure(done: subprocess.CompletedProcess[bytes]) -> str:
+    """Says why the child has failed. The text is never empty, even if the child wrote nothing."""
+    if done.returncode < 0:
+        return f"the writing process was killed by signal {-done.returncode}"
+    error_output = done.stderr.decode(errors="replace").strip()
+    return error_output or f"the writing process exited with {done.returncode}"
 
 
 def main() -> None:
