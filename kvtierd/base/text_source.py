@@ -62,6 +62,18 @@ class TextFileError(KvtierError):
         self.line = line
 
 
+def unreadable_error(path: Path, error: OSError) -> TextFileError:
+    """Returns the error for a file that could not be opened or read."""
+    kind = "unreadable"
+    hint = "check the path and its permissions"
+    if isinstance(error, FileNotFoundError):
+        kind = "missing"
+        hint = "check the path" if path.parent.is_dir() else f"there is no directory {path.parent}"
+    elif isinstance(error, IsADirectoryError):
+        hint = "name a file in it"
+    return TextFileError(path, kind, f"cannot be read: {error.strerror}", hint=hint)
+
+
 class TextSource:
     """The decompressed bytes of one file, and the advice for converting it.
 
@@ -133,14 +145,7 @@ class TextSource:
                     if self._progress is not None:
                         self._progress(position)
         except OSError as error:
-            kind = "unreadable"
-            hint = "check the path and its permissions"
-            if isinstance(error, FileNotFoundError):
-                kind = "missing"
-                hint = "check the path" if path.parent.is_dir() else f"there is no directory {path.parent}"
-            elif isinstance(error, IsADirectoryError):
-                hint = "name a file in it"
-            raise TextFileError(path, kind, f"cannot be read: {error.strerror}", hint=hint) from None
+            raise unreadable_error(path, error) from None
 
     def _decompress(self, blocks: Iterator[bytes]) -> Iterator[bytes]:
         """Reads all frames. Small steps bound the output: gzip expands 1,000 times at most, zstd 32,000 times."""

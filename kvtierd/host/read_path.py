@@ -31,6 +31,8 @@ def main() -> None:
             os.chdir("/")
         except PermissionError:
             path = root + path
+    if path.startswith("/"):
+        os.chdir("/")  # or a user's link to /proc/self/cwd would lead into the caller's directory
     if ids:
         uid, gid, *groups = map(int, ids)
         os.setgroups(groups)

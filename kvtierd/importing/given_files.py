@@ -8,9 +8,9 @@ from collections.abc import Collection, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-from kvtierd.base.text_files import read_text
 from kvtierd.command_lines.words import as_written
 from kvtierd.importing.found import MAX_FILE_BYTES, unknown_error
+from kvtierd.importing.owners import read_given
 from kvtierd.importing.service_files import file_or_template
 
 MAX_FILES: Final = 400  # a mark has room for nine digits of a line
@@ -34,7 +34,7 @@ class GivenFiles:
         self.paths = list(distinct.values())
         self.texts: dict[Path, str] = {}
         for path in self.paths:
-            self.add(path, read_text(file_or_template(path), max_bytes=MAX_FILE_BYTES))
+            self.add(path, read_given(file_or_template(path), max_bytes=MAX_FILE_BYTES))
 
     def add(self, path: Path, text: str) -> None:
         if len(self.texts) >= MAX_FILES:

@@ -1,4 +1,4 @@
-"""Tells whose input a file is, and reads the files that it names with no more than that user's rights. Blocking."""
+"""Tells whose input a file is, and reads it and the files that it names with no more than that user's rights. Blocking."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from pathlib import Path
 from kvtierd.base.accounts import Account, find_account, who_can_change
 from kvtierd.base.openat import opener, stat_components
 from kvtierd.base.text_files import TextFileError, read_text
+from kvtierd.base.text_source import unreadable_error
 from kvtierd.errors import HostError, KvtierError
 from kvtierd.host.mounted_paths import MAX_TEXT_BYTES, look_at
 
@@ -43,11 +44,15 @@ def other_owner(file: Path) -> Account | None:
             return find_account(str(uids[-1]))
         except HostError:
             raise rights_error(f"user {uids[-1]} can change {file}, and has no account here") from None
-    if not components or stat.S_ISDIR(components[-1].st_mode):
-        raise rights_error(f"{file} was removed while it was read, so its owner is not known")
+    _check_still_exists(file, components)
     if os.geteuid() == 0 and (who := who_can_change(path)) and not _is_out_of_reach(file):
         raise rights_error(f"{who} can change {file}, or a directory above it")
     return None
+
+
+def _check_still_exists(file: Path, components: Sequence[os.stat_result]) -> None:
+    if not components or stat.S_ISDIR(components[-1].st_mode):
+        raise rights_error(f"{file} was removed while it was read, so its owner is not known")
 
 
 def _is_out_of_reach(file: Path) -> bool:
@@ -68,6 +73,39 @@ def is_public(file: str | Path) -> bool:
     *directories, last = components
     can_be_reached = all(directory.st_mode & stat.S_IXOTH for directory in directories)
     return can_be_reached and stat.S_ISREG(last.st_mode) and bool(last.st_mode & stat.S_IROTH)
+
+
+def read_given(file: Path, *, max_bytes: int) -> str:
+    """Returns the text of a file or pipe that the operator has named.
+
+    A user who can change the path gets the engine and its secrets, so root accepts only what that user can read too.
+
+    Raises:
+        KvtierError: ``import.rights``, or the file cannot be read as text.
+    """
+    try:
+        with file.open("rb") as stream:
+            content = stream.read(max_bytes + 1)
+            owner_uid = os.fstat(stream.fileno()).st_uid
+    except OSError as error:
+        raise unreadable_error(file, error) from None
+    if os.geteuid() == 0:
+        components = stat_components(str(file.absolute()))
+        _check_still_exists(file, components)
+        for uid in sorted({status.st_uid for status in components} - {0, owner_uid}):
+            _check_user_can_read(uid, file, content)
+    return read_text(file, max_bytes=max_bytes, content=content)
+
+
+def _check_user_can_read(uid: int, file: Path, content: bytes) -> None:
+    """Compares contents and not modes, since the user may have exchanged the file after root has read it."""
+    try:
+        account = find_account(str(uid))
+    except HostError:
+        return  # ``other_owner`` gives nothing to a user without an account
+    answer = asyncio.run(look_at(str(file.absolute()), with_text=True, ids=account.ids))
+    if answer.text != content[:MAX_TEXT_BYTES].decode(errors="replace"):
+        raise rights_error(f"user {account.name} can replace {file}, but may not read what it holds")
 
 
 def read_as(account: Account | None, path: str | Path) -> str | None:

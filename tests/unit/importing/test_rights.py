@@ -154,6 +154,44 @@ def test_a_private_file_is_read_only_for_root_and_gives_private_settings(place, 
     assert mode_of_settings_with_the_value(NOBODY, 0o640) is None
 
 
+def link_of(user, place, target):
+    link = place / f"home-{user.pw_name}/serve.sh"
+    link.parent.mkdir()
+    link.symlink_to(target)
+    os.chown(link.parent, user.pw_uid, user.pw_gid)
+    os.lchown(link, user.pw_uid, user.pw_gid)
+    return link
+
+
+@pytest.mark.parametrize("target", ["../closed/work/serve.sh", "/proc/self/cwd/serve.sh"])
+@pytest.mark.parametrize("script_owner", [ROOT, pwd.getpwnam("daemon")], ids=["root's", "a third user's"])
+def test_a_users_link_gives_that_user_no_secret(place, kvtierctl, monkeypatch, target, script_owner):
+    script = write(place / "closed/work/serve.sh", "vllm serve /m --api-key key-4711", script_owner)
+    (place / "closed").chmod(0o700)
+    monkeypatch.chdir(script.parent)
+
+    refusal = kvtierctl(
+        "import", link_of(NOBODY, place, target), *RECORDED, "--output", place / "user/a.toml"
+    )
+    kvtierctl("import", link_of(ROOT, place, target), *RECORDED, "--output", place / "control/a.toml")
+
+    assert refusal["error"]["code"] == "import.rights"
+    assert not (place / "user").exists()
+    assert any("key-4711" in file.read_text() for file in (place / "control").rglob("*") if file.is_file())
+
+
+def test_a_users_link_to_a_public_script_is_imported(place, kvtierctl):
+    script = write(place / "serve.sh", "\ufeff# 启动\r\nvllm serve /m --port 4711\r")
+    (engine,) = tables_of(kvtierctl("import", link_of(NOBODY, place, script), *RECORDED))["engine"]
+    assert (engine["user"], engine["port"]) == ("nobody", 4711)
+
+
+def test_the_wrong_encoding_behind_a_users_link_is_named(place, kvtierctl):
+    script = place / "serve.sh"
+    script.write_bytes("# 启动脚本\nvllm serve /m\n".encode("gbk"))
+    assert kvtierctl("import", link_of(NOBODY, place, script), *RECORDED)["error"]["code"] == "file.encoding"
+
+
 def test_a_script_in_a_closed_directory_gives_private_settings(place, kvtierctl):
     script = write(place / "home/serve.sh", "vllm serve /m")
     kvtierctl("import", script, *RECORDED, "--output", place / "open.toml")
