@@ -20,10 +20,12 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from kvpack import closure, contents, nfpm, offline, own_python, stage, wheels
+from kvpack import closure, contents, hosts, nfpm, offline, own_python, stage, wheels
+from kvpack.licences import MissingLicenceError
 from kvpack.nfpm import Package, Release
 
 SOURCE = Path(__file__).resolve().parent.parent
+PLACEHOLDER_MAINTAINER = "kvtierd <kvtierd@example.org>"
 DESCRIPTION = """\
 kvtierd makes tiered KV caches real on Ascend hosts without Kubernetes: HBM
 in the inference engine and a shared DRAM pool over MemCache, for vLLM,
@@ -52,18 +54,20 @@ PLUGINS = {
 def main() -> None:
     parser = argparse.ArgumentParser(description="Builds kvtierd's .deb and .rpm.")
     parser.add_argument("--arch", action="append", choices=sorted(wheels.PLATFORMS), help="default: all")
-    parser.add_argument("--form", action="append", choices=["deb", "rpm"], help="default: both")
+    parser.add_argument("--form", action="append", choices=nfpm.FORMS, help="default: both")
     parser.add_argument("--out", type=Path, default=SOURCE / "dist")
     parser.add_argument("--cache", type=Path, default=SOURCE / ".cache/packages", help="for downloads")
     parser.add_argument("--package-version", help="default: the version of kvtierd")
     parser.add_argument("--release", default="1", help="counts packages of one version")
     parser.add_argument(
-        "--maintainer", default=os.environ.get("KVTIERD_MAINTAINER") or "kvtierd <kvtierd@example.org>"
+        "--maintainer", default=os.environ.get("KVTIERD_MAINTAINER") or PLACEHOLDER_MAINTAINER
     )
     parser.add_argument("--sign-with", type=Path, metavar="KEY", help="file with an OpenPGP secret key")
     parser.add_argument("--fast", action="store_true", help="little or no compression: for tests")
     parser.add_argument("--host-python", action="store_true", help="use the distribution's Python")
-    parser.add_argument("--complete", action="store_true", help="add wheels and checksums, for a release")
+    parser.add_argument(
+        "--complete", action="store_true", help="add wheels, manual and checksums, for a release"
+    )
     arguments = parser.parse_args()
     out = arguments.out.resolve()
     if arguments.complete and any(out.glob("*")):
@@ -71,7 +75,8 @@ def main() -> None:
             f"{out} is not empty, and its files would become part of the release. Name another --out."
         )
     architectures = arguments.arch or sorted(wheels.PLATFORMS, reverse=True)
-    own = not arguments.host_python and stage.X_Y == own_python.X_Y and shutil.which("micromamba") is not None
+    forms = arguments.form or list(nfpm.FORMS)
+    python_advice = hosts.why_not_own_python(stage.X_Y, wants_host_python=arguments.host_python)
     os.umask(0o022)
     release = Release(
         version=arguments.package_version or contents.project_version(SOURCE),
@@ -80,21 +85,33 @@ def main() -> None:
         maintainer=arguments.maintainer,
         signing_key=arguments.sign_with.resolve() if arguments.sign_with else None,
         fast=arguments.fast,
-        own_python=own,
+        own_python=python_advice is None,
     )
+    suited_hosts = hosts.describe_hosts(architectures, forms, stage.X_Y, has_own_python=release.own_python)
+    announce_build(release, suited_hosts, python_advice, with_wheels=arguments.complete)
     with tempfile.TemporaryDirectory(prefix="kvtierd-packages-") as work:
-        forms = arguments.form or ["deb", "rpm"]
         for index, arch in enumerate(architectures):
             build(arch, forms, release, Path(work), out, arguments.cache, noarch=index == 0)
     if arguments.complete:
         offline.collect_wheels(SOURCE, architectures, out / "wheels", arguments.cache, release.epoch)
+        offline.write_documents(SOURCE, out, release, suited_hosts)
         offline.write_checksums(out)  # last, so that an interrupted build has none
-        print(f"The release is in {out}, with wheels for Python {stage.X_Y} and {offline.CHECKSUMS}.")
-    if not own:
-        print(
-            f"These packages have no Python: they install only where the distribution has Python {stage.X_Y}."
-            " With micromamba on PATH, make packages builds ones that carry their own (packaging/README.md)."
-        )
+        print(f"The release is in {out}. Its README.md says which files a host needs.")
+
+
+def announce_build(
+    release: Release, suited_hosts: str, python_advice: str | None, *, with_wheels: bool
+) -> None:
+    """Says what the result will be good for, while stopping the build still saves its minutes."""
+    print(suited_hosts)
+    if python_advice:
+        print(python_advice)
+    if with_wheels:
+        print(f"The release's wheels are for Python {stage.X_Y} only.")
+    if release.maintainer == PLACEHOLDER_MAINTAINER:
+        print(f"The packages' maintainer is a placeholder, {PLACEHOLDER_MAINTAINER}, which reaches nobody.")
+        print('For packages that you pass on, set KVTIERD_MAINTAINER="Name <address>".')
+    print("Building, which takes minutes.", flush=True)
 
 
 def build_time() -> int:
@@ -207,4 +224,7 @@ def write(
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        main()
+    except MissingLicenceError as error:
+        sys.exit(str(error))

@@ -8,6 +8,7 @@ import re
 from pathlib import Path
 
 from kvpack import completion, conffile, man, manual
+from kvpack.licences import MissingLicenceError
 from kvpack.stage import HOME, SITE, write_gzip, write_text
 
 SYSTEM = {
@@ -73,7 +74,7 @@ def stage_components(root: Path, source: Path, package: str) -> None:
     """Lists what is linked into the staged wheels, from their CycloneDX SBOMs, and adds the text of each licence.
 
     Raises:
-        FileNotFoundError: packaging/licences lacks a text.
+        MissingLicenceError: packaging/licences lacks a text.
     """
     lines, names = set(), set()
     for sbom in (root / SITE).glob("*.dist-info/sboms/*.cyclonedx.json"):
@@ -86,8 +87,13 @@ def stage_components(root: Path, source: Path, package: str) -> None:
     text = f"{BUNDLED[package]}\n\n{''.join(sorted(lines))}"
     write_text(root / "usr/share/doc" / package / "components.txt", text)
     for name in ("README", *(f"{name}.txt" for name in names)):
-        text = (source / "packaging/licences" / name).read_text(encoding="utf-8")
-        write_text(root / HOME / "licenses-of-smg" / name, text)
+        file = source / "packaging/licences" / name
+        if not file.exists():
+            raise MissingLicenceError(
+                f"A crate in {package} is under {file.stem}, and may not be passed on without that text."
+                f" Copy the text from the SPDX License List to {file}, and build again."
+            )
+        write_text(root / HOME / "licenses-of-smg" / name, file.read_text(encoding="utf-8"))
 
 
 BUNDLED = {
@@ -96,6 +102,7 @@ BUNDLED = {
     " some of them copyleft, listed in components.txt; their texts are in /usr/lib/kvtierd/licenses-of-smg.",
     "kvtierd": "Libraries from the Python package index: each with its own licence, in *.dist-info beside it."
     " MemCache and MemFabric (memcache_hybrid, memfabric_hybrid) are under the Mulan Permissive Software License v2."
+    " The file NOTICE beside their licences lists the libraries inside them, of which libzmq is under MPL-2.0."
     " Where the package has its own Python, the licences of that and its libraries are in /usr/lib/kvtierd/licenses.",
 }
 

@@ -13,13 +13,15 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kvpack.stage import X_Y
+from kvpack.wheels import GLIBC
 
+FORMS = ("deb", "rpm")
 DEB_ARCH = {"x86_64": "amd64", "aarch64": "arm64", "noarch": "all"}
 # What the wheels load from the host. For rpm by soname, since distributions name the packages differently.
 LIBRARIES = {
-    "deb": ("libc6 (>= 2.28)", "libstdc++6 (>= 6.1)", "libgcc-s1 | libgcc1", "zlib1g"),
+    "deb": (f"libc6 (>= {GLIBC})", "libstdc++6 (>= 6.1)", "libgcc-s1 | libgcc1", "zlib1g"),
     "rpm": (
-        "libc.so.6(GLIBC_2.28)(64bit)", "libstdc++.so.6(GLIBCXX_3.4.22)(64bit)", "libgcc_s.so.1()(64bit)",
+        f"libc.so.6(GLIBC_{GLIBC})(64bit)", "libstdc++.so.6(GLIBCXX_3.4.22)(64bit)", "libgcc_s.so.1()(64bit)",
         "libz.so.1()(64bit)",
     ),
 }  # fmt: skip
@@ -93,7 +95,7 @@ def make(
     config = work / f"{package.name}-{form}.json"
     config.write_text(json.dumps(configuration(package, release, form, roots, scripts, work), indent=1))
     dist.mkdir(parents=True, exist_ok=True)
-    target = dist / file_name(package, release, form)
+    target = dist / file_name(package.name, release.full_version, package.arch, form)
     command = [program(), "package", "--config", str(config), "--packager", form, "--target", str(target)]
     environment = {**os.environ, "SOURCE_DATE_EPOCH": str(release.epoch), "TZ": "UTC"}
     # nfpm resolves a symbolic link's target from its working directory and records the size and mode of what it finds.
@@ -118,11 +120,11 @@ def program() -> str:
     return found
 
 
-def file_name(package: Package, release: Release, form: str) -> str:
+def file_name(name: str, version: str, arch: str, form: str) -> str:
     """The name each format gives such a file."""
     if form == "deb":
-        return f"{package.name}_{release.full_version}_{DEB_ARCH[package.arch]}.deb"
-    return f"{package.name}-{release.full_version}.{package.arch}.rpm"
+        return f"{name}_{version}_{DEB_ARCH[arch]}.deb"
+    return f"{name}-{version}.{arch}.rpm"
 
 
 def configuration(

@@ -1,22 +1,33 @@
-"""Adds to the packages what a release for hosts without internet needs: wheels and checksums."""
+"""Adds to the packages what a release for hosts without internet needs: wheels, documents and checksums."""
 
 from __future__ import annotations
 
 import hashlib
 import importlib.metadata
 import shutil
+import string
 from collections.abc import Sequence
 from pathlib import Path
 
-from kvpack import closure, wheels
+from kvpack import closure, licences, manual, nfpm, stage, wheels
 
 CHECKSUMS = "SHA256SUMS"
+# Which hosts need each package, by its directory and name.
+NEEDED_BY = {
+    "kvtierd": "every host",
+    "minimal/kvtierd": "instead of that file, a host that runs neither the demo nor the workload tools",
+    "kvtierd-plugin-vllm": "a host that runs vLLM",
+    "kvtierd-plugin-sglang": "a host that runs SGLang",
+    "kvtierd-plugin-refengine": "a host that runs `kvtierctl demo`",
+    "kvtierd-gateway": "a host that runs the gateway",
+}
 
 
 def collect_wheels(source: Path, architectures: Sequence[str], out: Path, cache: Path, epoch: int) -> None:
     """Puts kvtierd, its plugins and the libraries of all extras into ``out``, for this version of Python.
 
-    The architectures share the directory, since pip chooses by a wheel's name.
+    The architectures share the directory, since pip chooses by a wheel's name. Missing licence texts go beside the
+    wheels, which so keep the hashes that their makers published.
     """
     plugins = [source / "plugins" / name for name in sorted(closure.OURS - {"kvtierd"})]
     wheels.build([source, *plugins], out, epoch)
@@ -25,6 +36,39 @@ def collect_wheels(source: Path, architectures: Sequence[str], out: Path, cache:
     for arch in architectures:
         for wheel in wheels.download(libraries, arch, cache):
             shutil.copyfile(wheel, out / wheel.name)
+    for wheel in sorted(out.glob("*.whl")):
+        licences.add_texts(wheel, out / "licenses" / licences.name_distribution(wheel))
+
+
+def write_documents(source: Path, out: Path, release: nfpm.Release, hosts: str) -> None:
+    """Adds the manual, and a README.md that begins with ``hosts`` and says which of the packages a host needs."""
+    manual.install(source, out / "manual")
+    shutil.copyfile(source / "CHANGELOG.md", out / "manual/CHANGELOG.md")
+    shutil.copyfile(source / "LICENSE", out / "LICENSE")
+    tables = [
+        _tabulate_packages(out, arch, form)
+        for arch in wheels.PLATFORMS
+        for form in nfpm.FORMS
+        if _find_packages(out, "kvtierd", arch, form)
+    ]
+    template = string.Template((source / "packaging/release-readme.md.tmpl").read_text(encoding="utf-8"))
+    text = template.substitute(
+        version=release.full_version, hosts=hosts, tables="\n\n".join(tables), python=stage.X_Y
+    )
+    stage.write_text(out / "README.md", text)
+
+
+def _tabulate_packages(out: Path, arch: str, form: str) -> str:
+    lines = [f"### {arch}, .{form}", "", "| file | needed by |", "|---|---|"]
+    for name, needed_by in NEEDED_BY.items():
+        files = _find_packages(out, name, arch, form) or _find_packages(out, name, "noarch", form)
+        lines += [f"| `{file.relative_to(out)}` | {needed_by} |" for file in files]
+    return "\n".join(lines)
+
+
+def _find_packages(out: Path, name: str, arch: str, form: str) -> list[Path]:
+    any_version = "[0-9]*"
+    return sorted(out.glob(nfpm.file_name(name, any_version, arch, form)))
 
 
 def write_checksums(directory: Path) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 
 from packaging.version import Version
 
+from kvpack.wheels import GLIBC
 from kvtierd.base.extras import PACKAGE_PREFIX
 
 X_Y = "3.11"
@@ -111,7 +112,7 @@ def _create(prefix: Path, arch: str, words: Sequence[str]) -> Any:
         PLATFORMS[arch],
     ]
     command += [*_CHANNEL, *words]
-    environment = {**os.environ, "CONDA_OVERRIDE_GLIBC": "2.28"}
+    environment = {**os.environ, "CONDA_OVERRIDE_GLIBC": GLIBC}
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=False)
     if done.returncode:
         print(done.stdout[-2000:])

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from kvpack import own_python, wheels
+from kvpack import licences, own_python, wheels
 from kvtierd.base.extras import LOCAL_PLUGINS, PACKAGE_PREFIX
 
 HOME = PACKAGE_PREFIX.lstrip("/")
@@ -64,11 +64,13 @@ def stage_interpreter(root: Path, arch: str, cache: Path, *, own: bool) -> None:
 
 
 def stage_distributions(root: Path, files: Sequence[Path], arch: str, *, directory: str = "") -> None:
-    """Wheels, unpacked, cleaned and compiled; with ``directory``, into that one below site-packages."""
+    """Unpacks, cleans and compiles wheels, and adds missing licences; ``directory`` is one below site-packages."""
     site = root / SITE / directory
     if directory:
         write_text(root / SITE / f"{directory}.pth", f"{directory}\n")
     wheels.install(files, site, arch)
+    for wheel in files:
+        licences.add_texts(wheel, site / f"{licences.name_distribution(wheel)}.dist-info/licenses")
     shutil.rmtree(site / "bin", ignore_errors=True)  # programs of libraries: none of them is kvtierd's
     _clean(site)
     _set_modes(site)

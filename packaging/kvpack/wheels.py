@@ -9,9 +9,10 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-# The oldest C library that MemCache's wheels take is 2.28.
+# The oldest C library that MemCache's wheels take. pip refuses a wheel that needs a newer one.
+GLIBC = "2.28"
 PLATFORMS = {
-    arch: (f"manylinux_2_28_{arch}", f"manylinux2014_{arch}", f"manylinux_2_17_{arch}")
+    arch: (f"manylinux_{GLIBC.replace('.', '_')}_{arch}", f"manylinux2014_{arch}", f"manylinux_2_17_{arch}")
     for arch in ("x86_64", "aarch64")
 }
 SOURCE_ONLY = frozenset({"sdnotify"})  # pure Python; PyPI has no wheel of it

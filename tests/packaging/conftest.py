@@ -27,6 +27,17 @@ def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="session")
+def dist_without_python(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The .deb files that a machine without micromamba builds."""
+    directory = tmp_path_factory.mktemp("dist-without-python")
+    path = [each for each in os.get_exec_path() if not Path(each, "micromamba").exists()]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PATH", os.pathsep.join(path))
+        build_packages(directory, "--arch", "x86_64", "--form", "deb", "--fast")
+    return directory
+
+
+@pytest.fixture(scope="session")
 def image() -> Path:
     """A small Debian as an archive."""
     try:

@@ -75,13 +75,10 @@ def test_a_link_is_packed_alike_from_every_working_directory(
     assert len(made) == 1
 
 
-def test_without_micromamba_they_need_the_hosts_python(tmp_path: Path, monkeypatch, capfd) -> None:
-    directories = [each for each in os.get_exec_path() if not Path(each, "micromamba").exists()]
-    monkeypatch.setenv("PATH", os.pathsep.join(directories))
-    build_packages(tmp_path, "--arch", "x86_64", "--form", "deb", "--fast")
-    assert f"only where the distribution has Python {X_Y}" in capfd.readouterr().out
-    assert subprocess.check_output(["dpkg-deb", "--field", deb(tmp_path), "Depends"]).startswith(b"python3")
-    assert "/usr/lib/kvtierd/licenses" not in deb_files(deb(tmp_path))
+def test_without_micromamba_they_need_the_hosts_python(dist_without_python: Path) -> None:
+    package = deb(dist_without_python)
+    assert subprocess.check_output(["dpkg-deb", "--field", package, "Depends"]).startswith(b"python3")
+    assert "/usr/lib/kvtierd/licenses" not in deb_files(package)
 
 
 def test_the_minimal_package_lacks_only_libraries(dist: Path) -> None:

@@ -12,6 +12,7 @@ import pytest
 
 from kvtierd.emulator.build import ensure_driver
 from tests.packaging.built import deb
+from tests.packaging.systems import assert_imports_a_start_script
 from tests.support.debian import CONTAINER_CAPABILITIES, ROOT, Debian, commands
 
 PLUGIN_PROJECT = """
@@ -77,6 +78,19 @@ def test_a_plan_for_a_recorded_host(installed: Debian) -> None:
     settings = "/usr/share/doc/kvtierd/examples/single-host-a2.toml"
     plan = installed.run("kvtierctl", "plan", "--settings", settings, "--inventory", "/srv/host.json").stdout
     assert "engine-qwen3" in plan
+
+
+def test_a_start_script_is_imported(installed: Debian) -> None:
+    assert_imports_a_start_script(installed)
+
+
+def test_a_start_script_is_imported_with_debians_own_python(
+    image: Path, dist_without_python: Path, tmp_path: Path
+) -> None:
+    """Debian 12 has Python 3.11.2, whose regular expressions differ from those of the bundled Python."""
+    debian = Debian.unpack(image, tmp_path)
+    debian.install(deb(dist_without_python), deb(dist_without_python, "kvtierd-plugin-vllm", "all"))
+    assert_imports_a_start_script(debian)
 
 
 def test_users_group_and_directories(installed: Debian) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -10,7 +11,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from kvpack import offline, wheels
+from kvpack import licences, offline, wheels
 
 from kvtierd.emulator.build import ensure_driver
 from tests.packaging.systems import assert_hits, needs_own_python, system
@@ -40,7 +41,23 @@ def test_every_file_has_a_checksum(release: Path) -> None:
     checksums = release / offline.CHECKSUMS
     listed = {release / line.split()[1] for line in checksums.read_text().splitlines()}
     assert listed == set(filter(Path.is_file, release.rglob("*"))) - {checksums}
-    assert {path.suffix for path in listed} == {".deb", ".rpm", ".whl"}
+    others = {path.name for path in release.iterdir() if path.suffix not in (".deb", ".rpm")}
+    assert others == {offline.CHECKSUMS, "README.md", "LICENSE", "manual", "minimal", "wheels"}
+
+
+def test_the_readme_says_who_needs_each_package(release: Path) -> None:
+    named = re.findall(r"`(\S+\.(?:deb|rpm))`", (release / "README.md").read_text())
+    assert {release / name for name in named} == {*release.rglob("*.deb"), *release.rglob("*.rpm")}
+
+
+def test_every_wheel_has_a_licence_text_inside_or_beside_it(release: Path) -> None:
+    lacking = set()
+    for wheel in release.glob("wheels/*.whl"):
+        with zipfile.ZipFile(wheel) as archive:
+            files = "\n".join(archive.namelist())
+        if not re.search(r"\.dist-info/.*(LICEN[CS]E|COPYING)", files):
+            lacking.add(licences.name_distribution(wheel))
+    assert lacking == {text.parent.name for text in release.glob("wheels/licenses/*/LICENSE")}
 
 
 @needs_own_python
