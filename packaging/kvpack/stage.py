@@ -74,7 +74,8 @@ def stage_distributions(root: Path, files: Sequence[Path], arch: str, *, directo
     shutil.rmtree(site / "bin", ignore_errors=True)  # programs of libraries: none of them is kvtierd's
     _clean(site)
     _set_modes(site)
-    _compile(root)
+    library = root / HOME / "lib"  # includes the standard library of a bundled Python
+    _compile(root, site if directory else library)
 
 
 def _clean(site: Path) -> None:
@@ -104,11 +105,11 @@ def _set_modes(site: Path) -> None:
         path.chmod(0o755 if program else 0o644)
 
 
-def _compile(root: Path) -> None:
+def _compile(root: Path, directory: Path) -> None:
     """Compiles unchecked bytecode, since packaging changes the mtimes of the sources."""
     subprocess.run(
         [sys.executable, "-m", "compileall", "-q", "-f", "--invalidation-mode", "unchecked-hash",
-         "-s", str(root), "-p", "/", str(root / HOME / "lib")],
+         "-s", str(root), "-p", "/", str(directory)],
         check=True,
         env={**os.environ, "PYTHONHASHSEED": "0"},
     )  # fmt: skip
