@@ -199,7 +199,7 @@ endef
 packages: $(VENV)/.packages-ready  ## .deb and .rpm for x86_64 and aarch64 into dist/ and dist/minimal/; with micromamba on PATH they carry their own Python
 	$(call build_packages,$(PACKAGES_ARGS))
 
-release: $(VENV)/.packages-ready  ## those packages, wheels and checksums into a new dist/release/, for hosts without internet
+release: $(VENV)/.packages-ready  ## those packages, wheels, the manual and checksums into a new dist/release/, for hosts without internet
 	rm -rf dist/release
 	$(call build_packages,--complete --out dist/release $(PACKAGES_ARGS))
 
