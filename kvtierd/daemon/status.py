@@ -165,6 +165,8 @@ class StatusCollector:
             return notes
         notes += pending_notes(plan.pool, older_peers=has_older_peers(self.node))
         notes += upgrade_notes(plan, self.node.supervisor.running_digests())
+        notes += self.pool.notes()
+        notes += self.gateway.notes
         return [*notes, *self.keys.notes, *filter(None, [self.gates.pool_memory.note])]
 
 

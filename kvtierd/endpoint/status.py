@@ -6,6 +6,7 @@ import dataclasses
 import time
 from typing import TYPE_CHECKING, Any
 
+from kvtierd import __version__
 from kvtierd.base.tasks import repeated_failures
 from kvtierd.endpoint.identity import is_alive
 from kvtierd.endpoint.relay.actions import LinkState
@@ -22,7 +23,7 @@ REPLAY_GAP_SECONDS = 10.0  # a replay without a request for so long has stalled
 def status(service: EndpointService) -> dict[str, Any]:
     """What a daemon or an operator may want to know.
 
-    - ``protocol``: 2.
+    - ``protocol``: 2; ``version``: the release whose code this process runs, since 0.5.0.
     - ``mode``, ``mode_reason``, ``quiesced``, ``admission``; since 0.4.0 ``quarantined``.
     - ``target``: as in the configuration, null without a master; ``epoch``: the assigned one, 0 before the first;
       ``epoch_seen``: the highest known; ``deposed``: this host's MetaService was master and a higher epoch has begun;
@@ -60,6 +61,7 @@ def status(service: EndpointService) -> dict[str, Any]:
     rows = sorted(state.clients, key=lambda c: (-c.links, c.connected_unix_seconds))
     return {
         "protocol": PROTOCOL,
+        "version": __version__,
         "mode": state.mode.value,
         "mode_reason": state.mode_reason,
         "quiesced": state.quiesced,

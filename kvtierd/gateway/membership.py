@@ -430,6 +430,18 @@ class GatewayMembership:
             return [worker for worker in status.workers if worker.state != "in"]
         return [worker for worker in status.workers if (worker.node, worker.unit) == (self.local.name, unit)]
 
+    @property
+    def notes(self) -> list[str]:
+        """Reports a launcher that cannot hold the placeholders' ports. ``restart`` replaces only the launcher's child."""
+        if not self.local.placeholders.launcher_is_old:
+            return []
+        note = (
+            "the gateway's launcher is from a kvtierd before 0.4.0, so another process could take a placeholder's port"
+            " while the daemon is down. Run kvtierctl stop gateway-main, then kvtierctl start gateway-main;"
+            " clients cannot connect in between"
+        )
+        return [note]
+
     def problems(self) -> list[str]:
         problems = [
             f"the gateway on {name} does not confirm its workers: {gateway.answer.problem}"

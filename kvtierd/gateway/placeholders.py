@@ -34,10 +34,12 @@ class Placeholders:
 
     Attributes:
         awaits_launcher: One is missing because the launcher has only just been started.
+        launcher_is_old: The running launcher cannot run the servers; ``None`` until a launcher has been asked.
     """
 
     def __init__(self) -> None:
         self.awaits_launcher = False
+        self.launcher_is_old: bool | None = None
         self._own_servers = PlaceholderServers()
         self._launcher_pid: int | None = None  # for which ``_workers`` were opened
         self._workers: dict[str, Worker] = {}  # by served name
@@ -60,6 +62,9 @@ class Placeholders:
         if launcher_pid != self._launcher_pid:
             self._launcher_pid = launcher_pid
             self._workers = {}  # their ports were freed when the last launcher ended
+            self.launcher_is_old = None
+        if launcher is not None and self.launcher_is_old is None:
+            await self._probe_launcher(launcher)
         self._engines = engines
         without_engine = known - {engine.served_name for engine in engines}
         not_taken_over = (known & self._listed) - self._served()
@@ -104,6 +109,20 @@ class Placeholders:
     def _served(self) -> set[str]:
         return {engine.served_name for engine in self._engines if engine.id in self._routable}
 
+    async def _probe_launcher(self, launcher: UnitView) -> None:
+        """Sets ``launcher_is_old`` by asking for no placeholders."""
+        if launcher.pid is None or not launcher.started:
+            return
+        with suppressed("probe the gateway's launcher", OSError):  # the next list tries again
+            try:
+                await _ask_for_ports(launcher.pid, [])
+            except ConnectionRefusedError:
+                self.launcher_is_old = True
+            except TimeoutError:  # the socket exists, and later lists must not wait for a frozen launcher
+                self.launcher_is_old = False
+            else:
+                self.launcher_is_old = False
+
     async def _open(self, names: list[str], launcher: UnitView | None) -> dict[str, int]:
         """The ports of those names that have a server now."""
         if launcher is None:
@@ -111,12 +130,16 @@ class Placeholders:
         if launcher.pid is None:
             return {}
         try:
-            async with asyncio.timeout(LAUNCHER_SECONDS):
-                answer = await ask_main_process(launcher.pid, "placeholders", names, MAX_ANSWER_BYTES)
+            answer = await _ask_for_ports(launcher.pid, names)
         except ConnectionRefusedError:
             # A launcher opens that socket before its gateway answers. One that has started without it is an older one.
             return await self._own_servers.open(names) if launcher.started else {}
         return TypeAdapter(dict[str, int]).validate_json(answer)
+
+
+async def _ask_for_ports(launcher_pid: int, names: list[str]) -> bytes:
+    async with asyncio.timeout(LAUNCHER_SECONDS):
+        return await ask_main_process(launcher_pid, "placeholders", names, MAX_ANSWER_BYTES)
 
 
 def _worker(name: str, port: int) -> Worker:

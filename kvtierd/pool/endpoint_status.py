@@ -61,6 +61,7 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
         quarantined: Every request is answered as a miss; ``None`` if its release cannot do that.
     """
 
+    version: str | None = None  # an endpoint before 0.5.0 reports none
     mode: str = "serve"
     admission: str = "all"
     target: dict[str, str] | None = None

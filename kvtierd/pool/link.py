@@ -21,6 +21,7 @@ from kvtierd.pool.client_recovery import ClientRecovery
 from kvtierd.pool.drain import PoolDrains
 from kvtierd.pool.endpoint_events import EndpointEvents
 from kvtierd.pool.endpoint_status import EndpointStatus
+from kvtierd.pool.endpoint_upgrade import describe_outdated_endpoint
 from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import NO_POOL, TierMachine, TierView
 from kvtierd.pool.removal import MAX_PURGE_SECONDS
@@ -197,6 +198,16 @@ class PoolLink:
         if plan is None or not settings.pool.purge_on_unclean:
             return True
         return why_no_gate(settings, plan.memcache_version) is None
+
+    def notes(self) -> list[str]:
+        """Reports an endpoint whose last answer came from another release."""
+        plan = self._node.plan
+        if self.status is None or plan is None:
+            return []
+        note = describe_outdated_endpoint(
+            self.status, plan, keys_outlive_endpoint=self._keys_outlive_endpoint()
+        )
+        return [note] if note else []
 
     def why_crash_purges(self) -> str | None:
         """Why this node keeps the pool from outliving a crash of the MetaService, as the master or as a follower."""

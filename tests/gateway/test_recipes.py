@@ -306,6 +306,16 @@ class TestWithPoolHolders:
         assert (lab.restarted(before), lost(lab, prompts)) == (set(), [])
         assert smg_process(lab["host-a"]) != gateway
 
+    def test_upgrade_the_endpoints(self, lab, no_request_fails):
+        lab.make_master("host-a")
+        prompts = store_blocks(lab)
+        before = lab.pids()
+        with no_request_fails():
+            lab.follow("upgrade-endpoints")
+        endpoints = {("host-a", "endpoint-main"), ("host-b", "endpoint-main")}
+        assert lab.restarted(before) == endpoints | {("host-a", "meta-main")}
+        assert lost(lab, prompts) == []
+
     def test_take_a_host_out_for_maintenance(self, lab, no_request_fails):
         lab.make_master("host-b")
         prompts = store_blocks(lab)
