@@ -73,7 +73,7 @@ def test_after_a_crash_all_parts_get_the_keys_of_the_weights_that_they_load(lab,
 
 
 def test_parts_agree_on_their_keys_while_one_node_after_the_other_leaves_0_3(lab, tmp_path):
-    require_mount_namespace()
+    require_mount_namespace("0.3.0")
     release = unpack("0.3.0", tmp_path / "release")
 
     def start(name, source):

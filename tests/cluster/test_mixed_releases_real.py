@@ -10,7 +10,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
-CEILINGS = {"0.2.0": "64MB", "0.3.0": "1TB"}
+CEILINGS = {"0.2.0": "64MB", "0.3.0": "1TB", "0.4.0": "1TB"}
 
 
 def start_with(node, python):
@@ -33,7 +33,7 @@ def ranks(lab, master):
 def test_the_old_ceilings_hold_while_it_is_a_member_and_its_upgrade_restarts_nothing(
     release, master, tmp_path
 ):
-    require_mount_namespace()
+    require_mount_namespace(release)
     lab = Cluster(2, f'mode = "static"\nmaster = "{master}"', net=33)
     try:
         python = install(unpack(release, tmp_path / "release"), tmp_path / "a")
@@ -58,5 +58,8 @@ def test_the_old_ceilings_hold_while_it_is_a_member_and_its_upgrade_restarts_not
                 wait_until(lambda n=node: "after a full restart" in str(n.status().notes), 30, lab.told)
             else:
                 assert "full restart" not in str(node.status().notes)
+        wait_until(lambda: "restart endpoint" in str(lab["a"].status().notes), 30, lab.told)
+        assert ("restarts kvtier-pool-0" in str(lab["a"].status().notes)) == (master == "b")
+        assert "restart endpoint" not in str(lab["b"].status().notes)
     finally:
         lab.close()

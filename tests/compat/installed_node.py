@@ -1,10 +1,12 @@
 """An emulated node whose daemon comes from any installation."""
 
+import subprocess
 import sys
 
 import pytest
 
 from kvtierd.workload.demo import DemoNode
+from tests.support.releases import CHECKOUT, install
 
 
 class InstalledNode(DemoNode):
@@ -19,3 +21,30 @@ class InstalledNode(DemoNode):
             patch.setattr(sys, "executable", self.python)
             patch.chdir("/")
             super().start_daemon()
+
+
+class UpgradedNode(InstalledNode):
+    """A node that a release has started, whose installation was then replaced by this checkout."""
+
+    def __init__(self, release, directory):
+        super().__init__(install(release, directory / "node"))
+        self.old_python = install(release, directory / "old")
+        self._environment = directory / "node"
+
+    def upgrade(self):
+        self.started_as = self.processes()
+        install(CHECKOUT, self._environment)
+        self.stop_daemon()
+        self.start_daemon()
+        self.client.close()
+        self.client = type(self.client)(self.directory / "run" / "kvtierd.sock")
+        self.wait_ready()
+
+    def processes(self):
+        return {unit.id: unit.pid for unit in self.status().units}
+
+    def kvtierctl(self, python, words):
+        argv = [python, "-m", "kvtierd.cli", "--settings", str(self.settings), *words.split()]
+        done = subprocess.run(argv, cwd="/", capture_output=True, text=True, timeout=120, check=False)
+        assert done.returncode == 0, f"{words}: {done.stdout}{done.stderr}"
+        return done.stdout

@@ -1,6 +1,11 @@
 """Unpacks the samples in ``stored/`` for the tests; ``stored_make.py`` says what is in them.
 
 The sample of cd3b8ac has what that release added: a node with a gateway, a disk, and an engine's profile.
+
+The sample of db51fff has three more directories, which that release wrote outside ``stored_make.py``. ``trouble/`` is a node
+with a change that was rolled back, one that has failed and halts a second engine, and an ignored failed load. ``parts/`` is
+from an engine on two hosts. ``rollouts/`` is the playbooks' record, written by their class from made-up values.
+The settings inside ``good-settings.json`` are in base64, and keep the paths and ports of the sample.
 """
 
 from __future__ import annotations
@@ -11,8 +16,9 @@ import sys
 from pathlib import Path
 
 from kvtierd.base.clock import kernel_boot_id
+from kvtierd.errors import KvtierError
 from kvtierd.units.procfs import boot_id
-from kvtierd.workload.demo import free_ports
+from kvtierd.workload.demo import DemoNode, free_ports
 
 STORED = Path(__file__).parent / "stored"
 CODE = Path(__file__).parents[2]
@@ -29,7 +35,7 @@ def open_sample(source: str, to: Path) -> Path:
         "CODE": CODE,
         "HOME": Path.home(),
     }
-    words |= {f"PORT_{n}": port for n, port in enumerate(free_ports(9))}
+    words |= {f"PORT_{n}": port for n, port in enumerate(free_ports(10))}
     found = STORED / source
     assert found.exists(), found
     for file in [found] if found.is_file() else [f for f in found.rglob("*") if f.is_file()]:
@@ -43,3 +49,11 @@ def open_sample(source: str, to: Path) -> Path:
         else:
             target.write_text(text)
     return to
+
+
+def has_policy(node: DemoNode) -> bool:
+    try:
+        node.client.why()
+    except KvtierError:
+        return False
+    return True

@@ -31,7 +31,7 @@ def test_what_was_released_still_works():
     printing = {name for name, verb in every_verb() if any("--json" in one.opts for one in verb.params)}
     recorded = set(today["kvtierctl --json"])
     corrections = tomllib.loads((HERE / "accepted.toml").read_text()).get("correction", [])
-    accepted = {one["what"] for one in corrections if one["why"].strip()}
+    accepted = {one["what"] for one in corrections if one["what"] and one["why"].strip()}
     found = {file.stem: list(breaks(json.loads(file.read_text()), today)) for file in RELEASED}
     assert found, "there is no record"
     for release, broken in found.items():

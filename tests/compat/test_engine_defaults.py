@@ -9,7 +9,7 @@ import pytest
 from kvtierd.node.stored_plan import restore_plan
 from kvtierd.plan.upgrade import accept_earlier_forms
 from tests.compat import plan_as_stored
-from tests.support.releases import BEFORE_0_3, RELEASES, unpack
+from tests.support.releases import BEFORE_0_3, BEFORE_0_4, RELEASES, unpack
 
 PEERS = [{"name": "a", "address": "10.0.0.1"}, {"name": "b", "address": "10.0.0.2"}]
 TWO_NODES = {
@@ -47,9 +47,14 @@ CASES = {
         for version in RELEASES
     ],
 )
-def stored(request, tmp_path_factory):
+def version(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def stored(version, tmp_path_factory):
     """The cases as the release's own code plans them."""
-    source = unpack(request.param, tmp_path_factory.mktemp("release") / "source")
+    source = unpack(version, tmp_path_factory.mktemp("release") / "source")
     env = {"PYTHONPATH": ":".join(map(str, [source, *source.glob("plugins/*/src")]))}
     argv = [sys.executable, "-P", plan_as_stored.__file__]
     return json.loads(subprocess.check_output(argv, input=json.dumps(CASES), env=env, text=True))
@@ -60,7 +65,7 @@ def engines_of(plan):
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_neither_the_upgrade_nor_a_later_apply_restarts_or_moves_an_engine(stored, name):
+def test_neither_the_upgrade_nor_a_later_apply_restarts_or_moves_an_engine(version, stored, name):
     released = restore_plan(stored[name]["plan"])
     running = stored[name]["digests"]
     assert engines_of(released)
@@ -72,16 +77,18 @@ def test_neither_the_upgrade_nor_a_later_apply_restarts_or_moves_an_engine(store
         assert plan.pool.ceilings == released.pool.ceilings
         for old in engines_of(released):
             unit = plan.unit(old.id)
-            assert unit.digest != running[old.id], "the case must be one that has changed"
+            if version in BEFORE_0_4:
+                assert unit.digest != running[old.id], "the case must be one that has changed"
             assert unit.accepts(running[old.id])
             assert unit.ports == old.ports
         before = restore_plan(plan.as_json_values())
 
 
-def test_ports_stay_after_a_full_restart_and_only_a_new_node_gets_others(stored):
+def test_ports_stay_after_a_full_restart_and_only_a_new_node_gets_others(version, stored):
     name = "prefill and decode"
     kept = plan_as_stored.plan(*CASES[name], earlier=restore_plan(stored[name]["plan"]))
-    assert [unit.ports[-1] for unit in engines_of(kept)] == [20001, 20101]
+    released_ports = [20001, 20101] if version in BEFORE_0_4 else [28000, 28100]
+    assert [unit.ports[-1] for unit in engines_of(kept)] == released_ports
     assert [unit.ports[-1] for unit in engines_of(plan_as_stored.plan(*CASES[name]))] == [28000, 28100]
 
 

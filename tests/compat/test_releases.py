@@ -1,56 +1,31 @@
 """The releases' own code, from the history: upgraded in place while it serves, and as a client of today's daemon."""
 
 import json
-import subprocess
 import sys
 
 import psutil
 import pytest
 
-from tests.compat.installed_node import InstalledNode
+from tests.compat.installed_node import UpgradedNode
 from tests.compat.outcomes import PARTS, exits_on_a_node, recorded
 from tests.compat.promises import changes, unaccepted_changes
-from tests.support.releases import BEFORE_0_3, CHECKOUT, RELEASES, install, require_mount_namespace, unpack
+from tests.support.gateway_clients import ask
+from tests.support.releases import BEFORE_0_3, BEFORE_0_4, RELEASES, install, require_mount_namespace, unpack
+from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(900)]
 
 ENGINE = "kvtier-engine-ref"
+RESTART_ENDPOINT = "kvtierctl restart endpoint"
 VERBS = (
     "status", "status --json", "why", "events", "logs ref", "policy show", "peers", "plugins", "version", "pause",
     "resume", "reload", "apply", "verify ref --yes",
 )  # fmt: skip
 
 
-class UpgradedNode(InstalledNode):
-    """A node that a release has started, whose installation was then replaced by this checkout."""
-
-    def __init__(self, release, directory):
-        super().__init__(install(release, directory / "node"))
-        self.old_python = install(release, directory / "old")
-        self._environment = directory / "node"
-
-    def upgrade(self):
-        self.started_as = self.processes()
-        install(CHECKOUT, self._environment)
-        self.stop_daemon()
-        self.start_daemon()
-        self.client.close()
-        self.client = type(self.client)(self.directory / "run" / "kvtierd.sock")
-        self.wait_ready()
-
-    def processes(self):
-        return {unit.id: unit.pid for unit in self.status().units}
-
-    def kvtierctl(self, python, words):
-        argv = [python, "-m", "kvtierd.cli", "--settings", str(self.settings), *words.split()]
-        done = subprocess.run(argv, cwd="/", capture_output=True, text=True, timeout=120, check=False)
-        assert done.returncode == 0, f"{words}: {done.stdout}{done.stderr}"
-        return done.stdout
-
-
 @pytest.fixture
 def node(version, tmp_path):
-    require_mount_namespace()
+    require_mount_namespace(version)
     with UpgradedNode(unpack(version, tmp_path / "release"), tmp_path) as started:
         started.upgrade()
         yield started
@@ -74,12 +49,13 @@ def test_an_upgrade_restarts_nothing_and_the_old_client_works(node, version):
     status = node.status()
     assert node.processes() == node.started_as
     assert not any(unit.stale for unit in status.units)
+    notes = [note for note in status.notes if RESTART_ENDPOINT not in note]
     if version in BEFORE_0_3:
-        ceilings, upgrade = status.notes
+        ceilings, upgrade = notes
         assert "16 ranks of up to 32 MiB; after a full restart" in ceilings
         assert ENGINE in upgrade
     else:
-        assert [note for note in status.notes if not note.startswith("started before the last upgrade")] == []
+        assert [note for note in notes if not note.startswith("started before the last upgrade")] == []
     new_form_announced = any(ENGINE in note for note in status.notes)
 
     old_form = form_of(node.started_as[ENGINE])
@@ -88,6 +64,30 @@ def test_an_upgrade_restarts_nothing_and_the_old_client_works(node, version):
     assert form_changed == new_form_announced
     assert not any(ENGINE in note for note in node.status().notes)
     assert "emptied: from L3" in node.kvtierctl(node.python, "verify ref --yes")
+    check_the_endpoints_restart(node, keeps_blocks=version not in BEFORE_0_4)
+
+
+def check_the_endpoints_restart(node, *, keeps_blocks):
+    """Checks that the note about the old endpoint names the real cost, and ends with that process."""
+    url = f"http://127.0.0.1:{node.engine_port}"
+    prompt = "this prompt was stored under the old endpoint " * 8
+    (note,) = (note for note in node.status().notes if RESTART_ENDPOINT in note)
+    assert ("keeps its blocks" if keeps_blocks else "empties the pool") in note
+    node.kvtierctl(node.python, "status")  # exits with 0
+
+    def is_served_from_the_pool():
+        node.restart_engine()
+        return ask(url, prompt).usage["kvtier"]["l3_tokens"] > 0
+
+    ask(url, prompt)
+    wait_until(is_served_from_the_pool, PATIENCE_SECONDS, "the prompt is stored")
+    engine_pid = node.processes()[ENGINE]
+    node.kvtierctl(node.python, "restart endpoint")
+    status = node.wait_for("the new endpoint", lambda reply: reply.endpoint_mode == "serve")
+    assert RESTART_ENDPOINT not in str(status.notes)
+    node.wait_ready()
+    assert node.processes()[ENGINE] == engine_pid
+    assert is_served_from_the_pool() == keeps_blocks
 
 
 def test_verbs_end_on_a_node_as_they_did():
@@ -97,7 +97,7 @@ def test_verbs_end_on_a_node_as_they_did():
 def test_the_latest_release_does_what_its_record_says(tmp_path):
     """Shows that the situations are still those that were recorded. One release is enough for that."""
     version = list(RELEASES)[-1]
-    require_mount_namespace()
+    require_mount_namespace(version)
     python = install(unpack(version, tmp_path / "release"), tmp_path / "environment")
     observed = {part: observe(python) for part, observe in PARTS.items()}
     assert changes(recorded(version), observed) == []

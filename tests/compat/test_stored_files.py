@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,22 +12,27 @@ from typing import Any
 import pytest
 
 from kvtierd.base.events import EventLog
+from kvtierd.changes.attempts import Attempts
 from kvtierd.cluster import coordination
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
 from kvtierd.cluster.election.messages import EpochState, HeldLease
+from kvtierd.daemon.history_keeper import HistoryKeeper
 from kvtierd.endpoint.identity import Identity
 from kvtierd.endpoint.saver import StateSaver
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.endpoint.targets import target_dict
+from kvtierd.engines import whole
 from kvtierd.gateway.local import LocalGateway
 from kvtierd.host.disk_ledger import DiskLedger
 from kvtierd.host.hugepage_files import HugepageFiles
 from kvtierd.host.hugepages import Hugepages
 from kvtierd.host.ledger import Ledger, LedgerEntry
 from kvtierd.memcache.health import ExpectedPool
+from kvtierd.node.applied_settings import AppliedSettings
 from kvtierd.node.carry_out import last_plan
+from kvtierd.node.identities import Identities
 from kvtierd.observe.logs.follow import Position, PositionStore
 from kvtierd.plan.engine_profile import EngineProfile
 from kvtierd.policy import controller
@@ -45,7 +51,7 @@ from kvtierd.units.systemd.record import UnitRecords
 from tests.compat.stored_sample import open_sample
 from tests.support.act_lab import FakeActions
 
-in_every_whole_sample = pytest.mark.parametrize("sample", ["d7d3cdf", "8dcd927"])
+in_every_whole_sample = pytest.mark.parametrize("sample", ["d7d3cdf", "8dcd927", "db51fff"])
 
 
 @pytest.fixture
@@ -86,6 +92,7 @@ def test_the_plan_in_force(node: Path) -> None:
     [
         ("d7d3cdf", [453.064845121, 485.066003254, 492.774163774]),
         ("8dcd927", [356.043903192, 386.055718708, 391.261186324]),
+        ("db51fff", [288.047295556, 318.080542259, 323.2583722]),
     ],
 )
 async def test_what_the_policy_has_done_lately(
@@ -106,6 +113,7 @@ async def test_what_the_policy_has_done_lately(
     del stored["version"], stored["boot"]
     assert list(lost(stored, json.loads(json.dumps(flown.decider.save(""))))) == []
     actions = [entry.proposal["action"] for entry in flown.journal.last()]
+    assert not actions[-1].pop("flush_first", False)  # stored since 0.4.0
     assert actions == [
         {"kind": "SetThresholds", "high_percent": 92, "low_percent": 91},
         {"kind": "AddHolder", "node": "demo", "bytes": 2 << 20},
@@ -116,7 +124,11 @@ async def test_what_the_policy_has_done_lately(
 
 @pytest.mark.parametrize(
     ("sample", "instance", "recovering"),
-    [("d7d3cdf", "56b39286ef9d2dd9", True), ("8dcd927", "78d396b746cc9ed7", False)],
+    [
+        ("d7d3cdf", "56b39286ef9d2dd9", True),
+        ("8dcd927", "78d396b746cc9ed7", False),
+        ("db51fff", "8cc409b2a0682686", False),
+    ],
 )
 def test_what_is_known_of_the_pool(node: Path, instance: str, recovering: bool) -> None:
     machine = TierMachine(ExpectedPool(0, 0, 1), purge_on_unclean=True)
@@ -136,6 +148,7 @@ def test_what_is_known_of_the_pool(node: Path, instance: str, recovering: bool) 
     [
         ("d7d3cdf", Position(inode=2172175, offset=1386422, mark=(128, 3679801677), inside=False)),
         ("8dcd927", Position(inode=2253353, offset=971481, mark=(128, 811194022), inside=False)),
+        ("db51fff", Position(inode=2180187, offset=807593, mark=(128, 2051138660), inside=False)),
     ],
 )
 def test_how_far_logs_were_read(node: Path, position: Position) -> None:
@@ -148,6 +161,7 @@ def test_how_far_logs_were_read(node: Path, position: Position) -> None:
     [
         ("d7d3cdf", "75e943c546354244", 22095, "e0385089012aedd1", 1798141827.437906, 1798141948.3766503),
         ("8dcd927", "e54c64110d465fef", 6641, "073d43941d9189ba", 1798464274.3850763, 1798464381.5252113),
+        ("db51fff", "9544c7cfd2192d52", 6340, "6d83d0132f446674", 1798689838.6950943, 1798689953.9543536),
     ],
 )
 async def test_how_units_ended(
@@ -196,7 +210,8 @@ def test_hugepages_that_were_raised_and_a_change_that_was_cut_off(sample: str, t
 
 
 @pytest.mark.parametrize(
-    ("sample", "incarnation"), [("d7d3cdf", 395067667991871), ("8dcd927", 3530092977700804)]
+    ("sample", "incarnation"),
+    [("d7d3cdf", 395067667991871), ("8dcd927", 3530092977700804), ("db51fff", 3165522209346329)],
 )
 def test_a_voter_s_memory_the_fence_and_a_master_by_name(cluster: Path, incarnation: int) -> None:
     config = ElectorConfig("lab", "c", ("a", "b", "c"))
@@ -209,7 +224,9 @@ def test_a_voter_s_memory_the_fence_and_a_master_by_name(cluster: Path, incarnat
     assert MasterStore(cluster / "master.json", "lab").load() == MasterRecord(epoch=3, master="b", named="a")
 
 
-@pytest.mark.parametrize(("sample", "until_seconds"), [("d7d3cdf", 540.286488), ("8dcd927", 428.602276)])
+@pytest.mark.parametrize(
+    ("sample", "until_seconds"), [("d7d3cdf", 540.286488), ("8dcd927", 428.602276), ("db51fff", 370.129136)]
+)
 def test_a_lease_that_the_guard_still_enforces(
     cluster: Path, monkeypatch: pytest.MonkeyPatch, until_seconds: float
 ) -> None:
@@ -244,13 +261,14 @@ def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("sample", "instance", "meta", "holder", "engine"),
+    ("sample", "instance", "meta", "holder", "holder_rank", "engine"),
     [
         (
             "d7d3cdf",
             3348572870971850219,
             Identity(2247, 52708),
             Identity(22095, 38541),
+            0,
             Identity(22143, 38581),
         ),
         (
@@ -258,12 +276,21 @@ def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:
             410238477186570259,
             Identity(14365, 41594),
             Identity(14522, 41665),
+            0,
             Identity(14701, 41973),
+        ),
+        (
+            "db51fff",
+            6081504603257790885,
+            Identity(19432, 35747),
+            Identity(19672, 35847),
+            1,
+            Identity(19817, 36170),
         ),
     ],
 )
 def test_the_endpoint_s_epochs_and_clients(
-    cluster: Path, instance: int, meta: Identity, holder: Identity, engine: Identity
+    cluster: Path, instance: int, meta: Identity, holder: Identity, holder_rank: int, engine: Identity
 ) -> None:
     state = EndpointState(None, purge_on_unclean=True, cluster="lab")
     StateSaver(cluster / "endpoint-state.json", state).restore()
@@ -275,7 +302,7 @@ def test_the_endpoint_s_epochs_and_clients(
         c.identity: (c.name, c.joined, c.has_rank, c.rank, c.provider, c.fenced) for c in state.clients
     }
     assert clients == {
-        holder: ("python", True, True, 0, True, False),
+        holder: ("python", True, True, holder_rank, True, False),
         engine: ("python", True, True, 3, False, False),
     }
 
@@ -288,7 +315,7 @@ def test_a_plan_with_a_gateway(tmp_path: Path) -> None:
     assert list(lost(stored, plan.model_dump(mode="json"))) == []
 
 
-@pytest.mark.parametrize("sample", ["cd3b8ac", "8dcd927"])
+@pytest.mark.parametrize("sample", ["cd3b8ac", "8dcd927", "db51fff"])
 def test_what_units_were_started_with(node: Path) -> None:
     for unit in last_plan(load_settings(node / "kvtierd.toml"), pytest.fail).units:
         started = StartedSpecs(node / "run", pytest.fail).load(unit.id)
@@ -309,3 +336,26 @@ def test_prepared_disks_and_the_options_of_an_engine(tmp_path: Path) -> None:
     assert DiskLedger(str(tmp_path), pytest.fail).read() == {"eui.0025388b91b2c3d4": {"name": "/dev/nvme1n1"}}
     stored = json.loads((tmp_path / "engine-profiles.json").read_text())["40a9981d98c0f954b0722bc2"]
     assert list(lost(stored, EngineProfile.from_stored(stored).model_dump(mode="json"))) == []
+
+
+@pytest.mark.parametrize("source", ["db51fff/node", "db51fff/trouble"])
+def test_the_histories_of_changes_and_settings(source: str, tmp_path: Path) -> None:
+    state = open_sample(source, tmp_path) / "state"
+    changes = Attempts(node_of(state), Identities(state, pytest.fail)).history
+    read_by_file = {
+        "changes.json": changes,
+        "good-settings.json": HistoryKeeper(node_of(state), changes).history,
+        "applied-settings.json": AppliedSettings(state, pytest.fail)._stored,
+    }
+    for name, read in read_by_file.items():
+        stored = json.loads((state / name).read_text())
+        assert list(lost(stored, {"version": 1} | read.model_dump(mode="json"), name)) == []
+
+
+def test_the_weights_and_partners_of_an_engine_on_two_hosts(tmp_path: Path) -> None:
+    open_sample("db51fff/parts", tmp_path)
+    spec: Any = SimpleNamespace(id="kvtier-engine-ref", digest="bb422320b6d500f3")
+    assert Identities(tmp_path, pytest.fail).started(spec).in_keys == "7346ded9e70aa9e6c4ce6f86"
+    stored = json.loads((tmp_path / "engine-parts.json").read_text())
+    pairing = whole._read_pairings(stored)[spec.id]
+    assert list(lost(stored["parts"][spec.id], dataclasses.asdict(pairing))) == []

@@ -22,11 +22,15 @@ from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import KvtierError
 from kvtierd.units import procfs
 from kvtierd.workload.demo import DemoNode
-from tests.compat.stored_sample import STORED, open_sample
+from tests.compat.stored_sample import STORED, has_policy, open_sample
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 
-SHIM_STARTERS = {"d7d3cdf": "kvtierd.units.shim_start", "8dcd927": "kvtierd.units.shim.start"}
+SHIM_STARTERS = {
+    "d7d3cdf": "kvtierd.units.shim_start",
+    "8dcd927": "kvtierd.units.shim.start",
+    "db51fff": "kvtierd.units.shim.start",
+}
 ENGINE, ENDPOINT = "kvtier-engine-ref", "kvtier-endpoint-main"
 LAUNCHER = "import sys; sys.path.append(sys.argv[1]); from {} import main; main()"
 IN_DIGEST = ("id", "argv", "env", "user", "cwd", "devices", "namespace", "files_digest")
@@ -134,6 +138,8 @@ def test_what_runs_is_taken_over(node: Upgraded) -> None:
         unit = node.unit(unit_id)
         assert (unit.state, unit.pid, unit.restarts) == ("ready", run["pid"], 0)
     assert not node.unit(ENDPOINT).stale, "an upgrade alone is no reason to restart it"
+    node.wait_for("the note", lambda reply: "kvtierctl restart endpoint" in str(reply.notes))
+    assert "state.damaged" not in {event.kind for event in node.client.events()}
     # Said only of the very run that had its L3 taken off.
     assert node.unit(ENGINE).remark == "without L3: detached by an operator; kvtierctl l3 attach engine-ref"
 
@@ -220,11 +226,3 @@ def test_a_node_of_0_2_0_with_a_gateway() -> None:
         ]
         assert (state / "gateway" / "admin.key").read_text() == key
         assert not list(upgraded.directory.rglob("*.damaged*"))
-
-
-def has_policy(node: DemoNode) -> bool:
-    try:
-        node.client.why()
-    except KvtierError:
-        return False
-    return True

@@ -32,7 +32,7 @@ def generated_model(size="tiny"):
 def daemon_python(directory):
     if not RELEASE:
         return sys.executable
-    releases.require_mount_namespace()
+    releases.require_mount_namespace(RELEASE)
     return releases.install(releases.unpack(RELEASE, directory / "source"), directory / "release")
 
 

@@ -8,7 +8,7 @@ from kvtierd import __version__
 from tests.host.engine_image import PYTHON
 from tests.host.npu_host import META, MODEL, POOL, engine
 from tests.support.packages import released
-from tests.support.releases import BEFORE_0_3, RELEASES
+from tests.support.releases import BEFORE_0_3, BEFORE_0_4, RELEASES
 
 ENGINE, METASERVICE = "kvtier-engine-qwen3", "kvtier-meta-main"
 # The first release neither mounts the model nor takes the engine's interpreter from [meta].
@@ -43,11 +43,14 @@ def test_an_upgrade_restarts_no_container(boot, dist, release):
 
     host.install(dist)
     host.until(lambda: f"kvtierd {__version__} in" in host.run("cat", "/var/lib/kvtierd/plan.json"))
-    host.until(lambda: "started before the last upgrade" in host.call("kvtierctl", "status").stdout)
+    host.until(lambda: "the endpoint still runs" in host.call("kvtierctl", "status").stdout)
+    if release in BEFORE_0_4:
+        host.until(lambda: "started before the last upgrade" in host.call("kvtierctl", "status").stdout)
     assert host.run("systemctl", "show", "-P", "MainPID", "kvtierd") != old_daemon
     share_cards(host, False)
     assert host.cards.owners() == {card: [containers[ENGINE]] for card in cards}
-    assert 0 in host.cards.in_use()
+    engines_card = 0 if release in BEFORE_0_4 else 1
+    assert engines_card in host.cards.in_use()
     assert processes(host) == before
 
     host.run("kvtierctl", "apply")

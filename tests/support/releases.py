@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 CHECKOUT = Path(__file__).parents[2]
-RELEASES = {"0.1.0": "d7d3cdf", "0.2.0": "cd3b8ac", "0.3.0": "8dcd927"}
+RELEASES = {"0.1.0": "d7d3cdf", "0.2.0": "cd3b8ac", "0.3.0": "8dcd927", "0.4.0": "db51fff"}
 BEFORE_0_3 = ("0.1.0", "0.2.0")
+BEFORE_0_4 = (*BEFORE_0_3, "0.3.0")
 
 
 def unpack(version, directory):
@@ -47,8 +48,10 @@ def build_driver(version, cache):
         subprocess.run([sys.executable, "-c", code, cache], cwd=source, check=True, timeout=120)
 
 
-def require_mount_namespace():
-    """Skips the test where the releases up to 0.3.0 cannot emulate a node."""
+def require_mount_namespace(version):
+    """Skips the test if this release needs a mount namespace to emulate a node, and cannot get one."""
+    if version not in BEFORE_0_4:
+        return
     as_root = [] if os.geteuid() == 0 else ["--map-root-user"]
     if subprocess.run(["unshare", *as_root, "--mount", "true"], capture_output=True, check=False).returncode:
         pytest.skip("a release's emulation needs a mount namespace: CAP_SYS_ADMIN, or user namespaces")

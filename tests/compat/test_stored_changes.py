@@ -1,0 +1,125 @@
+"""What 0.4.0 stored about changes of the settings, wrong blocks and rollouts is still known, and a cut file is noticed."""
+
+import json
+import os
+import re
+import runpy
+
+import pytest
+
+from kvtierd.workload.demo import DemoNode
+from tests.compat.stored_sample import has_policy, open_sample
+from tests.support.gateway_lab import kvtierctl
+from tests.support.releases import CHECKOUT
+
+# An import would leave bytecode among the examples, which are packaged.
+PLAYBOOKS = runpy.run_path(str(CHECKOUT / "examples/ansible/module_utils/kvtierd_record.py"))
+FACTS_BY_FILE = {
+    "applied-settings.json": ['"fails-1"', '"1"', '"fails-2"'],
+    "changes.json": ["bc040fc04fe8a99b", "986e05ac29544dc7"],
+    "good-settings.json": [1],
+    "healing.json": ["kvtier-engine-ref2 on sample has ignored a failed load"],
+}
+# The sample's settings name this driver. No engine is started, so the reference engine's can stand in.
+PLUGIN_FILES = {
+    "stand_in-1.dist-info/METADATA": "Name: stand-in\nVersion: 1\n",
+    "stand_in-1.dist-info/entry_points.txt": "[kvtierd.plugins]\nstand-in = stand_in\n",
+    "stand_in.py": """
+from kvtierd import plugin_api
+from kvtierd_refengine import plugin
+
+@plugin_api.hookimpl
+def kvtierd_engine_drivers():
+    driver = plugin.RefengineDriver()
+    driver.name = "careless"
+    return [driver]
+""",
+}
+
+
+@pytest.fixture
+def node(tmp_path, monkeypatch):
+    """The sample ``trouble`` with all units stopped. Its daemon has not been started."""
+    for name, text in PLUGIN_FILES.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    node = DemoNode(lambda _: None, orderly=False, wait=False)
+    open_sample("db51fff/trouble", node.directory)
+    (node.directory / "state/gateway/admin.key").chmod(0o600)  # git keeps no such mode
+    units = [unit["id"] for unit in read_state(node, "plan.json")["units"]]
+    (node.directory / "run/stopped-by-operator.json").write_text(json.dumps({"stopped": units}))
+    return node
+
+
+def read_state(node, name):
+    return json.loads((node.directory / "state" / name).read_text())
+
+
+def cut_in_half(file):
+    os.truncate(file, file.stat().st_size // 2)
+
+
+def collect_facts(node):
+    """Asks the daemon for what it knows from each file of ``FACTS_BY_FILE``."""
+    node.wait_for("a new plan", lambda _: "stand-in" in read_state(node, "plan.json")["made_by"])
+    node.wait_for("the policy", lambda _: has_policy(node))
+    good = json.loads(kvtierctl(node, "rollback", "--list", "--json"))["entries"]
+    changed = [setting for change in node.client.why(last=20).settings_changes for setting in change.settings]
+    wrong_blocks = [problem for problem in node.status().problems if "may be wrong" in problem]
+    # No verb shows the failed changes of a stopped engine.
+    failed = read_state(node, "changes.json")["engines"]["kvtier-engine-ref"]["failed"]
+    return {
+        "applied-settings.json": [each.new for each in changed if each.key == "engine.ref.env.SAMPLE"],
+        "changes.json": [attempt["id"] for attempt in failed],
+        "good-settings.json": [entry["id"] for entry in good],
+        "healing.json": [problem.partition(",")[0] for problem in wrong_blocks],
+    }
+
+
+def list_damaged_files(node):
+    messages = [event.message for event in node.client.events() if event.kind == "state.damaged"]
+    return {re.search(r"[\w-]+\.json", message)[0] for message in messages}
+
+
+@pytest.mark.real
+@pytest.mark.timeout(300)
+def test_a_node_with_a_failed_change_and_wrong_blocks_opens_whole(node):
+    lines = (node.directory / "state/events.jsonl").read_text().splitlines()
+    events = [json.loads(line)["message"] for line in lines]
+    with node:
+        assert collect_facts(node) == FACTS_BY_FILE
+        assert [event.message for event in node.client.events()][: len(events)] == events
+        status = node.status()
+        assert status.paused
+        assert {unit.id: unit.automatic_restarts for unit in status.units}["kvtier-engine-ref"] == 6
+        assert list_damaged_files(node) == set()
+
+
+@pytest.mark.real
+@pytest.mark.timeout(300)
+def test_cut_files_are_reported_and_their_facts_are_missed(node):
+    for name in FACTS_BY_FILE:
+        cut_in_half(node.directory / "state" / name)
+    with node:
+        assert collect_facts(node) == {name: [] for name in FACTS_BY_FILE}
+        assert list_damaged_files(node) == FACTS_BY_FILE.keys()
+
+
+def test_the_playbooks_take_back_an_interrupted_rollout_and_know_the_one_before(tmp_path):
+    settings = open_sample("db51fff/rollouts", tmp_path) / "kvtierd.toml"
+    (tmp_path / "chat").symlink_to("chat-2")
+    record = PLAYBOOKS["Record"](settings)
+    assert (record.latest.old_settings_id, record.latest.old_pids) == (2, {"kvtier-engine-chat": 4711})
+    record.restore()
+    record.forget()
+    assert (tmp_path / "chat").readlink().name == "chat-1"
+    assert (record.latest.old_settings_id, record.latest.reached_all_hosts) == (1, True)
+    assert record.obstacles() == []
+    assert record.latest.old_files[str(settings)]["text"] == '[pool]\ndram = "64GiB"\n'
+
+
+def test_the_playbooks_refuse_a_cut_record(tmp_path):
+    cut_in_half(open_sample("db51fff/rollouts", tmp_path) / "kvtierd.toml.rollouts")
+    with pytest.raises(PLAYBOOKS["RolloutError"], match="cannot be read"):
+        PLAYBOOKS["Record"](tmp_path / "kvtierd.toml")

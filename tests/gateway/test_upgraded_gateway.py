@@ -1,0 +1,39 @@
+"""A gateway that a release has started keeps serving, and ``status`` says whether ``restart`` is enough."""
+
+import pytest
+
+from tests.compat.installed_node import UpgradedNode
+from tests.support.gateway_clients import ask
+from tests.support.gateway_lab import GATEWAY, kvtierctl, replace_gateway, unused_ports, wait_for_workers
+from tests.support.releases import BEFORE_0_3, BEFORE_0_4, RELEASES, require_mount_namespace, unpack
+from tests.support.waiting import PATIENCE_SECONDS, wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
+
+
+def advises_a_stop(node):
+    wait_for_workers(node, 1)
+    return any("kvtierctl stop gateway-main" in note for note in node.status().notes)
+
+
+@pytest.mark.parametrize("version", [version for version in RELEASES if version not in BEFORE_0_3])
+def test_status_names_a_launcher_without_placeholders_until_it_is_replaced(version, tmp_path):
+    require_mount_namespace(version)
+    node = UpgradedNode(unpack(version, tmp_path / "release"), tmp_path)
+    port, metrics_port = unused_ports(2, node)
+    with node.settings.open("a") as settings:
+        settings.write(f"[gateway]\nport = {port}\nmetrics_port = {metrics_port}\n")
+    with node:
+        node.upgrade()
+        if version in BEFORE_0_4:  # the launcher is asked when the next list of workers is written
+            wait_until(lambda: advises_a_stop(node), PATIENCE_SECONDS, "the note")
+        kvtierctl(node, "status")  # exits with 0
+
+        replace_gateway(node)
+        assert node.processes() == node.started_as
+        assert advises_a_stop(node) == (version in BEFORE_0_4)
+        assert ask(f"http://127.0.0.1:{port}", "hi").status == 200
+
+        kvtierctl(node, "stop", GATEWAY)
+        kvtierctl(node, "start", GATEWAY)
+        assert not advises_a_stop(node)
