@@ -12,6 +12,7 @@
  * KVTIERD_EMULATOR_TRACE=1 in the environment prints the name of every call to stderr.
  * KVTIERD_EMULATOR_SOC sets the chip name; the default is an 800I A2's, and device_sdma needs an A3's.
  * KVTIERD_EMULATOR_CARDS=2,3 stands for a container that has only these cards, in ascending order.
+ * KVTIERD_EMULATOR_COPY_FAULT=FILE makes the device's copies fail while that file exists.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -200,9 +201,15 @@ static void *heap_alloc(size_t size)
     return posix_memalign(&memory, HUGE_PAGE_BYTES, size ? size : 1) == 0 ? memory : NULL;
 }
 
+static bool has_copy_fault(void)
+{
+    const char *file = getenv("KVTIERD_EMULATOR_COPY_FAULT");
+    return file && access(file, F_OK) == 0;
+}
+
 static int32_t copy(void *to, size_t room, const void *from, size_t size)
 {
-    if (size > room)
+    if (size > room || has_copy_fault())
         return ACL_INVALID_PARAM;
     memmove(to, from, size);
     return OK;
@@ -210,7 +217,7 @@ static int32_t copy(void *to, size_t room, const void *from, size_t size)
 
 static int32_t copy_rows(char *to, size_t to_pitch, const char *from, size_t from_pitch, size_t width, size_t rows)
 {
-    if (width > to_pitch || width > from_pitch)
+    if (width > to_pitch || width > from_pitch || has_copy_fault())
         return ACL_INVALID_PARAM;
     for (size_t row = 0; row < rows; row++)
         memmove(to + row * to_pitch, from + row * from_pitch, width);
