@@ -55,7 +55,7 @@ L3_DETACHED = StateFormat(
 )
 HEALING = StateFormat(
     "healing.json",
-    holds="which engines may hold wrong blocks, and which of their failed loads were counted",
+    holds="which engines may hold wrong blocks, and which of their failed loads were counted or stay unconfirmed",
     when_lost="only the peers and the ends of the engines' logs tell of wrong blocks",
 )
 LOG_POSITIONS = StateFormat(
@@ -136,6 +136,11 @@ STARTED_SPEC = StateFormat(
     "started-*.json",
     holds="the specification that a unit was started with",
     when_lost="the unit is probed and stopped as the plan in force says",
+)
+LOG_TAGS = StateFormat(
+    "log-tags.json",
+    holds="the tag that each engine writes before its log records",
+    when_lost="a logged failed load counts only with a sign outside the log, until the engine's next start",
 )
 ENGINE_PARTS = StateFormat(
     "engine-parts.json",

@@ -50,6 +50,7 @@ from kvtierd.engines.keys import KeyKeeper
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.load_check import LoadCheck
 from kvtierd.engines.monitor import EngineMonitor
+from kvtierd.engines.output_parser import logs_client_text
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.proof import GenerationProof
 from kvtierd.engines.whole import MultiHostEngines
@@ -198,6 +199,7 @@ class NodeDaemon:
             prepare=self._prepare,
             around_stop=self._around_stop,
             explain_crash=self._explain_crash,
+            logs_client_text=self._logs_client_text,
             extra_checks={"meta": self._check_meta, "engine": self._check_engine},
             on_event=self._unit_event,
             state_dir=Path(settings.paths.runtime),
@@ -585,7 +587,11 @@ class NodeDaemon:
 
     async def _prepare(self, spec: UnitSpec) -> UnitSpec:
         await asyncio.to_thread(homes.prepare_home, self.node.settings.paths.state, spec)
-        return await self._keys.prepare(self._starts.redirect(spec))
+        spec = await self._keys.prepare(self._starts.redirect(spec))
+        return self._engines.log_tags.add_new_tag(spec, self._driver(spec.plugin or ""))
+
+    def _logs_client_text(self, spec: UnitSpec) -> bool:
+        return logs_client_text(self._driver(spec.plugin or ""))
 
     @contextlib.asynccontextmanager
     async def _around_stop(self, spec: UnitSpec) -> AsyncIterator[None]:

@@ -11,7 +11,7 @@ from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnR
 from kvtierd.cluster.peers.wire import MAX_TEXT_CHARS
 from kvtierd.emulator.memory import shm_dir_for
 from kvtierd.engines.monitor import EngineMonitor
-from kvtierd.engines.output import merged
+from kvtierd.engines.output_parser import merged
 from kvtierd.gateway.local import LocalGateway
 from kvtierd.gateway.scraper import GatewayScraper, GatewayTarget
 from kvtierd.host.memory import SHM

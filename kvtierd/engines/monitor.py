@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import functools
 import time
+from pathlib import Path
 
 from kvtierd.base.http import fetch_text
 from kvtierd.base.tasks import Job, next_tick
 from kvtierd.engines.benefit.watch import BenefitWatch
 from kvtierd.engines.hangs.watch import HangWatch
+from kvtierd.engines.load_evidence import LoadEvidence
+from kvtierd.engines.log_tags import LogTags
 from kvtierd.engines.output import LineObserver, watch_output
 from kvtierd.engines.probes import EngineProbes
-from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
+from kvtierd.engines.scraper import EngineScraper, ScrapeTarget, TimedObservation
 from kvtierd.node.state import Node
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import NodePlan
@@ -23,6 +26,7 @@ class EngineMonitor:
 
     Attributes:
         scraper: Has each engine's latest metrics.
+        log_tags: Has the tag of each engine's log records.
         lines: Has what the drivers have read in each engine's output.
         hangs: Knows which engines hang.
         benefits: Knows what each engine gains from the pool.
@@ -34,9 +38,11 @@ class EngineMonitor:
         self.scraper = EngineScraper(
             functools.partial(fetch_text, keep=True),
             adjust=self._without_probes,
-            on_sample=self.benefits.take,
+            on_sample=self._record_sample,
         )
-        self.lines = LineObserver(node.backend.follow)
+        self.log_tags = LogTags(Path(node.settings.paths.runtime), node.events.damaged)
+        self.lines = LineObserver(node.backend.follow, self.log_tags.tag_of)
+        self._evidence = LoadEvidence(node, pool)
         self.hangs = HangWatch(node, self.scraper, probes, lambda: pool.may_block_calls)
         self._scraping = Job("scrape engines")
         self._next_seconds = 0.0
@@ -46,6 +52,9 @@ class EngineMonitor:
         node = self._node
         self.hangs.round(plan)
         units = [node.supervisor.running_spec(unit) for unit in plan.units if unit.plugin]
+        self._evidence.observe_pool(plan, time.monotonic())
+        for unit in units:
+            self._confirm_failed_loads(unit.id)
         watch_output(self.lines, node.supervisor, units, node.plugins.drivers.get)
         if time.monotonic() < self._next_seconds or self._scraping.busy:
             return
@@ -59,9 +68,21 @@ class EngineMonitor:
         self._scraping.start(self.scraper.scrape, targets)
 
     def problems(self) -> list[str]:
-        """Says whose metrics or output cannot be read."""
-        problems = (*sorted(self.scraper.problems.items()), *sorted(self.lines.problems.items()))
-        return [f"{unit}: {text}" for unit, text in problems]
+        """Says whose metrics or output cannot be read, and whose log announces a crash that has not happened."""
+        sources = (
+            self.scraper.problems,
+            self.lines.problems,
+            self.lines.unconfirmed_crashes(time.monotonic()),
+        )
+        return [f"{unit}: {text}" for problems in sources for unit, text in sorted(problems.items())]
+
+    def _record_sample(self, unit_id: str, sample: TimedObservation) -> None:
+        self.benefits.take(unit_id, sample)
+        self._evidence.record_metrics(unit_id, sample.observation.l3_failed_tokens, time.monotonic())
+        self._confirm_failed_loads(unit_id)
+
+    def _confirm_failed_loads(self, unit_id: str) -> None:
+        self.lines.confirm_failed_loads(unit_id, self._evidence.last_sign_seconds(unit_id))
 
     def _without_probes(self, unit_id: str, observation: EngineObservation) -> EngineObservation:
         return self.hangs.without_probes(unit_id, observation)

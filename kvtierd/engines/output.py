@@ -1,7 +1,6 @@
-"""Parses engine output with the engines' drivers: cache capacity, rates and fatal errors.
+"""Follows the engines' output and has their drivers parse it: cache capacity, rates, failed loads and fatal errors.
 
-A driver gets every line, in batches and in its own thread. One that hangs, or repeatedly raises or is slow, is disabled
-for that output and reported.
+A driver gets the lines in batches and in its own thread. A driver that hangs is disabled for that output and reported.
 """
 
 from __future__ import annotations
@@ -14,28 +13,27 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
-from kvtierd.base.foreign import DeadlineCalls, describe_exception
+from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.base.tasks import spawn, suppressed, wait_until
+from kvtierd.base.wording import unit_name
 from kvtierd.engines.failed_loads import FailedLoads
+from kvtierd.engines.output_parser import OutputParser, ParsedBatch, merged
 from kvtierd.errors import KvtierError, PluginError
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.plan.model import UnitSpec
-from kvtierd.units.first_error import Crash, FirstError
+from kvtierd.units.first_error import Crash
 from kvtierd.units.supervisor import Supervisor
 
 LINES_BEFORE = 400  # an adopted engine logged its capacity long ago
-# A line is slow if it takes more CPU time than this. Slow lines and errors are counted over an instance's whole output.
-SLOW_SECONDS = 0.02
-MAX_SLOW = 20
-MAX_ERRORS = 5
 MAX_BATCH_LINES = 200
+MAX_BATCH_CHARS = 256 * 1024  # so that a flood of long prompts does not make the driver look hung
 MAX_WAITING = 1000  # lines; the rest waits in the log
 DRIVER_SECONDS = 5.0  # for a batch
-MAX_LINE_CHARS = 64 * 1024
 CATCH_UP_SECONDS = 3.0  # for the lines that an ended run has written last
 # The most that a crash is expected to take and to write, from its first error to the engine's end.
 CRASH_SECONDS = 60.0
 CRASH_LINES = 50_000
+PROBE_DELAY_SECONDS = 10.0  # until a probe has shown a real crash
 
 Tail = Callable[[str, int], Awaitable[list[str]]]
 """A backend's ``tail``: so many lines from the end of a unit's last run."""
@@ -49,122 +47,182 @@ class Follow(Protocol):
         ...
 
 
-def merged(older: EngineObservation, newer: EngineObservation) -> EngineObservation:
-    """``older`` updated with every value that ``newer`` has."""
-    return older.model_copy(update={name: value for name, value in vars(newer).items() if value is not None})
+@dataclasses.dataclass(slots=True)
+class _FollowedRun:
+    """A run whose output is being read.
+
+    Attributes:
+        serves_despite_crash_seconds: Since when the run has served although its log announces a crash.
+        survived_line: The last fatal line that proved false.
+    """
+
+    instance: str
+    parser: OutputParser
+    task: asyncio.Task[None]
+    since_seconds: float = dataclasses.field(default_factory=time.monotonic)
+    serves_despite_crash_seconds: float | None = None
+    survived_line: str | None = None
+
+    def skip_survived_lines(self, lines: Sequence[str]) -> Sequence[str]:
+        ends = [index + 1 for index, line in enumerate(lines) if line == self.survived_line]
+        return lines[max(ends, default=0) :]
 
 
 class LineObserver:
-    """Follows the output of running engines; ``readings`` holds the values parsed from each current instance."""
+    """Follows the output of running engines; ``readings`` holds the values parsed from each current instance.
 
-    def __init__(self, follow: Follow) -> None:
+    Args:
+        tag_of: Returns the log tag of a unit's last start, or "".
+    """
+
+    def __init__(self, follow: Follow, tag_of: Callable[[str], str] = lambda _unit_id: "") -> None:
         self._follow = follow
-        # By unit, the instance and the task that reads it. ``watch`` adds and removes each together with its ``_stats``.
-        self._tasks: dict[str, tuple[str, asyncio.Task[None]]] = {}
+        self._tag_of = tag_of
+        self._runs: dict[str, _FollowedRun] = {}  # by unit
         self._calls = DeadlineCalls()
-        self._stats: dict[tuple[str, str], _DriverStats] = {}  # by unit and instance
         self.readings: dict[str, EngineObservation] = {}
         self.problems: dict[str, str] = {}
         self.failed_loads = FailedLoads(LINES_BEFORE)
 
     def watch(self, engines: Mapping[str, tuple[str, EngineDriver]]) -> None:
         """Follows exactly these engines: unit id -> (instance id, driver). Returns at once."""
-        for unit_id, (instance, task) in list(self._tasks.items()):
+        for unit_id, run in list(self._runs.items()):
             current_instance, _ = engines.get(unit_id, ("", None))
-            if current_instance != instance:
-                task.cancel()
-                del self._tasks[unit_id], self._stats[unit_id, instance]
+            if current_instance != run.instance:
+                run.task.cancel()
+                del self._runs[unit_id]
                 self.readings.pop(unit_id, None)
                 self.problems.pop(unit_id, None)
         for unit_id, (instance, driver) in engines.items():
-            if unit_id not in self._tasks:
-                self._stats[unit_id, instance] = stats = _DriverStats()
-                reading = self._read(unit_id, instance, driver, stats)
-                task = spawn(f"parse the output of {unit_id}", reading)
-                self._tasks[unit_id] = (instance, task)
+            if unit_id not in self._runs:
+                parser = OutputParser(driver, self._tag_of(unit_id))
+                task = spawn(f"parse the output of {unit_id}", self._read(unit_id, instance, parser))
+                self._runs[unit_id] = _FollowedRun(instance, parser, task)
+
+    def confirm_failed_loads(self, unit_id: str, sign_seconds: float) -> None:
+        """Counts the unit's unconfirmed failed loads that were logged near the time of a sign outside the log."""
+        if loads := self.failed_loads.confirm(unit_id, sign_seconds):
+            self._add_failed_loads(unit_id, loads)
 
     def crash(self, unit_id: str, instance: str) -> Crash | None:
         """What has begun the crash of a run that is followed; ``None`` while it has announced none."""
-        stats = self._stats.get((unit_id, instance))
-        return stats.crash if stats else None
+        run = self._find_run(unit_id, instance)
+        return run.parser.crash if run else None
+
+    def forget_survived_crash(self, unit_id: str, *, is_serving: bool, now_seconds: float) -> None:
+        """Forgets a fatal error after which the engine has served for longer than a crash takes."""
+        run = self._runs[unit_id]
+        if not (is_serving and run.parser.logs_client_text and run.parser.crash):
+            run.serves_despite_crash_seconds = None
+        elif run.serves_despite_crash_seconds is None:
+            run.serves_despite_crash_seconds = now_seconds
+        elif now_seconds - run.serves_despite_crash_seconds > CRASH_SECONDS:
+            run.serves_despite_crash_seconds = None
+            run.survived_line = run.parser.last_fatal_line
+            run.parser.forget_crash()
+
+    def unconfirmed_crashes(self, now_seconds: float) -> dict[str, str]:
+        """Returns a problem for each engine that serves although its log announces a crash. None quotes the log."""
+        return {
+            unit_id: "its log has a fatal error, but it still answers, so a client may have written that line:"
+            f" read kvtierctl logs {unit_name(unit_id)}, and if requests fail, run kvtierctl restart {unit_name(unit_id)}"
+            for unit_id, run in self._runs.items()
+            if run.serves_despite_crash_seconds is not None
+            and now_seconds - run.serves_despite_crash_seconds >= PROBE_DELAY_SECONDS
+        }
 
     async def final_crash(
         self, unit_id: str, instance: str, driver: EngineDriver, last_lines: Sequence[str], tail: Tail
     ) -> Crash | None:
-        """The same for the unit's last run, which has ended. Its log is read again unless it was followed in time."""
-        followed = self._stats.get((unit_id, instance))
+        """What has begun the crash of the unit's ended run. Its log is read again unless it was followed in time."""
+        run = self._find_run(unit_id, instance)
         # The reader starts a moment after the run or the daemon, with the last LINES_BEFORE lines. If the crash came
         # first, its first error is further back, behind a traceback for every open request.
-        in_time = followed is not None and time.monotonic() - followed.since_seconds > CRASH_SECONDS
-        if followed is not None and in_time and followed.fault is None and last_lines:
-            # The reader may lag behind the end of the run. ``followed`` stays usable if ``watch`` drops it meanwhile.
+        in_time = run is not None and time.monotonic() - run.since_seconds > CRASH_SECONDS
+        caught_up = False
+        if run is not None and in_time and run.parser.fault is None and last_lines:
+            # The reader may lag behind the end of the run. ``run`` stays usable if ``watch`` drops it meanwhile.
+            parser = run.parser
             caught_up = await wait_until(
-                lambda: followed.first_error.is_complete or followed.last_line == last_lines[-1],
-                CATCH_UP_SECONDS,
-                0.02,
+                lambda: parser.is_crash_complete or parser.last_line == last_lines[-1], CATCH_UP_SECONDS, 0.02
             )
-            if followed.crash is not None:
-                return followed.crash
-            if caught_up:
-                return await self._crash_in(last_lines, unit_id, driver)
+            if parser.crash is not None:
+                return parser.crash
         lines = last_lines
-        with suppressed(f"read the log of {unit_id}", KvtierError):
-            lines = await tail(unit_id, CRASH_LINES)
+        if not caught_up:
+            with suppressed(f"read the log of {unit_id}", KvtierError):
+                lines = await tail(unit_id, CRASH_LINES)
+        if run is not None:
+            lines = run.skip_survived_lines(lines)
         return await self._crash_in(lines, unit_id, driver)
 
     async def _crash_in(self, lines: Sequence[str], unit_id: str, driver: EngineDriver) -> Crash | None:
-        stats = _DriverStats()
+        parser = OutputParser(driver, self._tag_of(unit_id))
 
         def read() -> None:
             for start in range(0, len(lines), MAX_BATCH_LINES):
-                _read_batch(driver, lines[start : start + MAX_BATCH_LINES], stats)
-                if stats.fault is not None or stats.first_error.is_complete:
+                parser.parse_batch(lines[start : start + MAX_BATCH_LINES])
+                if parser.fault is not None or parser.is_crash_complete:
                     return
 
         with suppressed(f"parse the last lines of {unit_id}", PluginError):
             await self._calls.ask(f"read_line() for the end of {unit_id}", read, seconds=DRIVER_SECONDS)
-        return stats.crash
+        return parser.crash
 
     async def close(self) -> None:
-        tasks = [task for _, task in self._tasks.values()]
+        tasks = [run.task for run in self._runs.values()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        self._tasks.clear()
+        self._runs.clear()
 
-    async def _read(self, unit_id: str, instance: str, driver: EngineDriver, stats: _DriverStats) -> None:
+    def _find_run(self, unit_id: str, instance: str) -> _FollowedRun | None:
+        run = self._runs.get(unit_id)
+        return run if run is not None and run.instance == instance else None
+
+    async def _read(self, unit_id: str, instance: str, parser: OutputParser) -> None:
         """Feeds the output to the driver. It owns the task that follows the log, and cancels it however it ends."""
         lines: asyncio.Queue[str] = asyncio.Queue(MAX_WAITING)
         follower = spawn(f"follow the output of {unit_id}", self._follow_into(lines, unit_id, instance))
         try:
-            while stats.fault is None:
+            while parser.fault is None:
                 batch = await _next_batch(lines, follower)
                 if not batch:
                     return
                 try:
                     parsed = await self._calls.ask(
                         f"read_line() for {unit_id}",
-                        functools.partial(_read_batch, driver, batch, stats),
+                        functools.partial(parser.parse_batch, batch),
                         seconds=DRIVER_SECONDS,
                     )
                 except PluginError as error:
-                    stats.fault = f"its driver is not asked any more to read its output: {error.message}"
+                    parser.fault = f"its driver is not asked any more to read its output: {error.message}"
                 else:
-                    self._take(unit_id, instance, parsed)
-                problem = stats.fault or stats.error
+                    self._store_batch(unit_id, instance, parsed, run_has_tag=parser.has_seen_tag)
+                problem = parser.fault or parser.error
                 if problem is not None:
                     self.problems[unit_id] = problem
         finally:
             follower.cancel()
 
-    def _take(self, unit_id: str, instance: str, batch: _ParsedBatch) -> None:
+    def _store_batch(self, unit_id: str, instance: str, batch: ParsedBatch, *, run_has_tag: bool) -> None:
         if batch.values is None:
             return
         earlier = self.readings.get(unit_id, EngineObservation())
-        total = earlier.failed_loads
-        for line, report in batch.failures:
-            total = (total or 0) + self.failed_loads.count(unit_id, instance, line, report, time.monotonic())
-        self.readings[unit_id] = merged(earlier, batch.values).model_copy(update={"failed_loads": total})
+        self.readings[unit_id] = merged(earlier, batch.values.model_copy(update={"failed_loads": None}))
+        now = time.monotonic()
+        for line, report, is_genuine in batch.load_reports:
+            if is_genuine:
+                self._add_failed_loads(unit_id, self.failed_loads.count(unit_id, instance, line, report, now))
+            elif run_has_tag:
+                self.failed_loads.reject(unit_id, instance, line, now)
+            else:
+                self.failed_loads.defer(unit_id, instance, line, report, now)
+
+    def _add_failed_loads(self, unit_id: str, loads: int) -> None:
+        if reading := self.readings.get(unit_id):
+            total = (reading.failed_loads or 0) + loads
+            self.readings[unit_id] = reading.model_copy(update={"failed_loads": total})
 
     async def _follow_into(self, lines: asyncio.Queue[str], unit_id: str, instance: str) -> None:
         with suppressed(f"follow the output of {unit_id}", KvtierError):
@@ -181,42 +239,18 @@ def watch_output(
 ) -> None:
     """Follows the running engines among ``units`` and reports fatal lines to the supervisor. Call it periodically."""
     followed = {}
+    is_serving = {}
     for unit in units:
         view = supervisor.view(unit.id)
         driver = find_driver(unit.plugin) if unit.plugin else None
         if view is not None and view.pid and view.instance and driver is not None:
             followed[unit.id] = (view.instance, driver)
+            is_serving[unit.id] = view.serving
     lines.watch(followed)
     for unit_id, (instance, _) in followed.items():
+        lines.forget_survived_crash(unit_id, is_serving=is_serving[unit_id], now_seconds=time.monotonic())
         crash = lines.crash(unit_id, instance)
         supervisor.report_output(unit_id, instance, crash.cause if crash else None)
-
-
-@dataclasses.dataclass(slots=True)
-class _DriverStats:
-    """A driver's progress, errors and slow calls on one instance's output. ``fault`` is why it was disabled."""
-
-    since_seconds: float = dataclasses.field(default_factory=time.monotonic)
-    slow: int = 0
-    errors: int = 0
-    error: str | None = None
-    fault: str | None = None
-    first_error: FirstError = dataclasses.field(default_factory=FirstError)
-    crash: Crash | None = None  # as of the last batch; ``first_error`` belongs to the driver's thread
-    last_line: str = ""
-
-
-@dataclasses.dataclass(slots=True)
-class _ParsedBatch:
-    """The newest value of each kind in some lines, and those of them that tell of failed loads."""
-
-    values: EngineObservation | None = None
-    failures: list[tuple[str, EngineObservation]] = dataclasses.field(default_factory=list)
-
-    def add(self, line: str, parsed: EngineObservation) -> None:
-        self.values = parsed if self.values is None else merged(self.values, parsed)
-        if parsed.failed_loads:
-            self.failures.append((line, parsed))
 
 
 async def _next_batch(lines: asyncio.Queue[str], follower: asyncio.Task[None]) -> list[str]:
@@ -231,33 +265,8 @@ async def _next_batch(lines: asyncio.Queue[str], follower: asyncio.Task[None]) -
             first.cancel()
     else:
         batch = []
-    while len(batch) < MAX_BATCH_LINES and not lines.empty():
+    chars = 0
+    while len(batch) < MAX_BATCH_LINES and chars < MAX_BATCH_CHARS and not lines.empty():
         batch.append(lines.get_nowait())
+        chars += len(batch[-1])
     return batch
-
-
-def _read_batch(driver: EngineDriver, batch: Sequence[str], stats: _DriverStats) -> _ParsedBatch:
-    """Parses the lines. Runs in its own thread."""
-    combined = _ParsedBatch()
-    for line in batch:
-        started = time.thread_time()  # CPU time: a busy machine is not the driver's fault
-        try:
-            parsed = driver.read_line(line[:MAX_LINE_CHARS])
-            if parsed is not None and not isinstance(parsed, EngineObservation):
-                raise TypeError(f"read_line() returned {type(parsed).__name__}")
-        except Exception as error:  # noqa: BLE001 - plugin code may raise anything
-            stats.errors += 1
-            stats.error = f"its driver cannot read a line of its output: {describe_exception(error)}"
-        else:
-            stats.first_error.read(line[:MAX_LINE_CHARS], parsed.fatal if parsed else None)
-            if parsed is not None:
-                combined.add(line, parsed)
-        stats.slow += time.thread_time() - started > SLOW_SECONDS
-        if stats.errors >= MAX_ERRORS or stats.slow >= MAX_SLOW:
-            fault = "fails" if stats.errors >= MAX_ERRORS else "is too slow"
-            stats.fault = f"its driver {fault} at reading its output and is not asked any more"
-            break
-    # The crash comes first: final_crash, on the event loop, takes it as soon as it sees the last line.
-    stats.crash = stats.first_error.crash
-    stats.last_line = batch[-1] if batch else ""
-    return combined

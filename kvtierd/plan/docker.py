@@ -324,6 +324,14 @@ def wrapper_options(argv: Sequence[str]) -> dict[str, str]:
     return dict(zip(words[::2], words[1::2], strict=False))
 
 
+def with_passed_variable(argv: tuple[str, ...], name: str) -> tuple[str, ...]:
+    """Returns a unit's command, changed so that its container, if it has one, gets this variable of the unit."""
+    if container_of(argv) is None:
+        return argv
+    after_run = argv.index("run", argv.index("--", argv.index(_WRAPPER))) + 1
+    return (*argv[:after_run], "-e", name, *argv[after_run:])
+
+
 def container_of(argv: Sequence[str]) -> tuple[str, str] | None:
     """The container that a unit's command runs in: its name and the docker program; ``None``: it runs in none."""
     options = wrapper_options(argv)

@@ -270,6 +270,8 @@ class EngineObservation(Record):
             source that has reported most counts.
         failed_load_id, failed_load_lines: From ``read_line``: what is equal in the successive lines that a source writes for
             one load, and their number if it is known. Without a source, the id is the same on all ranks and counts once.
+        l3_failed_tokens: Tokens that were found in L3 but whose transfer failed. For a driver with ``logs_client_text``,
+            its growth confirms the failed loads from ``read_line``.
         ttft_buckets, l3_load_buckets: Histograms of the time to the first token and of one load from L3: upper bound in
             seconds (infinity last) to how many took at most that. ``read_buckets`` makes them.
         ttft_count, ttft_sum_seconds: The first histogram's count and sum. With ``prefill_*`` they show if the pool pays.
@@ -326,6 +328,7 @@ class EngineObservation(Record):
     failed_load_source: str | None = None
     failed_load_id: str | None = None
     failed_load_lines: int | None = None
+    l3_failed_tokens: int | None = None
 
 
 class TierTokens(Record):

@@ -92,7 +92,10 @@ class UnitBackend(Protocol):
         ...
 
     async def tail(self, unit_id: str, lines: int = 20) -> builtins.list[str]:
-        """The last output lines of the current or last run (stdout and stderr in order), undecodable bytes replaced."""
+        """The last output lines of the current or last run (stdout and stderr in order), undecodable bytes replaced.
+
+        Here and in ``follow``, the rest of a line that the log has cut is a ``client_text.Continuation``.
+        """
         ...
 
     async def logged(self, unit_id: str, text: str) -> bool:

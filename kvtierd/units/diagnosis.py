@@ -1,8 +1,8 @@
 """Diagnoses an ended run from its exit status and last output: cause, whether a retry can help, and remedy. Pure.
 
 The cause is a fatal pattern of the driver, else the first error of an announced crash, the newest error or the last line.
-After a failed start, fatal patterns are searched for in the last ``START_LINES``. A unit that has been ready may have
-logged a client's text that looks like one, so only its last ``RECENT_LINES`` are searched.
+After a failed start, fatal patterns are searched for in the last ``START_LINES``. A unit that has been ready has
+survived its older lines, so only its last ``RECENT_LINES`` are searched.
 """
 
 from __future__ import annotations
@@ -69,16 +69,24 @@ class Diagnosis(NamedTuple):
 
 
 def diagnose(
-    spec: UnitSpec, end: ProcessExit, output: Sequence[str], *, during_start: bool, crash: str = ""
+    spec: UnitSpec,
+    end: ProcessExit,
+    output: Sequence[str],
+    *,
+    during_start: bool,
+    crash: str = "",
+    may_quote_clients: bool = False,
 ) -> Diagnosis:
     """Diagnoses an ended run.
 
     Args:
-        during_start: It was never ready, so its output contains no text from clients.
+        during_start: It was never ready.
         crash: The first error of the crash, if the engine has announced one. SGLang kills itself after a crash,
             so SIGKILL or SIGTERM then does not count as a kill from outside.
+        may_quote_clients: A client may have written any line, so no line rules out another try. A lasting fault shows
+            again in the next start.
     """
-    fatal_patterns = spec.restart.fatal_patterns
+    fatal_patterns = () if may_quote_clients else spec.restart.fatal_patterns
     if during_start and crash and any(pattern in crash for pattern in fatal_patterns):
         return Diagnosis(crash, fatal=True)
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from kvtierd.units.cann_report import CannReport
+from kvtierd.units.client_text import without_request
 from kvtierd.units.output_lines import OutputLine, is_routine, shortened, split_line
 from kvtierd.units.tracebacks import (
     CANN_LINES,
@@ -65,7 +66,7 @@ class FirstError:
             if not self._sign and (self._suspects or self._cann):
                 self._forget(split_line(line).process)
             return
-        parts = split_line(line)
+        parts = split_line(without_request(line))
         if fatal and not self._sign:
             self._set_doubtful_aside(parts.process)
             follows_error = self._first(ErrorRole.EXCEPTION, ErrorRole.ABORT) is not None

@@ -168,8 +168,10 @@ class _Pass:
         else:
             self.update(holdoff_since=None)
             if probe is not None:
-                self.enter(UnitState.STARTING, self.sample.informative_line or probe.reason)
-        if self.sample.fatal_sign is not None and not self.status.adopted:
+                last_line = "" if self.sample.may_quote_clients else self.sample.informative_line
+                self.enter(UnitState.STARTING, last_line or probe.reason)
+        has_own_fatal_sign = self.sample.fatal_sign is not None and not self.sample.may_quote_clients
+        if has_own_fatal_sign and not self.status.adopted:
             reason = f"{NEVER_READY}: {self.sample.fatal_sign}"
             return self.begin_stop(Cause.FAILURE, reason, saw_fatal_sign=True)
         if now >= start_ends_at(readiness, self.status.run_since, self.sample.progress_at):
@@ -238,7 +240,7 @@ class _Pass:
             problems.append(sample.probe.reason)
         if sample.port_conflict is not None:
             problems.append(sample.port_conflict)
-        if sample.fatal_sign is not None:
+        if sample.fatal_sign is not None and not sample.may_quote_clients:
             problems.append(sample.fatal_sign)
         return [*problems, *sample.problems]
 
@@ -341,7 +343,12 @@ class _Pass:
         output_shows_cause = self.status.saw_fatal_sign or not end.requested
         crash = self.sample.crash if output_shows_cause else ""
         cause, fatal = diagnose(
-            self.run_spec, end, self.sample.last_lines, during_start=self.status.in_start, crash=crash
+            self.run_spec,
+            end,
+            self.sample.last_lines,
+            during_start=self.status.in_start,
+            crash=crash,
+            may_quote_clients=self.sample.may_quote_clients,
         )
         if crash and not end.requested:
             reason = "crashed and ended with SIGKILL" if end.signal == SIGKILL else f"crashed ({reason})"

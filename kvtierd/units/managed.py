@@ -62,6 +62,8 @@ class Managed:
     output: tuple[str, ...] = ()
     crash: str = ""  # the first error of the ended run
     fatal_sign: tuple[str, str] | None = None
+    sign_before_clients: tuple[str, str] | None = None  # ``fatal_sign`` before the last unanswered probe
+    answered_instance: str | None = None  # the last run that has answered a probe
     excused_until: float = 0.0  # see ``Supervisor.excuse_probes``
     last_lines: tuple[str, ...] = ()
     lines_at: float = float("-inf")
@@ -82,6 +84,15 @@ class Managed:
     def running(self) -> bool:
         """Whether the process was alive at the last sample."""
         return self.process is not None and self.process.running
+
+    @property
+    def may_have_had_clients(self) -> bool:
+        """Whether the last run may have taken requests: it has answered a probe, or this daemon has not started it."""
+        if self.process is None:
+            return False
+        is_tracked = self.status.instance == self.process.instance
+        in_start = self.status.in_start if is_tracked else self.status.state is UnitState.STARTING
+        return not in_start or self.answered_instance == self.process.instance
 
     @property
     def is_starting_as_planned(self) -> bool:

@@ -11,16 +11,19 @@ MAX_CAUSE_CHARS: Final = 1000
 _LEVEL_WITHIN_CHARS: Final = 300
 
 COLOUR: Final = re.compile(r"\x1b\[[0-9;]*m")
+_PROCESS: Final = r"\([\w =-]{1,80}\ pid=\d+(?:,\ ip=[\w.:]+)?\)"
 # vLLM writes "(Worker pid=7) ERROR 01-02 03:04:05 [core.py:9] ", PyTorch "[rank0]: " and SGLang
 # "[2026-01-02 03:04:05 TP0] ". Of several names of processes, the last one belongs to the text.
 LOG_PREFIX: Final = re.compile(
-    r"""^(?:(?P<process>\([\w =-]{1,80}\ pid=\d+(?:,\ ip=[\w.:]+)?\)|\[rank\d+\]:)\ ?){0,16}
+    rf"""^(?:(?P<process>{_PROCESS}|\[rank\d+\]:)\ ?){{0,16}}
     (?:\ *(?P<header>
         (?P<level>[A-Z]+)\ [\d-]+\ [\d:.]+\ \[?[^\]\ ]*\]
-        |\[\d{4}-\d\d-\d\d\ [\d:.]+(?:\ [A-Z_]+\d+)*\]
+        |\[\d{{4}}-\d\d-\d\d\ [\d:.]+(?:\ [A-Z_]+\d+)*\]
     )\ ?)?""",
     re.VERBOSE,
 )
+# After the names may stand a log prefix of the operator's, but no header, which has a colon.
+_TRAILING_PROCESS: Final = re.compile(rf"((?:{_PROCESS} ?)+)[^():]{{0,80}}$")
 # The first match counts, because an error or a line of source may quote anything. SGLang's batches have no level.
 _ROUTINE: Final = re.compile(r"(?P<routine>\bINFO\b|(Prefill|Decode) batch\b)|ERROR|Error|Exception|^  |   ")
 # A progress bar does not end its line, so another process continues it: "0/4 [00:00<?, ?it/s](Worker pid=7) ...".
@@ -60,6 +63,13 @@ def split_line(line: str) -> OutputLine:
         indentation=len(rest) - len(text),
         text=text,
     )
+
+
+def split_trailing_process(text: str) -> tuple[str, str]:
+    """Returns the text before the last names of processes, and those names if they stand near its end."""
+    text = COLOUR.sub("", text)
+    names = _TRAILING_PROCESS.search(text, max(0, len(text) - _LEVEL_WITHIN_CHARS))
+    return (text[: names.start()], names[1]) if names else (text, "")
 
 
 def is_routine(line: str) -> bool:

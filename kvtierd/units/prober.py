@@ -83,6 +83,7 @@ class Prober:
             return await self._backend.logged(spec.id, text)
 
         async with self._slots:
+            sign_before_probe = managed.fatal_sign
             result = await run_probes(
                 readiness.probes,
                 timeout_seconds=readiness.timeout_seconds,
@@ -90,6 +91,11 @@ class Prober:
                 # Other units must show that they accept a new connection. MetaService 1.3.0 leaks memory for each.
                 keep=spec.kind == "meta",
             )
+            if result.ok or result.answered:
+                managed.answered_instance = process.instance
+            else:
+                # Only a sign from before the probe: the port may have opened since, and a client written a later one.
+                managed.sign_before_clients = sign_before_probe
             conflict = managed.port_conflict
             if spec.ports and self._port_check_due(managed, result):
                 managed.ports_checked_at = self._clock()

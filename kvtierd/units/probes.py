@@ -16,10 +16,14 @@ NO_STATUS = 0  # no answer has it: then no body is read
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ProbeResult:
-    """The result of a probe. ``reason`` describes a failure for the status line, and is empty on success."""
+    """The result of a probe. ``reason`` describes a failure for the status line, and is empty on success.
+
+    ``answered``: the unit has answered an HTTP request, with whatever status. So clients may reach it too.
+    """
 
     ok: bool
     reason: str = ""
+    answered: bool = dataclasses.field(default=False, compare=False)
 
 
 OK = ProbeResult(ok=True)
@@ -45,7 +49,8 @@ async def run_probes(
             for probe in probes
         )
     )
-    return next((result for result in results if not result.ok), OK)
+    first_failure = next((result for result in results if not result.ok), OK)
+    return dataclasses.replace(first_failure, answered=any(result.answered for result in results))
 
 
 async def run_probe(
@@ -103,9 +108,10 @@ async def _http(probe: HttpProbe, *, keep: bool) -> ProbeResult:
         )
     except HttpError as error:
         return _failed(error.message_with_reason())
+    reason = ""
     if answer.status != probe.status:
-        return _failed(f"{probe.url} answered {answer.status} instead of {probe.status}")
-    if probe.body_contains is not None and probe.body_contains.encode() not in answer.body:
+        reason = f"{probe.url} answered {answer.status} instead of {probe.status}"
+    elif probe.body_contains is not None and probe.body_contains.encode() not in answer.body:
         shown = answer.body[:80].decode(errors="replace")
-        return _failed(f"{probe.url} answered {shown!r} without {probe.body_contains!r}")
-    return OK
+        reason = f"{probe.url} answered {shown!r} without {probe.body_contains!r}"
+    return ProbeResult(ok=not reason, reason=reason, answered=True)

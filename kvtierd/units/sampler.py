@@ -13,6 +13,7 @@ from kvtierd.errors import KvtierError
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import UnitBackend, UnitProcess
+from kvtierd.units.client_text import without_client_text
 from kvtierd.units.container_watch import ContainerWatch
 from kvtierd.units.diagnosis import START_LINES
 from kvtierd.units.managed import Managed
@@ -117,7 +118,7 @@ class Sampler:
             )
             if crashed and self._explain_crash:
                 crash = await self._explain_crash(managed.run_spec, process, lines)
-                (managed.crash,) = await _redacted(managed, [crash])
+                managed.crash = redactor_for(managed)(crash)
             # A retry that has written nothing yet does not hide what the failed run wrote.
             is_retry = process.running and unready and managed.status.failures > 0
             if lines or not is_retry:
@@ -143,8 +144,10 @@ def redactor_for(managed: Managed) -> Redactor:
 
 
 async def _redacted(managed: Managed, lines: Sequence[str]) -> tuple[str, ...]:
-    """The lines without the unit's secrets: engines print their options."""
+    """Returns the lines without clients' text and without the unit's secrets: engines print their options."""
     redact = redactor_for(managed)
-    if len(lines) > LINES_SHOWN:
-        return await asyncio.to_thread(lambda: tuple(map(redact, lines)))
-    return tuple(map(redact, lines))
+
+    def clean_lines() -> tuple[str, ...]:
+        return tuple(map(redact, without_client_text(lines)))
+
+    return await asyncio.to_thread(clean_lines) if len(lines) > LINES_SHOWN else clean_lines()

@@ -70,6 +70,7 @@ class Supervisor:
         prepare: Called before each start of a unit, and returns what to start; ``None``: there is nothing to prepare.
         around_stop: Entered before each stop signal, and left when the unit has ended. A kill does not pass it.
         explain_crash: Called with an ended run and its last lines; returns the first error of its crash, or "".
+        logs_client_text: Whether clients can write into a unit's output once the unit answers.
     """
 
     def __init__(
@@ -86,6 +87,7 @@ class Supervisor:
         prepare: Callable[[UnitSpec], Awaitable[UnitSpec]] | None = None,
         around_stop: AroundStop = lambda _spec: contextlib.nullcontext(),
         explain_crash: ExplainCrash | None = None,
+        logs_client_text: Callable[[UnitSpec], bool] = lambda _spec: False,
         on_event: Callable[[UnitEvent], None] | None = None,
         state_dir: Path | None = None,
         wall_clock: Callable[[], float] = time.time,
@@ -97,6 +99,7 @@ class Supervisor:
         self._gate = gate
         self._expected = expected
         self._stop_gate = stop_gate
+        self._logs_client_text = logs_client_text
         self._on_event = on_event
         self._intents = StopIntents(state_dir)
         self._reported_intent_problem = ""
@@ -383,14 +386,20 @@ class Supervisor:
         age_seconds = 0.0
         probe = None
         fatal_sign = None
+        may_quote_clients = False
         if process is not None:
             age_seconds = self._wall_clock() - process.started_unix_seconds
             # Probes and output are read in the background, so they may be those of the run before a restart.
             if managed.probed_instance == process.instance:
                 is_excused = not managed.status.in_start and self._clock() < managed.excused_until
                 probe = None if is_excused else managed.probe
-            if managed.fatal_sign is not None:
-                instance, text = managed.fatal_sign
+            sign = managed.fatal_sign
+            if self._logs_client_text(managed.run_spec):
+                may_quote_clients = managed.may_have_had_clients
+                if not may_quote_clients:
+                    sign = managed.sign_before_clients
+            if sign is not None:
+                instance, text = sign
                 if instance == process.instance:
                     fatal_sign = text
 
@@ -416,6 +425,7 @@ class Supervisor:
             stop_gate=stop_gate,
             problems=tuple(self._problems.of(spec.id).values()),
             fatal_sign=fatal_sign,
+            may_quote_clients=may_quote_clients,
             last_lines=managed.output,
             crash=managed.crash,
             # For kvtierd's and MemCache's own processes, probe results are more informative than logs.

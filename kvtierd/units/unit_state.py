@@ -91,6 +91,8 @@ class UnitSample:
         problems: Things found wrong elsewhere; they degrade a ready unit.
         fatal_sign: A fatal error found in this run's output. It aborts a start, and degrades a ready unit:
             a serving unit is never stopped because of a log line.
+        may_quote_clients: A client may have written any line of the output, which then decides nothing: it neither
+            aborts a start, nor degrades the unit, nor rules out another try.
         last_lines: The last output of an ended run.
         crash: The first error of an ended run that has announced its crash, or "".
         informative_line: The last informative output line of an engine, or "".
@@ -115,6 +117,7 @@ class UnitSample:
     stop_gate: str | None = None
     problems: tuple[str, ...] = ()
     fatal_sign: str | None = None
+    may_quote_clients: bool = False
     last_lines: tuple[str, ...] = ()
     crash: str = ""
     informative_line: str = ""

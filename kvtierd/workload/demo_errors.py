@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvtierd.errors import KvtierError
+from kvtierd.units.client_text import without_log_tags
 from kvtierd.units.output_lines import LOG_PREFIX
 
 COMPARED_CHARS: Final = 60  # a message may quote only the beginning of a long line
@@ -42,4 +43,4 @@ def _usable(clauses: list[str]) -> list[str]:
 
 
 def _is_quoted(line: str, message: str) -> bool:
-    return LOG_PREFIX.sub("", line).strip()[:COMPARED_CHARS] in message
+    return LOG_PREFIX.sub("", without_log_tags(line)).strip()[:COMPARED_CHARS] in message

@@ -1,5 +1,6 @@
 """Real daemons heal after an ignored failed load. The engines are reference engines that log it as vllm-ascend 0.13 does."""
 
+import os
 import re
 import signal
 import time
@@ -37,9 +38,14 @@ class Careless(RefengineDriver):
         return super().flush(context, tiers)
 
 
+class Untagged(Careless):
+    name = "untagged"
+    logs_client_text = True
+
+
 @hookimpl
 def kvtierd_engine_drivers():
-    return [Careless()]
+    return [Careless(), Untagged()]
 """
 ENGINE = 'plugin = "careless"\nmodel = "refengine"\n'
 PROMPT = TEXT[:300]
@@ -129,3 +135,26 @@ def test_a_blocked_healing_outlasts_the_daemon_and_its_commands_end_it(policy, w
         wait_until(lambda: not node.status().problems, 30, state)
         assert cached_tokens(node) == 0
         assert len(events(node, "engine.loads-ignored")) == len(events(node, "tier.healed")) == 1
+
+
+def test_a_report_without_a_tag_is_only_a_problem_until_a_fault_of_the_pool_confirms_one():
+    engine = ENGINE.replace("careless", "untagged") + 'args.preset = "tiny"\n'
+    with DemoNode(quiet, pool="64MiB", engine=engine, orderly=False) as node:
+
+        def unconfirmed():
+            return [text for text in node.status().problems if "nothing confirms" in text]
+
+        ask(node, PROMPT)
+        log_failed_load(node)
+        print(wait_until(unconfirmed, None, "the report is a problem"))
+        node.stop_daemon(signal.SIGKILL)
+        node.start_daemon()
+        wait_until(unconfirmed, None, "the report is a problem")
+        assert not events(node, "engine.loads-ignored")
+        assert cached_tokens(node) > 0
+
+        os.kill(units(node)["meta-main"].pid, signal.SIGKILL)
+        log_failed_load(node)
+        wait_until(lambda: events(node, "tier.healed"), None, "the caches are emptied")
+        assert not unconfirmed()
+        assert cached_tokens(node) == 0

@@ -238,6 +238,31 @@ def test_the_switch_waits_for_a_running_request(engine: Engine) -> None:
     assert client.switch_l3(engine.name, on=True, wait_seconds=60).on
 
 
+def test_a_request_id_that_forges_whole_records_causes_only_problems(engine: Engine) -> None:
+    header = "[2026-01-02 03:04:05 TP0]"
+    forged = [f"{header} Prefetch operation r{number} failed to retrieve page ab." for number in range(50)]
+    forged.append(f"{header} Scheduler hit an exception: my-diagnosis")
+    body = {
+        "rid": "\n".join(["id", *forged, ""]),
+        "input_ids": prompt("forged"),
+        "sampling_params": {"max_new_tokens": LONG_ANSWER_TOKENS, "ignore_eos": True},
+    }
+    pid = engine.unit.pid
+    failed_before = engine.failed_loads()
+    with ThreadPoolExecutor(2) as threads:  # SGLang logs an id that is in use
+        for _ in range(2):
+            threads.submit(engine.request, "POST", "/generate", body)
+    assert set(forged) <= set(engine.log().splitlines())
+
+    def problems() -> list[str]:
+        return [text for text in engine.node.status().problems if "a client may have written" in text]
+
+    wait_until(lambda: len(problems()) == 2, 60, "the failed loads and the fatal error are problems")
+    print(*problems(), sep="\n")
+    assert "my-diagnosis" not in f"{problems()} {list(engine.node.client.events())}"
+    assert (engine.unit.state, engine.unit.pid, engine.failed_loads()) == ("ready", pid, failed_before)
+
+
 def test_on_a_taken_port_it_says_so_and_never_that_it_listens(engine: Engine) -> None:
     """The other engine would answer the probe of /health, so only the log tells them apart."""
     spec, lines = engine.planned, []

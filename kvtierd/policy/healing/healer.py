@@ -5,6 +5,7 @@ The rule ``wrong-blocks`` or an operator empties the caches. This only observes 
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 
@@ -13,7 +14,7 @@ from kvtierd.base.state_formats import HEALING
 from kvtierd.base.tasks import suppressed
 from kvtierd.base.wording import listed, unit_name
 from kvtierd.cluster.peers.facts import Incident, NodeFacts
-from kvtierd.engines.failed_loads import FailedLoads
+from kvtierd.engines.failed_loads import FailedLoads, UnconfirmedReports
 from kvtierd.engines.keys import KeyKeeper
 from kvtierd.errors import StateError
 from kvtierd.node.identities import UnprovenLoad
@@ -23,7 +24,13 @@ from kvtierd.observe.snapshot import HealingSnapshot
 from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.record import Record
 from kvtierd.plan.units import engine_id
-from kvtierd.policy.healing.incidents import EngineRun, Incidents, remaining_on, takes_part
+from kvtierd.policy.healing.incidents import (
+    EngineRun,
+    Incidents,
+    assume_ignored_load,
+    remaining_on,
+    takes_part,
+)
 from kvtierd.policy.healing.quarantine import Quarantine
 from kvtierd.policy.rules.healing import why_not_heal
 from kvtierd.pool.link import PoolLink
@@ -32,11 +39,13 @@ FRESH_SECONDS = (
     30.0  # a peer that has been silent for longer counts as gone, unless its clients are connected
 )
 POLL_SECONDS = 5.0  # between the master's heartbeats while an incident is open
+SIGN_DELAY_SECONDS = 5.0  # beyond one scrape, until an unconfirmed report of a failed load is a problem
 
 
 class _Stored(Record):
     incidents: tuple[Incident, ...] = ()
     counted_lines: dict[str, tuple[str, list[int]]] = {}  # noqa: RUF012 - see ``FailedLoads.save``
+    unconfirmed_runs: dict[str, str] = {}  # noqa: RUF012 - unit -> instance
 
 
 class Healer:
@@ -62,6 +71,11 @@ class Healer:
         self._file = StateFile(node.state / HEALING.name, HEALING, node.events.damaged)
         self._saved = self._file.load(_Stored.from_stored, _Stored())
         failed_loads.restore(self._saved.counted_lines)
+        for unit, instance in self._saved.unconfirmed_runs.items():
+            failed_loads.unconfirmed[unit] = UnconfirmedReports(
+                instance, -math.inf, -math.inf, may_be_real=True
+            )
+        self._unconfirmed_problems: dict[str, str] = {}  # by unit
         self.incidents = Incidents(self._saved.incidents)
         self.quarantine = Quarantine(pool, self._update)
         # Each unit's last run outlives its process, since its last lines may be read later.
@@ -109,6 +123,7 @@ class Healer:
             node.name, runs, self._peers(), pool_is_readable=self.quarantine.in_force is False
         )
         self._take_purge()
+        self._review_unconfirmed_loads(runs)
         if was_open and not self.incidents.open:
             text = "the pool and every engine that may have held wrong blocks have been emptied"
             node.events.add("info", "tier.healed", text)
@@ -172,6 +187,23 @@ class Healer:
             else:
                 self._purgeable_since[incident.id] = since
 
+    def _review_unconfirmed_loads(self, runs: list[EngineRun]) -> None:
+        """Makes a problem of each unconfirmed report: for the whole run if blocks may be wrong, else for a window."""
+        node = self._node
+        now = time.monotonic()
+        problems = {}
+        for unit, reports in list(self._failed_loads.unconfirmed.items()):
+            run = next((run for run in runs if (run.unit, run.instance) == (unit, reports.instance)), None)
+            may_have_wrong_blocks = reports.may_be_real and self._ignoring.get(unit, False)
+            is_recent = now - reports.last_seconds <= node.settings.policy.window_seconds
+            if run is None or not (may_have_wrong_blocks or is_recent):
+                del self._failed_loads.unconfirmed[unit]
+            elif now - reports.first_seconds >= node.settings.observe.interval + SIGN_DELAY_SECONDS:
+                problems[unit] = self._describe_unconfirmed(run, runs)
+        for unit in sorted(problems.keys() - self._unconfirmed_problems.keys()):
+            node.events.add("warning", "engine.load-unconfirmed", problems[unit], unit=unit)
+        self._unconfirmed_problems = problems
+
     def _why_not_purge(self, incident: Incident) -> str | None:
         """Why a purge from this node would not heal the incident now."""
         node = self._node
@@ -204,9 +236,12 @@ class Healer:
     def _save(self) -> None:
         # In one file, so that no line counts as seen while its incident is lost.
         counted_lines = self._failed_loads.save()
-        if (self.incidents.all, counted_lines) == (self._saved.incidents, self._saved.counted_lines):
+        unconfirmed = self._failed_loads.unconfirmed
+        runs = {unit: reports.instance for unit, reports in unconfirmed.items() if reports.may_be_real}
+        saved = (self._saved.incidents, self._saved.counted_lines, self._saved.unconfirmed_runs)
+        if (self.incidents.all, counted_lines, runs) == saved:
             return
-        stored = _Stored(incidents=self.incidents.all, counted_lines=counted_lines)
+        stored = _Stored(incidents=self.incidents.all, counted_lines=counted_lines, unconfirmed_runs=runs)
         with suppressed("save the state of healing", StateError):  # the status reports a full directory
             self._file.write(stored.model_dump(mode="json"))
             self._saved = stored
@@ -247,7 +282,19 @@ class Healer:
         return None
 
     def problems(self) -> list[str]:
-        return [self._describe(incident) for incident in self.incidents.open]
+        problems = [self._describe(incident) for incident in self.incidents.open]
+        return problems + [f"{unit}: {text}" for unit, text in sorted(self._unconfirmed_problems.items())]
+
+    def _describe_unconfirmed(self, run: EngineRun, runs: list[EngineRun]) -> str:
+        name = unit_name(run.unit)
+        text = (
+            "its log tells of a failed load that nothing confirms; a client may have written that line, so kvtierd"
+            f" does nothing. Read kvtierctl logs {name}"
+        )
+        if not self._ignoring[run.unit]:
+            return f"{text}. If loads keep failing: kvtierctl restart {name}"
+        commands = self._commands(assume_ignored_load(run, runs), must_stop=True)
+        return f"{text}. If the load did fail, answers may be wrong: {', then '.join(commands)}"
 
     def _describe(self, incident: Incident) -> str:
         text = f"{incident.cause}, so cached blocks and answers may be wrong"

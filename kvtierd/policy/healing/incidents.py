@@ -56,6 +56,12 @@ def takes_part(peer: NodeFacts, incident: Incident) -> bool:
     return _report_of(peer, incident) is not None
 
 
+def assume_ignored_load(run: EngineRun, runs: Sequence[EngineRun]) -> Incident:
+    """Returns the incident that an ignored load of this run would open, without opening it."""
+    incident = Incident(run.plugin, run.weights)
+    return _with_suspects(incident, _sharing(incident, runs))
+
+
 class Incidents:
     """One node's newest incident for each plugin and weights.
 

@@ -38,7 +38,7 @@ from kvtierd.units.shim.link import (
     launch,
     read_answer,
 )
-from kvtierd.units.shim.log_reader import OutputFollower, last_lines
+from kvtierd.units.shim.log_reader import OutputFollower, decode_line, last_lines
 
 KILL_LIMIT_SECONDS = 15.0  # after SIGKILL; the keeper gives up waiting after 10
 FOLLOW_POLL_SECONDS = 0.2  # collects a busy log's lines into batches
@@ -223,7 +223,7 @@ class ShimBackend:
         raw_lines = await asyncio.to_thread(last_lines, self._log_path(unit_id), lines, since)
         if not raw_lines and record["exit"] is not None:
             return builtins.list(record.get("last_lines", ()))[-lines:]
-        return [line.decode(errors="replace") for line in raw_lines]
+        return [decode_line(line) for line in raw_lines]
 
     async def logged(self, unit_id: str, text: str) -> bool:
         """Whether the current run wrote this text. The shim looks for the texts of the specification's log probes."""
@@ -248,7 +248,7 @@ class ShimBackend:
             while True:
                 raw_lines = await asyncio.to_thread(read)
                 for line in raw_lines:
-                    yield line.decode(errors="replace")
+                    yield decode_line(line)
                 if follower.at_end:
                     await asyncio.sleep(FOLLOW_POLL_SECONDS)
                     await watch.wait(FOLLOW_IDLE_SECONDS)

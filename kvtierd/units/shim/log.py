@@ -96,13 +96,15 @@ class OutputLog:
     def recent_lines(self, count: int, longest: int = 2000) -> list[str]:
         """The last lines from memory (32 KiB are kept), whether or not they reached the disk."""
         lines = self._recent.decode(errors="replace").splitlines()
+        if len(self._recent) >= RECENT_BYTES:
+            del lines[:1]  # it lacks its beginning, and may be the middle of a prompt
         return [line[:longest] for line in lines[-count:]] if count > 0 else []
 
     def _take(self, data: bytes) -> bool:
         text_appeared = self._look_for_texts(data)
         line_was_open = self._line_bytes > 0
-        data = self._split_long_line(data)
         self._recent = (self._recent + data)[-RECENT_BYTES:]
+        data = self._split_long_line(data)
         if self._size < self.max_bytes:
             self._append(data)
         elif not line_was_open:

@@ -11,10 +11,33 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
+from kvtierd.units.client_text import Continuation
+from kvtierd.units.shim.log import MAX_LINE_BYTES
+
 # To find the last lines, the larger of these two is read at most.
 TAIL_BYTES = 1024 * 1024
 TAIL_BYTES_PER_LINE = 200
 FOLLOW_BYTES = 1024 * 1024  # the most that one call of OutputFollower.read takes
+
+
+class _ContinuationBytes(bytes):
+    """A line whose beginning the writer or the reader has cut off."""
+
+
+def decode_line(line: bytes) -> str:
+    """Decodes a line that this module has read. The rest of a cut line becomes a ``Continuation``."""
+    text = line.decode(errors="replace")
+    return Continuation(text) if isinstance(line, _ContinuationBytes) else text
+
+
+def _mark_continuations(lines: list[bytes], *, first_continues: bool) -> list[bytes]:
+    """Marks each line that follows a line of the greatest length, where the writer cuts."""
+    marked = []
+    continues = first_continues
+    for line in lines:
+        marked.append(_ContinuationBytes(line) if continues else line)
+        continues = len(line) >= MAX_LINE_BYTES
+    return marked
 
 
 class _Opened(NamedTuple):
@@ -58,10 +81,11 @@ def _open_newest_first(path: Path) -> Iterator[_Opened]:
         index += 1
 
 
-def _tail(files: list[_Opened], count: int, since: tuple[int, int] | None) -> bytes:
-    """The bytes that hold the last ``count`` lines of these files (newest first), perhaps more."""
+def _tail(files: list[_Opened], count: int, since: tuple[int, int] | None) -> list[bytes]:
+    """Returns at least the last ``count`` lines of these files (newest first), then the unfinished line or b""."""
     run_inode, run_offset = since or (None, 0)
     data = b""
+    budget_is_spent = False
     for file, inode, size_bytes in files:
         run_began_here = inode == run_inode
         wanted_start = run_offset if run_began_here else 0
@@ -73,13 +97,14 @@ def _tail(files: list[_Opened], count: int, since: tuple[int, int] | None) -> by
         has_enough_lines = data.count(b"\n") > count  # one more, since the first line may be cut
         if run_began_here or budget_is_spent or has_enough_lines:
             break
-    return data
+    lines = _mark_continuations(data.split(b"\n"), first_continues=False)
+    if budget_is_spent:
+        # The first line lacks its beginning, so its length does not tell whether the second line continues it.
+        lines[:2] = map(_ContinuationBytes, lines[:2])
+    return lines
 
 
-def _last(data: bytes, count: int) -> list[bytes]:
-    lines = data.split(b"\n")
-    if not lines[-1]:
-        lines.pop()
+def _last(lines: list[bytes], count: int) -> list[bytes]:
     return lines[-count:] if count > 0 else []
 
 
@@ -92,7 +117,8 @@ def last_lines(path: Path, count: int, since: tuple[int, int] | None = None) -> 
         since: Inode and offset where the run began; lines before it are left out. ``None``: all that is kept.
     """
     with _log_files(path) as files:
-        return _last(_tail(files, count, since), count)
+        lines = _tail(files, count, since)
+    return _last(lines if lines[-1] else lines[:-1], count)
 
 
 class OutputFollower:
@@ -113,13 +139,9 @@ class OutputFollower:
         self.at_end = False
         self._path = path
         self._file: BinaryIO | None = None
-        self._unfinished = b""
-        self._first: list[bytes] = []
         with _log_files(path) as files:
-            data = _tail(files, lines, since)
-            if data and not data.endswith(b"\n"):
-                data, _, self._unfinished = data.rpartition(b"\n")
-            self._first = _last(data, lines)
+            *existing_lines, self._unfinished = _tail(files, lines, since)
+            self._first = _last(existing_lines, lines)
             if files:
                 newest = files.pop(0)
                 self._file = newest.file
@@ -135,7 +157,9 @@ class OutputFollower:
         self.at_end = not data or self._has_read_all()
         if not data:
             return []
-        *lines, self._unfinished = (self._unfinished + data).split(b"\n")
+        continues = isinstance(self._unfinished, _ContinuationBytes)
+        pieces = (self._unfinished + data).split(b"\n")
+        *lines, self._unfinished = _mark_continuations(pieces, first_continues=continues)
         return lines
 
     def close(self) -> None:

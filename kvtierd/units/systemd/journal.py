@@ -21,6 +21,7 @@ import structlog
 from kvtierd.base.tasks import spawn, suppressed, surviving_endless
 from kvtierd.errors import UnitError
 from kvtierd.units.backend import UnitProcess
+from kvtierd.units.client_text import Continuation
 
 READ_LIMIT_SECONDS = 10.0
 SYNC_LIMIT_SECONDS = 3.0
@@ -33,7 +34,10 @@ KEPT_RUNS = 256
 BACKOFF_SECONDS = 1.0
 OVERLAP_SECONDS = 2.0
 MAX_BACKOFF_SECONDS = 30.0
-_FIELDS = "MESSAGE,_SYSTEMD_INVOCATION_ID,_STREAM_ID"
+_FIELDS = "MESSAGE,_SYSTEMD_INVOCATION_ID,_STREAM_ID,_LINE_BREAK,_PID"
+# journald also ends an entry when another process writes. A shorter unfinished line is a prefix or a progress bar.
+INTERRUPTED_WRITE_CHARS = 4096
+CONTEXT_LINES = 16  # read before the wanted lines, to tell whether the first of those continue a line
 
 _log = structlog.get_logger(__name__)
 
@@ -45,6 +49,8 @@ class JournalEntry(NamedTuple):
     instance: str
     text: str
     stream: str = ""
+    pid: str = ""
+    line_break: str = ""  # why journald has ended the entry; "" for a newline
 
     def is_after(self, other: JournalEntry) -> bool:
         """Whether it was written later; journald numbers all entries (``i=`` in the cursor, of the series ``s=``)."""
@@ -75,7 +81,31 @@ def parse_entry(line: bytes) -> JournalEntry | None:
         return None
     if not isinstance(cursor, str) or not isinstance(instance, str):
         return None
-    return JournalEntry(cursor, instance, text[:MAX_LINE_CHARS], str(entry.get("_STREAM_ID", "")))
+    return JournalEntry(
+        cursor,
+        instance,
+        text[:MAX_LINE_CHARS],
+        stream=str(entry.get("_STREAM_ID", "")),
+        pid=str(entry.get("_PID", "")),
+        line_break=str(entry.get("_LINE_BREAK", "")),
+    )
+
+
+class ContinuationMarker:
+    """Finds the entries that continue a line which journald has cut. It must see the entries in order."""
+
+    def __init__(self) -> None:
+        self._pids_in_cut_line: set[str] = set()
+
+    def mark(self, entry: JournalEntry) -> JournalEntry:
+        """Returns the entry, with a ``Continuation`` as its text if it continues a line."""
+        continues = entry.pid in self._pids_in_cut_line
+        is_long = continues or len(entry.text) >= INTERRUPTED_WRITE_CHARS
+        if entry.line_break in {"line-max", "nul"} or (entry.line_break == "pid-change" and is_long):
+            self._pids_in_cut_line.add(entry.pid)
+        else:
+            self._pids_in_cut_line.discard(entry.pid)
+        return entry._replace(text=Continuation(entry.text)) if continues else entry
 
 
 def _arguments(*more: str) -> list[str]:
@@ -172,7 +202,12 @@ async def read(arguments: Sequence[str], limit_seconds: float = READ_LIMIT_SECON
 
 async def last_lines(instance: str, count: int) -> list[JournalEntry]:
     """The last lines of one run, oldest first."""
-    return await read([f"--lines={max(0, count)}", *of_run(instance)]) if count > 0 else []
+    return await _read_last(of_run(instance), count, ContinuationMarker()) if count > 0 else []
+
+
+async def _read_last(matches: Sequence[str], count: int, marker: ContinuationMarker) -> list[JournalEntry]:
+    entries = await read([f"--lines={count + CONTEXT_LINES}", *matches])
+    return [marker.mark(entry) for entry in entries][-count:]
 
 
 async def final_lines(process: UnitProcess, service: str, count: int) -> list[str]:
@@ -189,7 +224,7 @@ async def final_lines(process: UnitProcess, service: str, count: int) -> list[st
     newest = await read(["--lines=1", *run, "+", *main, "+", *of_service(service)])
     if newest and newest[0].stream and _written_since(newest[0], process):
         run += ["+", f"_STREAM_ID={newest[0].stream}"]
-    return [entry.text for entry in await read([f"--lines={count}", *run])]
+    return [entry.text for entry in await _read_last(run, count, ContinuationMarker())]
 
 
 def _written_since(entry: JournalEntry, process: UnitProcess) -> bool:
@@ -212,7 +247,8 @@ async def follow(matches: Sequence[str], lines: int) -> AsyncIterator[str]:
     """
     # Taken before the read, so that lines written during it are not missed.
     since = f"--since=@{time.time() - OVERLAP_SECONDS:.0f}"
-    before = await read([f"--lines={max(1, lines)}", *matches])
+    marker = ContinuationMarker()
+    before = await _read_last(matches, max(1, lines), marker)
     for entry in before[-lines:] if lines > 0 else ():
         yield entry.text
     # Not by one call with --lines: that one may miss what comes when there was nothing before (systemd 252).
@@ -221,7 +257,7 @@ async def follow(matches: Sequence[str], lines: int) -> AsyncIterator[str]:
         assert process.stdout is not None
         async for entry in _entries(process.stdout):
             if not before or entry.is_after(before[-1]):
-                yield entry.text
+                yield marker.mark(entry).text
     raise UnitError(
         "journalctl ended", hint="Look at `systemctl status systemd-journald`.", code="unit.journal"
     )
@@ -352,14 +388,16 @@ class LastLines:
         while True:
             # From a little earlier: between its start and its first read nothing may be missed.
             since = f"--since=@{time.time() - OVERLAP_SECONDS:.0f}"
+            marker = ContinuationMarker()
             with surviving_endless("following the journal"):
                 try:
                     async with _running(_arguments("--follow", "--no-tail", since, *match)) as process:
                         assert process.stdout is not None
                         async for entry in _entries(process.stdout):
                             backoff = BACKOFF_SECONDS
+                            marked = marker.mark(entry)
                             if entry.instance in self._runs:
-                                self._runs[entry.instance].add(entry)
+                                self._runs[entry.instance].add(marked)
                 except UnitError as error:
                     _log.warning("the journal cannot be followed", why=error.message)
             # Lines are missed until journalctl runs again, so the next ``tail`` must read the journal.

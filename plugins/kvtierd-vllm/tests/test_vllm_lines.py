@@ -221,7 +221,19 @@ noise = st.text(st.characters(exclude_characters="\n", exclude_categories=["Cs"]
     lambda text: (
         not any(
             piece in text
-            for piece in ("%", "#", ":", "Engine", "died", "front-end", "Received", "Failed", "Generated")
+            for piece in (
+                "%",
+                "#",
+                ":",
+                "Engine",
+                "died",
+                "front-end",
+                "equest",
+                "req_id",
+                "prompt=",
+                "Failed",
+                "Generated",
+            )
         )
     )
 )
@@ -245,6 +257,12 @@ def test_what_stands_around_a_record_changes_nothing(name: str, prefix: str, end
         said = said | {"failed_load_source": "TP1"}
     if name == "died":
         prefix, said = f"{prefix} ", {"fatal": said["fatal"]}
+    # An error in these places is a quotation.
+    is_inside_routine_record = prefix.startswith(PREFIXES[0])
+    if "failed_loads" in said and (is_inside_routine_record or prefix.startswith("(ApiServer")):
+        said = {}
+    if "fatal" in said and is_inside_routine_record:
+        said = {}
     assert read(f"{prefix}{line}{end}") == said
 
 

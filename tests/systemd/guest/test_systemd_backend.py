@@ -18,6 +18,7 @@ import pytest
 
 from kvtierd.errors import UnitError
 from kvtierd.units import choice
+from kvtierd.units.client_text import without_client_text
 from kvtierd.units.owned import owned_pids
 from kvtierd.units.systemd import backend as systemd_backend
 from kvtierd.units.systemd import journal
@@ -293,6 +294,15 @@ async def test_systemd_executed_again_in_mid_start_starts_everything_once(backen
             ["pgrep", "-fc", f"# once{number}$"], capture_output=True, text=True, check=False
         )
         assert running.stdout.strip() == "1"
+
+
+async def test_the_rest_of_a_line_that_journald_cuts_is_a_continuation(backend: SystemdBackend) -> None:
+    await backend.start(unit("import time\nprint('head' + 'x' * 70000 + '\\0rest\\nnext')\ntime.sleep(300)"))
+    lines = await wait_lines(backend, ID, 4)
+    assert [line[:4] for line in without_client_text(lines)] == ["head", "next"]
+    following = backend.follow(ID, 3)
+    assert without_client_text([await anext(following) for _ in range(3)]) == ["next"]
+    await following.aclose()
 
 
 async def test_a_restarted_journald_costs_nothing(backend: SystemdBackend) -> None:

@@ -4,7 +4,9 @@ import threading
 import pytest
 
 from kvtierd.engines import output as module
-from kvtierd.engines.output import LineObserver, merged
+from kvtierd.engines import output_parser
+from kvtierd.engines.output import LineObserver
+from kvtierd.engines.output_parser import merged
 from kvtierd.plan.engine import EngineObservation
 from tests.support.mentions import Mentions
 from tests.support.waiting import until
@@ -91,17 +93,17 @@ async def test_a_driver_that_raises_is_named_and_then_left_alone(output):
     await until(lambda: "e" in observer.readings)
     assert observer.readings["e"].kv_tokens == 5, "one bad line costs only itself"
     await until(lambda: "ZeroDivisionError" in observer.problems.get("e", ""))
-    say(output, "e", *["boom"] * module.MAX_ERRORS, "tokens=9")
+    say(output, "e", *["boom"] * output_parser.MAX_ERRORS, "tokens=9")
     await until(lambda: "not asked any more" in observer.problems.get("e", ""))
     assert observer.readings["e"].kv_tokens == 5
     await observer.close()
 
 
 async def test_a_driver_that_is_slow_again_and_again_is_left_alone(output, monkeypatch):
-    monkeypatch.setattr(module, "SLOW_SECONDS", -1.0)
+    monkeypatch.setattr(output_parser, "SLOW_SECONDS", -1.0)
     observer = LineObserver(output.follow)
     observer.watch({"e": ("one", Driver())})
-    say(output, "e", *["x"] * (module.MAX_SLOW + 5))
+    say(output, "e", *["x"] * (output_parser.MAX_SLOW + 5))
     await until(lambda: "too slow" in observer.problems.get("e", ""))
     await observer.close()
 

@@ -113,6 +113,29 @@ async def test_engines_that_were_just_adopted_are_left_alone_until_they_are_read
     assert lab.decide() == ()
 
 
+async def test_an_unconfirmed_load_is_only_a_problem_which_lasts_for_the_run_if_blocks_may_be_wrong(lab):
+    long_ago = time.monotonic() - 2 * lab.node.settings.policy.window_seconds
+    for unit in (A, B):
+        lab.loads.defer(unit, "1", "a line", EngineObservation(failed_loads=1), long_ago)
+    await lab.rounds()
+    assert (lab.decide(), lab.status["quarantined"]) == ((), False)
+    assert event_kinds(lab.node) == ["engine.load-unconfirmed"]
+    lab.start_daemon()
+    await lab.rounds()
+    (problem,) = lab.healer.problems()
+    assert f"kvtierctl stop {A}, then kvtierctl stop {B}, then kvtierctl purge --yes" in problem
+    lab.restart_both()
+    await lab.rounds()
+    assert lab.healer.problems() == []
+
+
+async def test_a_report_without_the_runs_tag_is_a_problem_for_one_window(lab):
+    for age_seconds, problem_count in [(2 * lab.node.settings.policy.window_seconds, 0), (30, 1)]:
+        lab.loads.reject(A, "1", "a line", time.monotonic() - age_seconds)
+        await lab.rounds()
+        assert len(lab.healer.problems()) == problem_count
+
+
 async def test_an_engine_that_recomputes_needs_no_healing(lab):
     await lab.fail(B)
     assert (lab.healer.snapshot(), event_kinds(lab.node)) == (None, [])

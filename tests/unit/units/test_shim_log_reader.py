@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.units.shim.log import OutputLog
-from kvtierd.units.shim.log_reader import OutputFollower, last_lines
+from kvtierd.units.client_text import without_client_text
+from kvtierd.units.shim.log import MAX_LINE_BYTES, OutputLog
+from kvtierd.units.shim.log_reader import OutputFollower, decode_line, last_lines
 
 
 @pytest.fixture
@@ -116,3 +117,19 @@ def test_follower_notices_a_file_emptied_in_place(path: Path) -> None:
     path.write_bytes(b"new\n")
     assert read_all(follower) == [b"new"]
     follower.close()
+
+
+def test_the_rest_of_a_cut_line_is_known_wherever_the_reading_begins(path: Path) -> None:
+    def own_lines(lines):
+        return [line[:4] for line in without_client_text(map(decode_line, lines))]
+
+    log = OutputLog(str(path), 10, 5)  # it rotates at the cut
+    early = OutputFollower(path, 0)
+    log.write(b"head" + b"x" * MAX_LINE_BYTES)
+    late = OutputFollower(path, 0)
+    assert own_lines(read_all(early)) == ["head"]
+    log.write(b"rest\nnext\n")
+    assert own_lines(read_all(early)) == own_lines(read_all(late)) == ["next"]
+    assert own_lines(last_lines(path, 2)) == log.recent_lines(5) == ["next"]
+    early.close()
+    late.close()

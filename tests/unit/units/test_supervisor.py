@@ -20,6 +20,7 @@ from kvtierd.plan.model import KeyPlan, LogProbe, Readiness, RestartPolicy, Stop
 from kvtierd.units import procfs
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.managed import Managed
+from kvtierd.units.probes import ProbeResult
 from kvtierd.units.supervisor import Supervisor
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitEvent, UnitView
@@ -631,6 +632,41 @@ async def test_a_fatal_sign_counts_for_the_run_that_said_it(world: World) -> Non
     world.supervisor.report_output("kvtier-engine-a", world.view().instance, None)
     await world.steps(1)
     assert world.view().state is UnitState.READY
+
+
+@pytest.mark.parametrize("logs_client_text", [True, False], ids=["clients", "control"])
+async def test_a_clients_line_neither_degrades_an_engine_nor_prevents_its_restart(logs_client_text) -> None:
+    world = World(logs_client_text=lambda _spec: logs_client_text)
+    world.plan = [spec(restart=RestartPolicy(fatal_patterns=("No module named",)))]
+    await world.steps()
+    world.supervisor.report_output("kvtier-engine-a", world.view().instance, "the worker died")
+    await world.steps(1)
+    assert world.view().state is (UnitState.READY if logs_client_text else UnitState.DEGRADED)
+    world.backend.lines["kvtier-engine-a"] = [
+        "No module named x",
+        "Received request r: prompt: 'my diagnosis'",
+    ]
+    world.backend.end("kvtier-engine-a")
+    await world.steps()
+    assert world.view().state is (UnitState.BACKOFF if logs_client_text else UnitState.FAILED)
+    assert "diagnosis" not in f"{world.view()} {world.events}"
+    await world.supervisor.close()
+
+
+@pytest.mark.parametrize("answers", [True, False], ids=["clients", "control"])
+async def test_a_fatal_sign_ends_a_start_only_if_a_later_probe_gets_no_answer(monkeypatch, answers) -> None:
+    probe = mock.AsyncMock(return_value=ProbeResult(ok=False, reason="refused"))
+    monkeypatch.setattr("kvtierd.units.prober.run_probes", probe)
+    world = World(logs_client_text=lambda _spec: True)
+    world.plan = [spec(readiness=Readiness(probes=(LogProbe(contains="ready"),), deadline_seconds=30))]
+    await world.steps()
+    # The port opens, and a client is quicker than the next probe.
+    probe.return_value = ProbeResult(ok=False, reason="warming up", answered=answers)
+    world.supervisor.report_output("kvtier-engine-a", world.view().instance, "the worker died")
+    await world.steps()
+    await world.steps(6, after=5)
+    assert world.view().state is (UnitState.STARTING if answers else UnitState.BACKOFF)
+    await world.supervisor.close()
 
 
 async def test_extra_checks_decide_about_readiness_and_are_tried_again(

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.errors import UnitError
+from kvtierd.units.client_text import Continuation
 from kvtierd.units.systemd import journal
 from tests.support.waiting import PATIENCE_SECONDS, until
 
@@ -141,7 +142,10 @@ async def test_following_ends_with_its_child(journalctl, tmp_path: Path):
     await follower.aclose()  # type: ignore[attr-defined]
     assert not Path(f"/proc/{pid}").exists()
     first, second = calls.read_text().splitlines()
-    assert "--lines=7 _SYSTEMD_UNIT=kvtier-engine-a.service _TRANSPORT=stdout" in first
+    assert (
+        f"--lines={7 + journal.CONTEXT_LINES} _SYSTEMD_UNIT=kvtier-engine-a.service _TRANSPORT=stdout"
+        in first
+    )
     assert "--follow --no-tail --after-cursor=s=s1;i=2;b=b;m=m;t=t;x=x" in second
 
 
@@ -198,3 +202,23 @@ async def test_last_lines_come_from_memory_once_they_are_known(journalctl, tmp_p
         assert len(calls.read_text().splitlines()) == 2
     finally:
         await lines.close()
+
+
+def test_the_rest_of_a_cut_line_is_the_next_entry_of_its_process() -> None:
+    entries = [
+        ("1", "head", "line-max"),
+        ("1", "middle", "pid-change"),
+        ("2", "a short prefix", "pid-change"),
+        ("1", "end", ""),
+        ("2", "its record", "nul"),
+        ("2", "after a zero byte", ""),
+        ("1", "next line", ""),
+    ]
+    marker = journal.ContinuationMarker()
+    lines = [json.dumps({"_PID": pid, "MESSAGE": text, "_LINE_BREAK": why}) for pid, text, why in entries]
+    texts = [marker.mark(journal.parse_entry(line.encode())).text for line in lines]
+    assert [text for text in texts if isinstance(text, Continuation)] == [
+        "middle",
+        "end",
+        "after a zero byte",
+    ]

@@ -95,6 +95,7 @@ class SglangDriver:
     one_rank_a_device = True
     pool_options = ("--hicache-storage-backend", "--hicache-storage-backend-extra-config")
     multi_host_options = ("--node-rank",)
+    logs_client_text = True
 
     def profile(self, version: str | None) -> ProfileSource:
         recorded = recorded_profile("kvtierd_sglang.profiles", "sglang", version)

@@ -22,13 +22,13 @@ LISTENS: Final = "Uvicorn running on "
 _ANSI: Final = re.compile(r"\x1b\[[0-9;:?]*[ -/]*[@-~]")
 _MAX_TOKENS: Final = re.compile(r"max_total_num_tokens=(\d{1,18}),")
 _KV_POOL: Final = re.compile(
-    r"(?P<name>[A-Za-z]+ )?KV [Cc]ache (?:is )?allocated\."
+    r"(?P<name>\b[A-Za-z]{1,40} )?KV [Cc]ache (?:is )?allocated\."
     r"(?: dtype: [\w.]+,)? #tokens: (?P<tokens>\d{1,18}), "
-    r"(?:KV size: (?P<kv>\d+(?:\.\d+)?) GB|K size: (?P<k>\d+(?:\.\d+)?) GB, V size: (?P<v>\d+(?:\.\d+)?) GB)"
+    r"(?:KV size: (?P<kv>\d{1,9}(?:\.\d+)?) GB|K size: (?P<k>\d{1,9}(?:\.\d+)?) GB, V size: (?P<v>\d{1,9}(?:\.\d+)?) GB)"
 )
 _HOST_POOL: Final = re.compile(
-    r"Allocating (?P<name>[\w -]+?) ?hierarchical KV host pool: (?P<tokens>\d{1,18}) tokens, "
-    r"(?P<size>\d+(?:\.\d+)?) GB host memory"
+    r"Allocating (?P<name>[\w -]{1,80}?) ?hierarchical KV host pool: (?P<tokens>\d{1,18}) tokens, "
+    r"(?P<size>\d{1,9}(?:\.\d+)?) GB host memory"
 )
 
 _FAILED_LOAD: Final = re.compile(
@@ -66,8 +66,9 @@ _LOST_PROCESS: Final = re.compile(
     r"|Subprocess \S{1,80} \(pid=\d+\) crashed with exit code"
     r"|Rank \d+ scheduler (?:died during initialization|is dead)"
 )
-# With --log-requests a line holds the client's own text, which may say anything.
-_CLIENT_TEXT: Final = re.compile(r"(?:Receive|Finish): (?:rid=|obj=)")
+# With --log-requests a line holds the client's own text, which may say anything. The client also chooses the rid.
+_CLIENT_TEXT: Final = re.compile(r'(?:Receive|Receive OpenAI|Finish): obj=|"event": ?"request\.|\brid[=:]')
+_HEADER: Final = re.compile(r"\[\d{4}-\d\d-\d\d [^\]]{8,100}\] ")
 
 
 class KvPool(NamedTuple):
@@ -124,6 +125,9 @@ def read_line(line: str) -> EngineObservation | None:
 
     ``max_total_num_tokens`` is the authority on L1's capacity; the pools' own token figures are not the engine's.
     """
+    may_quote_client = "obj=" in line or "rid" in line or '"event"' in line
+    if may_quote_client and (label := _CLIENT_TEXT.search(line)):
+        line = line[: label.start()]
     if "max_total_num_tokens=" in line:
         return _capacity(plain(line))
     if " batch" in line and "#running-req" in line:
@@ -189,8 +193,10 @@ def _usage(record: str) -> float | None:
 
 
 def _failed_load(text: str) -> EngineObservation | None:
-    match = _FAILED_LOAD.search(text)
-    if match is None or _CLIENT_TEXT.search(text, 0, match.start()):
+    """Reads a report at the beginning of the line's first record. In another log format, it may stand anywhere."""
+    header = _HEADER.search(text)
+    match = _FAILED_LOAD.match(text, header.end()) if header else _FAILED_LOAD.search(text)
+    if match is None:
         return None
     return EngineObservation(failed_loads=1, failed_load_id=match[1] or match[2])
 
@@ -201,7 +207,4 @@ def _fatal(text: str) -> EngineObservation | None:
         positions.append(lost.start())
     if not positions:
         return None
-    at = min(positions)
-    if _CLIENT_TEXT.search(text, 0, at):
-        return None
-    return EngineObservation(fatal=text[at:].strip())
+    return EngineObservation(fatal=text[min(positions) :].strip())

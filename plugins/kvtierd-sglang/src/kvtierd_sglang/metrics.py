@@ -42,8 +42,9 @@ _TTFT: Final = "sglang:time_to_first_token_seconds_bucket"
 _TTFT_COUNT: Final = "sglang:time_to_first_token_seconds_count"
 _TTFT_SUM: Final = "sglang:time_to_first_token_seconds_sum"
 _RESPONSES: Final = "sglang:http_responses_total"
+_UNFULFILLED: Final = "sglang:storage_prefetch_unfulfilled_tokens_total"
 # Exported from the start by a scheduler that has a storage backend, and by no other.
-_STORAGE: Final = ("sglang:storage_prefetch_unfulfilled_tokens_total", "sglang:prefetched_tokens_total")
+_STORAGE: Final = (_UNFULFILLED, "sglang:prefetched_tokens_total")
 _PROGRESS: Final = (_PROMPT, _SCHEDULED, "sglang:generation_tokens_total", "sglang:realtime_tokens_total")
 NAMES: Final = frozenset(
     {
@@ -102,6 +103,7 @@ def observe(text: str) -> EngineObservation:
         l3_query_tokens=_missed(prompt, l1, l2 or 0) if l3 is not None else None,
         l3_hit_tokens=l3,
         l3_written_tokens=_over_replicas(samples.get(_WRITTEN, ())),
+        l3_failed_tokens=_failed_transfer_tokens(samples),
         l1_capacity_tokens=capacity,
         l2_capacity_tokens=_smallest(samples, _HOST_CAPACITY),
         l1_used_ratio=max((s.value for s in samples.get(_USED, ())), default=None),
@@ -123,6 +125,11 @@ def observe(text: str) -> EngineObservation:
         prefill_local_tokens=None if device is None else device + (_scheduled(samples, "host_hit") or 0),
         prefill_l3_tokens=_scheduled(samples, "storage_hit"),
     )
+
+
+def _failed_transfer_tokens(samples: Mapping[str, list[Sample]]) -> int | None:
+    unfulfilled = samples.get(_UNFULFILLED, ())
+    return _over_replicas([s for s in unfulfilled if s.labels.get("reason") == "storage_transfer"])
 
 
 def _unfinished(samples: Mapping[str, list[Sample]]) -> int | None:

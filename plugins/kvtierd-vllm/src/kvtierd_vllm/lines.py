@@ -1,7 +1,7 @@
 """Parses vLLM's log: KV cache capacity and memory, hit rates and fatal errors. No I/O.
 
 The engine's own line may have anything in front of it: process names, a container's or journald's prefix, colour
-codes, an unfinished line of another process. So nothing is anchored at a line's start, and a number counts only
+codes, an unfinished line of another process. So no figure is anchored at a line's start, and a number counts only
 together with its label and its unit: a line that was cut inside a number says nothing. Unknown is ``None``.
 
 The formats are those of vLLM 0.4 to 0.32 and vllm-ascend 0.7 to 0.23 (release sources, public reports and the logs in
@@ -15,12 +15,15 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
+from kvtierd_vllm.records import split_record
+
 MAX_LINE_CHARACTERS: Final = 64 * 1024
 
 
 _ANSI: Final = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
-_COUNT: Final = r"(\d{1,3}(?:,\d{3})+|\d+)"
-_DECIMAL: Final = r"(-?\d+(?:\.\d+)?)"
+# Numbers are bounded, since converting thousands of digits raises an error.
+_COUNT: Final = r"(\d{1,3}(?:,\d{3}){1,5}|\d{1,18})"
+_DECIMAL: Final = r"(-?\d{1,18}(?:\.\d+)?)"
 _UNIT: Final = r"([KMGT]i?B)(?![A-Za-z])"
 _UNIT_BYTES: Final[Mapping[str, int]] = {
     f"{prefix}{infix}B": base**power
@@ -30,12 +33,12 @@ _UNIT_BYTES: Final[Mapping[str, int]] = {
 
 _SIZE: Final = re.compile(rf"KV cache size: {_COUNT} tokens")
 _CONCURRENCY: Final = re.compile(
-    rf"Maximum concurrency for {_COUNT} tokens per request: (\d+(?:,\d{{3}})*(?:\.\d+)?)x"
+    rf"Maximum concurrency for {_COUNT} tokens per request: (\d{{1,18}}(?:,\d{{3}}){{0,5}}(?:\.\d+)?)x"
 )
 # vLLM V0. Its second figure, "# CPU blocks", is the swap space; a CPU's own cache is "# cpu blocks".
 _BLOCKS: Final = re.compile(rf"# (?!CPU )\w+ blocks: {_COUNT}(?=,|\s*$)")
 # The comma shows that the number is whole; "total memory: ..." follows, or nothing.
-_MEMORY_BYTES: Final = re.compile(r"Available memory: (-?\d+),(?: total memory: \d|\s*$)")
+_MEMORY_BYTES: Final = re.compile(r"Available memory: (-?\d{1,18}),(?: total memory: \d|\s*$)")
 _MEMORY: Final = (
     re.compile(rf"Available KV cache memory: {_DECIMAL} ?{_UNIT}"),
     re.compile(rf"reserved {_DECIMAL} ?{_UNIT} (?:memory )?for KV Cache as specified"),
@@ -47,8 +50,8 @@ _MEMORY_CPU: Final = re.compile(rf"(?:Explicitly|Auto) set \({_DECIMAL}/{_DECIMA
 _ENGINE: Final = re.compile(r"Engine (\d{1,6}): ")
 _AGGREGATED: Final = re.compile(r"\b\d{1,6} Engines Aggregated: ()")
 # Each starts with a literal, which is fast to search. A patched build adds a hyphen after some labels.
-_RUNNING: Final = re.compile(r"Running-?: (\d+) reqs\b")
-_WAITING: Final = re.compile(r"Waiting-?: (\d+) reqs\b")
+_RUNNING: Final = re.compile(r"Running-?: (\d{1,9}) reqs\b")
+_WAITING: Final = re.compile(r"Waiting-?: (\d{1,9}) reqs\b")
 _USAGE: Final = re.compile(r"KV cache usage-?: (\d+(?:\.\d+)?)%")
 _PREFIX_RATE: Final = re.compile(r"Prefix cache hit rate-?: (\d+(?:\.\d+)?)%")
 _EXTERNAL_RATE: Final = re.compile(r"External prefix cache hit rate-?: (\d+(?:\.\d+)?)%")
@@ -113,7 +116,7 @@ def may_match(line: str) -> bool:
     """
     if "%" in line or "K" in line or "#" in line:
         return True
-    if "ERROR" in line or "Error: " in line or "Failed to get " in line or "load failed" in line:
+    if "ERROR" in line or "Error: " in line or "Failed to get " in line or "load_gvas" in line:
         return True
     return "oncurrency for " in line or "vailable memory" in line or "kv_cache_size=" in line
 
@@ -163,6 +166,9 @@ def stats(text: str) -> Stats | None:
 
 def fatal_message(text: str) -> str | None:
     """The fatal error message in a line, if any. These messages also appear during a normal stop."""
+    record = split_record(text)
+    if record is not None and record.level in {"DEBUG", "INFO"}:
+        return None
     for sign in _FATAL:
         at = text.find(sign)
         if at >= 0:

@@ -3,6 +3,8 @@
 - Up to 0.20, each rank writes ``Failed to get key [all keys],res:[all results]`` once for each key that has failed.
 - From 0.21 on, each rank writes ``Failed to get N keys out of M`` once. Layer-wise loads have other lines from 0.23 on.
 - vLLM's scheduler adds a line for the requests that it recomputes or fails, if the connector tells it of them.
+
+A report is the beginning of a warning or error from the files that load. Elsewhere, its words may be a client's.
 """
 
 from __future__ import annotations
@@ -11,56 +13,87 @@ import re
 from typing import Final
 
 from kvtierd.plugin_api import EngineObservation
+from kvtierd_vllm.records import introduces_client_text, split_record
 
 # Up to 0.19, a failed save has the very words of a failed load. Only their places in memcache_backend.py differ.
 # These are the loads of 0.13.0rc1, 0.13, 0.14 to 0.17, 0.18 and 0.19, and 0.20. No release has its save on one of them.
 _LOAD_LINE_NUMBERS: Final = frozenset({"58", "82", "74", "67", "115"})
-_KEY_LIST: Final = re.compile(r"memcache_backend\.py:(?P<number>\d+)\] Failed to get key \['(?P<key>[^']*)")
+_KEY_LIST: Final = re.compile(r"Failed to get key \['(?P<key>[^']*)")
+_OTHER_KEY_LIST: Final = re.compile(rf"memcache_backend\.py:(?P<number>\d+)\] {_KEY_LIST.pattern}")
 _RESULTS: Final = re.compile(r"'\],res:\[([-\d, ]*)\]")
 _EXCEPTION_FOLLOWS: Final = "']. "  # a save's exception says "put"
 _LAYER: Final = re.compile(r"@\d{1,3}$")
 
 _SCHEDULER: Final = re.compile(
-    r"Recovered from KV load failure: (\d+) request|Failing (\d+) request\(s\) due to KV load failure"
+    r"Recovered from KV load failure: (\d{1,9}) request|Failing (\d{1,9}) request\(s\) due to KV load failure"
 )
 _WORKER: Final = re.compile(
     r"Failed to get \d+ keys out of|MemCache bulk GET failed|MemcacheBackend\.get called before store init"
     r"|Layerwise batch_get_start failed"
     # These two are repeated for each block or layer.
-    r"|load_gvas: req=(?P<request>\S+) .* load failed|(?P<copy>batch_copy load\(G2L\) FAILED)"
+    r"|load_gvas: req=(?P<request>\S{1,200}+).{0,500} load failed|(?:\[KVPOOL\] )?(?P<copy>batch_copy load\(G2L\) FAILED)"
 )
+# As a warning, this beginning is always a failure. Its last words may be on a later line, behind the request's id.
+_LOST_ADDRESS: Final = re.compile(r"load_gvas: req=(?P<request>\S{0,200})")
 # Without DP: its engines have requests of their own, so their failures add up.
 _RANK: Final = re.compile(r"_((?:PP|PCP|TP|DCP)\d+)")
 _PID: Final = re.compile(r"\((?:Worker|RayWorkerWrapper) pid=(\d+)")
-# With --enable-log-requests, and in some errors, a line quotes a client, who must not be able to cause restarts.
+_LOADING_FILES: Final = ("_backend.py", "kv_transfer.py", "pool_worker.py", "scheduler.py")
 # The API server loads nothing, but a process that it has forked writes its own name after the server's.
-_CLIENT_TEXT: Final = re.compile(
-    r"\(A(?:PI|pi)Server[^)]*\) +[A-Z]{4}|Received request|Generated response|prompt[:=]"
-)
+_API_SERVER: Final = re.compile(r"\(A(?:PI|pi)Server[^()]{0,80}\)[^(]*$")
 
 
 def read_failed_load(text: str) -> EngineObservation | None:
     """What a cleaned line says of failed loads; ``None`` if nothing."""
-    if not ("ail" in text or "FAILED" in text or "MemcacheBackend" in text):
+    if not ("ail" in text or "FAILED" in text or "MemcacheBackend" in text or "load_gvas" in text):
         return None
-    match = _KEY_LIST.search(text) or _WORKER.search(text) or _SCHEDULER.search(text)
+    record = split_record(text)
+    if record is None:
+        return _read_other_format(text)
+    is_from_loader = record.level in {"WARNING", "ERROR"} and record.file.endswith(_LOADING_FILES)
+    if not is_from_loader or _may_be_quoted(record.prefix):
+        return None
+    if record.file == "memcache_backend.py" and (keys := _KEY_LIST.match(record.message)):
+        return _from_key_list(keys, record.line_number, _rank_in(record.prefix))
+    if record.file.endswith("scheduler.py"):
+        match = _SCHEDULER.match(record.message)
+    else:
+        match = _WORKER.match(record.message) or _LOST_ADDRESS.match(record.message)
+    return _from_summary(match, record.prefix) if match else None
+
+
+def _read_other_format(text: str) -> EngineObservation | None:
+    """Reads a line in a log format of the operator's. Such a report counts only with a sign outside the log."""
+    match = _OTHER_KEY_LIST.search(text) or _WORKER.search(text) or _SCHEDULER.search(text)
     if match is None:
         return None
     prefix = text[: match.start()]
-    if _CLIENT_TEXT.search(prefix):
+    if _may_be_quoted(prefix):
         return None
+    if match.re is _OTHER_KEY_LIST:
+        return _from_key_list(match, match["number"], _rank_in(prefix))
+    return _from_summary(match, prefix)
+
+
+def _may_be_quoted(prefix: str) -> bool:
+    """Whether what follows this beginning of a line may be a client's text."""
+    return introduces_client_text(prefix) or _API_SERVER.search(prefix) is not None
+
+
+def _rank_in(prefix: str) -> str:
+    return " ".join(_RANK.findall(prefix) or _PID.findall(prefix))
+
+
+def _from_summary(match: re.Match[str], prefix: str) -> EngineObservation:
     if match.re is _SCHEDULER:
         return EngineObservation(failed_loads=int(match[1] or match[2]), failed_load_source="scheduler")
-    rank = " ".join(_RANK.findall(prefix) or _PID.findall(prefix))
-    if match.re is _KEY_LIST:
-        return _from_key_list(match, rank)
-    load_id = match["request"] or match["copy"]
-    return EngineObservation(failed_loads=1, failed_load_source=rank, failed_load_id=load_id)
+    load_id = match["request"] or match.groupdict().get("copy")
+    return EngineObservation(failed_loads=1, failed_load_source=_rank_in(prefix), failed_load_id=load_id)
 
 
-def _from_key_list(match: re.Match[str], rank: str) -> EngineObservation | None:
+def _from_key_list(match: re.Match[str], line_number: str, rank: str) -> EngineObservation | None:
     has_exception = _EXCEPTION_FOLLOWS in match.string
-    if match["number"] not in _LOAD_LINE_NUMBERS and not has_exception:
+    if line_number not in _LOAD_LINE_NUMBERS and not has_exception:
         return None
     first_key, is_layerwise = _LAYER.subn("", match["key"])
     results = _RESULTS.search(match.string)

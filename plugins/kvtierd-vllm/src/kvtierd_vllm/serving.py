@@ -27,6 +27,7 @@ from kvtierd_vllm.arguments import by_name, count_of
 from kvtierd_vllm.hosts import place
 from kvtierd_vllm.load_lines import read_failed_load
 from kvtierd_vllm.metrics import read_metrics
+from kvtierd_vllm.records import before_client_text
 
 DEV_MODE: Final = "VLLM_SERVER_DEV_MODE"
 _QUIET_OPTION: Final = "disable-access-log-for-endpoints"
@@ -53,9 +54,6 @@ FATAL_PATTERNS: Final = (
 )
 FATAL_EXIT_CODES: Final = (2, 126, 127)  # argparse: wrong usage; the program cannot be run; it is not there
 
-# vLLM logs requests with their prompts when asked to, and a prompt may quote anything.
-_QUOTES_A_PROMPT: Final = "Received request "
-
 
 class VllmServer:
     """The part of :class:`kvtierd.plan.engine.EngineDriver` that is the same for every vLLM."""
@@ -76,6 +74,8 @@ class VllmServer:
     pool_options = ("--kv-transfer-config",)
     multi_host_options = ("--data-parallel-address", "--node-rank")
     rank_header = "X-data-parallel-rank"
+    logs_client_text = True
+    log_prefix_variable = "VLLM_LOGGING_PREFIX"
 
     def read_start(self, line: str) -> StartFacts | None:
         return start_lines.read_start(line)
@@ -87,7 +87,6 @@ class VllmServer:
         """
         if not lines.may_match(line):
             return None
-        line = line.partition(_QUOTES_A_PROMPT)[0]
         return read_text(lines.cleaned(line))
 
     def served_names(self, model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
@@ -181,6 +180,7 @@ def read_text(text: str) -> EngineObservation | None:
     """
     if failed := read_failed_load(text):
         return failed
+    text = before_client_text(text)
     size = memory_bytes = record = fatal = None
     if "KV cache size: " in text or "Maximum concurrency for " in text or " blocks: " in text:
         size = lines.kv_size(text)

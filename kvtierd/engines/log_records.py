@@ -1,0 +1,63 @@
+"""Finds the records in a line of an engine's output, and tells which of them the engine's logger has begun. Pure."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from kvtierd.units.client_text import Continuation, without_log_tags
+from kvtierd.units.output_lines import split_line, split_trailing_process
+
+HEADER_CHARS: Final = 500
+MAX_HEADERS: Final = 256
+_PROBLEM_LEVELS: Final = ("WARNING", "ERROR", "CRITICAL")
+
+
+class LogRecord(NamedTuple):
+    """A line, or a part of a line, without the run's tag."""
+
+    text: str
+    is_tagged: bool
+
+
+def split_records(line: str, tag: str) -> list[LogRecord]:
+    """Splits a line before each tag. A record follows other text if that text's process has not ended its line."""
+    pieces = line.split(tag) if tag else [line]
+    for index in range(1, len(pieces)):
+        # Older vLLMs write the name of the process before the tag.
+        pieces[index - 1], process = split_trailing_process(pieces[index - 1])
+        pieces[index] = process + pieces[index]
+    head, *tagged = pieces
+    records = [LogRecord(text, is_tagged=True) for text in tagged]
+    if isinstance(line, Continuation) or (tagged and not head):
+        return records
+    return [LogRecord(without_log_tags(head), is_tagged=False), *records]
+
+
+class ReportChecker:
+    """Checks that a report in a tagged record is the beginning of the logged message.
+
+    vLLM repeats tag and header after each line break in a message, also after a line break in a request's id. The header
+    names the statement that has logged. So the first line under a header decides whether its reports are genuine.
+    """
+
+    def __init__(self) -> None:
+        self._begins_report: dict[str, bool] = {}  # by header, oldest first
+
+    def check_record(self, text: str, *, has_report: bool) -> bool:
+        """Takes each tagged record, and returns whether the record is a genuine report."""
+        header = _problem_header(text)
+        if not header:
+            return False
+        begins_report = self._begins_report.setdefault(header, has_report)
+        if len(self._begins_report) > MAX_HEADERS:
+            del self._begins_report[next(iter(self._begins_report))]
+        return has_report and begins_report
+
+
+def _problem_header(text: str) -> str:
+    """Returns the level, time and place of a warning or an error, or "" for any other record."""
+    beginning = text[:HEADER_CHARS]
+    if not any(level in beginning for level in _PROBLEM_LEVELS):  # spares most lines the parsing
+        return ""
+    line = split_line(beginning)
+    return line.header if line.level in _PROBLEM_LEVELS else ""

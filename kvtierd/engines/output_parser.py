@@ -1,0 +1,144 @@
+"""Gives the output of one run of an engine to its driver, and keeps what the driver finds. Blocking."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from kvtierd.base.foreign import describe_exception
+from kvtierd.engines.log_records import LogRecord, ReportChecker, split_records
+from kvtierd.plan.engine import EngineDriver, EngineObservation
+from kvtierd.units.client_text import without_request
+from kvtierd.units.first_error import Crash, FirstError
+
+# A line is slow if it takes more CPU time than this. Slow lines and errors are counted over a run's whole output.
+SLOW_SECONDS = 0.02
+MAX_SLOW = 20
+MAX_ERRORS = 5
+MAX_LINE_CHARS = 64 * 1024
+
+
+def merged(older: EngineObservation, newer: EngineObservation) -> EngineObservation:
+    """``older`` updated with every value that ``newer`` has."""
+    return older.model_copy(update={name: value for name, value in vars(newer).items() if value is not None})
+
+
+def logs_client_text(driver: EngineDriver | None) -> bool:
+    """Whether the driver says that clients can write into its engine's output."""
+    return bool(getattr(driver, "logs_client_text", False))
+
+
+class LoadReport(NamedTuple):
+    """A line that tells of failed loads. ``is_genuine``: no client can have written the report."""
+
+    line: str
+    report: EngineObservation
+    is_genuine: bool
+
+
+@dataclasses.dataclass(slots=True)
+class ParsedBatch:
+    """The newest value of each kind in some lines, and their reports of failed loads."""
+
+    values: EngineObservation | None = None
+    load_reports: list[LoadReport] = dataclasses.field(default_factory=list)
+
+
+class OutputParser:
+    """Parses batches of lines in the driver's thread, one batch at a time. The event loop reads the attributes.
+
+    Attributes:
+        error: The driver's last exception, for the status.
+        fault: Why the driver is not asked any more.
+        has_seen_tag: The engine's logger writes the run's tag.
+        last_fatal_line: The newest line in which the driver has found a fatal error.
+    """
+
+    def __init__(self, driver: EngineDriver, tag: str) -> None:
+        self._driver = driver
+        self._tag = tag
+        self._slow_lines = 0
+        self._errors = 0
+        self._checker = ReportChecker()
+        self._first_error = FirstError()
+        self._crash: tuple[FirstError, Crash | None] = (self._first_error, None)  # as of the last batch
+        self.logs_client_text = logs_client_text(driver)
+        self.error: str | None = None
+        self.fault: str | None = None
+        self.has_seen_tag = False
+        self.last_line = ""
+        self.last_fatal_line = ""
+
+    @property
+    def crash(self) -> Crash | None:
+        """What has begun the crash; ``None`` while the run has announced no crash."""
+        # A batch that was under way during ``forget_crash`` stores the result of the discarded reader.
+        reader, crash = self._crash
+        return crash if reader is self._first_error else None
+
+    @property
+    def is_crash_complete(self) -> bool:
+        return self._first_error.is_complete
+
+    def forget_crash(self) -> None:
+        self._first_error = FirstError()
+
+    def parse_batch(self, lines: Sequence[str]) -> ParsedBatch:
+        batch = ParsedBatch()
+        for line in lines:
+            started = time.thread_time()  # CPU time: a busy machine is not the driver's fault
+            for record in split_records(line, self._tag):
+                self._parse_record(record, line, batch)
+            self._slow_lines += time.thread_time() - started > SLOW_SECONDS
+            if why := self._why_disable_driver():
+                self.fault = f"its driver {why} at reading its output and is not asked any more"
+                break
+        # The crash comes first: final_crash, on the event loop, takes it as soon as it sees the last line.
+        reader = self._first_error
+        self._crash = (reader, reader.crash)
+        self.last_line = lines[-1] if lines else ""
+        return batch
+
+    def _parse_record(self, record: LogRecord, line: str, batch: ParsedBatch) -> None:
+        text = record.text[:MAX_LINE_CHARS]
+        parsed = self._ask_driver(text)
+        fatal = self._find_own_fatal_error(text, parsed)
+        self._first_error.read(text, fatal)
+        if fatal:
+            self.last_fatal_line = line
+        if parsed is not None:
+            batch.values = parsed if batch.values is None else merged(batch.values, parsed)
+        self.has_seen_tag |= record.is_tagged
+        report = parsed if parsed is not None and parsed.failed_loads else None
+        is_from_logger = record.is_tagged and self._checker.check_record(text, has_report=report is not None)
+        if report is not None:
+            is_genuine = is_from_logger or not self.logs_client_text
+            batch.load_reports.append(LoadReport(line, report, is_genuine))
+
+    def _find_own_fatal_error(self, text: str, parsed: EngineObservation | None) -> str | None:
+        """Returns the fatal error that the driver finds outside a logged request, since the status shows its text."""
+        if parsed is not None and parsed.fatal and (own_text := without_request(text)) != text:
+            parsed = self._ask_driver(own_text)
+        return parsed.fatal if parsed else None
+
+    def _ask_driver(self, text: str) -> EngineObservation | None:
+        try:
+            parsed = self._driver.read_line(text)
+            if parsed is not None and not isinstance(parsed, EngineObservation):
+                raise TypeError(f"read_line() returned {type(parsed).__name__}")
+        except Exception as error:  # noqa: BLE001 - plugin code may raise anything
+            self._errors += 1
+            # The exception's message may quote the line.
+            cause = type(error).__name__ if self.logs_client_text else describe_exception(error)
+            self.error = f"its driver cannot read a line of its output: {cause}"
+            return None
+        return parsed
+
+    def _why_disable_driver(self) -> str | None:
+        if self.logs_client_text:
+            return None  # or a few awkward requests would hide all later failed loads
+        if self._errors >= MAX_ERRORS:
+            return "fails"
+        return "is too slow" if self._slow_lines >= MAX_SLOW else None
