@@ -87,7 +87,7 @@ def test_a_start_script_is_imported(installed: Debian) -> None:
 def test_a_start_script_is_imported_with_debians_own_python(
     image: Path, dist_without_python: Path, tmp_path: Path
 ) -> None:
-    """Debian 12 has Python 3.11.2, whose regular expressions differ from those of the bundled Python."""
+    """The guest has Debian's newest update of Python, so faults of earlier updates do not show here."""
     debian = Debian.unpack(image, tmp_path)
     debian.install(deb(dist_without_python), deb(dist_without_python, "kvtierd-plugin-vllm", "all"))
     assert_imports_a_start_script(debian)
