@@ -4,7 +4,7 @@
 #   find-python.sh [X.Y]           one that is installed, else one that uv or micromamba fetches; with X.Y only that version
 #   find-python.sh --named PYTHON  this one, if it fits
 #   find-python.sh --no-fetch      like the first, but succeeds without a path where it would fetch one
-#   find-python.sh --oldest        the first release that fits, X.Y.0, fetched into .cache if need be; else the oldest installed
+#   find-python.sh --oldest        the first release that fits, X.Y.0, which uv fetches into .cache; else the oldest installed
 #
 # The versions that fit are the classifiers in pyproject.toml: those on which kvtierd runs and for which MemCache has wheels.
 set -eu
@@ -78,6 +78,11 @@ take_an_installed_one() {
     done
 }
 
+# conda-forge's early builds of 3.11 lack os.O_PATH and other parts of Linux's interface, so kvtierd does not run on them.
+has_linux_interface() {
+    timeout 60 "$1" -I -c 'from os import O_PATH' 2>/dev/null </dev/null
+}
+
 # Takes the first release if that is installed. Otherwise $others has "RELEASE PATH" for each Python that fits.
 take_the_first_release() {
     local candidates python
@@ -85,6 +90,7 @@ take_the_first_release() {
     others=()
     for python in "$first_release_directory"/*/bin/python3 "${candidates[@]}"; do
         examine_python "$python" || continue
+        has_linux_interface "$python" || continue
         [[ $release != "$first_release" ]] || take_if_it_fits "$python"
         others+=("$release $path")
     done
@@ -93,8 +99,8 @@ take_the_first_release() {
 take_the_oldest_other() {
     ((${#others[@]})) || return 0
     read -r release path <<<"$(printf '%s\n' "${others[@]}" | sort --version-sort)"
-    echo "Python $first_release is not installed, so the oldest installed one is used: $release." \
-        "To fetch $first_release, this script needs micromamba or uv on PATH, and a network." >&2
+    echo "No usable Python $first_release is installed, so the oldest installed one is used: $release." \
+        "To fetch $first_release, this script needs uv on PATH; kvtierd does not run on micromamba's build." >&2
     take_if_it_fits "$path"
 }
 
@@ -108,17 +114,18 @@ fetch_with() {
     echo "$1 could not fetch Python $version." >&2
 }
 
-# fetch_python VERSION TAKE PREFIX: tries uv, then micromamba, which installs into PREFIX.
-fetch_python() {
-    local version=$1 take=$2 prefix=$3
-    if is_on_path uv; then
-        UV_PYTHON_INSTALL_BIN=0 fetch_with "$version" "$take" uv python install "$version" # puts nothing on the user's PATH
-    fi
-    if is_on_path micromamba; then
-        rm -rf "$prefix" # micromamba refuses what an interrupted fetch has left
-        fetch_with "$version" "$take" micromamba create --yes --quiet --prefix "$prefix" \
-            --override-channels --channel conda-forge "python=$version"
-    fi
+fetch_with_uv() {
+    local version=$1 take=$2
+    is_on_path uv || return 0
+    UV_PYTHON_INSTALL_BIN=0 fetch_with "$version" "$take" uv python install "$version" # puts nothing on the user's PATH
+}
+
+fetch_with_micromamba() {
+    local version=$1 take=$2
+    is_on_path micromamba || return 0
+    rm -rf "$micromamba_prefix" # micromamba refuses what an interrupted fetch has left
+    fetch_with "$version" "$take" micromamba create --yes --quiet --prefix "$micromamba_prefix" \
+        --override-channels --channel conda-forge "python=$version"
 }
 
 fail() {
@@ -135,15 +142,15 @@ fi
 
 if [[ ${1:-} == --oldest ]]; then
     take_the_first_release
-    UV_PYTHON_INSTALL_DIR=$first_release_directory \
-        fetch_python "$first_release" take_the_first_release "$first_release_directory/conda-forge"
+    UV_PYTHON_INSTALL_DIR=$first_release_directory fetch_with_uv "$first_release" take_the_first_release
     take_the_oldest_other
 else
     take_an_installed_one
     if [[ ${1:-} == --no-fetch ]] && { is_on_path uv || is_on_path micromamba; }; then
         exit 0
     fi
-    fetch_python "${versions[0]}" take_an_installed_one "$micromamba_prefix"
+    fetch_with_uv "${versions[0]}" take_an_installed_one
+    fetch_with_micromamba "${versions[0]}" take_an_installed_one
 fi
 [[ -z $venv_advice ]] || fail "$venv_advice"
 fail "kvtierd with MemCache's wheels needs $wanted, and none was found. Do one of these, then run make again:" \

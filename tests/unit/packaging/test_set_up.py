@@ -188,12 +188,11 @@ def test_the_first_advice_is_the_one_that_serves_packages_too(machine):
     assert machine.refusal() == InOrder("micromamba", "to build packages", "install uv")
 
 
-@pytest.mark.parametrize("fetcher", ["uv", "micromamba"])
-def test_the_oldest_python_is_fetched_once_and_no_other_mode_takes_it(machine, fetcher):
+def test_the_oldest_python_is_fetched_once_and_no_other_mode_takes_it(machine):
     newer = machine.add_python()
-    machine.add_fetchers(working=[fetcher])
+    machine.add_fetchers(working=["uv"])
     first = machine.find_python("--oldest")
-    assert f"Fetching Python {FIRST_RELEASE} with {fetcher}" in first.stderr
+    assert f"Fetching Python {FIRST_RELEASE} with uv" in first.stderr
     assert first.stdout.startswith(f"{machine.checkout}/.cache/")
     second = machine.find_python("--oldest")
     assert (second.returncode, second.stdout, second.stderr) == (0, first.stdout, "")
@@ -212,15 +211,16 @@ def test_an_installed_first_release_is_not_fetched(machine):
 @pytest.mark.parametrize("has_fetchers", [False, True])
 def test_without_the_first_release_the_oldest_that_fits_is_taken_and_named(machine, has_fetchers):
     if has_fetchers:
-        machine.add_fetchers(working=[])
+        machine.add_fetchers(working=["micromamba"])
     minor = VERSIONS[0]
     usual = machine.add_python(version=f"{minor}.10")
     machine.add_python("later/python3", "3.10")
+    machine.add_python(f"the bin/python{minor}", FIRST_RELEASE, "del os.O_PATH")
     machine.add_python(f"later/python{minor}", f"{minor}.1", WITHOUT_ENSUREPIP)
     oldest = machine.add_python(f".pyenv/versions/a b/bin/python{minor}", f"{minor}.2")
     found = machine.find_python("--oldest")
     assert (found.returncode, found.stdout) == (0, f"{oldest}\n")
-    assert found.stderr == InOrder(f"{FIRST_RELEASE} is not installed", f"{minor}.2", "micromamba")
+    assert found.stderr == InOrder(f"No usable Python {FIRST_RELEASE}", f"{minor}.2", "uv")
     assert machine.find_python().stdout == f"{usual}\n"
 
 
