@@ -4,7 +4,7 @@
 #   find-python.sh [X.Y]           one that is installed, else one that uv or micromamba fetches; with X.Y only that version
 #   find-python.sh --named PYTHON  this one, if it fits
 #   find-python.sh --no-fetch      like the first, but succeeds without a path where it would fetch one
-#   find-python.sh --oldest        the first release that fits, X.Y.0, which uv fetches into .cache; else the oldest installed
+#   find-python.sh --oldest        like the first, but of those installed the oldest, down to its patch release
 #
 # The versions that fit are the classifiers in pyproject.toml: those on which kvtierd runs and for which MemCache has wheels.
 set -eu
@@ -15,9 +15,8 @@ if [[ ${1:-} == 3.* ]]; then
     versions=("$1")
     wanted="Python $1"
 fi
-micromamba_prefix=$root/.cache/python-${versions[0]}
-first_release=${versions[0]}.0
-first_release_directory=$root/.cache/python-$first_release # only --oldest looks here
+fetched_version=${versions[0]}
+micromamba_prefix=$root/.cache/python-$fetched_version
 venv_advice=""
 
 # Of a virtual environment it names the base interpreter, since that environment may be the one to be made again.
@@ -26,16 +25,18 @@ import importlib.util, os, sys
 kind = "" if sys.implementation.name == "cpython" else "-" + sys.implementation.name
 has_venv = all(importlib.util.find_spec(name) for name in ("venv", "ensurepip"))
 path = os.path.realpath(getattr(sys, "_base_executable", sys.executable))
-print("%d.%d" % sys.version_info[:2] + sys.abiflags + kind, "%d.%d.%d" % sys.version_info[:3], has_venv, path)'
+print("%d.%d" % sys.version_info[:2] + sys.abiflags + kind, "%d.%d.%d" % sys.version_info[:3], has_venv, hasattr(os, "O_PATH"), path)'
 
 # Asks an interpreter for its $release and $path. Fails if the interpreter does not fit, and $reason says why.
 examine_python() {
-    local version has_venv
-    read -r version release has_venv path <<<"$(timeout 60 "$1" -I -c "$QUESTION" 2>/dev/null </dev/null)"
+    local version has_venv has_o_path
+    read -r version release has_venv has_o_path path <<<"$(timeout 60 "$1" -I -c "$QUESTION" 2>/dev/null </dev/null)"
     if [[ -z $version ]]; then
         reason="does not run as Python 3"
     elif [[ " ${versions[*]} " != *" $version "* ]]; then
         reason="is Python $version"
+    elif [[ $has_o_path != True ]]; then
+        reason="was built for a very old Linux and lacks os.O_PATH" # such as conda-forge's 3.11.0 and 3.11.4
     elif [[ $has_venv != True ]]; then
         reason="lacks the module venv or ensurepip"
         venv_advice="$1 $reason. On Debian or Ubuntu, run as root: apt install python$version-venv"
@@ -78,54 +79,24 @@ take_an_installed_one() {
     done
 }
 
-# conda-forge's early builds of 3.11 lack os.O_PATH and other parts of Linux's interface, so kvtierd does not run on them.
-has_linux_interface() {
-    timeout 60 "$1" -I -c 'from os import O_PATH' 2>/dev/null </dev/null
-}
-
-# Takes the first release if that is installed. Otherwise $others has "RELEASE PATH" for each Python that fits.
-take_the_first_release() {
-    local candidates python
+take_the_oldest() {
+    local candidates python fitting=()
     mapfile -t candidates < <(list_candidates)
-    others=()
-    for python in "$first_release_directory"/*/bin/python3 "${candidates[@]}"; do
-        examine_python "$python" || continue
-        has_linux_interface "$python" || continue
-        [[ $release != "$first_release" ]] || take_if_it_fits "$python"
-        others+=("$release $path")
+    for python in "${candidates[@]}"; do
+        if examine_python "$python"; then
+            fitting+=("$release $path")
+        fi
     done
+    ((${#fitting[@]})) || return 0
+    read -r release python <<<"$(printf '%s\n' "${fitting[@]}" | sort --version-sort)"
+    take_if_it_fits "$python"
 }
 
-take_the_oldest_other() {
-    ((${#others[@]})) || return 0
-    read -r release path <<<"$(printf '%s\n' "${others[@]}" | sort --version-sort)"
-    echo "No usable Python $first_release is installed, so the oldest installed one is used: $release." \
-        "To fetch $first_release, this script needs uv on PATH; kvtierd does not run on micromamba's build." >&2
-    take_if_it_fits "$path"
-}
-
-# fetch_with VERSION TAKE COMMAND...: runs the command, then the function TAKE.
 fetch_with() {
-    local version=$1 take=$2
-    shift 2
-    if "$root/packaging/step.sh" "Fetching Python $version with $1" "$@" >&2; then
-        "$take"
+    if "$root/packaging/step.sh" "Fetching Python $fetched_version with $1" "$@" >&2; then
+        take_an_installed_one
     fi
-    echo "$1 could not fetch Python $version." >&2
-}
-
-fetch_with_uv() {
-    local version=$1 take=$2
-    is_on_path uv || return 0
-    UV_PYTHON_INSTALL_BIN=0 fetch_with "$version" "$take" uv python install "$version" # puts nothing on the user's PATH
-}
-
-fetch_with_micromamba() {
-    local version=$1 take=$2
-    is_on_path micromamba || return 0
-    rm -rf "$micromamba_prefix" # micromamba refuses what an interrupted fetch has left
-    fetch_with "$version" "$take" micromamba create --yes --quiet --prefix "$micromamba_prefix" \
-        --override-channels --channel conda-forge "python=$version"
+    echo "$1 could not fetch Python $fetched_version." >&2
 }
 
 fail() {
@@ -141,16 +112,19 @@ if [[ ${1:-} == --named ]]; then
 fi
 
 if [[ ${1:-} == --oldest ]]; then
-    take_the_first_release
-    UV_PYTHON_INSTALL_DIR=$first_release_directory fetch_with_uv "$first_release" take_the_first_release
-    take_the_oldest_other
-else
-    take_an_installed_one
-    if [[ ${1:-} == --no-fetch ]] && { is_on_path uv || is_on_path micromamba; }; then
-        exit 0
-    fi
-    fetch_with_uv "${versions[0]}" take_an_installed_one
-    fetch_with_micromamba "${versions[0]}" take_an_installed_one
+    take_the_oldest
+fi
+take_an_installed_one
+if [[ ${1:-} == --no-fetch ]] && { is_on_path uv || is_on_path micromamba; }; then
+    exit 0
+fi
+if is_on_path uv; then
+    UV_PYTHON_INSTALL_BIN=0 fetch_with uv python install "$fetched_version" # puts nothing on the user's PATH
+fi
+if is_on_path micromamba; then
+    rm -rf "$micromamba_prefix" # micromamba refuses what an interrupted fetch has left
+    fetch_with micromamba create --yes --quiet --prefix "$micromamba_prefix" --override-channels --channel conda-forge \
+        "python=$fetched_version"
 fi
 [[ -z $venv_advice ]] || fail "$venv_advice"
 fail "kvtierd with MemCache's wheels needs $wanted, and none was found. Do one of these, then run make again:" \

@@ -25,6 +25,4 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      # With micromamba on PATH, .ci/run fetches the oldest supported Python.
-      - uses: mamba-org/setup-micromamba@v3
       - run: .ci/run

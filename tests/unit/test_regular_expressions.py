@@ -6,7 +6,6 @@ One character or a class may be repeated possessively.
 
 import ast
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -66,10 +65,3 @@ def test_other_repetitions_are_allowed(source):
 
 def test_the_advised_form_ends_after_the_last_whole_repetition():
     assert re.match(r"(?>(?: *+(?:a++|b))*)", "a b  ")[0] == "a b"
-
-
-@pytest.mark.skipif(
-    sys.version_info >= (3, 11, 1), reason="later Pythons may have the correction; CI runs 3.11.0"
-)
-def test_control_the_forbidden_form_matches_too_much():
-    assert re.match(r"(?: *+(?:a++|b))*+", "a b  ")[0] == "a b  "

@@ -22,7 +22,6 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 VERSIONS = re.findall(r"Python :: (3\.\d+)", "\n".join(PROJECT["classifiers"]))
 RANGE = f"Python {VERSIONS[0]} to {VERSIONS[-1]}"
 TOO_NEW = f"3.{int(VERSIONS[-1].removeprefix('3.')) + 1}"
-FIRST_RELEASE = f"{VERSIONS[0]}.0"
 TOOLS = (
     "as cat cp dirname flock head ld ls make mkdir mktemp printf rm sed sort stat tail timeout touch xargs"
 )
@@ -93,13 +92,10 @@ class Machine:
         return self.add_program(name, f'exec {shlex.join([REAL_PYTHON, "-ISc", code])} "$0" "$@"')
 
     def add_fetchers(self, *, working):
-        """Adds a uv and a micromamba; the working ones deliver the version that they are asked for."""
-        for version in (VERSIONS[0], FIRST_RELEASE):
-            self.add_python(f"download/python={version}/bin/python3", version)
-        place = '"${UV_PYTHON_INSTALL_DIR:-$HOME/uv}"'
-        uv = f"mkdir -p {place}; cp -r ~/download/python=$3 {place}/cpython" if "uv" in working else "exit 1"
-        self.add_program("the bin/uv", f'case "$*" in *"python dir") echo {place};; *) {uv};; esac')
-        micromamba = 'mkdir -p "$5"; cp -r ~/download/$9/bin "$5"' if "micromamba" in working else "exit 1"
+        self.add_python("download/bin/python3")
+        uv = "mkdir ~/uv; cp -r ~/download ~/uv/cpython" if "uv" in working else "exit 1"
+        self.add_program("the bin/uv", f'case "$*" in *"python dir") echo ~/uv;; *) {uv};; esac')
+        micromamba = 'mkdir -p "$5"; cp -r ~/download/bin "$5"' if "micromamba" in working else "exit 1"
         self.add_program("the bin/micromamba", micromamba)
 
     def find_python(self, *arguments):
@@ -188,39 +184,15 @@ def test_the_first_advice_is_the_one_that_serves_packages_too(machine):
     assert machine.refusal() == InOrder("micromamba", "to build packages", "install uv")
 
 
-def test_the_oldest_python_is_fetched_once_and_no_other_mode_takes_it(machine):
-    newer = machine.add_python()
-    machine.add_fetchers(working=["uv"])
-    first = machine.find_python("--oldest")
-    assert f"Fetching Python {FIRST_RELEASE} with uv" in first.stderr
-    assert first.stdout.startswith(f"{machine.checkout}/.cache/")
-    second = machine.find_python("--oldest")
-    assert (second.returncode, second.stdout, second.stderr) == (0, first.stdout, "")
-    newer.unlink()
-    assert machine.find_python("--no-fetch").stdout == ""
-
-
-def test_an_installed_first_release_is_not_fetched(machine):
-    machine.add_python()
-    machine.add_fetchers(working=["uv", "micromamba"])
-    oldest = machine.add_python("later/python3", FIRST_RELEASE)
-    found = machine.find_python("--oldest")
-    assert (found.stdout, found.stderr) == (f"{oldest}\n", "")
-
-
-@pytest.mark.parametrize("has_fetchers", [False, True])
-def test_without_the_first_release_the_oldest_that_fits_is_taken_and_named(machine, has_fetchers):
-    if has_fetchers:
-        machine.add_fetchers(working=["micromamba"])
+def test_the_oldest_python_that_fits_is_found(machine):
     minor = VERSIONS[0]
     usual = machine.add_python(version=f"{minor}.10")
     machine.add_python("later/python3", "3.10")
-    machine.add_python(f"the bin/python{minor}", FIRST_RELEASE, "del os.O_PATH")
+    machine.add_python(f"the bin/python{minor}", f"{minor}.0", "del os.O_PATH")
     machine.add_python(f"later/python{minor}", f"{minor}.1", WITHOUT_ENSUREPIP)
     oldest = machine.add_python(f".pyenv/versions/a b/bin/python{minor}", f"{minor}.2")
     found = machine.find_python("--oldest")
     assert (found.returncode, found.stdout) == (0, f"{oldest}\n")
-    assert found.stderr == InOrder(f"No usable Python {FIRST_RELEASE}", f"{minor}.2", "uv")
     assert machine.find_python().stdout == f"{usual}\n"
 
 
@@ -237,6 +209,7 @@ def test_without_any_python_there_is_no_oldest(machine):
         {"version": TOO_NEW},
         {"change": "sys.abiflags = 't'"},
         {"change": "sys.implementation.name = 'pypy'"},
+        {"change": "del os.O_PATH"},
         {"change": "sys.exit(1)"},
     ],
 )
