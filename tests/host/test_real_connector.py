@@ -69,6 +69,8 @@ def test_a_container_gets_the_computed_answer_from_the_pool_in_another(boot):
     host.until(lambda: host.units().get(ENGINE, {}).get("state") in {"ready", "stopping", "failed"}, 600)
     host.until_ready(5)
     assert host.containers().keys() == {"kvtier-meta-main", "kvtier-pool-0", ENGINE}
+    log_tags = json.loads(host.run("cat", "/run/kvtierd/log-tags.json"))["tags"]
+    assert log_tags[ENGINE] in host.run("kvtierctl", "logs", ENGINE, "--lines", "200")
 
     computed, cached = ask(host)
     assert cached == 0
