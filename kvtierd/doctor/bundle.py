@@ -34,6 +34,7 @@ from kvtierd.errors import KvtierError
 from kvtierd.node.homes import home_logs
 from kvtierd.plan.homes import homes_directory
 from kvtierd.policy.journal import FILE_NAME as JOURNAL
+from kvtierd.units.client_text import without_log_tags
 
 MIB: Final = 1024 * 1024
 MAX_BYTES: Final = 32 * MIB
@@ -166,7 +167,7 @@ class _Collector:
             content = "".join(json.dumps(line) + "\n" for line in content)
         elif name.endswith(".json"):
             content = json.dumps(content, indent=1, ensure_ascii=False) + "\n"
-        data = content.encode("utf-8", "replace")
+        data = without_log_tags(content).encode("utf-8", "replace")
         if len(data) > self._free_bytes:
             self.parts.append(Part(name, 0, "left out: the bundle would become too large"))
             return

@@ -8,6 +8,8 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from kvtierd.units.client_text import without_log_tags
+
 MAX_LINE_CHARACTERS: Final = 64 * 1024
 JOURNAL_BYTES: Final = '"MESSAGE":['
 """``journalctl -o json`` writes a coloured line as an array of bytes, in which no marker can be found."""
@@ -69,11 +71,11 @@ def lines_with(text: str, markers: Iterable[str]) -> Iterator[str]:
 
 
 def plain_lines(line: str) -> Iterator[str]:
-    """The text of a line without JSON wrapping, colours and quoted requests, split at a progress bar's carriage returns."""
+    """The text of a line without JSON wrapping, colours, log tags and quoted requests, split at carriage returns."""
     prefix, text = _unwrapped(line)
     for part in re.split(r"[\r\n]+", text):
         if part:
-            plain = _COLOUR.sub("", part[:MAX_LINE_CHARACTERS])
+            plain = _COLOUR.sub("", without_log_tags(part[:MAX_LINE_CHARACTERS]))
             if container := _COMPOSE_OR_KUBECTL.match(plain):
                 prefix = container[0]  # also for the later parts of this line, which lack it
                 plain = plain[container.end() :]

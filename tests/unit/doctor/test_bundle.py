@@ -86,6 +86,11 @@ def test_no_planted_secret_is_in_it_and_what_helps_is(host):
     assert not any("link.log" in name or "pipe.log" in name or "admin.key" in name for name in files)
 
 
+def test_an_engines_log_tag_is_left_out(host):
+    (host / "logs/units/e.log").write_text("(Worker pid=7) [kv:0123456789ab] INFO hello\n")
+    assert content(bundle_of(host).path)["logs/units/e.log"] == "(Worker pid=7) INFO hello\n"
+
+
 def test_of_a_unit_s_home_only_the_logs_are_in_it(host):
     for name in ("e/ascend/log/debug/plog/plog-1.log", "e.memfabric/ptracer_1.dat", "e/.cache/other.conf"):
         (host / "state/homes" / name).parent.mkdir(parents=True)

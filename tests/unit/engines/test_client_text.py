@@ -22,6 +22,7 @@ from kvtierd.pool.machine import TierView
 from kvtierd.units.client_text import LOG_TAG, Continuation, without_client_text
 from kvtierd.units.shim.log import MAX_LINE_BYTES, OutputLog
 from kvtierd.units.shim.log_reader import decode_line, last_lines
+from kvtierd.workload.sizing.log_lines import plain_lines, writer_of
 from tests.support.node_lab import make_node, unit_spec
 from tests.support.waiting import until
 
@@ -301,3 +302,9 @@ def test_a_container_gets_the_tag_by_name(tmp_path):
 def test_an_empty_prefix_of_the_operator_stays_empty(tmp_path):
     spec = unit_spec("engine-a", env={PREFIX_VARIABLE: ""})
     assert LogTags(tmp_path, pytest.fail).add_new_tag(spec, VllmAscendDriver()) is spec
+
+
+@pytest.mark.parametrize("tag_first", [False, True])
+def test_size_finds_the_host_before_a_tagged_record(tag_first):
+    (line,) = plain_lines("host-a: " + vllm_record("INFO", "a.py:1", "hello", tag_first=tag_first))
+    assert writer_of(line).source == "host-a"
