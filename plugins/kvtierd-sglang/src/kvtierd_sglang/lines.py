@@ -125,9 +125,15 @@ def read_line(line: str) -> EngineObservation | None:
 
     ``max_total_num_tokens`` is the authority on L1's capacity; the pools' own token figures are not the engine's.
     """
+    observation = _read_text(line)
+    if observation is None:  # most lines, which are spared the search for a client's text
+        return None
     may_quote_client = "obj=" in line or "rid" in line or '"event"' in line
-    if may_quote_client and (label := _CLIENT_TEXT.search(line)):
-        line = line[: label.start()]
+    label = _CLIENT_TEXT.search(line) if may_quote_client else None
+    return _read_text(line[: label.start()]) if label else observation
+
+
+def _read_text(line: str) -> EngineObservation | None:
     if "max_total_num_tokens=" in line:
         return _capacity(plain(line))
     if " batch" in line and "#running-req" in line:

@@ -166,15 +166,17 @@ def stats(text: str) -> Stats | None:
 
 def fatal_message(text: str) -> str | None:
     """The fatal error message in a line, if any. These messages also appear during a normal stop."""
-    record = split_record(text)
-    if record is not None and record.level in {"DEBUG", "INFO"}:
-        return None
     for sign in _FATAL:
         at = text.find(sign)
-        if at >= 0:
+        if at >= 0 and not _is_routine_record(text):
             start = text.rfind("] ", 0, at) + 2  # behind "[core.py:1512] "
             return text[start if start >= 2 else at :].strip()
     return None
+
+
+def _is_routine_record(text: str) -> bool:
+    record = split_record(text)
+    return record is not None and record.level in {"DEBUG", "INFO"}
 
 
 def _stats_record(text: str, engine: str | None) -> Stats:

@@ -180,7 +180,6 @@ def read_text(text: str) -> EngineObservation | None:
     """
     if failed := read_failed_load(text):
         return failed
-    text = before_client_text(text)
     size = memory_bytes = record = fatal = None
     if "KV cache size: " in text or "Maximum concurrency for " in text or " blocks: " in text:
         size = lines.kv_size(text)
@@ -197,6 +196,9 @@ def read_text(text: str) -> EngineObservation | None:
         )
     if size is None and memory_bytes is None and record is None and fatal is None:
         return None
+    # Looked for last, since most lines say nothing. The shorter text ends at its first label, so this recurs once.
+    if (own_text := before_client_text(text)) != text:
+        return read_text(own_text)
     return EngineObservation(
         kv_tokens=size.tokens if size else None,
         kv_tokens_by_concurrency=size.by_concurrency if size else None,
