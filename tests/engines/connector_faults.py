@@ -215,6 +215,9 @@ def notes_of(engine: Engine) -> set[str]:
 def assert_only_misses(lab: ConnectorLab, action: str, when: str, costs: dict[str, Cost]) -> None:
     """Or the end of an engine of which ``plan`` has warned. That one is ready again by now."""
     ROWS.append((f"{action}, {when}", costs))
+    # Shown with a failure. The events name the cause of an engine's crash, and the lab's logs are gone by then.
+    for event in lab.node.client.events(last=60):
+        print(f"{event.at:.1f} {event.kind} {event.unit}: {event.message}")
     for connector, cost in costs.items():
         assert cost.wrong == 0, (connector, cost)
         if cost.restarts and action in ENDING_FAULTS and ENDS_THE_ENGINE in notes_of(lab[connector]):
