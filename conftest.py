@@ -6,6 +6,8 @@ Each of the other directories in tests/ is a suite of its own, and runs only whe
 
 import pytest
 
+pytest_plugins = ["tests.support.node_plugin"]
+
 SUITE_MARKERS = {"unit", "main_path", "slow", "e2e", "cluster", "workload", "conf"}
 SUITE_OF_DIRECTORY = {
     "tests/unit/": "unit",

@@ -62,7 +62,9 @@ def loads_during(lab, ranks, action):
             assert found_some.wait(30)
             action(master, follower)
             wait_until(
-                lambda: not any(endpoint_status(n)["drains"] for n in (master, follower)), 15, lab.told
+                lambda: not any(endpoint_status(n)["drains"] for n in (master, follower)),
+                what=lab.told,
+                limit_seconds=15,
             )
             time.sleep(GAP_SECONDS)  # for a lookup just after the drain
         finally:
@@ -103,7 +105,7 @@ def test_only_the_engines_of_the_daemon_are_known_to_recompute(lab, ranks):
     def recomputing():
         return {row["pid"] for row in endpoint_status(lab["a"])["clients"] if row["recomputes"]}
 
-    assert wait_until(recomputing, 20, lab.told) == {lab["a"].pid("engine-ref")}
+    assert wait_until(recomputing, what=lab.told, limit_seconds=20) == {lab["a"].pid("engine-ref")}
 
 
 @pytest.mark.parametrize("action", ACTIONS)

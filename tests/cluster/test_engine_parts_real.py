@@ -99,12 +99,14 @@ def test_parts_end_restart_stop_and_start_together(tmp_path, monkeypatch):
             restarts_once(lambda name=name: lab[name].client.control_unit("ref", "ACTION_RESTART", 60))
 
         apply("a")
-        wait_until(lambda: "apply there too" in " ".join(lab["a"].status().problems), 20, lab.told)
+        wait_until(
+            lambda: "apply there too" in " ".join(lab["a"].status().problems), what=lab.told, limit_seconds=20
+        )
         restarts_once(lambda: apply("b"))
         assert not any(unit.stale for unit in units())
 
         lab["b"].client.control_unit("ref", "ACTION_STOP", 60)
-        wait_until(lambda: [u.state for u in units()] == ["stopped"] * 2, 20, lab.told)
+        wait_until(lambda: [u.state for u in units()] == ["stopped"] * 2, what=lab.told, limit_seconds=20)
         assert units()[0].since <= units()[1].since, "the head ends first"
         lab["a"].client.control_unit("ref", "ACTION_START", 60)
         until_whole()

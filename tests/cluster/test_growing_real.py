@@ -181,7 +181,7 @@ def test_certificates_are_renewed_and_the_ca_is_replaced(lab):
     with load(lab["a"], lab["b"], lab["c"]):
         before = pids(lab, "abc")
         run(lab["b"], "certs", "install", bundle(lab, "b", "--days", 5))
-        wait_until(lambda: kinds() == ["certs.expires-soon"], 20, lab.told)
+        wait_until(lambda: kinds() == ["certs.expires-soon"], what=lab.told, limit_seconds=20)
         assert "in 4 days" in run(lab["b"], "status")
 
         old, new = lab.memory / "ca" / "ca.pem", lab.memory / "new" / "ca.pem"
@@ -194,7 +194,9 @@ def test_certificates_are_renewed_and_the_ca_is_replaced(lab):
                     lab[name], "certs", "install", bundle(lab, name, *options, ca=ca)
                 )
             time.sleep(2)  # the daemons look at their files once a second
-        wait_until(lambda: kinds() == ["certs.expires-soon", "certs.renewed"], 20, lab.told)
+        wait_until(
+            lambda: kinds() == ["certs.expires-soon", "certs.renewed"], what=lab.told, limit_seconds=20
+        )
         assert lab["b"].directory.joinpath("ca.pem").read_text() == new.read_text()
         assert pids(lab, "abc") == before
         run(lab["a"], "switchover", "c")  # every client connects anew

@@ -146,15 +146,15 @@ def test_a_report_without_a_tag_is_only_a_problem_until_a_fault_of_the_pool_conf
 
         ask(node, PROMPT)
         log_failed_load(node)
-        print(wait_until(unconfirmed, None, "the report is a problem"))
+        print(wait_until(unconfirmed, what="the report is a problem"))
         node.stop_daemon(signal.SIGKILL)
         node.start_daemon()
-        wait_until(unconfirmed, None, "the report is a problem")
+        wait_until(unconfirmed, what="the report is a problem")
         assert not events(node, "engine.loads-ignored")
         assert cached_tokens(node) > 0
 
         os.kill(units(node)["meta-main"].pid, signal.SIGKILL)
         log_failed_load(node)
-        wait_until(lambda: events(node, "tier.healed"), None, "the caches are emptied")
+        wait_until(lambda: events(node, "tier.healed"), what="the caches are emptied")
         assert not unconfirmed()
         assert cached_tokens(node) == 0

@@ -67,7 +67,7 @@ def test_a_small_pool_grows_hits_rise_and_it_shrinks_when_memory_gets_short(tmp_
                 lambda: told(node),
             )
             rate = hit_rate_so_far(node)
-            wait_until(lambda: capacity(node) >= 2 * before, 20, lambda: told(node))
+            wait_until(lambda: capacity(node) >= 2 * before, what=lambda: told(node), limit_seconds=20)
             holder = next(u for u in node.status().units if u.id == "kvtier-pool-added-0")
             assert holder.state == "ready"
 
@@ -75,11 +75,13 @@ def test_a_small_pool_grows_hits_rise_and_it_shrinks_when_memory_gets_short(tmp_
             node.stop_daemon(signal.SIGKILL)
             node.start_daemon()
             wait_until(lambda: _answers(node), 30)
-            wait_until(lambda: "added-0" in ctl(node, "policy", "show"), 20)
+            wait_until(lambda: "added-0" in ctl(node, "policy", "show"), limit_seconds=20)
             again = next(u for u in node.status().units if u.id == "kvtier-pool-added-0")
             assert again.pid == holder.pid, told(node)
             # The daemon answers before its first round, which loads the decisions.
-            wait_until(lambda: node.status().HasField("last_decision"), 20, lambda: told(node))
+            wait_until(
+                lambda: node.status().HasField("last_decision"), what=lambda: told(node), limit_seconds=20
+            )
             assert node.status().last_decision.rule == "pool-small"
 
             wait_until(
@@ -113,8 +115,8 @@ def test_a_small_pool_grows_hits_rise_and_it_shrinks_when_memory_gets_short(tmp_
             )
             wait_until(
                 lambda: capacity(node) < 2 * before + 1 or len(node.status().units) > 4,
-                20,
-                lambda: told(node),
+                what=lambda: told(node),
+                limit_seconds=20,
             )
             time.sleep(3)
             assert traffic.count > 100
@@ -171,7 +173,7 @@ def test_the_pool_grows_by_a_holder_on_the_node_that_has_the_memory() -> None:
             assert b.pid("pool-added-0"), told(b)
             assert not a.pid("pool-added-0")
             assert any("a asks to add a pool holder" in e for e in policy_events(b)), policy_events(b)
-            wait_until(lambda: capacity(a) >= before + (8 << 20), 20, lambda: told(a))
+            wait_until(lambda: capacity(a) >= before + (8 << 20), what=lambda: told(a), limit_seconds=20)
             wait_until(
                 lambda: l3_hit_rate(a) > rate + 0.05, 240, lambda: f"{l3_hit_rate(a)} {rate} {told(a)}"
             )

@@ -25,10 +25,14 @@ def test_a_relay_process_is_killed_and_one_is_frozen() -> None:
             with FaultRun(lab, f"a relay process {what}") as run:
                 oldest, _ = Path(f"/proc/{endpoint}/task/{endpoint}/children").read_text().split()
                 os.kill(int(oldest), number)
-                wait_until(lambda count=count: master.status().relay_failures == count, 15, lab.told)
+                wait_until(
+                    lambda count=count: master.status().relay_failures == count,
+                    what=lab.told,
+                    limit_seconds=15,
+                )
                 run.watch.wait_hits(time.monotonic(), set(lab.nodes), 60)
                 run.settle(moved=False, serves_on=True)
-            wait_until(lambda: master.status().relay_processes == 2, 15, lab.told)
+            wait_until(lambda: master.status().relay_processes == 2, what=lab.told, limit_seconds=15)
         assert master.pid("endpoint-main") == endpoint
         assert "relay processes: 2 running, 2 failed" in master.kvtierctl("status").stdout
         assert master.kvtierctl("logs", "endpoint").stdout.count("links are cut") == 2

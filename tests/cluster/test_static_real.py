@@ -22,7 +22,7 @@ def test_two_hosts_and_an_operator() -> None:
         assert lab.master() == "b"
         with FaultRun(lab, "static: host lost, the other promoted", victim="b") as run:
             lab["b"].kill_host()
-            wait_until(lambda: lab["a"].alive, 1)
+            wait_until(lambda: lab["a"].alive, limit_seconds=1)
             run.now()
             done = lab["a"].kvtierctl("promote", "--force")
             assert done.returncode == 0, (done.stdout, done.stderr)

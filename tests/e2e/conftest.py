@@ -9,35 +9,10 @@ from typing import Any
 import pytest
 
 from kvtierd.emulator.build import EmulatedDriver, ensure_driver
-from kvtierd.errors import KvtierError
-from kvtierd.workload.demo import DemoNode, free_ports
+from kvtierd.workload.demo import free_ports
 from tests.e2e.real_endpoint import Endpoint
 from tests.support.pool_files import no_pool_files_left
 from tests.support.real_tier import RealTier
-
-MAX_EVENTS = 40
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Iterator[None]:
-    """A failure on a running node says what the node says, since the node is gone afterwards."""
-    report = yield
-    node = getattr(item, "funcargs", {}).get("node")
-    if report.when == "call" and report.failed and isinstance(node, DemoNode):
-        report.sections.append(("kvtierd's status and events", _told_by(node)))
-    return report
-
-
-def _told_by(node: DemoNode) -> str:
-    try:
-        status, events = node.status(), list(node.client.events())
-    except (KvtierError, OSError) as error:
-        return f"the daemon does not answer: {error}"
-    lines = [f"at {status.at:.2f}: tier {status.tier_state} {list(status.tier_reasons)}"]
-    lines += [f"problem: {problem}" for problem in status.problems]
-    lines += [f"{u.id} {u.state} pid {u.pid} since {u.since:.2f}: {u.reason}" for u in status.units]
-    lines += [f"{e.at:.2f} {e.kind} {e.unit} {e.message}" for e in events[-MAX_EVENTS:]]
-    return "\n".join(lines)
 
 
 @pytest.fixture(autouse=True)

@@ -126,7 +126,7 @@ class HopNode:
         tier = self.meta_tier
         tier.enter = self.enter
         unit = tier.start_meta(wait=False, **more)
-        wait_until(lambda: self.healthy(unit), 15.0, f"/health of {self.name} says ok")
+        wait_until(lambda: self.healthy(unit), what=f"/health of {self.name} says ok", limit_seconds=15.0)
         return unit
 
     def healthy(self, unit: Unit) -> bool:

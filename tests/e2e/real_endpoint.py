@@ -76,7 +76,9 @@ class Endpoint:
             status = self.status()
             return bool(status["backend"]["reachable"]) and status["survivors"]["back"] >= survivors
 
-        wait_until(back, timeout_seconds, f"{survivors} survivors are back: {self.status()}")
+        wait_until(
+            back, what=f"{survivors} survivors are back: {self.status()}", limit_seconds=timeout_seconds
+        )
 
     def close(self) -> None:
         self.process.kill()
@@ -90,7 +92,7 @@ def await_roles(tier: RealTier, front: Endpoint, roles: dict[int, str]) -> None:
         return tier.ask(MetaClient.cluster_status).roles() == roles
 
     try:
-        wait_until(are_as_before, 5.0, f"roles are {roles}")
+        wait_until(are_as_before, what=f"roles are {roles}", limit_seconds=5.0)
     except AssertionError:
         front.do("cut")  # as kvtierd does after two seconds
-        wait_until(are_as_before, 10.0, f"roles are {roles}, after a cut")
+        wait_until(are_as_before, what=f"roles are {roles}, after a cut", limit_seconds=10.0)

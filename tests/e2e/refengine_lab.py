@@ -90,5 +90,7 @@ class Engine:
 
     def await_saved(self, blocks: int) -> None:
         wait_until(
-            lambda: self.metric("refengine:l3_saved_blocks_total") >= blocks, 10, f"{blocks} blocks are saved"
+            lambda: self.metric("refengine:l3_saved_blocks_total") >= blocks,
+            what=f"{blocks} blocks are saved",
+            limit_seconds=10,
         )

@@ -53,7 +53,7 @@ def test_a_hung_meta_service_is_seen_and_replaced(node):
     pid = units(node)["meta-main"].pid
     os.kill(pid, signal.SIGSTOP)
     ask(node)  # the engine goes on
-    wait_until(lambda: node.status().problems, 15)
+    wait_until(lambda: node.status().problems, limit_seconds=15)
     wait_until(
         lambda: units(node)["meta-main"].pid not in {0, pid} and node.status().tier_state == "joinable", 60
     )

@@ -68,7 +68,7 @@ def test_kill_and_restart_blocks_nobody(
     real_tier.start_meta()
     healthy = time.monotonic()
     front.await_back(3)
-    wait_until(lambda: lookups.hits_at > healthy, 4.0, "the tier hits again")
+    wait_until(lambda: lookups.hits_at > healthy, what="the tier hits again", limit_seconds=4.0)
     await_roles(real_tier, front, roles)
     print(f"\nall back, in their roles, {time.monotonic() - healthy:.3f} s after /health")
     time.sleep(1.0)
@@ -115,7 +115,11 @@ def test_calls_in_flight_end_as_misses_and_leases_count_as_reads(
     meta.signal(signal.SIGSTOP)
     calls = [client.submit(op, keys=keys) for op in ("exist_many", "lease_many")]
     if fault == "dies":
-        wait_until(lambda: (counters()["lookups"], counters()["reads"]) == (3, 6), 10, "both are in flight")
+        wait_until(
+            lambda: (counters()["lookups"], counters()["reads"]) == (3, 6),
+            what="both are in flight",
+            limit_seconds=10,
+        )
         meta.kill()
     assert [call.result(10)["result"] for call in calls] == [[0, 0, 0], [not_found] * 3]
 
@@ -178,7 +182,7 @@ def test_an_early_joiner_waits_and_joins(real_tier: RealTier, endpoint: Callable
     meta.kill()
     joiner = real_tier.client(init=False, device=0)
     joining = joiner.submit("init", device=0, init_bm=True)  # while nobody is there
-    wait_until(lambda: front.status()["waiting"] >= 1, 10.0, "the joiner waits")
+    wait_until(lambda: front.status()["waiting"] >= 1, what="the joiner waits", limit_seconds=10.0)
     real_tier.start_meta()
     front.await_back(2)
     await_roles(real_tier, front, roles)
@@ -222,7 +226,9 @@ def test_a_closing_client_is_neither_reconnected_nor_waited_for(
         (row,) = (row for row in status["clients"] if row["pid"] == client.unit.pid)
         assert (row["joined"], row["back"]) == (True, False), "the daemon sees it as disconnected"
         assert client.init() == 0
-        wait_until(lambda: client.get_into("kept", size=SIZE) == "ok", 10, "it reads again")
+        wait_until(
+            lambda: client.get_into("kept", size=SIZE) == "ok", what="it reads again", limit_seconds=10
+        )
     assert "MetaClientCommon link broken" not in client.unit.output()
     assert "Traceback" not in (front.folder / "endpoint.log").read_text()
 
@@ -237,7 +243,7 @@ def test_the_endpoint_itself_may_be_killed(real_tier: RealTier, endpoint: Callab
     front.close()
     front.launch()
     front.await_back(2)
-    wait_until(lambda: full.get_into("key", size=SIZE) == "ok", 5.0, "the key is there")
+    wait_until(lambda: full.get_into("key", size=SIZE) == "ok", what="the key is there", limit_seconds=5.0)
     assert front.status()["admission"] == "survivors"
 
 
@@ -263,7 +269,7 @@ def test_a_pool_holder_that_hangs_and_is_killed(
             return len(real_tier.ask(MetaClient.cluster_status).roles()) == 2
         return False
 
-    wait_until(gone, 8.0, "the MetaService has let go of it")
+    wait_until(gone, what="the MetaService has let go of it", limit_seconds=8.0)
     print(f"\nlet go of after {time.monotonic() - killed:.2f} s")
     time.sleep(1.0)
     load = full.stop_load(timeout_seconds=70.0)

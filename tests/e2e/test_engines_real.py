@@ -249,7 +249,7 @@ def test_an_engine_shares_its_own_memory_again_after_it_was_taken_off(endpoint):
         for _ in range(6):  # without an endpoint, only a restart brings back a lost role report
             node.client.control_unit("meta", "ACTION_RESTART", 60.0)
             with contextlib.suppress(AssertionError):
-                wait_until(lambda: not node.status().problems, 12, "the pool is ready")
+                wait_until(lambda: not node.status().problems, what="the pool is ready", limit_seconds=12)
                 break
         node.wait_ready()
         try:

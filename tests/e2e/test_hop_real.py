@@ -70,7 +70,11 @@ class Load:
 
     def hits_after(self, moment: float, timeout_seconds: float = 6.0) -> None:
         try:
-            wait_until(lambda: self.lookups.hits_at > moment, timeout_seconds, "the tier hits again")
+            wait_until(
+                lambda: self.lookups.hits_at > moment,
+                what="the tier hits again",
+                limit_seconds=timeout_seconds,
+            )
         except AssertionError as error:
             raise AssertionError(
                 f"{error}; {self.lookups.calls} lookups, {self.node.name}: {self.node.do('status')}"
@@ -105,7 +109,9 @@ def check_values(client: RawClient, keys: list[str], *, ok_at_least: float = 0.0
 def restart_pool(cluster: HopCluster, node: HopNode, pool: Unit, *, device: int, proxies: int) -> Unit:
     """Starts a stranded pool holder anew, when everybody else has its role: who joins earlier is not seen by them."""
     wait_until(
-        lambda: cluster.a.roles() == ["provider"] + ["proxy"] * proxies, 10.0, "the others have their roles"
+        lambda: cluster.a.roles() == ["provider"] + ["proxy"] * proxies,
+        what="the others have their roles",
+        limit_seconds=10.0,
     )
     pool.kill()
     node.until(lambda s: s["stranded"] == 0)
@@ -155,7 +161,7 @@ def test_the_metaservice_is_killed(make: Make, attempt: int) -> None:
         node.await_back(3)
     for load in (far, near):
         load.hits_after(healthy)
-    wait_until(lambda: cluster.a.roles() == roles, 6.0, "everybody has its role")
+    wait_until(lambda: cluster.a.roles() == roles, what="everybody has its role", limit_seconds=6.0)
     print(f"\nall back {time.monotonic() - healthy:.2f} s after /health")
     time.sleep(1.0)
     for load in (far, near):
@@ -177,7 +183,9 @@ def test_a_purge_is_waited_for_on_all_nodes(make: Make) -> None:
     cluster.meta = cluster.a.start_meta()
     for node, survivors in ((cluster.a, 1), (cluster.b, 2)):
         node.await_back(survivors)
-    wait_until(lambda: "key" in cluster.a.ask(MetaClient.keys), 5.0, "the key was replayed")
+    wait_until(
+        lambda: "key" in cluster.a.ask(MetaClient.keys), what="the key was replayed", limit_seconds=5.0
+    )
     cluster.b.do("serve")  # too early: the master has not said so
     assert (far.exist("key"), near.exist("key")) == (0, 0)
     assert far.put("other", size=SIZE) != 0
@@ -221,7 +229,7 @@ def test_the_masters_endpoint_stops_only_after_a_replication(make: Make) -> None
     os.kill(pool.pid, signal.SIGCONT)
     assert cluster.a.process.wait(10) == 0
     cluster.a.launch()
-    wait_until(lambda: far.get_into("key", size=SIZE) == "ok", 20.0, "the key is back")
+    wait_until(lambda: far.get_into("key", size=SIZE) == "ok", what="the key is back", limit_seconds=20.0)
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
@@ -290,7 +298,11 @@ def test_the_masters_node_is_lost_and_another_takes_over(make: Make) -> None:
     for node in (cluster.b, cluster.c):
         assert node.do("status")["mode"] == "recover"
     assert far.lookup.exist_many(far.keys) == [0] * len(far.keys)  # not purged yet
-    wait_until(lambda: taken.roles().count("provider") == 2, 6.0, "the pool holders have their roles")
+    wait_until(
+        lambda: taken.roles().count("provider") == 2,
+        what="the pool holders have their roles",
+        limit_seconds=6.0,
+    )
     cluster.open_up([cluster.c, cluster.b])
     far.hits_after(served)
     print(f"\nhits {time.monotonic() - served:.2f} s after the new MetaService was told of")
@@ -338,7 +350,11 @@ def test_a_planned_change_of_master(make: Make) -> None:
     cluster.follow(cluster.c, 2)
     for node in (cluster.a, cluster.b):
         node.await_back(3)
-    wait_until(lambda: cluster.c.roles().count("provider") == 2, 6.0, "the pool holders have their roles")
+    wait_until(
+        lambda: cluster.c.roles().count("provider") == 2,
+        what="the pool holders have their roles",
+        limit_seconds=6.0,
+    )
     cluster.open_up()
     for load in (far, near):
         load.hits_after(moved)
@@ -359,7 +375,9 @@ def test_a_node_that_was_away_for_too_long(make: Make) -> None:
     assert cluster.lab is not None
     cluster.lab.blackhole(2)
     wait_until(
-        lambda: cluster.a.roles().count("provider") == 1, 12.0, "the MetaService has let go of its memory"
+        lambda: cluster.a.roles().count("provider") == 1,
+        what="the MetaService has let go of its memory",
+        limit_seconds=12.0,
     )
     time.sleep(1.0)
     cluster.lab.heal(2)
@@ -384,7 +402,7 @@ def test_a_node_that_was_away_for_too_long(make: Make) -> None:
         return len(cluster.a.ask(MetaClient.segments)) == 2
 
     assert not cluster.a.do("unmount", 0), "its provider is there"
-    wait_until(lost_memory_is_dropped, 20.0)
+    wait_until(lost_memory_is_dropped, limit_seconds=20.0)
     check_values(near.full, far.keys, ok_at_least=1.0)
 
 

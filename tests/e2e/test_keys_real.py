@@ -37,7 +37,11 @@ def test_blocks_are_shared_by_weights_not_by_path(tmp_path):
         return answer.text, answer.usage["kvtier"]["l3_tokens"] > 0
 
     def stored(name):
-        return wait_until(lambda: (found := ask(name))[1] and found[0], 20, f"blocks of {name} in the pool")
+        return wait_until(
+            lambda: (found := ask(name))[1] and found[0],
+            what=f"blocks of {name} in the pool",
+            limit_seconds=20,
+        )
 
     with DemoNode(
         lambda _: None, pool="64MiB", engine=engine(models["ref"]), extra=extra, orderly=False

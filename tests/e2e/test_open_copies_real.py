@@ -41,7 +41,7 @@ def test_a_quiesce_lets_loads_and_saves_end_and_no_new_ones_begin(real_tier, fro
     assert scheduler.readable_many(["a", "b"]) == [True, True]
     with concurrent.futures.ThreadPoolExecutor(1) as threads:
         quiet = threads.submit(front.do, "quiesce", 15.0)
-        wait_until(lambda: scheduler.readable_many(["a"]) == [False], 5, "lookups miss")
+        wait_until(lambda: scheduler.readable_many(["a"]) == [False], what="lookups miss", limit_seconds=5)
         assert worker.exist_many(["a"]) == [0]
         assert worker.call("begin_layerwise_save", keys=["late"], size=SIZE) == [False]
         assert worker.get_many(["a"], size=SIZE) == ["ok"]
@@ -70,7 +70,7 @@ def test_a_quiesce_stops_an_engine_with_one_rank_between_two_loads(real_tier, fr
     assert not lookup_misses()
     with concurrent.futures.ThreadPoolExecutor(1) as threads:
         quiet = threads.submit(front.do, "quiesce", 60.0)
-        wait_until(lookup_misses, 20, "lookups miss before the drain's deadline")
+        wait_until(lookup_misses, what="lookups miss before the drain's deadline", limit_seconds=20)
         quiet.result(20)
 
 
@@ -95,7 +95,9 @@ def test_a_load_outlasts_a_stall_unless_its_engine_recomputes(real_tier, front, 
     meta.signal(signal.SIGSTOP)
     loads = [unknown.submit("get_many", keys=["a"], size=SIZE)]
     assert recomputing.get_many(["a"], size=SIZE) == ["miss"]
-    wait_until(lambda: not front.status()["backend"]["reachable"], 8, "the stall is noticed")
+    wait_until(
+        lambda: not front.status()["backend"]["reachable"], what="the stall is noticed", limit_seconds=8
+    )
     loads.append(unknown.submit("get_many", keys=["a"], size=SIZE))
     assert unknown.exist_many(["a"]) == [0]
     assert front.status()["waiting_loads"] == 1
@@ -112,7 +114,9 @@ def test_a_load_outlasts_a_planned_restart(real_tier, front, meta):
     meta.kill()
     real_tier.start_meta()
     front.await_back(2)
-    wait_until(lambda: "a" in real_tier.ask(MetaClient.keys), 10, "the holder has registered")
+    wait_until(
+        lambda: "a" in real_tier.ask(MetaClient.keys), what="the holder has registered", limit_seconds=10
+    )
     front.do("serve")
     assert load.result(15)["result"] == ["ok"]
 
@@ -146,11 +150,15 @@ def test_a_cut_leaves_a_provider_the_time_to_reconnect(real_tier, front):
     time.sleep(RECONNECT_SECONDS)  # the wait after the MetaService's start is over
     holder.signal(signal.SIGSTOP)
     front.do("cut")
-    wait_until(lambda: "Reconnect to server successful" in worker.unit.output(), 10, "the client is back")
+    wait_until(
+        lambda: "Reconnect to server successful" in worker.unit.output(),
+        what="the client is back",
+        limit_seconds=10,
+    )
     time.sleep(0.4)
     assert "REMWLST" not in worker.unit.output()
     holder.signal(signal.SIGCONT)
-    wait_until(lambda: worker.get_many(["a"], size=SIZE) == ["ok"], 20, "it hits again")
+    wait_until(lambda: worker.get_many(["a"], size=SIZE) == ["ok"], what="it hits again", limit_seconds=20)
 
 
 def test_a_killed_endpoint_leaves_no_caller_waiting(real_tier, endpoint):
@@ -163,7 +171,7 @@ def test_a_killed_endpoint_leaves_no_caller_waiting(real_tier, endpoint):
     time.sleep(1.0)  # the endpoint has saved its clients
     meta.signal(signal.SIGSTOP)
     calls = [client.submit("exist_many", keys=["a"]) for client in clients]
-    wait_until(lambda: front.status()["totals"]["lookups"] == 4, 5, "both are in flight")
+    wait_until(lambda: front.status()["totals"]["lookups"] == 4, what="both are in flight", limit_seconds=5)
     front.close()
     meta.signal(signal.SIGCONT)
     front.launch()

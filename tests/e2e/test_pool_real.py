@@ -74,11 +74,15 @@ def test_joinable_names_who_is_missing(real_tier: RealTier) -> None:
     assert state.cluster.roles() == expected
     assert joinable(state, expected).ok
     pool.kill()
-    wait_until(lambda: real_tier.ask(MetaClient.segments) == (), 5, "the dead rank's segment is gone")
+    wait_until(
+        lambda: real_tier.ask(MetaClient.segments) == (),
+        what="the dead rank's segment is gone",
+        limit_seconds=5,
+    )
     verdict = wait_until(
         lambda: [v for v in [joinable(real_tier.ask(MetaClient.pool_state), expected)] if not v.ok],
-        5,
-        "not joinable",
+        what="not joinable",
+        limit_seconds=5,
     )[0]
     assert any("rank 0" in reason for reason in verdict.reasons)
 
@@ -123,7 +127,11 @@ def test_killed_holder_takes_its_segment_along(real_tier: RealTier) -> None:
     first, _second = real_tier.start_pool(), real_tier.start_pool(device=1)
     assert real_tier.ask(MetaClient.capacity).dram.total_bytes == 128 * MIB
     first.kill()
-    wait_until(lambda: real_tier.ask(MetaClient.capacity).dram.total_bytes == 64 * MIB, 5, "capacity halves")
+    wait_until(
+        lambda: real_tier.ask(MetaClient.capacity).dram.total_bytes == 64 * MIB,
+        what="capacity halves",
+        limit_seconds=5,
+    )
     (left,) = real_tier.ask(MetaClient.segments)
     assert left.rank == 1
 

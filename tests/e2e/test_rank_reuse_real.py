@@ -131,7 +131,7 @@ def test_a_client_whose_own_rank_was_taken_misses(real_tier: RealTier, tmp_path:
             tier.client_meta_port, tier.client_store_port = ports
             tier.start_pool()
             assert tier.ask(MetaClient.cluster_status).roles()[survivor.rank()] == "provider"
-            wait_until(lambda: writer.put("key", size=SIZE) == 0, 15, "the pool is back")
+            wait_until(lambda: writer.put("key", size=SIZE) == 0, what="the pool is back", limit_seconds=15)
             cut_off.launch()
             wait_until(lambda: any(row["back"] for row in cut_off.status()["clients"]), 30, "it has a link")
             cut_off.give_quick_misses(survivor)
@@ -151,7 +151,7 @@ def test_a_holder_that_stays_is_never_unmapped(real_tier: RealTier, tmp_path: Pa
         tier.start_meta()
         started = time.monotonic()
         await_roles(tier, front, roles)
-        wait_until(lambda: client.put("key", size=SIZE) == 0, 15, "the pool is back")
+        wait_until(lambda: client.put("key", size=SIZE) == 0, what="the pool is back", limit_seconds=15)
         time.sleep(max(0, started + 28 - time.monotonic()))
         while time.monotonic() < started + 36:
             assert client.get_into("key", size=SIZE) == "ok"
@@ -165,7 +165,11 @@ def test_without_an_endpoint_only_free_ranks_are_released(real_tier: RealTier) -
     for _ in range(8):  # without an endpoint, only a restart brings back a lost role report
         meta = tier.start_meta()
         with contextlib.suppress(AssertionError):
-            wait_until(lambda: tier.ask(MetaClient.cluster_status).roles() == {1: "proxy"}, 5, "it is back")
+            wait_until(
+                lambda: tier.ask(MetaClient.cluster_status).roles() == {1: "proxy"},
+                what="it is back",
+                limit_seconds=5,
+            )
             break
         meta.kill()
     asyncio.run(release_free_ranks("127.0.0.1", tier.store_port, 16))
@@ -187,7 +191,9 @@ def test_no_provider_joins_while_clients_go_on_without_the_store(real_tier: Real
         meta.kill()
         holder.kill()
         tier.start_meta()
-        wait_until(lambda: front.status()["backend"]["reachable"], 10, "the MetaService is back")
+        wait_until(
+            lambda: front.status()["backend"]["reachable"], what="the MetaService is back", limit_seconds=10
+        )
         front.do("serve")
         front.do("admit", "all")
         assert provider.init() == 0

@@ -50,7 +50,11 @@ def test_engines_hold_the_pool_and_a_killed_one_is_replaced(real_tier: RealTier,
     assert set(second.load_many(KEYS, size=BLOCK_BYTES)) == {"ok"}
 
     first.unit.kill()
-    wait_until(lambda: len(real_tier.ask(MetaClient.segments)) == 1, 10, "the dead rank's segment is gone")
+    wait_until(
+        lambda: len(real_tier.ask(MetaClient.segments)) == 1,
+        what="the dead rank's segment is gone",
+        limit_seconds=10,
+    )
     assert set(second.load_many(KEYS, size=BLOCK_BYTES)) == {"miss"}
     assert set(second.save_many(KEYS, size=BLOCK_BYTES)) == {0}
     replacement = start_engine(real_tier, 0, dram="1GB")

@@ -50,7 +50,7 @@ grow_holders = 0
 
 def wait_for(what: str, condition: Callable[[], object]) -> None:
     """Polls slowly: an hour of it must leave the processor to the cluster."""
-    wait_until(condition, DEADLINE_SECONDS, what, 0.5)
+    wait_until(condition, what=what, max_poll_seconds=0.5, limit_seconds=DEADLINE_SECONDS)
 
 
 class _SmallBoundsHosts:

@@ -98,7 +98,7 @@ def _awaiting_a_save(engine: Engine) -> Iterator[None]:
     for mark in marks:
         mark.unlink(missing_ok=True)
     yield
-    wait_until(lambda: all(mark.exists() for mark in marks), 20, f"{engine.name} saves")
+    wait_until(lambda: all(mark.exists() for mark in marks), what=f"{engine.name} saves", limit_seconds=20)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -158,7 +158,11 @@ class Trial:
                     engine = self._routes[connector][1]
                     pauses.enter_context(_pausing(engine, method))
                     held.append(threads.submit(conversation.extend))
-                    wait_until((engine.hooks / "paused").exists, 20, f"{engine.name} calls {method}")
+                    wait_until(
+                        (engine.hooks / "paused").exists,
+                        what=f"{engine.name} calls {method}",
+                        limit_seconds=20,
+                    )
                 began = time.monotonic()
                 acting = threads.submit(ACTIONS[action], self._lab.node)
                 time.sleep(HELD_SECONDS)
@@ -175,7 +179,11 @@ class Trial:
 
     def _await_hits(self, load: Load, since: float) -> None:
         for connector in load.connectors:
-            wait_until(lambda c=connector: load.hits(c, since), NEXT_HIT_SECONDS, f"{connector} hits")
+            wait_until(
+                lambda c=connector: load.hits(c, since),
+                what=f"{connector} hits",
+                limit_seconds=NEXT_HIT_SECONDS,
+            )
 
     def _note_next_hits(self, load: Load, began: float) -> None:
         acted = time.monotonic()

@@ -45,7 +45,7 @@ def test_a_save_that_the_reuse_gate_refuses_costs_no_request() -> None:
         try:
             lab.node.client.purge()  # the holder cannot confirm that it has forgotten them
             during = engine.ask(prompt("refused"))
-            wait_until(lambda: endpoint_status(lab.node)["gate"]["refused_saves"], 3)
+            wait_until(lambda: endpoint_status(lab.node)["gate"]["refused_saves"], limit_seconds=3)
         finally:
             os.kill(holder, signal.SIGCONT)
 

@@ -223,7 +223,7 @@ def test_a_longer_prompt_loads_its_beginning_and_saves_the_rest(engine: Client) 
         answer, _, found = engine.hits_of(lambda: engine.ask(2, tokens=LONGER_TOKENS))
         return found == longest and answer.text == longer.text
 
-    assert wait_until(all_of_it, 20, "the longer prompt comes from the pool")
+    assert wait_until(all_of_it, what="the longer prompt comes from the pool", limit_seconds=20)
 
 
 def test_kvtierctl_verify_proves_the_tiers(node: DemoNode) -> None:

@@ -107,7 +107,9 @@ def stop(bare: Bare, most_seconds: float) -> None:
     began = time.monotonic()
     assert bare.unit.stop(most_seconds) == 0, bare.unit.output()[-3000:]
     wait_until(
-        lambda: not any(is_running(p.pid) for p in bare.left), most_seconds, "all its processes are gone"
+        lambda: not any(is_running(p.pid) for p in bare.left),
+        what="all its processes are gone",
+        limit_seconds=most_seconds,
     )
     assert time.monotonic() - began < most_seconds
 

@@ -121,4 +121,6 @@ def until_the_pool_has(engine: Client, seed: int, seconds: float = 20.0) -> Answ
         answer, _, pool = engine.hits_of(lambda: engine.ask(seed))
         return answer if pool == FULL_BLOCKS * BLOCK else None
 
-    return wait_until(from_the_pool, seconds, "all blocks of the prompt come from the pool")  # type: ignore[return-value]
+    return wait_until(
+        from_the_pool, what="all blocks of the prompt come from the pool", limit_seconds=seconds
+    )  # type: ignore[return-value]

@@ -321,7 +321,7 @@ class TestWithPoolHolders:
         prompts = store_blocks(lab)
         with no_request_fails():
             lab.follow("take-out")
-            wait_until(lambda: not lab["host-b"].processes(), 10, "nothing runs on host-b")
+            wait_until(lambda: not lab["host-b"].processes(), what="nothing runs on host-b", limit_seconds=10)
             assert lab.master() == "host-a"
             lab.follow("bring-back")
             lab.settle(pool_mib=384, workers=4)

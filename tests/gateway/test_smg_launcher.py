@@ -169,7 +169,7 @@ def test_a_stop_during_the_start_leaves_no_process(gateway) -> None:
     config["options"]["port"], config["options"]["prometheus_port"] = free_ports(2)
     (gateway.root / "second.json").write_text(json.dumps(config))
     with psutil.Popen([*gateway.spec.argv[:-1], gateway.root / "second.json"], env={}) as launcher:
-        (child,) = wait_until(launcher.children, 10, "SMG is starting")
+        (child,) = wait_until(launcher.children, what="SMG is starting", limit_seconds=10)
         time.sleep(0.05)  # the launcher waits for it
         launcher.terminate()
         assert launcher.wait(10) == 0

@@ -127,7 +127,11 @@ def test_with_a_full_state_directory_a_dead_engine_leaves_the_gateway(record_pro
         with Load(node.url, reference_texts(node.engines["ref"]), clients=2) as load:
             os.kill(node.pid(SECOND), signal.SIGKILL)
             workers = directory / "gateway/workers.json"
-            wait_until(lambda: "ref2" not in workers.read_text(), 10, "the engine has left the list")
+            wait_until(
+                lambda: "ref2" not in workers.read_text(),
+                what="the engine has left the list",
+                limit_seconds=10,
+            )
             wait_until(lambda: state(node, SECOND) == "ready", 120, "it is back")
             wait_for_workers(node, 2)
             load.wait_for_more(20)

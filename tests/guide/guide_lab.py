@@ -148,7 +148,10 @@ class GuideLab:
 
     def wait_until(self, condition, what):
         return wait_until(
-            condition, None, lambda: f"{what}\n{self.describe()}", 0.2, idle_seconds=IDLE_SECONDS
+            condition,
+            what=lambda: f"{what}\n{self.describe()}",
+            max_poll_seconds=0.2,
+            idle_seconds=IDLE_SECONDS,
         )
 
     def wait_ready(self):

@@ -71,7 +71,7 @@ class SsdNode:
         put = functools.partial(self.client.put, key, size=VALUE_BYTES, version=version)
         began = time.monotonic()
         if result := put():
-            wait_until(lambda: put() == 0, MAX_REFUSED_SECONDS, f"the pool takes {key}")
+            wait_until(lambda: put() == 0, what=f"the pool takes {key}", limit_seconds=MAX_REFUSED_SECONDS)
             print(f"{key} was refused with {result} for {time.monotonic() - began:.2f} s")
 
     def hit_rate(self, prefix, version=0):

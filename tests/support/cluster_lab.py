@@ -8,16 +8,17 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import re
+import random
 import shutil
-import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Collection, Iterator
+import weakref
+from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, Self
 
 from kvtierd.cluster.certificates.authority import make_authority, write_pair
 from kvtierd.control.v1 import control_pb2 as pb
@@ -27,17 +28,18 @@ from kvtierd.errors import KvtierError
 from kvtierd.node.assembly import cache_directory
 from kvtierd.plan.units import LEASE_FILE
 from kvtierd.units.guard_file import read_deadline
-from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.stream import Completion, complete
+from tests.support.nodes import RealNode, SettingsData, gateway_ports, timeout_ignored
 from tests.support.waiting import wait_until
 
 NAMES = ("a", "b", "c", "d", "e", "f")
-LEASE = 'mode = "lease"\nlease = "6s"'
+LEASE = {"cluster": {"mode": "lease", "lease": "6s"}}
+STATIC = {"cluster": {"mode": "static", "master": "a"}}
 # The first level holds one prompt and a bit, so that one that comes again has to come from the pool; and the engine's own
 # pause after a failed call is short, since it is not what is measured.
-ENGINE = 'plugin = "refengine"\nargs = { preset = "tiny", l1 = "640KiB", l3-cooldown = "500ms" }\n'
+ENGINE = {"args": {"preset": "tiny", "l1": "640KiB", "l3-cooldown": "500ms"}}
 CLOCK = Path(__file__).parent / "clock"
-PORTS = ("port", "config_store_port", "backend_port", "backend_config_store_port", "metrics_port")
+NETS = range(1, 255)
 
 
 class Hosts(Protocol):
@@ -51,16 +53,24 @@ class Hosts(Protocol):
 
 
 class Loopback:
-    """All on this machine, each behind 127.0.<net>.<number>.
+    """Hosts at 127.77.NET.NUMBER, in a net that no other instance has, in any process.
 
-    Each file of a suite needs a net of its own: the peers use the default ports, and files may run side by side.
+    Peers listen on the default ports, so clusters that run side by side need different addresses. A net is claimed by
+    binding an abstract unix socket, as ``PortClaims`` claims ports; the claim ends with the instance.
     """
 
-    def __init__(self, net: int) -> None:
-        self._net = net
+    def __init__(self) -> None:
+        self._claim = socket.socket(socket.AF_UNIX)
+        weakref.finalize(self, self._claim.close)
+        for net in random.SystemRandom().sample(NETS, len(NETS)):
+            with contextlib.suppress(OSError):  # the net is another's
+                self._claim.bind(f"\0kvtierd-test-net-{net}")
+                self._net = net
+                return
+        raise AssertionError("all loopback nets are claimed")
 
     def address(self, number: int) -> str:
-        return f"127.0.{self._net}.{number}"
+        return f"127.77.{self._net}.{number}"
 
     def enter(self, number: int) -> list[str]:
         return []
@@ -69,20 +79,19 @@ class Loopback:
         return function()
 
 
-class ClusterNode(DemoNode):
-    """One node."""
+class ClusterNode(RealNode):
+    """A node at an address of ``hosts``, whose pool is in the cluster's emulated memory."""
 
-    def __init__(self, name: str, cluster: str, memory: Path, hosts: Hosts, number: int, pool: str) -> None:
-        super().__init__(lambda _: None, pool=pool, orderly=False, wait=False, engine=ENGINE)
+    def __init__(self, name: str, memory: Path, hosts: Hosts, number: int, *settings: SettingsData) -> None:
+        super().__init__({"node": {"name": name}, "engine": {"ref": ENGINE}}, *settings, wait=False)
         self.name = name
         self.own_clock = False
-        self.hosts, self.number = hosts, number
+        self.hosts = hosts
+        self.number = number
         self.root = self.directory / "run" / "emulation"
         self.root.mkdir(parents=True)
         (self.root / MEMORY_OF).symlink_to(memory)
-        text = self.settings.read_text().replace('name = "demo"', f'name = "{name}"')
-        self.settings.write_text(text + cluster)
-        self.ports = {key: int(re.search(rf"^{key} = (\d+)", text, re.MULTILINE)[1]) for key in PORTS}  # type: ignore[index]
+        self.ports = {key: port for key, port in self.read_settings()["meta"].items() if key.endswith("port")}
 
     def start_daemon(self) -> None:
         env = {k: v for k, v in os.environ.items() if not k.startswith("KVTIERD_")}
@@ -100,10 +109,6 @@ class ClusterNode(DemoNode):
         file.with_suffix(".new").write_text(str(ahead_seconds), encoding="ascii")
         file.with_suffix(".new").rename(file)
 
-    @property
-    def alive(self) -> bool:
-        return self.daemon_pid is not None
-
     def inside(self, function: Callable[[], Any]) -> Any:
         """Calls it where this node's loopback is."""
         return self.hosts.inside(self.number, function)
@@ -119,106 +124,69 @@ class ClusterNode(DemoNode):
             return self.client.peers()
         return None
 
-    def kvtierctl(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            [sys.executable, "-m", "kvtierd.cli", "--settings", str(self.settings), *arguments],
-            capture_output=True, text=True, timeout=120, check=False,
-        )  # fmt: skip
-
     def peers_json(self) -> dict[str, Any]:
         done = self.kvtierctl("peers", "--json")
         assert done.returncode in {0, 1}, done.stderr
         told: dict[str, Any] = json.loads(done.stdout)
         return told
 
-    def unit(self, name: str) -> pb.Unit | None:
-        with contextlib.suppress(KvtierError):
-            return next((u for u in self.status().units if u.id == f"kvtier-{name}"), None)
-        return None
-
-    def pid(self, name: str) -> int:
-        """The unit's process; 0: it does not run, or the daemon does not answer."""
-        unit = self.unit(name)
-        return unit.pid if unit is not None else 0
-
     def guard_deadline_seconds(self) -> float:
         """When the guard kills the MetaService, by CLOCK_BOOTTIME."""
         return read_deadline(str(self.directory / "run" / LEASE_FILE)) or 0.0
 
-    def log(self) -> str:
-        return self._log.read_text(errors="replace")
-
-    def kill_host(self) -> None:
-        """Everything of this node at once, as when its power goes."""
-        if self.alive:
-            self.stop_daemon(signal.SIGKILL)
-        while found := self.processes():
-            for pid in found:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
-            time.sleep(0.02)
-
-    def processes(self) -> list[int]:
-        """All that belong to this node: its directory is in their command line or environment."""
-        found = []
-        for process in Path("/proc").iterdir():
-            with contextlib.suppress(OSError, ValueError):
-                pid = int(process.name)
-                marks = (process / "cmdline").read_bytes() + (process / "environ").read_bytes()
-                dead = (process / "stat").read_text().rpartition(")")[2].split()[0] in "ZX"
-                if str(self.directory).encode() in marks and pid != os.getpid() and not dead:
-                    found.append(pid)
-        return found
-
 
 class Cluster:
-    """Some nodes. Use as a context manager; ``settings`` is what stands in ``[cluster]``."""
+    """Nodes a, b, ... with the same settings. Entering starts their daemons; leaving ends all their processes.
+
+    ``settings`` are merged as for ``RealNode``. The mode is ``LEASE`` unless they name one. The last ``observers``
+    nodes have no vote. A gateway has the same ports on all nodes.
+    """
 
     def __init__(
         self,
         count: int,
-        settings: str = LEASE,
-        *,
-        net: int = 1,
+        *settings: SettingsData,
         observers: int = 0,
         hosts: Hosts | None = None,
-        pool: str = "64MiB",
-        relay_processes: int = 2,
         tls: bool = False,
     ) -> None:
         ensure_driver(cache_directory())  # here, since all daemons would build it at the same time
         self.memory = Path(tempfile.mkdtemp(prefix="kvtierd-cluster-"))
-        self.hosts = hosts or Loopback(net)
+        self.hosts = hosts or Loopback()
         names = NAMES[: count + observers]
         self.addresses = {name: self.hosts.address(number) for number, name in enumerate(names, start=1)}
-        peers = ",\n".join(
-            f'  {{ name = "{n}", address = "{a}"{"" if n in NAMES[:count] else ", voter = false"} }}'
-            for n, a in self.addresses.items()
-        )
-        settings += f"\nrelay_processes = {relay_processes}"
-        text = f'\n[cluster]\nname = "lab"\ninsecure = true\n{settings}\npeers = [\n{peers}\n]\n'
-        self.nodes: dict[str, ClusterNode] = {}
-        used: set[int] = set()
-        for number, name in enumerate(names, start=1):
-            while True:
-                node = ClusterNode(name, text, self.memory, self.hosts, number, pool)
-                ports = {*node.ports.values(), node.engine_port}
-                if not ports & used:
-                    break
-                shutil.rmtree(node.directory)
-            used |= ports
-            self.nodes[name] = node
+        peers: list[dict[str, Any]] = [{"name": name, "address": self.addresses[name]} for name in names]
+        for observer in peers[count:]:
+            observer["voter"] = False
+        defaults: list[SettingsData] = [
+            {"cluster": {"name": "lab", "insecure": True, "relay_processes": 2, "peers": peers}}
+        ]
+        if not any("mode" in each.get("cluster", {}) for each in settings):
+            defaults.append(LEASE)
+        if any("gateway" in each for each in settings):
+            defaults.append({"gateway": gateway_ports()})
+        self.nodes = {
+            name: ClusterNode(name, self.memory, self.hosts, number, *defaults, *settings)
+            for number, name in enumerate(names, start=1)
+        }
         if tls:
             self._use_tls()
+
+    def configure(self, *changes: SettingsData) -> None:
+        """Merges the changes into the settings file of every node."""
+        for node in self.nodes.values():
+            node.configure(*changes)
 
     def _use_tls(self) -> None:
         self._authority = make_authority(self.memory / "ca")
         for node in self.nodes.values():
             self.issue_certificate(node)
-            files = f'ca = "{self.memory}/ca/ca.pem", cert = "{node.directory}/node.pem", key = "{node.directory}/node.key"'
-            node.settings.write_text(
-                node.settings.read_text().replace("insecure = true", f"tls = {{ {files} }}")
-            )
+            files = {
+                "ca": self.memory / "ca" / "ca.pem",
+                "cert": node.directory / "node.pem",
+                "key": node.directory / "node.key",
+            }
+            node.configure({"cluster": {"insecure": None, "tls": files}})
 
     def issue_certificate(self, node: ClusterNode) -> None:
         issued = self._authority.issue(node.name, "lab", [self.addresses[node.name]])
@@ -226,7 +194,7 @@ class Cluster:
             node.directory / "node.pem", issued.certificate_pem, node.directory / "node.key", issued.key_pem
         )
 
-    def __enter__(self) -> Cluster:
+    def __enter__(self) -> Self:
         try:
             for node in self.nodes.values():
                 node.start_daemon()
@@ -239,13 +207,17 @@ class Cluster:
         self.close()
 
     def close(self) -> None:
-        for node in self.nodes.values():
-            with contextlib.suppress(Exception):
-                node.kill_host()
-            with contextlib.suppress(Exception):
-                node.__exit__(None, None, None)
-        cleanup(self.memory)
-        shutil.rmtree(self.memory, ignore_errors=True)
+        """Ends all nodes, and keeps their logs if an exception is being handled."""
+        with timeout_ignored(), contextlib.ExitStack() as stack:
+            stack.callback(shutil.rmtree, self.memory, ignore_errors=True)
+            stack.callback(cleanup, self.memory)
+            for node in self.nodes.values():
+                stack.callback(node.close)
+            for node in self.nodes.values():
+                stack.callback(node.kill_host)
+            # Before any node is killed, which the others would report.
+            if sys.exception() is not None:
+                print(*(node.keep_logs() for node in self.nodes.values()), sep="\n")
 
     def __getitem__(self, name: str) -> ClusterNode:
         return self.nodes[name]
@@ -262,22 +234,25 @@ class Cluster:
         told = {node.name: node.peers() for node in self.living()}
         return [name for name, reply in told.items() if reply is not None and reply.role == "master"]
 
-    def master(self, seconds: float = 40.0, *, but: Collection[str] = ()) -> str:
-        """The one master, once there is one whose word the others follow; ``but``: these nodes do not count."""
-        deadline = time.monotonic() + seconds
-        while True:
-            told = {node.name: node.peers() for node in self.living(but=but)}
-            masters = [n for n, reply in told.items() if reply is not None and reply.role == "master"]
-            if len(masters) == 1 and all(r is not None and r.master == masters[0] for r in told.values()):
-                return masters[0]
-            assert time.monotonic() < deadline, self.told()
-            time.sleep(0.05)
+    def master(self, idle_seconds: float = 40.0, *, but: Collection[str] = ()) -> str:
+        """Waits for one master that all nodes follow, and returns its name. The nodes in ``but`` do not count."""
+
+        def agreed_master() -> str | None:
+            replies = {node.name: node.peers() for node in self.living(but=but)}
+            masters = [
+                name for name, reply in replies.items() if reply is not None and reply.role == "master"
+            ]
+            followed = {reply and reply.master for reply in replies.values()}
+            return masters[0] if len(masters) == 1 and followed == set(masters) else None
+
+        master: str = wait_until(agreed_master, idle_seconds, self.told)
+        return master
 
     def epoch(self) -> int:
         """The highest that anybody knows."""
         return max((r.epoch for node in self.living() if (r := node.peers()) is not None), default=0)
 
-    def wait_well(self, seconds: float = 90.0, *, but: Collection[str] = ()) -> str:
+    def wait_well(self, idle_seconds: float = 90.0, *, but: Collection[str] = ()) -> str:
         """Until there is a master and everything runs everywhere with nothing to complain of. The master."""
 
         def well() -> bool:
@@ -294,28 +269,11 @@ class Cluster:
                 for s, p in told
             )
 
-        wait_until(well, seconds, self.told)
+        wait_until(well, idle_seconds, self.told)
         return self.master(but=but)
 
     def told(self) -> str:
-        lines = []
-        for node in self.nodes.values():
-            lines.append(f"== {node.name}{'' if node.alive else ' (no daemon)'}")
-            if not node.alive:
-                continue
-            try:
-                status, events = node.status(), list(node.client.events())
-            except KvtierError as error:
-                lines += [str(error), node.log()[-1500:]]
-                continue
-            lines.append(
-                f"role {status.role} epoch {status.epoch} master {status.master}: {status.master_why}; "
-                f"tier {status.tier_state} {list(status.tier_reasons)}"
-            )
-            lines += [f"problem: {p}" for p in status.problems]
-            lines += [f"{u.id} {u.state} {u.pid}: {u.reason}" for u in status.units]
-            lines += [f"{e.at:.2f} {e.kind} {e.unit} {e.message}" for e in events[-40:]]
-        return "\n".join(lines)
+        return "\n".join(node.describe() for node in self.nodes.values())
 
 
 def _of_the_missing(problem: str) -> bool:
@@ -329,9 +287,3 @@ def hits(lab: Cluster, writer: str, reader: str) -> bool:
     lab[writer].ask(prompt)
     time.sleep(0.5)
     return int(lab[reader].ask(prompt).usage.get("kvtier", {}).get("l3_tokens", 0)) > 0
-
-
-@contextlib.contextmanager
-def cluster(count: int, settings: str = LEASE, **more: Any) -> Iterator[Cluster]:
-    with Cluster(count, settings, **more) as running:
-        yield running

@@ -1,26 +1,20 @@
-"""Asks the demo's node as a user does: a completion, the units, a verb."""
+"""Asks a real node as a user does: a completion, the units, a verb."""
 
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
 
 import psutil
 
 from kvtierd.endpoint.control import EndpointControl
-from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.stream import complete
+from tests.support.nodes import RealNode
 from tests.support.waiting import LONGEST_SECONDS
 
 TEXT = "The quick brown fox jumps over the lazy dog and thinks about caches. " * 12  # about 800 tokens
 
 
-def quiet(_text: str) -> None:
-    pass
-
-
-def ask(node: DemoNode, prompt: str = TEXT, tokens: int = 4):
+def ask(node: RealNode, prompt: str = TEXT, tokens: int = 4):
     return complete(
         "127.0.0.1",
         node.engine_port,
@@ -31,20 +25,18 @@ def ask(node: DemoNode, prompt: str = TEXT, tokens: int = 4):
     )
 
 
-def units(node: DemoNode):
+def units(node: RealNode):
     return {u.id.removeprefix("kvtier-"): u for u in node.status().units}
 
 
-def told(node: DemoNode) -> list[str]:
+def told(node: RealNode) -> list[str]:
     """What is wrong, once the first plan has been tried."""
     return [p for p in node.status().problems if "is being made" not in p]
 
 
-def kvtierctl(node: DemoNode, *arguments: str, code: int = 0):
-    result = subprocess.run(
-        [sys.executable, "-m", "kvtierd.cli", "--settings", str(node.settings), *arguments],
-        capture_output=True, text=True, timeout=LONGEST_SECONDS,
-    )  # fmt: skip
+def kvtierctl(node: RealNode, *arguments: str, code: int = 0):
+    """Runs a verb that must end with this exit code, and returns its standard output."""
+    result = node.kvtierctl(*arguments)
     assert result.returncode == code, (result.stdout, result.stderr)
     return result.stdout
 

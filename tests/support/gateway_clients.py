@@ -134,7 +134,7 @@ class Load:
 
     def wait_for_more(self, count: int, seconds: float = 100) -> None:
         total = len(self.answers) + count
-        wait_until(lambda: len(self.answers) >= total, seconds, f"{count} more answers")
+        wait_until(lambda: len(self.answers) >= total, what=f"{count} more answers", limit_seconds=seconds)
 
     async def _run(self, clients: int) -> None:
         await asyncio.gather(*(self._client(keep_alive=bool(number % 2)) for number in range(clients)))

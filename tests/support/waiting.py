@@ -14,21 +14,23 @@ LONGEST_SECONDS = SLOWEST_FACTOR * PATIENCE_SECONDS  # for a blocking call, whos
 POLL_SECONDS = 0.005
 
 
-def _patience(seconds, idle_seconds, clock):
-    if seconds is not None:
-        return Patience(seconds, seconds, clock)
+def _patience(idle_seconds, limit_seconds, clock):
+    if limit_seconds is not None:
+        return Patience(limit_seconds, limit_seconds, clock)
     return Patience(idle_seconds, SLOWEST_FACTOR * idle_seconds, clock)
 
 
-def wait_until(condition, seconds=None, what="", max_poll_seconds=0.05, *, idle_seconds=PATIENCE_SECONDS):
+def wait_until(
+    condition, idle_seconds=PATIENCE_SECONDS, what="", max_poll_seconds=0.05, *, limit_seconds=None
+):
     """Blocks until ``condition()`` is true, and returns its value.
 
-    It fails after ``idle_seconds`` in which this process and those below it did not work. ``seconds`` sets a fixed
-    limit instead, for a test that is about that limit.
+    It fails after ``idle_seconds`` in which this process and those below it did not work, and after five times as long
+    in any case. ``limit_seconds`` sets a fixed limit instead, for a test that is about that limit.
 
     A ``KvtierError`` counts as false, since the daemon may be away. ``what`` explains a failure; it may be a function.
     """
-    patience = _patience(seconds, idle_seconds, time.monotonic)
+    patience = _patience(idle_seconds, limit_seconds, time.monotonic)
     pause_seconds = POLL_SECONDS
     while True:
         try:
@@ -37,7 +39,7 @@ def wait_until(condition, seconds=None, what="", max_poll_seconds=0.05, *, idle_
             last_error = ""
         except KvtierError as error:
             last_error = f"\n{error}"
-        if seconds is None:
+        if limit_seconds is None:
             patience.note_work([os.getpid()])
         assert not patience.why_over(), (
             f"{patience.why_over()}: {what() if callable(what) else what}{last_error}"
@@ -46,23 +48,23 @@ def wait_until(condition, seconds=None, what="", max_poll_seconds=0.05, *, idle_
         pause_seconds = min(1.5 * pause_seconds, 10.0)
 
 
-def seconds_until(condition, seconds=None, what=""):
-    """``wait_until``, which returns how long it took."""
+def seconds_until(condition, limit_seconds, what=""):
+    """Returns how long the condition took to come true, and fails after ``limit_seconds``."""
     started = time.monotonic()
-    wait_until(condition, seconds, what)
+    wait_until(condition, what=what, limit_seconds=limit_seconds)
     return time.monotonic() - started
 
 
-async def until(condition, seconds=None, describe=str):
+async def until(condition, limit_seconds=None, describe=str):
     """The same on the running loop and its clock. ``condition`` may be async; ``describe()`` explains a failure."""
-    patience = _patience(seconds, PATIENCE_SECONDS, asyncio.get_running_loop().time)
+    patience = _patience(PATIENCE_SECONDS, limit_seconds, asyncio.get_running_loop().time)
     while True:
         value = condition()
         if inspect.isawaitable(value):
             value = await value
         if value:
             return value
-        if seconds is None:
+        if limit_seconds is None:
             patience.note_work([os.getpid()])
         assert not patience.why_over(), f"{patience.why_over()}: {describe()}"
         await asyncio.sleep(POLL_SECONDS)  # real time: the shared poll
