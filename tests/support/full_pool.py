@@ -13,24 +13,20 @@ import time
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.node.assembly import cache_directory
-from kvtierd.workload.demo import DemoNode
-from tests.support.demo_node import endpoint_status, quiet, units
+from tests.support.demo_node import endpoint_status, units
+from tests.support.nodes import RealNode
 from tests.support.real_tier import RealTier
 from tests.support.waiting import wait_until
 
 SIZES = [4096, 8192, 12288]  # so that a new block can overlap several old ones
 PROMPT_BYTES = 16 * 8192  # in the mean
 LARGE_BYTES = 65536
-WITHOUT_PROTECTION = "reuse_gate = false\npurge_on_unclean = false"
+WITHOUT_PROTECTION = {"pool": {"reuse_gate": False, "purge_on_unclean": False}}
 
 
-def pool_node(size="64MiB", pool_settings="", meta_settings=""):
-    """A node with a pool and no engine, not yet started."""
-    node = DemoNode(quiet, pool=size, orderly=False)
-    text, _, _ = node.settings.read_text().partition("[[engine]]")
-    text = text.replace("[pool]\n", f"[pool]\n{pool_settings}\n")
-    node.settings.write_text(text.replace("[meta]\n", f"[meta]\n{meta_settings}\n"))
-    return node
+def pool_node(*settings):
+    """Returns a node with a pool and no engine, not yet started."""
+    return RealNode({"engine": None}, *settings)
 
 
 @contextlib.contextmanager

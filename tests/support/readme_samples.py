@@ -7,6 +7,7 @@ import sys
 import tempfile
 import textwrap
 import time
+import tomllib
 from importlib import resources
 from pathlib import Path
 
@@ -15,12 +16,16 @@ from PIL import Image
 from kvtierd.settings import load_settings
 from kvtierd.workload.demo import PATIENT_ENGINE
 from tests.support.browser import HAS_CHROMIUM, NO_CHROMIUM, browser
+from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import ask
-from tests.support.gateway_lab import GatewayNode, edit_settings, kvtierctl
+from tests.support.gateway_lab import GatewayNode
+from tests.support.nodes import merge
 from tests.support.samples import ROOT, write_sample
 
 PICTURE = ROOT / "docs/status-page.png"
-ENGINE = PATIENT_ENGINE + 'args.l1 = "8MiB"\nargs.block-size = 32\n'  # L1 holds four documents
+# L1 holds four documents.
+ENGINE = merge(tomllib.loads(PATIENT_ENGINE), {"args": {"l1": "8MiB", "block-size": 32}})
+SETTINGS = {"node": {"name": "host-a"}, "pool": {"dram": "128MiB"}, "observe": {"interval": "0.3s"}}
 DOCUMENT_TOKENS = 400
 NEW_SHARE = 0.3
 MEAN_AGE_DOCUMENTS = 25
@@ -87,10 +92,7 @@ def wrapped(text):
 def main():
     if not HAS_CHROMIUM:
         sys.exit(NO_CHROMIUM)
-    node = GatewayNode(ENGINE, pool="128MiB")
-    edit_settings(node, 'name = "demo"', 'name = "host-a"')
-    edit_settings(node, "[observe]\n", '[observe]\ninterval = "0.3s"\n')
-    with node:
+    with GatewayNode(SETTINGS, engine=ENGINE) as node:
         print(f"Sending requests through the gateway for at least {MIN_SECONDS} s", flush=True)
         send_traffic(node)
         status = kvtierctl(node, "status")
