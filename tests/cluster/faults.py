@@ -139,21 +139,20 @@ class FaultRun:
 
     def _joinable(self, master: str) -> float:
         """When the tier of this master was open to everybody."""
-        deadline = time.monotonic() + 30
-        while self.cluster[master].status().tier_state != "joinable":
-            assert time.monotonic() < deadline, self.cluster.told()
-            time.sleep(0.02)
+        node = self.cluster[master]
+        wait_until(
+            lambda: node.status().tier_state == "joinable", what=self.cluster.told, max_poll_seconds=0.02
+        )
         return time.monotonic()
 
     def _serving(self, master: str) -> float:
         """When the MetaService of this master began to accept after the fault."""
-        deadline = time.monotonic() + 30
-        while True:
-            for span in list(self.watch.spans[master]):
-                if span.first > self.at:
-                    return span.first
-            assert time.monotonic() < deadline, f"{self.watch.spans}\n{self.cluster.told()}"
-            time.sleep(0.05)
+
+        def starts() -> list[float]:
+            return [span.first for span in list(self.watch.spans[master]) if span.first > self.at]
+
+        wait_until(starts, what=lambda: f"{self.watch.spans}\n{self.cluster.told()}")
+        return starts()[0]
 
     def _same(self, unit: str, before: dict[str, int]) -> bool:
         """It is the process that it was, wherever there is a daemon that can say so."""

@@ -3,28 +3,26 @@
 from __future__ import annotations
 
 import random
-import re
-import subprocess
-import sys
 import threading
 from collections.abc import Callable
 
 from kvtierd.errors import KvtierError
-from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.stream import Completion
+from tests.support.nodes import RealNode
 
 # As an operator in a hurry would have it: what takes minutes by default takes seconds, one rule after the other.
-POLICY = """
-[policy]
-window = "1m"
-grow_hold = "10s"
-cooldown = "20s"
-settle = "30s"
-reversal = "30s"
-grow_step = "8MiB"
-short_hold = "5s"
-min_queries = 50
-"""
+POLICY = {
+    "policy": {
+        "window": "1m",
+        "grow_hold": "10s",
+        "cooldown": "20s",
+        "settle": "30s",
+        "reversal": "30s",
+        "grow_step": "8MiB",
+        "short_hold": "5s",
+        "min_queries": 50,
+    }
+}
 WORDS = "alpha beta gamma delta epsilon zeta eta theta iota kappa lambda mu".split()
 
 
@@ -69,21 +67,5 @@ class Traffic:
                 self.wrong.append(prompt[:40])
 
 
-def policy_events(node: DemoNode) -> list[str]:
+def policy_events(node: RealNode) -> list[str]:
     return [f"{e.kind} {e.message}" for e in node.client.events() if e.kind.startswith("policy.")]
-
-
-def ctl(node: DemoNode, *arguments: str, status: int = 0) -> str:
-    done = subprocess.run(
-        [sys.executable, "-m", "kvtierd.cli", "--settings", str(node.settings), *arguments],
-        capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
-    assert done.returncode == status, (done.stdout, done.stderr)
-    return done.stdout
-
-
-def change(node: DemoNode, pattern: str, line: str) -> None:
-    text, count = re.subn(pattern, line, node.settings.read_text(), count=1, flags=re.MULTILINE)
-    assert count == 1
-    node.settings.write_text(text)
-    node.client.reload(restart_changed=False)

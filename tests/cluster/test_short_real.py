@@ -13,6 +13,7 @@ from tests.support.cluster_lab import Cluster
 
 pytestmark = [
     pytest.mark.real,
+    pytest.mark.e2e,
     pytest.mark.timeout(300),
     pytest.mark.xdist_group("cluster"),
 ]
@@ -20,7 +21,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Cluster]:
-    with Cluster(3, net=10) as running:
+    with Cluster(3) as running:
         running.wait_well(150)
         yield running
 
