@@ -10,9 +10,16 @@ LOG_TAG_BYTES: Final = 6
 LOG_TAG: Final = re.compile(rf"\[kv:[0-9a-f]{{{2 * LOG_TAG_BYTES}}}\] ")
 OMITTED: Final = "..."
 
-# What stands before a logged request or answer: the words of vLLM and SGLang, or a field that holds a client's text.
+# The words with which vLLM and SGLang begin to log a request or an answer.
+LOGGED_REQUEST: Final = re.compile(
+    r"""Received\ request\ |Request\ (?=\S+\ details:\ )|Generated\ response\ |\ JSON\ body:[ ]
+    |(?:Receive|Receive\ OpenAI|Finish):\ (?=obj=|rid=)""",
+    re.VERBOSE,
+)
+# Those words, or a field that holds a client's text. An engine's own options can have such a field too.
 _BEFORE_REQUEST: Final = re.compile(
-    r"""Received\ request\ |Generated\ response\ |\ JSON\ body:\ |(?:Receive|Receive\ OpenAI|Finish):\ (?=obj=|rid=)
+    LOGGED_REQUEST.pattern
+    + r"""
     |\b(?:prompt|text|messages|content|input_value|prompt_token_ids|input_ids)(?:\\?['"])?[:=]\ ?(?=\\?['"\[])
     |\b(?:input['"]|output):\ (?=['"\[{])""",
     re.VERBOSE,

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from kvtierd.units.client_text import without_log_tags
+from kvtierd.units.client_text import LOGGED_REQUEST, without_log_tags
 
 MAX_LINE_CHARACTERS: Final = 64 * 1024
 JOURNAL_BYTES: Final = '"MESSAGE":['
@@ -22,10 +22,6 @@ _PROCESS: Final = re.compile(
 )
 # "[2026-07-01 15:19:55 DP0 TP3]", "[15:19:55 TP3]", "[TP3]"
 _SGLANG: Final = re.compile(r"\[(?:[\d-]{10} )?(?:[\d:]{8}[.,\d]{0,7}|(?=[DTP]P\d))((?: ?[A-Z_]+\d+)*)\]")
-# What follows is a client's text, which may quote the log of any engine.
-_REQUEST: Final = re.compile(
-    r"(?:Received request |Request \S+ details: |Generated response |(?:Receive|Finish): (?:rid|obj)=).*"
-)
 _LEVEL: Final = re.compile(r"\b(?:DEBUG|INFO|WARNING|ERROR) \d\d-\d\d ")
 _REPLICA: Final = re.compile(r"(?:DP|EngineCore_)(\d+)")
 # "node1 vllm[7]: "
@@ -79,7 +75,8 @@ def plain_lines(line: str) -> Iterator[str]:
             if container := _COMPOSE_OR_KUBECTL.match(plain):
                 prefix = container[0]  # also for the later parts of this line, which lack it
                 plain = plain[container.end() :]
-            yield prefix + _REQUEST.sub("", plain)
+            # What follows is a client's text, which may quote the log of any engine.
+            yield prefix + LOGGED_REQUEST.split(plain, maxsplit=1)[0]
 
 
 def _unwrapped(line: str) -> tuple[str, str]:
