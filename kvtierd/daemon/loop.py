@@ -140,7 +140,7 @@ class NodeDaemon:
         self._starts = EngineStarts(node, self._attempts, identities)
         self._loads = LoadCheck(node, identities, self._report_wrong_blocks)
         self._keys = KeyKeeper(node, identities, self._loads, self._starts.old_keys)
-        self._engines = engines = EngineMonitor(node, pool, probes)
+        self._engines = engines = EngineMonitor(node, pool, probes, lambda: self._healer.incidents.open)
         l3 = L3Control(node, pool, engines.scraper, identities)
         self._history = HistoryKeeper(node, self._attempts.history)
         self._whole = MultiHostEngines(node)
@@ -149,7 +149,9 @@ class NodeDaemon:
         )
         self._gates = Gates(node, pool, mastership, gateway.local, make_start_checks(node), self._fit)
 
-        self._healer = Healer(node, pool, self._keys, engines.lines.failed_loads, self._why_healing_waits)
+        self._healer: Healer = Healer(
+            node, pool, self._keys, engines.lines.failed_loads, self._why_healing_waits
+        )
         self._sources = NodeSources(node, pool, engines, self._curve, gateway.local)
         sources = dataclasses.replace(self._sources.sources(), healing=self._healer.snapshot)
         self._observer = observer = Observer(sources, state_dir=node.state)

@@ -28,7 +28,7 @@ CONFIRM_SECONDS = 90.0  # between a report and its sign; MemCache fails a call t
 
 
 class UnconfirmedReports(NamedTuple):
-    """When a run has logged unconfirmed reports. ``may_be_real`` is false if the run's log tag speaks against them."""
+    """When a run has logged unconfirmed reports. ``may_be_real`` is false if the run's log tag speaks against all."""
 
     instance: str
     first_seconds: float
@@ -91,7 +91,7 @@ class FailedLoads:
     """The failed loads of a node's engines. A new daemon reads the last ``reread_lines`` of each log again.
 
     Attributes:
-        unconfirmed: By unit, the reports since its last confirmed one. The healer removes those that no longer matter.
+        unconfirmed: By unit, the reports since its last confirmed one. The healer takes them over or removes them.
     """
 
     def __init__(self, reread_lines: int) -> None:
@@ -155,7 +155,10 @@ class FailedLoads:
 
     def _record_unconfirmed(self, unit: str, instance: str, now_seconds: float, *, may_be_real: bool) -> None:
         earlier = self.unconfirmed.get(unit)
-        first_seconds = earlier.first_seconds if earlier and earlier.instance == instance else now_seconds
+        first_seconds = now_seconds
+        if earlier is not None and earlier.instance == instance:
+            first_seconds = earlier.first_seconds
+            may_be_real |= earlier.may_be_real  # a forged report must not hide the one before it
         self.unconfirmed[unit] = UnconfirmedReports(instance, first_seconds, now_seconds, may_be_real)
 
     def take_failed_runs(self) -> set[tuple[str, str]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from typing import Final, NamedTuple
 
 from kvtierd.units.client_text import Continuation, without_log_tags
@@ -9,6 +10,8 @@ from kvtierd.units.output_lines import split_line, split_trailing_process
 
 HEADER_CHARS: Final = 500
 MAX_HEADERS: Final = 256
+# So many lines are taken for the start of a cut log, since other processes can write between the lines of a record.
+CUT_START_LINES: Final = 16
 _PROBLEM_LEVELS: Final = ("WARNING", "ERROR", "CRITICAL")
 
 
@@ -33,25 +36,40 @@ def split_records(line: str, tag: str) -> list[LogRecord]:
     return [LogRecord(without_log_tags(head), is_tagged=False), *records]
 
 
+class Origin(enum.Enum):
+    """Who has written a report."""
+
+    ENGINE = enum.auto()
+    CLIENT = enum.auto()
+    UNKNOWN = enum.auto()
+
+
 class ReportChecker:
     """Checks that a report in a tagged record is the beginning of the logged message.
 
     vLLM repeats tag and header after each line break in a message, also after a line break in a request's id. The header
-    names the statement that has logged. So the first line under a header decides whether its reports are genuine.
+    names the statement that has logged. So the first line under a header decides whether its reports are genuine. At the
+    start of a cut log, that line may be missing.
     """
 
     def __init__(self) -> None:
-        self._begins_report: dict[str, bool] = {}  # by header, oldest first
+        self._origins: dict[str, Origin] = {}  # by header, oldest first
 
-    def check_record(self, text: str, *, has_report: bool) -> bool:
-        """Takes each tagged record, and returns whether the record is a genuine report."""
+    def check_record(self, text: str, *, has_report: bool, may_lack_beginning: bool) -> Origin:
+        """Takes each tagged record, and returns the origin of any report in the record."""
         header = _problem_header(text)
         if not header:
-            return False
-        begins_report = self._begins_report.setdefault(header, has_report)
-        if len(self._begins_report) > MAX_HEADERS:
-            del self._begins_report[next(iter(self._begins_report))]
-        return has_report and begins_report
+            return Origin.CLIENT
+        if not has_report:
+            origin = Origin.CLIENT
+        elif may_lack_beginning:
+            origin = Origin.UNKNOWN
+        else:
+            origin = Origin.ENGINE
+        origin = self._origins.setdefault(header, origin)
+        if len(self._origins) > MAX_HEADERS:
+            del self._origins[next(iter(self._origins))]
+        return origin
 
 
 def _problem_header(text: str) -> str:

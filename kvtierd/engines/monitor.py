@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import functools
 import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from kvtierd.base.http import fetch_text
 from kvtierd.base.tasks import Job, next_tick
+from kvtierd.cluster.peers.facts import Incident
 from kvtierd.engines.benefit.watch import BenefitWatch
 from kvtierd.engines.hangs.watch import HangWatch
 from kvtierd.engines.load_evidence import LoadEvidence
@@ -32,7 +34,13 @@ class EngineMonitor:
         benefits: Knows what each engine gains from the pool.
     """
 
-    def __init__(self, node: Node, pool: PoolLink, probes: EngineProbes) -> None:
+    def __init__(
+        self,
+        node: Node,
+        pool: PoolLink,
+        probes: EngineProbes,
+        open_incidents: Callable[[], Sequence[Incident]],
+    ) -> None:
         self._node = node
         self.benefits = BenefitWatch(node, pool)
         self.scraper = EngineScraper(
@@ -42,7 +50,7 @@ class EngineMonitor:
         )
         self.log_tags = LogTags(Path(node.settings.paths.runtime), node.events.damaged)
         self.lines = LineObserver(node.backend.follow, self.log_tags.tag_of)
-        self._evidence = LoadEvidence(node, pool)
+        self._evidence = LoadEvidence(node, pool, open_incidents)
         self.hangs = HangWatch(node, self.scraper, probes, lambda: pool.may_block_calls)
         self._scraping = Job("scrape engines")
         self._next_seconds = 0.0

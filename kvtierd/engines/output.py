@@ -17,6 +17,7 @@ from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.base.tasks import spawn, suppressed, wait_until
 from kvtierd.base.wording import unit_name
 from kvtierd.engines.failed_loads import FailedLoads
+from kvtierd.engines.log_records import Origin
 from kvtierd.engines.output_parser import OutputParser, ParsedBatch, merged
 from kvtierd.errors import KvtierError, PluginError
 from kvtierd.plan.engine import EngineDriver, EngineObservation
@@ -95,7 +96,7 @@ class LineObserver:
                 self.problems.pop(unit_id, None)
         for unit_id, (instance, driver) in engines.items():
             if unit_id not in self._runs:
-                parser = OutputParser(driver, self._tag_of(unit_id))
+                parser = OutputParser(driver, self._tag_of(unit_id), may_be_cut=True)
                 task = spawn(f"parse the output of {unit_id}", self._read(unit_id, instance, parser))
                 self._runs[unit_id] = _FollowedRun(instance, parser, task)
 
@@ -198,23 +199,23 @@ class LineObserver:
                 except PluginError as error:
                     parser.fault = f"its driver is not asked any more to read its output: {error.message}"
                 else:
-                    self._store_batch(unit_id, instance, parsed, run_has_tag=parser.has_seen_tag)
+                    self._store_batch(unit_id, instance, parsed)
                 problem = parser.fault or parser.error
                 if problem is not None:
                     self.problems[unit_id] = problem
         finally:
             follower.cancel()
 
-    def _store_batch(self, unit_id: str, instance: str, batch: ParsedBatch, *, run_has_tag: bool) -> None:
+    def _store_batch(self, unit_id: str, instance: str, batch: ParsedBatch) -> None:
         if batch.values is None:
             return
         earlier = self.readings.get(unit_id, EngineObservation())
         self.readings[unit_id] = merged(earlier, batch.values.model_copy(update={"failed_loads": None}))
         now = time.monotonic()
-        for line, report, is_genuine in batch.load_reports:
-            if is_genuine:
+        for line, report, origin in batch.load_reports:
+            if origin is Origin.ENGINE:
                 self._add_failed_loads(unit_id, self.failed_loads.count(unit_id, instance, line, report, now))
-            elif run_has_tag:
+            elif origin is Origin.CLIENT:
                 self.failed_loads.reject(unit_id, instance, line, now)
             else:
                 self.failed_loads.defer(unit_id, instance, line, report, now)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvtierd.base.foreign import describe_exception
-from kvtierd.engines.log_records import LogRecord, ReportChecker, split_records
+from kvtierd.engines.log_records import CUT_START_LINES, LogRecord, Origin, ReportChecker, split_records
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.units.client_text import without_request
 from kvtierd.units.first_error import Crash, FirstError
@@ -31,11 +31,11 @@ def logs_client_text(driver: EngineDriver | None) -> bool:
 
 
 class LoadReport(NamedTuple):
-    """A line that tells of failed loads. ``is_genuine``: no client can have written the report."""
+    """A line that tells of failed loads."""
 
     line: str
     report: EngineObservation
-    is_genuine: bool
+    origin: Origin
 
 
 @dataclasses.dataclass(slots=True)
@@ -49,25 +49,28 @@ class ParsedBatch:
 class OutputParser:
     """Parses batches of lines in the driver's thread, one batch at a time. The event loop reads the attributes.
 
+    Args:
+        may_be_cut: The lines may begin anywhere in the run's output, also inside a record.
+
     Attributes:
         error: The driver's last exception, for the status.
         fault: Why the driver is not asked any more.
-        has_seen_tag: The engine's logger writes the run's tag.
         last_fatal_line: The newest line in which the driver has found a fatal error.
     """
 
-    def __init__(self, driver: EngineDriver, tag: str) -> None:
+    def __init__(self, driver: EngineDriver, tag: str, *, may_be_cut: bool = False) -> None:
         self._driver = driver
         self._tag = tag
         self._slow_lines = 0
         self._errors = 0
         self._checker = ReportChecker()
+        self._cut_start_lines = CUT_START_LINES if may_be_cut else 0  # that are still to come
+        self._has_seen_tag = False
         self._first_error = FirstError()
         self._crash: tuple[FirstError, Crash | None] = (self._first_error, None)  # as of the last batch
         self.logs_client_text = logs_client_text(driver)
         self.error: str | None = None
         self.fault: str | None = None
-        self.has_seen_tag = False
         self.last_line = ""
         self.last_fatal_line = ""
 
@@ -87,10 +90,14 @@ class OutputParser:
 
     def parse_batch(self, lines: Sequence[str]) -> ParsedBatch:
         batch = ParsedBatch()
+        if self._tag and not self._has_seen_tag:
+            self._has_seen_tag = any(self._tag in line for line in lines)
         for line in lines:
             started = time.thread_time()  # CPU time: a busy machine is not the driver's fault
             for record in split_records(line, self._tag):
                 self._parse_record(record, line, batch)
+            if self._cut_start_lines:
+                self._cut_start_lines -= 1
             self._slow_lines += time.thread_time() - started > SLOW_SECONDS
             if why := self._why_disable_driver():
                 self.fault = f"its driver {why} at reading its output and is not asked any more"
@@ -110,12 +117,17 @@ class OutputParser:
             self.last_fatal_line = line
         if parsed is not None:
             batch.values = parsed if batch.values is None else merged(batch.values, parsed)
-        self.has_seen_tag |= record.is_tagged
         report = parsed if parsed is not None and parsed.failed_loads else None
-        is_from_logger = record.is_tagged and self._checker.check_record(text, has_report=report is not None)
+        if not self.logs_client_text:
+            origin = Origin.ENGINE
+        elif record.is_tagged:
+            origin = self._checker.check_record(
+                text, has_report=report is not None, may_lack_beginning=self._cut_start_lines > 0
+            )
+        else:
+            origin = Origin.CLIENT if self._has_seen_tag else Origin.UNKNOWN
         if report is not None:
-            is_genuine = is_from_logger or not self.logs_client_text
-            batch.load_reports.append(LoadReport(line, report, is_genuine))
+            batch.load_reports.append(LoadReport(line, report, origin))
 
     def _find_own_fatal_error(self, text: str, parsed: EngineObservation | None) -> str | None:
         """Returns the fatal error that the driver finds outside a logged request, since the status shows its text."""

@@ -5,7 +5,6 @@ The rule ``wrong-blocks`` or an operator empties the caches. This only observes 
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Callable
 
@@ -14,7 +13,7 @@ from kvtierd.base.state_formats import HEALING
 from kvtierd.base.tasks import suppressed
 from kvtierd.base.wording import listed, unit_name
 from kvtierd.cluster.peers.facts import Incident, NodeFacts
-from kvtierd.engines.failed_loads import FailedLoads, UnconfirmedReports
+from kvtierd.engines.failed_loads import FailedLoads
 from kvtierd.engines.keys import KeyKeeper
 from kvtierd.errors import StateError
 from kvtierd.node.identities import UnprovenLoad
@@ -24,14 +23,9 @@ from kvtierd.observe.snapshot import HealingSnapshot
 from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.record import Record
 from kvtierd.plan.units import engine_id
-from kvtierd.policy.healing.incidents import (
-    EngineRun,
-    Incidents,
-    assume_ignored_load,
-    remaining_on,
-    takes_part,
-)
+from kvtierd.policy.healing.incidents import EngineRun, Incidents, remaining_on, takes_part
 from kvtierd.policy.healing.quarantine import Quarantine
+from kvtierd.policy.healing.unconfirmed import UnconfirmedLoad, UnconfirmedLoads
 from kvtierd.policy.rules.healing import why_not_heal
 from kvtierd.pool.link import PoolLink
 
@@ -39,13 +33,12 @@ FRESH_SECONDS = (
     30.0  # a peer that has been silent for longer counts as gone, unless its clients are connected
 )
 POLL_SECONDS = 5.0  # between the master's heartbeats while an incident is open
-SIGN_DELAY_SECONDS = 5.0  # beyond one scrape, until an unconfirmed report of a failed load is a problem
 
 
 class _Stored(Record):
     incidents: tuple[Incident, ...] = ()
     counted_lines: dict[str, tuple[str, list[int]]] = {}  # noqa: RUF012 - see ``FailedLoads.save``
-    unconfirmed_runs: dict[str, str] = {}  # noqa: RUF012 - unit -> instance
+    unconfirmed_loads: tuple[UnconfirmedLoad, ...] = ()
 
 
 class Healer:
@@ -71,11 +64,15 @@ class Healer:
         self._file = StateFile(node.state / HEALING.name, HEALING, node.events.damaged)
         self._saved = self._file.load(_Stored.from_stored, _Stored())
         failed_loads.restore(self._saved.counted_lines)
-        for unit, instance in self._saved.unconfirmed_runs.items():
-            failed_loads.unconfirmed[unit] = UnconfirmedReports(
-                instance, -math.inf, -math.inf, may_be_real=True
-            )
-        self._unconfirmed_problems: dict[str, str] = {}  # by unit
+        self.unconfirmed = UnconfirmedLoads(
+            node,
+            pool,
+            failed_loads,
+            self._saved.unconfirmed_loads,
+            can_purge_heal=lambda incident: self._why_purge_is_early(incident) is None,
+            is_pool_empty=self._is_pool_empty,
+            describe_remedy=self._describe_remedy_by_hand,
+        )
         self.incidents = Incidents(self._saved.incidents)
         self.quarantine = Quarantine(pool, self._update)
         # Each unit's last run outlives its process, since its last lines may be read later.
@@ -108,11 +105,11 @@ class Healer:
             return  # the first round has not found the engines' keys yet
         was_open = self.incidents.open
         # Before the runs are read again: a unit may have a new one by now.
-        failed = self._failed_loads.take_failed_runs()
-        ignored = [
-            r for r in self._last_runs.values() if (r.unit, r.instance) in failed and self._ignoring[r.unit]
-        ]
+        earlier_runs = self._ignoring_runs()
         runs = self._read_runs()
+        ignoring_runs = self._ignoring_runs() | earlier_runs
+        failed = self._failed_loads.take_failed_runs()
+        ignored = [run for key, run in ignoring_runs.items() if key in failed]
         self._take_flushes()
         for run in ignored:
             is_new = self.incidents.load_ignored(node.name, run, runs)
@@ -123,7 +120,8 @@ class Healer:
             node.name, runs, self._peers(), pool_is_readable=self.quarantine.in_force is False
         )
         self._take_purge()
-        self._review_unconfirmed_loads(runs)
+        if node.plan is not None:  # without a plan, no engine and no provider would seem to run
+            self.unconfirmed.update(runs, ignoring_runs, self.incidents.open)
         if was_open and not self.incidents.open:
             text = "the pool and every engine that may have held wrong blocks have been emptied"
             node.events.add("info", "tier.healed", text)
@@ -159,6 +157,10 @@ class Healer:
             runs.append(self._last_runs[spec.id])
         return runs
 
+    def _ignoring_runs(self) -> dict[tuple[str, str], EngineRun]:
+        """Returns the last runs that ignore failed loads, by unit and instance."""
+        return {(unit, run.instance): run for unit, run in self._last_runs.items() if self._ignoring[unit]}
+
     def _peers(self) -> list[NodeFacts]:
         return list(self._node.membership.peer_facts(FRESH_SECONDS).values())
 
@@ -187,39 +189,31 @@ class Healer:
             else:
                 self._purgeable_since[incident.id] = since
 
-    def _review_unconfirmed_loads(self, runs: list[EngineRun]) -> None:
-        """Makes a problem of each unconfirmed report: for the whole run if blocks may be wrong, else for a window."""
-        node = self._node
-        now = time.monotonic()
-        problems = {}
-        for unit, reports in list(self._failed_loads.unconfirmed.items()):
-            run = next((run for run in runs if (run.unit, run.instance) == (unit, reports.instance)), None)
-            may_have_wrong_blocks = reports.may_be_real and self._ignoring.get(unit, False)
-            is_recent = now - reports.last_seconds <= node.settings.policy.window_seconds
-            if run is None or not (may_have_wrong_blocks or is_recent):
-                del self._failed_loads.unconfirmed[unit]
-            elif now - reports.first_seconds >= node.settings.observe.interval + SIGN_DELAY_SECONDS:
-                problems[unit] = self._describe_unconfirmed(run, runs)
-        for unit in sorted(problems.keys() - self._unconfirmed_problems.keys()):
-            node.events.add("warning", "engine.load-unconfirmed", problems[unit], unit=unit)
-        self._unconfirmed_problems = problems
-
     def _why_not_purge(self, incident: Incident) -> str | None:
         """Why a purge from this node would not heal the incident now."""
-        node = self._node
+        why_not_here = None if self._node.membership.is_master else "the master purges the pool"
+        return self._why_purge_is_early(incident) or why_not_here
+
+    def _why_purge_is_early(self, incident: Incident) -> str | None:
+        """Why the incident's blocks could return after a purge now."""
         engines = sorted(incident.suspects)
         engines += [
             f"{unit} on {peer.node}" for peer in self._peers() for unit in remaining_on(peer, incident)
         ]
         if engines:
             return f"not emptied yet: {listed(engines)}"
-        if not node.membership.is_master:
-            return "the master purges the pool"
         if silent := self._silent_peers():
             return f"kvtierd does not answer on {listed(silent)}"
         if not self._pool_serves() or self.quarantine.in_force is None:
             return "the pool is not ready"  # and its holders may yet replay their keys
         return None
+
+    def _is_pool_empty(self) -> bool:
+        """Whether every node is known to run no member of the pool, as after a reboot."""
+        peers = self._peers()
+        knows_all_peers = len(peers) == len(self._node.membership.network.links)
+        members_run = self._node.pool_members() or any(peer.members_run or peer.ranks for peer in peers)
+        return knows_all_peers and not members_run
 
     def _pool_serves(self) -> bool:
         tier = self._pool.tier
@@ -236,12 +230,11 @@ class Healer:
     def _save(self) -> None:
         # In one file, so that no line counts as seen while its incident is lost.
         counted_lines = self._failed_loads.save()
-        unconfirmed = self._failed_loads.unconfirmed
-        runs = {unit: reports.instance for unit, reports in unconfirmed.items() if reports.may_be_real}
-        saved = (self._saved.incidents, self._saved.counted_lines, self._saved.unconfirmed_runs)
-        if (self.incidents.all, counted_lines, runs) == saved:
+        loads = self.unconfirmed.lasting
+        saved = (self._saved.incidents, self._saved.counted_lines, self._saved.unconfirmed_loads)
+        if (self.incidents.all, counted_lines, loads) == saved:
             return
-        stored = _Stored(incidents=self.incidents.all, counted_lines=counted_lines, unconfirmed_runs=runs)
+        stored = _Stored(incidents=self.incidents.all, counted_lines=counted_lines, unconfirmed_loads=loads)
         with suppressed("save the state of healing", StateError):  # the status reports a full directory
             self._file.write(stored.model_dump(mode="json"))
             self._saved = stored
@@ -282,19 +275,15 @@ class Healer:
         return None
 
     def problems(self) -> list[str]:
-        problems = [self._describe(incident) for incident in self.incidents.open]
-        return problems + [f"{unit}: {text}" for unit, text in sorted(self._unconfirmed_problems.items())]
+        return [*map(self._describe, self.incidents.open), *self.unconfirmed.problems()]
 
-    def _describe_unconfirmed(self, run: EngineRun, runs: list[EngineRun]) -> str:
-        name = unit_name(run.unit)
-        text = (
-            "its log tells of a failed load that nothing confirms; a client may have written that line, so kvtierd"
-            f" does nothing. Read kvtierctl logs {name}"
-        )
-        if not self._ignoring[run.unit]:
-            return f"{text}. If loads keep failing: kvtierctl restart {name}"
-        commands = self._commands(assume_ignored_load(run, runs), must_stop=True)
-        return f"{text}. If the load did fail, answers may be wrong: {', then '.join(commands)}"
+    def _describe_remedy_by_hand(self, incident: Incident) -> str:
+        """Returns the commands that heal an incident which is not open, and so has no quarantine."""
+        text = ", then ".join(self._commands(incident, must_stop=True))
+        if any(remaining_on(peer, incident) for peer in self._peers()):
+            # This node learns of their stops only by heartbeat, and an earlier purge would not count.
+            text += ". Purge only when this problem names no engine to stop"
+        return text
 
     def _describe(self, incident: Incident) -> str:
         text = f"{incident.cause}, so cached blocks and answers may be wrong"

@@ -56,9 +56,9 @@ def takes_part(peer: NodeFacts, incident: Incident) -> bool:
     return _report_of(peer, incident) is not None
 
 
-def assume_ignored_load(run: EngineRun, runs: Sequence[EngineRun]) -> Incident:
-    """Returns the incident that an ignored load of this run would open, without opening it."""
-    incident = Incident(run.plugin, run.weights)
+def assume_ignored_load(plugin: str, weights: str, runs: Sequence[EngineRun]) -> Incident:
+    """Returns the incident that an ignored load under these keys would open, without opening it."""
+    incident = Incident(plugin, weights)
     return _with_suspects(incident, _sharing(incident, runs))
 
 

@@ -76,7 +76,7 @@ def link(node):
 
 @pytest.fixture
 def engines(node, link):
-    made = EngineMonitor(node, link, EngineProbes(lambda _: None))
+    made = EngineMonitor(node, link, EngineProbes(lambda _: None), open_incidents=list)
     made.scraper.problems[ENGINE] = "no answer"
     return made
 

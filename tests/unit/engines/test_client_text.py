@@ -1,7 +1,6 @@
 """Whatever a client gets into an engine's log, no failed load is counted for it, and no real one is lost."""
 
 import asyncio
-import dataclasses
 import random
 import stat
 import time
@@ -11,14 +10,17 @@ import pytest
 from kvtierd_sglang.plugin import SglangDriver
 from kvtierd_vllm.ascend import VllmAscendDriver
 
+from kvtierd.cluster.peers.facts import Incident, NodeFacts, OwnRank
 from kvtierd.engines.failed_loads import CONFIRM_SECONDS
-from kvtierd.engines.load_evidence import LoadEvidence
+from kvtierd.engines.load_evidence import PEER_SILENCE_SECONDS, LoadEvidence
+from kvtierd.engines.log_records import CUT_START_LINES, Origin
 from kvtierd.engines.log_tags import LogTags
 from kvtierd.engines.output import CRASH_SECONDS, LineObserver
 from kvtierd.engines.output_parser import MAX_ERRORS, OutputParser
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.machine import TierView
+from kvtierd.units.backend import ProcessExit
 from kvtierd.units.client_text import LOG_TAG, Continuation, without_client_text
 from kvtierd.units.shim.log import MAX_LINE_BYTES, OutputLog
 from kvtierd.units.shim.log_reader import decode_line, last_lines
@@ -109,7 +111,7 @@ def generated_log(seed, directory):
 
 def genuine_reports(lines, driver=None):
     batch = OutputParser(driver or VllmAscendDriver(), TAG).parse_batch(lines)
-    return [each.report for each in batch.load_reports if each.is_genuine]
+    return [each.report for each in batch.load_reports if each.origin is Origin.ENGINE]
 
 
 def test_exactly_the_real_reports_count(tmp_path):
@@ -169,7 +171,7 @@ def test_lines_that_a_driver_cannot_read_do_not_hide_a_later_failed_load():
 
     parser = OutputParser(Fragile(), TAG)
     batch = parser.parse_batch([SECRET] * MAX_ERRORS + [vllm_record(*FAILED_LOADS[0])])
-    assert [report.is_genuine for report in batch.load_reports] == [True]
+    assert [report.origin for report in batch.load_reports] == [Origin.ENGINE]
     assert parser.error.endswith("ValueError")
 
 
@@ -230,6 +232,29 @@ async def test_in_a_run_with_a_tag_no_sign_confirms_a_report_without_it(read_log
     assert outcome_of(observer) == (None, set(), ["e"])
 
 
+@pytest.mark.parametrize("other_lines", [0, 3])
+async def test_a_log_that_begins_inside_a_record_proves_no_report_under_its_header(read_log, other_lines):
+    level, place, template = QUOTING_STATEMENTS[2]
+    request_id = f"\n{FAILED_LOADS[3][2]}" * 2 * CUT_START_LINES
+    _beginning, *rest = vllm_record(level, place, template.format(request_id)).split("\r\n")
+    of_other_process = [vllm_record("INFO", "a.py:1", "hello")] * other_lines
+    observer = await read_log(*of_other_process, *rest)
+    assert outcome_of(observer) == (None, set(), ["e"])
+
+
+async def test_a_report_at_the_start_of_a_cut_log_may_be_real_despite_a_forged_one(read_log):
+    observer = await read_log(vllm_record(*FAILED_LOADS[0]), vllm_record(*FAILED_LOADS[0], tag=""))
+    assert observer.failed_loads.unconfirmed["e"].may_be_real
+    observer.confirm_failed_loads("e", time.monotonic())
+    assert outcome_of(observer) == (1, {("e", "1")}, [])
+
+
+async def test_the_first_tagged_record_counts_after_the_start_of_a_cut_log(read_log):
+    access_log = ['INFO: 127.0.0.1:1 - "GET /health HTTP/1.1" 200 OK'] * CUT_START_LINES
+    observer = await read_log(*access_log, vllm_record(*FAILED_LOADS[0]))
+    assert outcome_of(observer) == (1, {("e", "1")}, [])
+
+
 @pytest.mark.parametrize("is_serving", [True, False])
 async def test_a_fatal_line_is_forgotten_only_if_the_engine_goes_on_serving(read_log, is_serving):
     lines = [vllm_record(*DEATH, tag="") + SECRET]
@@ -249,30 +274,129 @@ async def test_a_fatal_line_is_forgotten_only_if_the_engine_goes_on_serving(read
     assert (cause_of_end is None) == is_serving
 
 
-POOL_FAULTS = {
-    "the pool goes down": lambda node, pool: setattr(pool, "tier", TierView()),
-    "a provider restarts": lambda node, pool: node.supervisor.show("engine-b", run="2"),
-    "another MetaService": lambda node, pool: setattr(pool, "status", EndpointStatus(meta_instance="2")),
-    "an overdue load": lambda node, pool: setattr(
-        pool, "status", EndpointStatus(meta_instance="1", overdue_loads=1)
-    ),
+class WatchedPool:
+    """A healthy pool whose memory is held by two engines and a peer, and the evidence that it gives."""
+
+    def __init__(self, directory):
+        engines = (unit_spec(unit, uses_pool=True) for unit in ("engine-a", "engine-b"))
+        self.node = make_node(directory, *engines)
+        self.peers = {"b": NodeFacts("b", ranks=(OwnRank(2, "engine-c"),))}
+        self.node.membership.peer_facts = lambda _max_age_seconds: self.peers
+        self.pool = SimpleNamespace(tier=TierView(), status=EndpointStatus(meta_instance="1", drains=0))
+        self.incidents = []
+        self.evidence = LoadEvidence(self.node, self.pool, lambda: self.incidents)
+        self.now_seconds = 0.0
+        self.has_sign()
+        self.set_tier("joinable")
+        assert not self.has_sign()  # the start of a daemon is no sign
+
+    def has_sign(self, unit="engine-a", *, after_seconds=1.0):
+        """Runs a round, and returns whether the unit has a sign."""
+        self.now_seconds += after_seconds
+        self.evidence.observe_pool(self.node.plan, self.now_seconds)
+        return self.evidence.last_sign_seconds(unit) > 0
+
+    def set_tier(self, state, phase="serving"):
+        self.pool.tier = TierView(state, (), phase)
+
+    def set_endpoint(self, **fields):
+        self.pool.status = self.pool.status.model_copy(update=fields)
+
+    def end_provider(self, *, requested):
+        self.node.supervisor.change("engine-b", instance="2", last_exit=ProcessExit(None, 9, 0.0, requested))
+
+    def open_incident(self, *suspects):
+        self.incidents = [Incident("vllm", "w", suspects=dict.fromkeys(suspects, "1"))]
+
+
+@pytest.fixture
+def watched(tmp_path):
+    return WatchedPool(tmp_path)
+
+
+STOPS = {
+    "a provider restarts": lambda watched: watched.end_provider(requested=True),
+    "a peer's provider stops": lambda watched: watched.peers.update(b=NodeFacts("b")),
+    "the pool lacks memory": lambda watched: watched.set_tier("meta_up"),
 }
+FAULTS = {
+    "a provider crashes": lambda watched: watched.end_provider(requested=False),
+    "the pool goes down": lambda watched: watched.set_tier("down"),
+    "the pool recovers": lambda watched: watched.set_tier("pool_ready", "recovering"),
+    "another MetaService": lambda watched: watched.set_endpoint(meta_instance="2"),
+    "an overdue load": lambda watched: watched.set_endpoint(overdue_loads=1),
+    "an overdue drain": lambda watched: watched.set_endpoint(overdue_drains=1),
+}
+CHANGES = STOPS | FAULTS
 
 
-@pytest.mark.parametrize("fault", POOL_FAULTS)
-def test_a_fault_of_the_pool_is_a_sign_unless_the_engine_counts_its_failed_transfers(tmp_path, fault):
-    node = make_node(tmp_path, unit_spec("engine-a", uses_pool=True), unit_spec("engine-b", uses_pool=True))
-    pool = SimpleNamespace(tier=TierView(), status=EndpointStatus(meta_instance="1"))
-    evidence = LoadEvidence(node, pool)
-    evidence.observe_pool(node.plan, 1.0)
-    pool.tier = dataclasses.replace(pool.tier, state="joinable")
-    evidence.observe_pool(node.plan, 2.0)
-    assert evidence.last_sign_seconds("engine-a") < 0  # the start of a daemon is no sign
+@pytest.mark.parametrize("has_endpoint", [True, False])
+@pytest.mark.parametrize("stop", STOPS)
+def test_a_stop_without_a_drain_is_a_sign(watched, stop, has_endpoint):
+    if not has_endpoint:
+        watched.pool.status = None
+        watched.evidence = LoadEvidence(watched.node, watched.pool, list)
+    assert not watched.has_sign()
+    STOPS[stop](watched)
+    assert watched.has_sign()
 
-    POOL_FAULTS[fault](node, pool)
-    evidence.observe_pool(node.plan, 3.0)
-    assert evidence.last_sign_seconds("engine-a") == 3.0
 
+@pytest.mark.parametrize("change", CHANGES)
+def test_around_a_drain_only_a_fault_is_a_sign(watched, change):
+    watched.set_endpoint(drains=1)
+    assert not watched.has_sign()
+    watched.set_endpoint(drains=0)
+    CHANGES[change](watched)
+    assert watched.has_sign() == (change in FAULTS)
+
+
+def test_a_drain_excuses_no_stop_if_the_endpoint_cannot_read_a_clients_calls(watched):
+    watched.set_endpoint(drains=1, plain_links=1)
+    watched.end_provider(requested=True)
+    assert watched.has_sign()
+
+
+def test_a_client_that_joins_is_no_sign(watched):
+    watched.set_tier("pool_ready")
+    assert not watched.has_sign()
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_what_a_healing_does_is_no_sign_even_for_an_engine_of_another_model(watched, change):
+    watched.open_incident("engine-b")
+    assert not watched.has_sign()
+    watched.incidents = []  # the healer has closed the incident earlier in the next round
+    CHANGES[change](watched)
+    assert not watched.has_sign()
+
+
+@pytest.mark.parametrize("late_seconds", [10.0, PEER_SILENCE_SECONDS + 1])
+def test_a_peer_has_a_heartbeats_time_to_tell_of_a_healings_stop(watched, late_seconds):
+    watched.open_incident("engine-b")
+    assert not watched.has_sign()
+    watched.incidents = []
+    assert not watched.has_sign()
+    watched.peers.clear()
+    assert watched.has_sign(after_seconds=late_seconds) == (late_seconds > PEER_SILENCE_SECONDS)
+
+
+def test_a_healing_uses_up_the_sign_of_its_own_engines_only(watched):
+    watched.set_endpoint(meta_instance="2")
+    assert watched.has_sign()
+    watched.open_incident("engine-a")
+    assert watched.has_sign()  # its further failed loads are counted until it is emptied
+    watched.open_incident()
+    assert watched.evidence.last_sign_seconds("engine-a") < 0
+    watched.incidents = []
+    assert (watched.has_sign("engine-a"), watched.has_sign("engine-b")) == (False, True)
+    watched.set_endpoint(meta_instance="3")
+    assert watched.has_sign()
+
+
+def test_an_engine_that_counts_its_failed_transfers_is_judged_by_them_alone(watched):
+    watched.set_tier("down")
+    assert watched.has_sign()
+    evidence = watched.evidence
     evidence.record_metrics("engine-a", 128, 4.0)
     assert evidence.last_sign_seconds("engine-a") < 0
     evidence.record_metrics("engine-a", 256, 5.0)

@@ -1,5 +1,6 @@
 """The healer, its rule and the restart queue together, on a node with two engines."""
 
+import asyncio
 import dataclasses
 import time
 from types import SimpleNamespace
@@ -7,7 +8,8 @@ from unittest import mock
 
 import pytest
 
-from kvtierd.cluster.peers.facts import EngineKeys
+from kvtierd.base.events import Event
+from kvtierd.cluster.peers.facts import EngineKeys, NodeFacts
 from kvtierd.endpoint.relay.actions import Mode
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.engines.failed_loads import FailedLoads
@@ -25,13 +27,15 @@ from tests.support.node_lab import event_kinds, make_node, make_pool, set_settin
 
 A = "engine-a"
 B = "engine-b"
+HOLDER = "pool-main"
 
 
 class HealingNode:
     def __init__(self, directory, monkeypatch):
         specs = [unit_spec(A, uses_pool=True, on_failed_load="ignores")]
         specs.append(unit_spec(B, uses_pool=True, on_failed_load="recomputes"))
-        self.node = make_node(directory, *specs, group="g")
+        self.node = make_node(directory, *specs, unit_spec(HOLDER), group="g")
+        self.node.supervisor.change(HOLDER, group=None)
         self.status = {"quarantined": False}
         endpoint = mock.AsyncMock()
         endpoint.status.side_effect = lambda: self.status
@@ -53,11 +57,21 @@ class HealingNode:
         for _ in range(2):
             self.healer.round()
             await self.healer.quarantine.job.wait()
+            await self.healer.unconfirmed.job.wait()
 
     async def fail(self, unit=A):
         await self.rounds()
         self.loads.count(unit, "1", "a line", EngineObservation(failed_loads=1), 0.0)
         await self.rounds()
+
+    async def report_unconfirmed(self):
+        await self.rounds()
+        self.loads.defer(A, "1", "a doubtful line", EngineObservation(failed_loads=1), time.monotonic() - 60)
+        await self.rounds()
+
+    def stop(self, *units):
+        for unit in units:
+            self.node.supervisor.show(unit, "stopped", pid=None)
 
     async def purge(self):
         await self.rounds()
@@ -113,7 +127,7 @@ async def test_engines_that_were_just_adopted_are_left_alone_until_they_are_read
     assert lab.decide() == ()
 
 
-async def test_an_unconfirmed_load_is_only_a_problem_which_lasts_for_the_run_if_blocks_may_be_wrong(lab):
+async def test_an_unconfirmed_load_is_only_a_problem_which_outlasts_the_daemon_if_blocks_may_be_wrong(lab):
     long_ago = time.monotonic() - 2 * lab.node.settings.policy.window_seconds
     for unit in (A, B):
         lab.loads.defer(unit, "1", "a line", EngineObservation(failed_loads=1), long_ago)
@@ -124,8 +138,85 @@ async def test_an_unconfirmed_load_is_only_a_problem_which_lasts_for_the_run_if_
     await lab.rounds()
     (problem,) = lab.healer.problems()
     assert f"kvtierctl stop {A}, then kvtierctl stop {B}, then kvtierctl purge --yes" in problem
+
+
+async def test_an_unconfirmed_load_outlasts_its_run_until_a_purge_without_engines(lab):
+    await lab.report_unconfirmed()
+    lab.restart_both()
+    await lab.purge()  # too early: the new runs may have loaded the blocks
+    assert f"kvtierctl stop {A}, then kvtierctl stop {B}, then kvtierctl purge" in lab.healer.problems()[0]
+    lab.stop(A, B)
+    lab.start_daemon()
+    await lab.rounds()
+    assert "may be wrong: kvtierctl purge --yes, then kvtierctl start" in lab.healer.problems()[0]
+    assert (lab.decide(), lab.status["quarantined"]) == ((), False)
+    await lab.purge()
+    assert lab.healer.problems() == []
+    lab.start_daemon()
+    await lab.rounds()
+    assert lab.healer.problems() == []
+
+
+async def test_an_unconfirmed_load_is_kept_if_its_run_ends_before_the_next_round(lab):
+    await lab.rounds()
+    lab.loads.defer(A, "1", "a line", EngineObservation(failed_loads=1), time.monotonic() - 60)
     lab.restart_both()
     await lab.rounds()
+    assert len(lab.healer.problems()) == 1
+
+
+async def test_an_unconfirmed_load_ends_when_the_pool_has_no_memory(lab):
+    await lab.report_unconfirmed()
+    lab.stop(A, B)
+    await lab.rounds()
+    assert len(lab.healer.problems()) == 1
+    lab.stop(HOLDER)
+    await lab.rounds()
+    assert lab.healer.problems() == []
+
+
+async def test_a_healing_of_the_same_keys_takes_an_unconfirmed_load_over(lab):
+    await lab.report_unconfirmed()
+    await lab.fail()
+    lab.restart_both()
+    await lab.purge()
+    assert lab.healer.problems() == []
+
+
+async def test_a_follower_ends_an_unconfirmed_load_after_the_masters_purge(lab, monkeypatch):
+    monkeypatch.setattr("kvtierd.policy.healing.unconfirmed.MASTER_POLL_SECONDS", 0.0)
+    clock_offset_seconds = 3600.0
+    events = []
+    master = SimpleNamespace(
+        facts=NodeFacts("m", members_run=True, engine_keys=(EngineKeys("engine-c", "w"),)),
+        clock=SimpleNamespace(seconds=clock_offset_seconds),
+        events=mock.AsyncMock(return_value=events),
+    )
+    lab.node.membership = SimpleNamespace(
+        name="a",
+        master="m",
+        clustered=True,
+        is_master=False,
+        view=SimpleNamespace(tier_state="joinable"),
+        peer_facts=lambda _max_age_seconds: {"m": master.facts},
+        network=SimpleNamespace(links={"m": master}, link={"m": master}.get),
+    )
+
+    async def purge_on_master():
+        events.append(Event(1, time.time() + clock_offset_seconds, "warning", "tier.purged", "", ""))
+        await asyncio.sleep(0.01)
+        await lab.rounds()
+
+    await lab.report_unconfirmed()
+    lab.stop(A, B, HOLDER)
+    await purge_on_master()
+    assert (
+        "kvtierctl stop engine-c on m, then kvtierctl purge --yes on the master" in lab.healer.problems()[0]
+    )
+    master.facts = NodeFacts("m", members_run=True)
+    await lab.rounds()
+    assert len(lab.healer.problems()) == 1  # that purge came too early
+    await purge_on_master()
     assert lab.healer.problems() == []
 
 
