@@ -4,16 +4,16 @@ import functools
 
 import pytest
 
-from tests.support.cluster_lab import Cluster
+from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.netns_lab import NetLab, why_not
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.root, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.root, pytest.mark.timeout(400)]
 
 
 @pytest.mark.skipif(why_not() is not None, reason=why_not() or "")
 def test_half_the_pool_would_hold_either_nodes_prompts_but_not_those_of_both() -> None:
-    with NetLab(2) as hosts, Cluster(2, 'mode = "static"\nmaster = "a"', hosts=hosts, pool="8MiB") as lab:
+    with NetLab(2) as hosts, Cluster(2, STATIC, {"pool": {"dram": "8MiB"}}, hosts=hosts) as lab:
         a, b = lab["a"], lab["b"]
         lab.wait_well(120)
 

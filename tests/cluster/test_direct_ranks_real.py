@@ -14,27 +14,25 @@ import pytest
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.node.assembly import cache_directory
-from kvtierd.workload.demo import DemoNode, free_ports
+from kvtierd.workload.demo import free_ports
 from tests.e2e.real_endpoint import Endpoint
+from tests.support.nodes import RealNode
 from tests.support.real_tier import RawClient, RealTier
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real]
+pytestmark = [pytest.mark.real, pytest.mark.release]
 
 SIZE = 4096
 
 
 @pytest.fixture
-def node() -> Iterator[DemoNode]:
-    node = DemoNode(lambda _: None, pool="64MiB", orderly=False)
-    text = node.settings.read_text().partition("[[engine]]")[0]
-    node.settings.write_text(text.replace("[meta]\n", '[meta]\nendpoint = "direct"\n', 1))
-    with node:
+def node() -> Iterator[RealNode]:
+    with RealNode({"meta": {"endpoint": "direct"}, "engine": None}) as node:
         yield node
 
 
 @pytest.fixture
-def tier(node: DemoNode) -> Iterator[RealTier]:
+def tier(node: RealNode) -> Iterator[RealTier]:
     """Starts clients in the node's pool."""
     tier = RealTier(node.directory / "run" / "emulation", ensure_driver(cache_directory()))
     tier.client_meta_port, tier.client_store_port = node.port, node.store_port
@@ -48,11 +46,11 @@ def roles(tier: RealTier) -> dict[int, str]:
     return tier.ask(MetaClient.cluster_status).roles()
 
 
-def events(node: DemoNode) -> list[str]:
+def events(node: RealNode) -> list[str]:
     return [event.kind for event in node.client.events()]
 
 
-def holder_pid(node: DemoNode) -> int:
+def holder_pid(node: RealNode) -> int:
     return next(unit.pid for unit in node.status().units if unit.kind == "pool" and unit.state == "ready")
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import signal
 import time
 from pathlib import Path
@@ -16,28 +15,22 @@ import pytest
 
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.pool.machine import LOST_ROLE_REMEDY
-from tests.support.cluster_lab import Cluster, hits
-from tests.support.waiting import seconds_until, wait_until
+from tests.support.cluster_lab import STATIC, Cluster, hits
+from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(700)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(700)]
 
 CLIENTS = ("pool-0", "engine-ref")
 
 
-def lab_without_endpoints(net: int = 22) -> Cluster:
-    lab = Cluster(2, 'mode = "static"\nmaster = "a"', net=net)
-    ports = lab["a"].ports
-    for node in lab.nodes.values():
-        text = node.settings.read_text()
-        for key in ("port", "config_store_port"):  # the same on all nodes: each dials every other's
-            text = re.sub(rf"^{key} = \d+$", f"{key} = {ports[key]}", text, count=1, flags=re.MULTILINE)
-        node.settings.write_text(
-            text.replace("[meta]\n", '[meta]\nendpoint = "direct"\nhost_alias = false\n', 1)
-        )
+def lab_without_endpoints() -> Cluster:
+    lab = Cluster(2, STATIC, {"meta": {"endpoint": "direct", "host_alias": False}})
+    # The same on all nodes: each dials every other's.
+    lab.configure({"meta": {key: lab["a"].ports[key] for key in ("port", "config_store_port")}})
     return lab
 
 
-def wait_well(lab: Cluster, master: str, seconds: float = 240.0, *, but: tuple[str, ...] = ()) -> float:
+def wait_well(lab: Cluster, master: str, idle_seconds: float = 240.0, *, but: tuple[str, ...] = ()) -> None:
     def well() -> bool:
         nodes = lab.living(but=but)
         if LOST_ROLE_REMEDY in lab[master].status().tier_reasons:
@@ -52,7 +45,7 @@ def wait_well(lab: Cluster, master: str, seconds: float = 240.0, *, but: tuple[s
             for s in (n.status() for n in nodes)
         )
 
-    return seconds_until(well, seconds, lab.told)
+    wait_until(well, idle_seconds, lab.told)
 
 
 def kinds(lab: Cluster, name: str) -> list[str]:
@@ -97,7 +90,7 @@ def test_clients_follow_a_switchover_and_a_lost_host_without_a_restart() -> None
 
 
 def test_engines_map_the_holders_that_restart_after_the_meta_service() -> None:
-    with lab_without_endpoints(net=52) as lab:
+    with lab_without_endpoints() as lab:
         wait_well(lab, "a")
         engines = [lab[n].pid("engine-ref") for n in "ab"]
         holders = {n: lab[n].pid("pool-0") for n in "ab"}

@@ -12,8 +12,8 @@ import time
 
 import pytest
 
-from tests.support.cluster_lab import Cluster
-from tests.support.demo_node import endpoint_status
+from tests.support.cluster_lab import STATIC, Cluster
+from tests.support.demo_node import endpoint_status, kvtierctl
 from tests.support.switching import raw_clients
 from tests.support.waiting import wait_until
 
@@ -24,7 +24,7 @@ GAP_SECONDS = 0.5  # between a lookup and the first load, and between the loads 
 
 @pytest.fixture(scope="module")
 def lab():
-    with Cluster(2, 'mode = "static"\nmaster = "a"', net=173, relay_processes=2) as cluster:
+    with Cluster(2, STATIC) as cluster:
         cluster.wait_well()
         yield cluster
 
@@ -64,17 +64,12 @@ def loads_during(lab, ranks, action):
             wait_until(
                 lambda: not any(endpoint_status(n)["drains"] for n in (master, follower)),
                 what=lab.told,
-                limit_seconds=15,
+                limit_seconds=15,  # the action ends its drain; a drain's own expiry takes longer
             )
             time.sleep(GAP_SECONDS)  # for a lookup just after the drain
         finally:
             done.set()
         return collections.Counter(outcome for thread in serving for outcome in thread.result(70))
-
-
-def run(node, *arguments):
-    done = node.kvtierctl(*arguments)
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def stall(master, _follower):
@@ -86,29 +81,34 @@ def stall(master, _follower):
 
 def restart_both_holders(master, follower):
     with concurrent.futures.ThreadPoolExecutor() as threads:
-        list(threads.map(lambda node: run(node, "restart", "pool-0"), (master, follower)))
+        list(threads.map(lambda node: kvtierctl(node, "restart", "pool-0"), (master, follower)))
 
 
 ACTIONS = {
     "stall": stall,
-    "holder-of-the-follower": lambda _master, follower: run(follower, "restart", "pool-0"),
-    "switchover": lambda master, follower: run(master, "switchover", follower.name),
-    "purge": lambda master, _follower: run(master, "purge", "--yes"),
+    "holder-of-the-follower": lambda _master, follower: kvtierctl(follower, "restart", "pool-0"),
+    "switchover": lambda master, follower: kvtierctl(master, "switchover", follower.name),
+    "purge": lambda master, _follower: kvtierctl(master, "purge", "--yes"),
     "both-holders": restart_both_holders,
-    "metaservice": lambda master, _follower: run(master, "restart", "meta-main"),
-    "endpoint-of-the-master": lambda master, _follower: run(master, "restart", "endpoint-main"),
-    "endpoint-of-the-follower": lambda _master, follower: run(follower, "restart", "endpoint-main"),
+    "metaservice": lambda master, _follower: kvtierctl(master, "restart", "meta-main"),
+    "endpoint-of-the-master": lambda master, _follower: kvtierctl(master, "restart", "endpoint-main"),
+    "endpoint-of-the-follower": lambda _master, follower: kvtierctl(follower, "restart", "endpoint-main"),
 }
+# One unplanned action, and the planned one that the control is for.
+CHECKED_ACTIONS = {"stall", "holder-of-the-follower"}
+ACTION_CASES = [
+    pytest.param(name, marks=() if name in CHECKED_ACTIONS else pytest.mark.release) for name in ACTIONS
+]
 
 
 def test_only_the_engines_of_the_daemon_are_known_to_recompute(lab, ranks):
     def recomputing():
         return {row["pid"] for row in endpoint_status(lab["a"])["clients"] if row["recomputes"]}
 
-    assert wait_until(recomputing, what=lab.told, limit_seconds=20) == {lab["a"].pid("engine-ref")}
+    assert wait_until(recomputing, what=lab.told) == {lab["a"].pid("engine-ref")}
 
 
-@pytest.mark.parametrize("action", ACTIONS)
+@pytest.mark.parametrize("action", ACTION_CASES)
 def test_no_load_fails(lab, ranks, action):
     assert loads_during(lab, ranks, ACTIONS[action]).keys() == {"ok"}, lab.told()
     kinds = {event.kind for node in lab.living() for event in node.client.events()}

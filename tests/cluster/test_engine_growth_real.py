@@ -7,29 +7,31 @@ import time
 import pytest
 
 from tests.support.cluster_lab import ENGINE
+from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import ask
-from tests.support.gateway_lab import GatewayNode, edit_settings, kvtierctl, wait_for_workers
+from tests.support.gateway_lab import GatewayNode, wait_for_workers
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(900)]
 
 POOL_MIB = 24
-POLICY = """
-[policy]
-window = "1m"
-grow_hold = "10s"
-cooldown = "20s"
-settle = "20s"
-reversal = "20s"
-short_hold = "5s"
-min_queries = 50
-"""
+POLICY = {
+    "policy": {
+        "window": "1m",
+        "grow_hold": "10s",
+        "cooldown": "20s",
+        "settle": "20s",
+        "reversal": "20s",
+        "short_hold": "5s",
+        "min_queries": 50,
+    }
+}
+MAY_GROW = {"pool": {"dram_max": f"{4 * POOL_MIB}MiB"}}
 MEASURED_REQUESTS = 300
 
 
-def node_with(pool_mib, pool_lines=""):
-    node = GatewayNode(ENGINE, pool=f"{pool_mib}MiB", extra=POLICY)
-    edit_settings(node, "[pool]\n", f'[pool]\nplacement = "engine"\n{pool_lines}')
-    return node
+def node_with(pool_mib, *settings):
+    pool = {"pool": {"dram": f"{pool_mib}MiB", "placement": "engine"}}
+    return GatewayNode(pool, POLICY, *settings, engine=ENGINE)
 
 
 def l3(node):
@@ -87,7 +89,7 @@ def test_it_grows_until_it_hits_as_a_large_pool_does_and_gives_memory_back(recor
         before = client.hit_rate(node, itertools.islice(numbers, MEASURED_REQUESTS))
         assert not events(node, "acts")
 
-        edit_settings(node, "[pool]\n", f'[pool]\ndram_max = "{4 * POOL_MIB}MiB"\n')
+        node.configure(MAY_GROW)
         kvtierctl(node, "reload")
         client.ask_until(node, numbers, lambda: l3(node).capacity_bytes > 2.2 * (POOL_MIB << 20), 400)
         client.ask_until(node, numbers, lambda: len(events(node, "done")) == len(events(node, "acts")), 60)
@@ -101,7 +103,7 @@ def test_it_grows_until_it_hits_as_a_large_pool_does_and_gives_memory_back(recor
         assert after > wanted - 0.05
 
         grown_bytes = l3(node).capacity_bytes
-        edit_settings(node, 'host_free = "256MiB"', 'host_free = "4096GiB"')
+        node.configure({"pool": {"host_free": "4096GiB"}})
         kvtierctl(node, "reload")
         client.ask_until(node, numbers, lambda: "host-short" in str(events(node, "acts")), 60)
         client.ask_until(node, numbers, lambda: len(events(node, "done")) == len(events(node, "acts")), 60)
@@ -113,7 +115,7 @@ def test_it_grows_until_it_hits_as_a_large_pool_does_and_gives_memory_back(recor
 
 
 def test_a_scan_without_repeats_restarts_nothing():
-    with node_with(POOL_MIB, f'dram_max = "{4 * POOL_MIB}MiB"\n') as node:
+    with node_with(POOL_MIB, MAY_GROW) as node:
         engines = {unit.id: unit.pid for unit in node.status().units}
         Client().ask_until(node, itertools.count(), lambda: "too rarely" in str(events(node, "advice")), 300)
         assert {unit.id: unit.pid for unit in node.status().units} == engines

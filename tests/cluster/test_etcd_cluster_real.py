@@ -18,8 +18,10 @@ from tests.cluster.faults import (
     restart_the_masters_daemon_in_time,
     switch_over,
 )
+from tests.etcd.etcd_drivers import checked_version
 from tests.support.cluster_lab import Cluster
 from tests.support.etcd_lab import Etcd, found
+from tests.support.nodes import SettingsData
 from tests.support.waiting import seconds_until
 from tests.support.watch import accepts
 
@@ -35,14 +37,14 @@ pytestmark = [
 ]
 
 
-def settings(etcd: Etcd, lease_seconds: float = LEASE_SECONDS) -> str:
-    members = ", ".join(f'"{endpoint}"' for endpoint in etcd.endpoints)
-    return f'mode = "etcd"\nlease = "{lease_seconds:g}s"\netcd = {{ endpoints = [{members}] }}'
+def settings(etcd: Etcd) -> SettingsData:
+    lease = f"{LEASE_SECONDS:g}s"
+    return {"cluster": {"mode": "etcd", "lease": lease, "etcd": {"endpoints": list(etcd.endpoints)}}}
 
 
 @pytest.fixture(scope="module")
 def etcd() -> Iterator[Etcd]:
-    running = Etcd(next(iter(FOUND.values())), members=3)
+    running = Etcd(FOUND[checked_version()], members=3)
     try:
         running.start()
         yield running
@@ -52,7 +54,7 @@ def etcd() -> Iterator[Etcd]:
 
 @pytest.fixture(scope="module")
 def started(etcd: Etcd) -> Iterator[Cluster]:
-    with Cluster(3, settings(etcd), net=16) as running:
+    with Cluster(3, settings(etcd)) as running:
         running.wait_well(120)
         yield running
 
@@ -74,19 +76,23 @@ def test_one_is_elected_and_all_tell_the_same(lab: Cluster) -> None:
     assert [n.name for n in lab.nodes.values() if n.pid("meta-main")] == [master]
 
 
+@pytest.mark.release
 def test_the_masters_host_is_lost(lab: Cluster) -> None:
     lose_the_masters_host(lab, "etcd: the master's host lost")
 
 
+@pytest.mark.release
 def test_a_frozen_daemon_loses_its_meta_service_in_time_and_follows_when_it_wakes(lab: Cluster) -> None:
     """The guard is quicker than etcd, which lets another node in when its lease has ended."""
     freeze_the_masters_daemon(lab, "etcd: SIGSTOP of the master's daemon")
 
 
+@pytest.mark.release
 def test_a_switchover_under_load(lab: Cluster) -> None:
     switch_over(lab, "etcd: switchover")
 
 
+@pytest.mark.release
 def test_one_member_of_etcd_after_the_other_is_killed(lab: Cluster, etcd: Etcd) -> None:
     """One of them is etcd's leader."""
     with FaultRun(lab, "etcd: kill -9 of each member in turn") as run:
@@ -100,7 +106,7 @@ def test_one_member_of_etcd_after_the_other_is_killed(lab: Cluster, etcd: Etcd) 
         assert lab.epoch() == run.epoch
 
 
-@pytest.mark.parametrize("how", ["SIGSTOP", "kill -9"])
+@pytest.mark.parametrize("how", [pytest.param("SIGSTOP", marks=pytest.mark.release), "kill -9"])
 def test_all_of_etcd_is_lost_and_comes_back(lab: Cluster, etcd: Etcd, how: str) -> None:
     """The MetaService has ended by the node's own clock; engines compute; with etcd back somebody serves again."""
     with FaultRun(lab, f"etcd: {how} of all members for 20 s") as run:
@@ -126,10 +132,12 @@ def test_all_of_etcd_is_lost_and_comes_back(lab: Cluster, etcd: Etcd, how: str) 
         run.settle(moved=None)
 
 
+@pytest.mark.release
 def test_two_hosts_and_a_restarted_daemon_goes_on_with_its_term(etcd: Etcd) -> None:
     """A long lease: how long Python takes to start on a busy machine is not what is tested."""
     etcd.mend()
-    with Cluster(2, settings(etcd, 20.0).replace("etcd = {", 'etcd = { prefix = "/two",'), net=17) as lab:
+    long_lease = {"cluster": {"lease": "20s", "etcd": {"prefix": "/two"}}}
+    with Cluster(2, settings(etcd), long_lease) as lab:
         lab.wait_well(150)
         what = "etcd: kill -9 of the master's daemon, back in time (lease 20 s)"
         restart_the_masters_daemon_in_time(lab, what)

@@ -3,7 +3,6 @@
 import concurrent.futures
 import contextlib
 import json
-import re
 import threading
 import time
 
@@ -11,12 +10,13 @@ import pytest
 
 from tests.support.cluster_lab import Cluster, hits
 from tests.support.gateway_clients import Load, ask, errors, reference_texts
-from tests.support.gateway_lab import edit_settings, unused_ports, wait_for_workers
+from tests.support.gateway_lab import wait_for_workers
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 
-LOW_CEILINGS = 'world_size = 64\nmax_rank_dram = "64MiB"\n'
+LOW_CEILINGS = {"pool": {"world_size": 64, "max_rank_dram": "64MiB"}}
+DEFAULT_CEILINGS = {"pool": {"world_size": None, "max_rank_dram": None}}
 
 
 def run(node, *arguments, code=0):
@@ -26,14 +26,17 @@ def run(node, *arguments, code=0):
 
 
 def write_peers(lab, names, voters, witness=""):
-    rows = [
-        f'{{ name = "{n}", address = "{lab.addresses[n]}", voter = {json.dumps(n in voters)}'
-        + (", witness = true }" if n == witness else " }")
-        for n in names
-    ]
+    peers = {name: {"name": name, "address": lab.addresses[name], "voter": name in voters} for name in names}
+    if witness:
+        peers[witness]["witness"] = True
+    lab.configure({"cluster": {"peers": list(peers.values())}})
+
+
+def remove_certificates(lab):
+    """Leaves each node without a key and a CA, which its bundle has to bring."""
     for node in lab.nodes.values():
-        text = re.sub(r"(?s)peers = \[.*?\]", f"peers = [{', '.join(rows)}]", node.settings.read_text())
-        node.settings.write_text(text)
+        node.configure({"cluster": {"tls": {"ca": node.directory / "ca.pem"}}})
+        (node.directory / "node.key").unlink()
 
 
 def pids(lab, names):
@@ -74,13 +77,10 @@ def load(*nodes):
 @pytest.fixture
 def lab():
     """The voters a, b and c run, with a as the master and low ceilings. The hosts d and e have nothing yet."""
-    made = Cluster(3, net=31, observers=2, tls=True)
+    made = Cluster(3, LOW_CEILINGS, observers=2, tls=True)
     try:
         write_peers(made, "abc", "abc")
-        for node in made.nodes.values():
-            text = node.settings.read_text().replace("[pool]\n", f"[pool]\n{LOW_CEILINGS}")
-            node.settings.write_text(text.replace(f"{made.memory}/ca/ca.pem", f"{node.directory}/ca.pem"))
-            (node.directory / "node.key").unlink()
+        remove_certificates(made)
         for name in "abc":
             join(made, name)
         if (master := made.wait_well(120)) != "a":
@@ -110,10 +110,9 @@ def test_hosts_come_and_go_and_a_dead_voter_is_replaced(lab):
         before = pids(lab, "abc")
         lab["a"].ask(kept)
         write_peers(lab, "abcde", "abc")
-        for (
-            node
-        ) in lab.nodes.values():  # as after an upgrade: the new hosts have to learn the pool's ceilings
-            edit_settings(node, LOW_CEILINGS, "")
+        lab.configure(
+            DEFAULT_CEILINGS
+        )  # as after an upgrade: the new hosts have to learn the pool's ceilings
         for name in "abc":
             assert "the peers are now a, b, c, d, e" in run(lab[name], "reload")
         for name in "de":
@@ -156,10 +155,10 @@ def test_hosts_come_and_go_and_a_dead_voter_is_replaced(lab):
         wait_until(lambda: hits(lab, "a", "b"), 60, lab.told)
 
 
+@pytest.mark.release
 def test_a_full_restart_brings_the_new_ceilings_and_the_size_that_waited(lab):
     for name, dram in zip("abc", ("96MiB", "64MiB", "128MiB"), strict=True):
-        edit_settings(lab[name], LOW_CEILINGS, "")
-        edit_settings(lab[name], 'dram = "64MiB"', f'dram = "{dram}"')
+        lab[name].configure(DEFAULT_CEILINGS, {"pool": {"dram": dram}})
     before = pids(lab, "abc")
     for name in "abc":
         run(lab[name], "apply")
@@ -174,6 +173,7 @@ def test_a_full_restart_brings_the_new_ceilings_and_the_size_that_waited(lab):
     assert not [note for name in "abc" for note in lab[name].status().notes]
 
 
+@pytest.mark.release
 def test_certificates_are_renewed_and_the_ca_is_replaced(lab):
     def kinds():
         return [event.kind for event in lab["b"].client.events() if event.kind.startswith("certs.")]
@@ -181,7 +181,7 @@ def test_certificates_are_renewed_and_the_ca_is_replaced(lab):
     with load(lab["a"], lab["b"], lab["c"]):
         before = pids(lab, "abc")
         run(lab["b"], "certs", "install", bundle(lab, "b", "--days", 5))
-        wait_until(lambda: kinds() == ["certs.expires-soon"], what=lab.told, limit_seconds=20)
+        wait_until(lambda: kinds() == ["certs.expires-soon"], what=lab.told)
         assert "in 4 days" in run(lab["b"], "status")
 
         old, new = lab.memory / "ca" / "ca.pem", lab.memory / "new" / "ca.pem"
@@ -194,9 +194,7 @@ def test_certificates_are_renewed_and_the_ca_is_replaced(lab):
                     lab[name], "certs", "install", bundle(lab, name, *options, ca=ca)
                 )
             time.sleep(2)  # the daemons look at their files once a second
-        wait_until(
-            lambda: kinds() == ["certs.expires-soon", "certs.renewed"], what=lab.told, limit_seconds=20
-        )
+        wait_until(lambda: kinds() == ["certs.expires-soon", "certs.renewed"], what=lab.told)
         assert lab["b"].directory.joinpath("ca.pem").read_text() == new.read_text()
         assert pids(lab, "abc") == before
         run(lab["a"], "switchover", "c")  # every client connects anew
@@ -204,6 +202,7 @@ def test_certificates_are_renewed_and_the_ca_is_replaced(lab):
         assert hits(lab, "a", "b")
 
 
+@pytest.mark.release
 def test_a_lost_majority_is_recovered(lab):
     with load(lab["a"]):
         epoch = lab.epoch()
@@ -229,19 +228,19 @@ def test_a_lost_majority_is_recovered(lab):
 @pytest.fixture
 def two_hosts():
     """The hosts a and b run with the witness f, and the gateway is on a. The engines hold the pool, as on A2."""
-    made = Cluster(3, net=32, observers=3, tls=True)
+    settings = {
+        "gateway": {"nodes": ["a"]},
+        "pool": {"placement": "engine"},
+        "cluster": {"relay_processes": None},
+    }
+    made = Cluster(3, settings, observers=3, tls=True)
     try:
-        port, metrics_port = unused_ports(2, *made.nodes.values())
-        made.url = f"http://127.0.0.1:{port}"
-        gateway = f'[gateway]\nnodes = ["a"]\nport = {port}\nmetrics_port = {metrics_port}\n'
+        made.url = f"http://127.0.0.1:{made['a'].read_settings()['gateway']['port']}"
         write_peers(made, "abf", "abf", witness="f")
+        remove_certificates(made)
         for name, node in made.nodes.items():
-            edit_settings(node, "[[engine]]\n", f'{gateway}\n[[engine]]\nhost = "{made.addresses[name]}"\n')
-            edit_settings(node, "[pool]\n", '[pool]\nplacement = "engine"\n')
-            edit_settings(node, "relay_processes = 2", "")
-            edit_settings(node, f"{made.memory}/ca/ca.pem", f"{node.directory}/ca.pem")
-            (node.directory / "node.key").unlink()
-        edit_settings(made["d"], 'dram = "64MiB"', 'dram = "32MiB"')
+            node.configure({"engine": {"ref": {"host": made.addresses[name]}}})
+        made["d"].configure({"pool": {"dram": "32MiB"}})
         for name in "abf":
             join(made, name)
         settle(made, "ab", 128)
@@ -267,6 +266,7 @@ def settle(lab, names, pool_mib):
     return masters()[0]
 
 
+@pytest.mark.release
 @pytest.mark.timeout(900)
 def test_two_hosts_grow_to_five_and_no_request_through_the_gateway_fails(two_hosts, record_property):
     lab = two_hosts
@@ -303,7 +303,7 @@ def test_two_hosts_grow_to_five_and_no_request_through_the_gateway_fails(two_hos
 
         pool_mib = 288
         for name, mib in zip("abcde", (64, 64, 64, 32, 64), strict=True):
-            edit_settings(lab[name], f'dram = "{mib}MiB"', f'dram = "{2 * mib}MiB"')
+            lab[name].configure({"pool": {"dram": f"{2 * mib}MiB"}})
             run(lab[name], "apply", "--wait", "--window", "0")
             pool_mib += mib
             settle(lab, "abcde", pool_mib)

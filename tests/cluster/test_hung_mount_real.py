@@ -13,7 +13,7 @@ from kvtierd.host.view import HostView
 from kvtierd.node import container_check
 from kvtierd.plan.inventory import StartEnvironment
 from kvtierd.settings import EngineSettings
-from kvtierd.workload.demo import DemoNode, free_ports
+from tests.support.nodes import RealNode
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
@@ -42,14 +42,13 @@ def model(tmp_path):
 
 
 def test_the_rest_of_the_node_starts_and_a_stop_cancels_the_read(model):
-    (port,) = free_ports(1)
-    extra = f'[[engine]]\nname = "hung"\nplugin = "refengine"\nmodel = "{model}"\nport = {port}\n'
+    hung = {"engine": {"hung": {"plugin": "refengine", "model": model}}}
 
     def only_it_waits(status):
         waiting = [(unit.name, str(model) in unit.reason) for unit in status.units if unit.state != "ready"]
         return waiting == [("hung", True)]
 
-    with DemoNode(lambda _: None, pool="64MiB", extra=extra, wait=False, orderly=False) as node:
+    with RealNode(hung, wait=False) as node:
         node.wait_for("all other units", only_it_waits)
         node.restart_engine()
         assert node.client.control_unit("hung", "ACTION_STOP", 15).unit.state == "stopped"

@@ -33,7 +33,7 @@ POOL_BYTES = 3 * 64 * 2**20
 
 @pytest.fixture(scope="module")
 def started() -> Iterator[Cluster]:
-    with Cluster(3, net=11, tls=True) as running:
+    with Cluster(3, tls=True) as running:
         running.wait_well(120)
         yield running
 
@@ -58,6 +58,7 @@ def test_a_frozen_daemon_loses_its_meta_service_in_time_and_follows_when_it_wake
     freeze_the_masters_daemon(lab, "SIGSTOP of the master's daemon")
 
 
+@pytest.mark.release
 def test_sigstop_of_the_meta_service(lab: Cluster) -> None:
     with FaultRun(lab, "SIGSTOP of the MetaService") as run:
         run.now()
@@ -65,6 +66,7 @@ def test_sigstop_of_the_meta_service(lab: Cluster) -> None:
         run.settle(moved=False)
 
 
+@pytest.mark.release
 def test_switchovers_keep_values_right_and_a_crash_after_them_counts_as_one(lab: Cluster) -> None:
     with raw_clients(lab) as clients:
         runs = [
@@ -85,6 +87,7 @@ def test_a_switchover_under_load(lab: Cluster) -> None:
     assert not [e for e in lab[target].client.events() if e.kind == "tier.purged" and e.at > _wall(run)]
 
 
+@pytest.mark.release
 def test_no_role_is_given_up_for_a_node_that_cannot_be_elected_yet(lab: Cluster) -> None:
     returning = lab[lab.master()]
     returning.stop_daemon()  # a planned stop extends the lease, which the node waits out again after its start
@@ -104,6 +107,7 @@ def test_no_role_is_given_up_for_a_node_that_cannot_be_elected_yet(lab: Cluster)
     assert master.kvtierctl("switchover", returning.name).returncode == 0
 
 
+@pytest.mark.release
 def test_a_paused_node_does_not_become_the_master(lab: Cluster) -> None:
     master = lab.master()
     paused, other = lab.others(master)
@@ -115,6 +119,7 @@ def test_a_paused_node_does_not_become_the_master(lab: Cluster) -> None:
         assert paused.kvtierctl("resume").returncode == 0
 
 
+@pytest.mark.release
 def test_a_followers_host_is_lost(lab: Cluster) -> None:
     victim = lab.others(lab.master())[0].name
     with FaultRun(lab, "a follower's host lost", victim=victim) as run:
@@ -125,6 +130,7 @@ def test_a_followers_host_is_lost(lab: Cluster) -> None:
         assert lab.epoch() == run.epoch
 
 
+@pytest.mark.release
 def test_a_planned_stop_of_the_masters_daemon_keeps_the_meta_service(lab: Cluster) -> None:
     with FaultRun(lab, "SIGTERM to the master's daemon, back after 12 s") as run:
         node = lab[run.master]
@@ -141,15 +147,17 @@ def test_a_planned_stop_of_the_masters_daemon_keeps_the_meta_service(lab: Cluste
     switch_over(lab, "switchover during the long lease")  # gives it back: no later test waits for its end
 
 
+@pytest.mark.release
 def test_kill_9_of_the_masters_daemon_is_no_failover_when_it_is_back_in_time() -> None:
     """A long lease: how long Python takes to start on a busy machine is not what is tested."""
-    with Cluster(3, 'mode = "lease"\nlease = "20s"', net=14) as lab:
+    with Cluster(3, {"cluster": {"lease": "20s"}}) as lab:
         lab.wait_well(120)
         restart_the_masters_daemon_in_time(lab, "kill -9 of the master's daemon, back in time (lease 20 s)")
 
 
+@pytest.mark.release
 def test_steps_of_the_wall_clock_change_nothing_and_are_shown() -> None:
-    lab = Cluster(3, net=15)
+    lab = Cluster(3)
     for node in lab.nodes.values():
         node.own_clock = True
     with lab:

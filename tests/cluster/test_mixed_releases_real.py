@@ -1,5 +1,6 @@
 """A node of a release and one of this checkout share a pool."""
 
+import itertools
 import sys
 
 import pytest
@@ -11,6 +12,11 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
 CEILINGS = {"0.2.0": "64MB", "0.3.0": "1TB", "0.4.0": "1TB"}
+CHECKED_CASE = (list(CEILINGS)[-1], "a")  # the last release, as the master
+CASES = [
+    pytest.param(*case, marks=() if case == CHECKED_CASE else pytest.mark.release)
+    for case in itertools.product(CEILINGS, "ab")
+]
 
 
 def start_with(node, python):
@@ -28,13 +34,12 @@ def ranks(lab, master):
     )
 
 
-@pytest.mark.parametrize("master", ["a", "b"])
-@pytest.mark.parametrize("release", CEILINGS)
+@pytest.mark.parametrize(("release", "master"), CASES)
 def test_the_old_ceilings_hold_while_it_is_a_member_and_its_upgrade_restarts_nothing(
     release, master, tmp_path
 ):
     require_mount_namespace(release)
-    lab = Cluster(2, f'mode = "static"\nmaster = "{master}"', net=33)
+    lab = Cluster(2, {"cluster": {"mode": "static", "master": master}})
     try:
         python = install(unpack(release, tmp_path / "release"), tmp_path / "a")
         start_with(lab["a"], python)

@@ -45,6 +45,7 @@ def lab(started: Cluster, net: NetLab) -> Cluster:
     return started
 
 
+@pytest.mark.release
 def test_the_master_is_cut_off_and_comes_back(lab: Cluster, net: NetLab) -> None:
     with FaultRun(lab, "the master's cable pulled, put back") as run:
         number = lab[run.master].number
@@ -61,6 +62,7 @@ def test_the_master_falls_into_a_black_hole(lab: Cluster, net: NetLab) -> None:
         run.settle(moved=True, gone={run.master}, heal=lambda: net.heal(number))
 
 
+@pytest.mark.release
 def test_a_follower_falls_into_a_black_hole(lab: Cluster, net: NetLab) -> None:
     with FaultRun(lab, "a follower in a black hole, out again") as run:
         victim = lab.others(run.master)[0]
@@ -70,6 +72,7 @@ def test_a_follower_falls_into_a_black_hole(lab: Cluster, net: NetLab) -> None:
         run.settle(moved=None, gone={victim.name}, serves_on=True, heal=lambda: net.heal(victim.number))
 
 
+@pytest.mark.release
 @needs_filter
 def test_the_master_is_deaf_to_one_follower(lab: Cluster, net: NetLab) -> None:
     """The other follower is still a majority with it."""
@@ -91,6 +94,7 @@ def test_the_master_is_deaf_to_both(lab: Cluster, net: NetLab) -> None:
         run.settle(moved=True, gone={run.master}, heal=lambda: net.heal(number))
 
 
+@pytest.mark.release
 @needs_filter
 def test_three_packets_in_ten_are_lost_at_the_master(lab: Cluster, net: NetLab) -> None:
     with FaultRun(lab, "30 % of packets lost at the master for 20 s") as run:
@@ -102,6 +106,7 @@ def test_three_packets_in_ten_are_lost_at_the_master(lab: Cluster, net: NetLab) 
         run.settle(moved=None, serves_on=True)
 
 
+@pytest.mark.release
 def test_the_master_in_a_black_hole_with_a_frozen_daemon(lab: Cluster, net: NetLab) -> None:
     """Nobody can tell it that it is not the master any more, and it would not hear: the guard has to do it."""
     with FaultRun(lab, "the master in a black hole, its daemon frozen") as run:
@@ -122,6 +127,7 @@ def test_the_master_in_a_black_hole_with_a_frozen_daemon(lab: Cluster, net: NetL
             os.kill(pid, signal.SIGCONT)
 
 
+@pytest.mark.release
 @needs_filter
 def test_halves_of_five_nodes() -> None:
     """The master is in the smaller half."""

@@ -10,11 +10,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.support.cluster_lab import Cluster, hits
+from tests.support.cluster_lab import STATIC, Cluster, hits
 from tests.support.real_tier import install_plugin
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(400)]
 
 # The reference engine, and beside it a process with a client of its own, as the schedulers of real engines are.
 MODULE = """
@@ -65,12 +65,8 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("installed")
 def test_an_engine_that_does_not_come_back_is_drained_and_started_anew() -> None:
-    with Cluster(2, 'mode = "static"\nmaster = "a"', net=24) as lab:
-        for node in lab.nodes.values():
-            text = node.settings.read_text()
-            node.settings.write_text(
-                text.replace('plugin = "refengine"', 'plugin = "two-clients"\nmodel = "refengine"')
-            )
+    two_clients = {"engine": {"ref": {"plugin": "two-clients", "model": "refengine"}}}
+    with Cluster(2, STATIC, two_clients) as lab:
         lab.wait_well(120)
         before = {name: {u: lab[name].pid(u) for u in ("engine-ref", "pool-0")} for name in "ab"}
         assert all(pid for pids in before.values() for pid in pids.values()), before

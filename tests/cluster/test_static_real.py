@@ -5,14 +5,13 @@ from __future__ import annotations
 import pytest
 
 from tests.cluster.faults import FaultRun, lose_the_masters_host
-from tests.support.cluster_lab import Cluster
-from tests.support.waiting import wait_until
+from tests.support.cluster_lab import STATIC, Cluster
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 
 def test_two_hosts_and_an_operator() -> None:
-    with Cluster(2, 'mode = "static"\nmaster = "a"', net=12, relay_processes=1) as lab:
+    with Cluster(2, STATIC, {"cluster": {"relay_processes": 1}}) as lab:
         assert lab.wait_well(120) == "a"
         assert lab["b"].kvtierctl("promote").returncode != 0, "not without --force"
         with FaultRun(lab, "static: switchover") as run:
@@ -22,7 +21,7 @@ def test_two_hosts_and_an_operator() -> None:
         assert lab.master() == "b"
         with FaultRun(lab, "static: host lost, the other promoted", victim="b") as run:
             lab["b"].kill_host()
-            wait_until(lambda: lab["a"].alive, limit_seconds=1)
+            assert lab["a"].alive
             run.now()
             done = lab["a"].kvtierctl("promote", "--force")
             assert done.returncode == 0, (done.stdout, done.stderr)
@@ -31,8 +30,9 @@ def test_two_hosts_and_an_operator() -> None:
         assert lab.wait_well(90) == "a", "who was replaced follows"
 
 
+@pytest.mark.release
 def test_an_observer_follows_and_is_never_the_master() -> None:
-    with Cluster(3, net=13, observers=1) as lab:
+    with Cluster(3, observers=1) as lab:
         master = lab.wait_well(150)
         assert master != "d"
         lose_the_masters_host(lab, "three voters and an observer: the master's host lost")

@@ -5,12 +5,12 @@ import contextlib
 import pytest
 
 from kvtierd.errors import KvtierError
-from kvtierd.workload.demo import DemoNode, free_ports
 from kvtierd.workload.stream import complete
 from tests.e2e.model_files import write_model
+from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(240)]
 
 WAIT_BEFORE_LOADING = """
 import os, time
@@ -27,11 +27,11 @@ def test_blocks_that_a_client_caused_while_no_daemon_ran_are_removed(tmp_path):
     hold = tmp_path / "hold"
     hold.touch()
     (tmp_path / "sitecustomize.py").write_text(WAIT_BEFORE_LOADING)
-    (port,) = free_ports(1)
-    common = 'plugin = "refengine"\nargs = { preset = "tiny" }\n'
-    extra = f'[[engine]]\nname = "switched"\n{common}model = "{link}"\nport = {port}\n'
-    extra += f'env = {{ PYTHONPATH = "{tmp_path}", HOLD = "{hold}" }}\n'
-    engine = f'{common}model = "{tmp_path / "old"}"\n'
+    tiny = {"plugin": "refengine", "args": {"preset": "tiny"}}
+    engines = {
+        "ref": {**tiny, "model": tmp_path / "old"},
+        "switched": {**tiny, "model": link, "env": {"PYTHONPATH": tmp_path, "HOLD": hold}},
+    }
     prompts = []
 
     def ask(at_port, model):
@@ -53,9 +53,8 @@ def test_blocks_that_a_client_caused_while_no_daemon_ran_are_removed(tmp_path):
     def events():
         return {event.kind: event.message for event in node.client.events()}
 
-    with DemoNode(
-        lambda _: None, pool="64MiB", engine=engine, extra=extra, wait=False, orderly=False
-    ) as node:
+    with RealNode({"engine": engines}, wait=False) as node:
+        port = node.port_of("switched")
         node.wait_for("the start to begin", only_it_starts)
         node.stop_daemon()
         link.unlink()

@@ -10,7 +10,6 @@ import random
 import re
 import threading
 import time
-import tomllib
 from collections.abc import Iterator
 
 from kvtierd.errors import KvtierError
@@ -123,7 +122,7 @@ class Traffic:
 
     def monitor(self, node: ClusterNode) -> None:
         """A scrape and a status call every simulated minute, the rest hourly; a tenth of it on the nodes that die."""
-        port = int(tomllib.loads(node.settings.read_text())["observe"]["exporter"].rpartition(":")[2])
+        port = int(node.read_settings()["observe"]["exporter"].rpartition(":")[2])
         client = node.client
         others = [
             client.why,

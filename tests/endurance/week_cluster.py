@@ -11,8 +11,7 @@ from typing import Any
 from kvtierd.errors import KvtierError
 from tests.endurance import small_bounds
 from tests.endurance.week import SPARED, SPEED
-from tests.support.cluster_lab import LEASE, Cluster
-from tests.support.gateway_lab import edit_settings
+from tests.support.cluster_lab import Cluster
 from tests.support.netns_lab import NetLab
 from tests.support.waiting import wait_until
 
@@ -21,31 +20,32 @@ GATEWAY_PORT = 8080
 POOL_MIB = 8
 DEADLINE_SECONDS = 180.0
 
-META = f"""[meta]
-conf."ock.mmc.log_rotation_file_size" = "{small_bounds.META_LOG_MIB}"
-conf."ock.mmc.log_rotation_file_count" = "{small_bounds.LOGS_KEPT}"
-"""
-# Budgets and hold times count real time, in which faults come far more often than the defaults allow for.
-TABLES = f"""
-[gateway]
-port = {GATEWAY_PORT}
-nodes = {GATEWAYS}
-policy = "round_robin"
-
-[policy]
-window = "1m"
-actions_per_hour = {min(1000, 6 * SPEED)}
-disruptive_per_hour = {4 * SPEED}
-engine_actions_per_hour = {3 * SPEED}
-cooldown = "10s"
-settle = "10s"
-reversal = "45s"
-advise_every = "10s"
-attach_after = "10s"
-idle_hold = "20s"
-grow_hold = "20s"
-grow_holders = 0
-"""
+SETTINGS = {
+    "pool": {"dram": f"{POOL_MIB}MiB", "world_size": small_bounds.RANKS},
+    "meta": {
+        "conf": {
+            "ock.mmc.log_rotation_file_size": str(small_bounds.META_LOG_MIB),
+            "ock.mmc.log_rotation_file_count": str(small_bounds.LOGS_KEPT),
+        }
+    },
+    "engine": {"ref": {"host": "0.0.0.0", "l3_switch": True, "args": {"stats-interval": "1s"}}},
+    "gateway": {"port": GATEWAY_PORT, "nodes": GATEWAYS, "policy": "round_robin"},
+    # Budgets and hold times count real time, in which faults come far more often than the defaults allow for.
+    "policy": {
+        "window": "1m",
+        "actions_per_hour": min(1000, 6 * SPEED),
+        "disruptive_per_hour": 4 * SPEED,
+        "engine_actions_per_hour": 3 * SPEED,
+        "cooldown": "10s",
+        "settle": "10s",
+        "reversal": "45s",
+        "advise_every": "10s",
+        "attach_after": "10s",
+        "idle_hold": "20s",
+        "grow_hold": "20s",
+        "grow_holders": 0,
+    },
+}
 
 
 def wait_for(what: str, condition: Callable[[], object]) -> None:
@@ -63,19 +63,13 @@ class _SmallBoundsHosts:
 
 class WeekCluster(Cluster):
     def __init__(self, net: NetLab) -> None:
-        super().__init__(3, LEASE, hosts=_SmallBoundsHosts(net), pool=f"{POOL_MIB}MiB", tls=True)
+        super().__init__(3, SETTINGS, hosts=_SmallBoundsHosts(net), tls=True)
         self.net = net
         self.began = time.monotonic()
         self.clock_errors_seconds: dict[str, float] = {}
         self._clock_lock = threading.Lock()
         for node in self.nodes.values():
             node.own_clock = True
-            edit_settings(node, "[pool]\n", f"[pool]\nworld_size = {small_bounds.RANKS}\n")
-            edit_settings(node, "[meta]\n", META)
-            edit_settings(
-                node, "args = { ", 'host = "0.0.0.0"\nl3_switch = true\nargs = { stats-interval = "1s", '
-            )
-            node.settings.write_text(node.settings.read_text() + TABLES)
 
     def week_seconds(self) -> float:
         return (time.monotonic() - self.began) * SPEED

@@ -3,13 +3,17 @@ the suite that all ways of naming a master have to pass."""
 
 import pytest
 
-from tests.etcd.etcd_drivers import EtcdDriver
+from tests.etcd.etcd_drivers import EtcdDriver, checked_version
 from tests.support.etcd_lab import found
 
 VERSIONS = found() or {"none": None}
+VERSION_CASES = [
+    pytest.param(version, marks=() if version == checked_version() else pytest.mark.release)
+    for version in VERSIONS
+]
 
 
-@pytest.fixture(params=VERSIONS, ids=lambda version: f"etcd-{version}")
+@pytest.fixture(params=VERSION_CASES, ids=lambda version: f"etcd-{version}")
 def program(request):
     """Each version that is here, one after another."""
     if VERSIONS[request.param] is None:

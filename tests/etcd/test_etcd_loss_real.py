@@ -51,6 +51,7 @@ async def test_each_of_three_members_is_killed_in_turn(three):
     assert master_epochs(cluster) == sorted(master_epochs(cluster))
 
 
+@pytest.mark.release
 async def test_a_lease_that_is_revoked_ends_the_term_at_once(one):
     """As by ``etcdctl lease revoke``: the watch tells, nobody waits for the next renewal."""
     cluster, master = await serving(one)
@@ -73,6 +74,7 @@ async def test_a_lease_that_is_revoked_ends_the_term_at_once(one):
     cluster.check()
 
 
+@pytest.mark.release
 async def test_a_lease_that_expires_while_the_master_is_cut_off(one):
     """The master has ended by its own clock before etcd lets go of the key."""
     cluster, master = await serving(one)
@@ -94,6 +96,7 @@ async def test_a_lease_that_expires_while_the_master_is_cut_off(one):
     cluster.check()
 
 
+@pytest.mark.release
 async def test_two_candidates_for_one_place_again_and_again(one):
     """Both see the vacancy in the same moment; one transaction goes through."""
     names = ["a", "b"]
@@ -117,6 +120,7 @@ async def test_two_candidates_for_one_place_again_and_again(one):
     cluster.check()
 
 
+@pytest.mark.release
 async def test_an_etcd_that_was_emptied_while_all_nodes_were_down(one):
     """What the nodes have on disk is all that is left to tell of the epochs before."""
     cluster, master = await serving(one)
@@ -148,6 +152,7 @@ async def test_an_etcd_that_was_emptied_while_all_nodes_were_down(one):
     cluster.check()
 
 
+@pytest.mark.release
 async def test_an_etcd_that_was_restored_from_a_backup(one):
     """It is back at an earlier revision, with the key of a master of long ago, whose lease it revives."""
     cluster, master = await serving(one)
@@ -175,6 +180,7 @@ async def test_an_etcd_that_was_restored_from_a_backup(one):
     cluster.check()
 
 
+@pytest.mark.release
 async def test_a_member_that_was_set_up_as_an_etcd_of_its_own_elects_nobody(three):
     """One node runs through the change and reaches only that member; then it starts anew, and asks that member first."""
     cluster, master = await serving(three)
@@ -203,6 +209,7 @@ async def test_a_member_that_was_set_up_as_an_etcd_of_its_own_elects_nobody(thre
     cluster.check()
 
 
+@pytest.mark.release
 async def test_a_node_that_knows_better_than_etcd_from_the_others(one):
     """Another epoch was followed already, as a peer says: the master gives up its own and takes a later one."""
     cluster, master = await serving(one)

@@ -45,6 +45,7 @@ async def test_a_frozen_etcd(one):
     cluster.check()
 
 
+@pytest.mark.release
 async def test_an_etcd_that_is_frozen_for_less_than_the_lease(one):
     cluster, master = await serving(one)
     epoch = cluster.leadership(master).epoch
@@ -59,6 +60,7 @@ async def test_an_etcd_that_is_frozen_for_less_than_the_lease(one):
     cluster.check()
 
 
+@pytest.mark.release
 async def test_an_etcd_that_is_killed_and_comes_back(one):
     cluster, master = await serving(one)
     epoch = cluster.leadership(master).epoch
@@ -87,6 +89,7 @@ async def test_an_etcd_that_was_emptied(one):
     cluster.check()
 
 
+@pytest.mark.release
 async def test_a_master_that_is_killed(one):
     cluster, master = await serving(one)
     epoch = cluster.leadership(master).epoch
@@ -118,6 +121,7 @@ async def test_a_restarted_kvtierd_goes_on(one):
     cluster.check()
 
 
+@pytest.mark.release
 async def test_members_are_lost_one_by_one(three):
     """One of three may be lost, whichever; of two that are lost everybody notices."""
     cluster, _ = await serving(three)
@@ -137,6 +141,7 @@ async def test_members_are_lost_one_by_one(three):
     cluster.check()
 
 
+@pytest.mark.release
 async def test_a_leader_of_etcd_that_was_frozen_promises_nothing(three):
     """Frozen for about the length of a lease, and back: its word of before does not count (etcd issue 15247)."""
     cluster, _ = await serving(three)
@@ -151,6 +156,7 @@ async def test_a_leader_of_etcd_that_was_frozen_promises_nothing(three):
     cluster.check()
 
 
+@pytest.mark.release
 async def test_over_tls(program, tmp_path):
     """Certificates both ways; without one, or with another authority's, etcd is as good as away."""
     ca, other = trustme.CA(), trustme.CA()
