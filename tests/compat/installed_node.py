@@ -5,15 +5,15 @@ import sys
 
 import pytest
 
-from kvtierd.workload.demo import DemoNode
+from tests.support.nodes import RealNode
 from tests.support.releases import CHECKOUT, install
 
 
-class InstalledNode(DemoNode):
+class InstalledNode(RealNode):
     """Runs the kvtierd that ``python`` imports."""
 
     def __init__(self, python):
-        super().__init__(lambda _: None, pool="32MiB", orderly=False, ready_seconds=120)
+        super().__init__({"pool": {"dram": "32MiB"}}, ready_seconds=120)
         self.python = python
 
     def start_daemon(self):
@@ -32,7 +32,7 @@ class UpgradedNode(InstalledNode):
         self._environment = directory / "node"
 
     def upgrade(self):
-        self.started_as = self.processes()
+        self.started_as = self.unit_pids()
         install(CHECKOUT, self._environment)
         self.stop_daemon()
         self.start_daemon()
@@ -40,10 +40,11 @@ class UpgradedNode(InstalledNode):
         self.client = type(self.client)(self.directory / "run" / "kvtierd.sock")
         self.wait_ready()
 
-    def processes(self):
+    def unit_pids(self):
         return {unit.id: unit.pid for unit in self.status().units}
 
-    def kvtierctl(self, python, words):
+    def kvtierctl_of(self, python, words):
+        """Runs a verb of that installation, which must succeed, and returns its standard output."""
         argv = [python, "-m", "kvtierd.cli", "--settings", str(self.settings), *words.split()]
         done = subprocess.run(argv, cwd="/", capture_output=True, text=True, timeout=120, check=False)
         assert done.returncode == 0, f"{words}: {done.stdout}{done.stderr}"

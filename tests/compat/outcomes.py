@@ -114,7 +114,7 @@ def exits_on_a_node(python):
         note("paused", "pause", *READING, "resume")
 
         settings = node.settings.read_text()
-        node.settings.write_text(settings + "no_such_key = 1\n")
+        node.configure({"engine": {"ref": {"no_such_key": 1}}})
         socket = "--socket run/kvtierd.sock"
         note("settings became invalid", f"reload {socket}", f"apply {socket}", f"status {socket}")
         node.settings.write_text(settings)

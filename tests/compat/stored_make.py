@@ -37,14 +37,25 @@ from kvtierd.pool.failover import direct
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.procfs import boot_id
 from kvtierd.units.systemd.record import UnitRecords
-from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.stream import complete
-from tests.cluster.policy_lab import POLICY, Traffic, change, ctl, policy_events
+from tests.cluster.policy_lab import POLICY, Traffic, policy_events
 from tests.support.cluster_lab import Cluster
+from tests.support.demo_node import kvtierctl
+from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
 CODE = Path(__file__).parents[2]
-ENGINE = 'plugin = "refengine"\nl3_switch = true\nargs = { preset = "tiny", l1 = "640KiB" }\n'
+SETTINGS = {
+    "pool": {"dram": "2MiB", "evict_high": 99, "evict_low": 98},
+    "meta": {"log_level": "info"},
+    "engine": {"ref": {"l3_switch": True, "args": {"preset": "tiny", "l1": "640KiB"}}},
+    "policy": {
+        "grow_step": "2MiB",
+        "alloc_hold": "5s",
+        "meta_hung": "3s",
+        "off": ["pool-small", "failed-loads"],
+    },
+}
 EVENTS = re.compile(r'"kind": "(policy\.done|policy\.half-done|engine\.l3-detached|node\.paused)"')
 OUTLIVE = ("kvtierd.endpoint.__main__", "kvtierd.units.shim.keeper", "kvtierd.units.shim.start")
 
@@ -59,18 +70,12 @@ def main(sample: Path) -> None:
 
 def make_node(to: Path) -> None:
     """A node whose policy has acted, left as it is when only its daemon ends."""
-    hurried = (
-        POLICY.replace("8MiB", "2MiB")
-        + 'alloc_hold = "5s"\nmeta_hung = "3s"\noff = ["pool-small", "failed-loads"]\n'
-    )
-    node = DemoNode(print, pool="2MiB", orderly=False, engine=ENGINE, extra=hurried)
-    text = node.settings.read_text().replace("[pool]\n", "[pool]\nevict_high = 99\nevict_low = 98\n", 1)
-    node.settings.write_text(text.replace("[meta]\n", '[meta]\nlog_level = "info"\n', 1))
-    with node:
+    with RealNode(POLICY, SETTINGS) as node:
         port = node.engine_port
         with Traffic(lambda p: complete("127.0.0.1", port, model="refengine", prompt=p, max_tokens=2)):
             wait_for(node, "policy.done set the")
-            change(node, r"^off = .*$", 'off = ["thresholds", "failed-loads"]')
+            node.configure({"policy": {"off": ["thresholds", "failed-loads"]}})
+            node.client.reload(restart_changed=False)
             wait_for(node, "policy.done add a pool")
         meta = next(u.pid for u in node.status().units if u.kind == "meta")
         os.kill(meta, signal.SIGSTOP)
@@ -79,10 +84,10 @@ def make_node(to: Path) -> None:
         os.kill(meta, signal.SIGCONT)
         node.start_daemon()
         node.wait_ready()
-        ctl(node, "l3", "detach", "ref")
+        kvtierctl(node, "l3", "detach", "ref")
         for unit in ("pool-added-0", "pool-0", "meta"):
-            ctl(node, "stop", unit)
-        ctl(node, "pause", "--reason", "its DIMMs are being replaced")
+            kvtierctl(node, "stop", unit)
+        kvtierctl(node, "pause", "--reason", "its DIMMs are being replaced")
         node.stop_daemon()
         for file in (
             node.settings,
@@ -93,14 +98,14 @@ def make_node(to: Path) -> None:
                 keep(file, to / file.relative_to(node.directory), node)
 
 
-def wait_for(node: DemoNode, event: str) -> None:
+def wait_for(node: RealNode, event: str) -> None:
     """Until the policy has said so."""
     wait_until(lambda: any(event in e for e in policy_events(node)), 400, event)
 
 
 def make_cluster(to: Path) -> None:
     """The master of three, while it is the master; and what only clusters of other modes store."""
-    with Cluster(3, net=77) as lab:
+    with Cluster(3) as lab:
         lab.wait_well(150)
         master = lab[lab.master()]
         wait_until(
@@ -151,7 +156,7 @@ def make_host(to: Path) -> None:
     UnitRecords(to / "systemd").write_end(process)
 
 
-def keep(file: Path, to: Path, node: DemoNode | None = None) -> None:
+def keep(file: Path, to: Path, node: RealNode | None = None) -> None:
     """Copies a file without what is this machine's; databases as SQL, of the events those that say what was done."""
     if file.suffix in {".sqlite-wal", ".sqlite-shm"}:
         return

@@ -18,7 +18,8 @@ from pathlib import Path
 from kvtierd.base.clock import kernel_boot_id
 from kvtierd.errors import KvtierError
 from kvtierd.units.procfs import boot_id
-from kvtierd.workload.demo import DemoNode, free_ports
+from kvtierd.workload.demo import free_ports
+from tests.support.nodes import RealNode
 
 STORED = Path(__file__).parent / "stored"
 CODE = Path(__file__).parents[2]
@@ -51,7 +52,7 @@ def open_sample(source: str, to: Path) -> Path:
     return to
 
 
-def has_policy(node: DemoNode) -> bool:
+def has_policy(node: RealNode) -> bool:
     try:
         node.client.why()
     except KvtierError:

@@ -38,16 +38,16 @@ def form_of(pid):
 
 @pytest.mark.parametrize("version", RELEASES)
 def test_an_upgrade_restarts_nothing_and_the_old_client_works(node, version):
-    applied = json.loads(node.kvtierctl(node.python, "apply --json"))
+    applied = json.loads(node.kvtierctl_of(node.python, "apply --json"))
     assert (applied["stale_units"], applied["cached_blocks"]) == ([], "kept")
-    printed = {words: node.kvtierctl(node.old_python, words) for words in VERBS}
+    printed = {words: node.kvtierctl_of(node.old_python, words) for words in VERBS}
     assert "emptied: from L3" in printed["verify ref --yes"]
     node.stop_daemon()  # the next daemon knows it too
     node.start_daemon()
     node.wait_ready()
-    node.kvtierctl(node.python, "apply")
+    node.kvtierctl_of(node.python, "apply")
     status = node.status()
-    assert node.processes() == node.started_as
+    assert node.unit_pids() == node.started_as
     assert not any(unit.stale for unit in status.units)
     notes = [note for note in status.notes if RESTART_ENDPOINT not in note]
     if version in BEFORE_0_3:
@@ -59,11 +59,11 @@ def test_an_upgrade_restarts_nothing_and_the_old_client_works(node, version):
     new_form_announced = any(ENGINE in note for note in status.notes)
 
     old_form = form_of(node.started_as[ENGINE])
-    node.kvtierctl(node.python, "restart ref")
-    form_changed = form_of(node.processes()[ENGINE]) != old_form
+    node.kvtierctl_of(node.python, "restart ref")
+    form_changed = form_of(node.unit_pids()[ENGINE]) != old_form
     assert form_changed == new_form_announced
     assert not any(ENGINE in note for note in node.status().notes)
-    assert "emptied: from L3" in node.kvtierctl(node.python, "verify ref --yes")
+    assert "emptied: from L3" in node.kvtierctl_of(node.python, "verify ref --yes")
     check_the_endpoints_restart(node, keeps_blocks=version not in BEFORE_0_4)
 
 
@@ -73,7 +73,7 @@ def check_the_endpoints_restart(node, *, keeps_blocks):
     prompt = "this prompt was stored under the old endpoint " * 8
     (note,) = (note for note in node.status().notes if RESTART_ENDPOINT in note)
     assert ("keeps its blocks" if keeps_blocks else "empties the pool") in note
-    node.kvtierctl(node.python, "status")  # exits with 0
+    node.kvtierctl_of(node.python, "status")  # exits with 0
 
     def is_served_from_the_pool():
         node.restart_engine()
@@ -81,12 +81,12 @@ def check_the_endpoints_restart(node, *, keeps_blocks):
 
     ask(url, prompt)
     wait_until(is_served_from_the_pool, PATIENCE_SECONDS, "the prompt is stored")
-    engine_pid = node.processes()[ENGINE]
-    node.kvtierctl(node.python, "restart endpoint")
+    engine_pid = node.unit_pids()[ENGINE]
+    node.kvtierctl_of(node.python, "restart endpoint")
     status = node.wait_for("the new endpoint", lambda reply: reply.endpoint_mode == "serve")
     assert RESTART_ENDPOINT not in str(status.notes)
     node.wait_ready()
-    assert node.processes()[ENGINE] == engine_pid
+    assert node.unit_pids()[ENGINE] == engine_pid
     assert is_served_from_the_pool() == keeps_blocks
 
 

@@ -7,9 +7,9 @@ import runpy
 
 import pytest
 
-from kvtierd.workload.demo import DemoNode
 from tests.compat.stored_sample import has_policy, open_sample
-from tests.support.gateway_lab import kvtierctl
+from tests.support.demo_node import kvtierctl
+from tests.support.nodes import RealNode
 from tests.support.releases import CHECKOUT
 
 # An import would leave bytecode among the examples, which are packaged.
@@ -44,7 +44,7 @@ def node(tmp_path, monkeypatch):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    node = DemoNode(lambda _: None, orderly=False, wait=False)
+    node = RealNode(wait=False)
     open_sample("db51fff/trouble", node.directory)
     (node.directory / "state/gateway/admin.key").chmod(0o600)  # git keeps no such mode
     units = [unit["id"] for unit in read_state(node, "plan.json")["units"]]

@@ -10,7 +10,6 @@ import signal
 import sqlite3
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -19,10 +18,11 @@ import pytest
 
 from kvtierd.base.liveness import is_running
 from kvtierd.endpoint.control import EndpointControl
-from kvtierd.errors import KvtierError
 from kvtierd.units import procfs
-from kvtierd.workload.demo import DemoNode
 from tests.compat.stored_sample import STORED, has_policy, open_sample
+from tests.support.demo_node import kvtierctl
+from tests.support.nodes import RealNode
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 
@@ -91,11 +91,11 @@ def start_as_then(sample: str, root: Path, unit_id: str) -> dict[str, Any]:
     return record
 
 
-class Upgraded(DemoNode):
+class Upgraded(RealNode):
     """The sample's node with its engine and its endpoint running, and today's daemon over it."""
 
     def __init__(self, sample: str) -> None:
-        super().__init__(lambda _: None, orderly=False)
+        super().__init__()
         self.sample = sample
         open_sample(f"{sample}/node", self.directory)
         (self.directory / "logs" / "units").mkdir(parents=True)
@@ -108,17 +108,13 @@ class Upgraded(DemoNode):
 
     def wait_ready(self) -> None:
         """Until those units are ready and the policy has begun to look."""
-        deadline = time.monotonic() + 60
-        while time.monotonic() < deadline:
-            self._check_daemon()
-            with contextlib.suppress(KvtierError, KeyError):  # not listening yet, or no unit looked at
-                if all(self.unit(unit).state == "ready" for unit in self.runs) and self.client.why():
-                    return
-            time.sleep(0.1)
-        raise AssertionError(self.status())
 
-    def unit(self, unit_id: str) -> Any:
-        return {u.id: u for u in self.status().units}[unit_id]
+        def is_ready() -> bool:
+            assert self.alive, self.log()
+            states = {unit.id: unit.state for unit in self.status().units}
+            return all(states.get(unit) == "ready" for unit in self.runs) and has_policy(self)
+
+        wait_until(is_ready, 60, self.describe)
 
 
 @pytest.fixture(scope="module", params=SHIM_STARTERS)
@@ -189,8 +185,7 @@ async def test_the_endpoint_of_then_obeys(node: Upgraded) -> None:
 def test_its_output_goes_on_and_it_can_be_stopped(node: Upgraded) -> None:
     begin = [line.text for line in node.client.logs(ENGINE, lines=50)]
     assert any("ready: model tiny" in line for line in begin)
-    stop = [sys.executable, "-m", "kvtierd.cli", "--settings", str(node.settings), "stop", "ref"]
-    subprocess.run(stop, check=True, capture_output=True, timeout=60)
+    kvtierctl(node, "stop", "ref")
     unit = node.unit(ENGINE)
     assert (unit.state, unit.last_exit) == ("stopped", "exit 0")
     assert "told to stop by SIGTERM" in "".join(
@@ -200,7 +195,7 @@ def test_its_output_goes_on_and_it_can_be_stopped(node: Upgraded) -> None:
 
 
 def test_a_node_of_0_2_0_with_a_gateway() -> None:
-    upgraded = DemoNode(lambda _: None, orderly=False, wait=False)
+    upgraded = RealNode(wait=False)
     state = open_sample("cd3b8ac/node", upgraded.directory) / "state"
     units = [unit["id"] for unit in json.loads((state / "plan.json").read_text())["units"]]
     (upgraded.directory / "run" / "stopped-by-operator.json").write_text(json.dumps({"stopped": units}))
@@ -208,10 +203,8 @@ def test_a_node_of_0_2_0_with_a_gateway() -> None:
     (state / "gateway" / "admin.key").chmod(0o600)  # as it was stored; git keeps no such mode
     key = (state / "gateway" / "admin.key").read_text()
     with upgraded:
-        deadline = time.monotonic() + 60
-        while "made_by" not in (state / "plan.json").read_text() or not has_policy(upgraded):
-            assert time.monotonic() < deadline, upgraded.status()
-            time.sleep(0.1)
+        wait_until(lambda: "made_by" in (state / "plan.json").read_text(), 60, upgraded.describe)
+        wait_until(lambda: has_policy(upgraded), 60, upgraded.describe)
         status = upgraded.status()
         assert {unit.id for unit in status.units} == set(units)
         assert (
