@@ -23,15 +23,16 @@ import signal
 import time
 import tomllib
 import urllib.request
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.workload.demo import free_ports
-from tests.support.cluster_lab import Cluster, ClusterNode
+from tests.support.cluster_lab import STATIC, Cluster, ClusterNode
 from tests.support.environments import SGLANG, STAND_INS, VLLM_ASCEND, environment, make_model
+from tests.support.nodes import SettingsData, merge
 from tests.support.waiting import wait_until
 
 IN_ENGINE = Path(__file__).resolve().parent / "in_engine"
@@ -46,14 +47,13 @@ SAMPLE_SECONDS = 1.0  # the daemon's interval: a sample that ends this much late
 
 # Without vLLM's own prefix cache, all cached tokens are the pool's.
 _VLLM = {
-    "args.max-model-len": 4096,
-    "args.enable-prefix-caching": False,
-    "env.ASCEND_STAND_INS": str(STAND_INS),
+    "args": {"max-model-len": 4096, "enable-prefix-caching": False},
+    "env": {"ASCEND_STAND_INS": STAND_INS},
 }
-_SYNCHRONOUS = _VLLM | {"args.async-scheduling": False}  # or failed loads cannot be computed again
-CONNECTORS: dict[str, tuple[str, dict[str, Any]]] = {
-    "bulk": (VLLM_ASCEND, _SYNCHRONOUS | {"args.kv-transfer.load_async": False}),
-    "layer": (VLLM_ASCEND, _SYNCHRONOUS | {"args.kv-transfer.use_layerwise": True}),
+_SYNCHRONOUS = merge(_VLLM, {"args": {"async-scheduling": False}})  # or failed loads cannot be computed again
+CONNECTORS: dict[str, tuple[str, SettingsData]] = {
+    "bulk": (VLLM_ASCEND, merge(_SYNCHRONOUS, {"args": {"kv-transfer": {"load_async": False}}})),
+    "layer": (VLLM_ASCEND, merge(_SYNCHRONOUS, {"args": {"kv-transfer": {"use_layerwise": True}}})),
     "async": (VLLM_ASCEND, _VLLM),  # the defaults: loads and scheduling are asynchronous
     "v023": (VLLM_ASCEND_0_23, _VLLM),
     "sglang": (SGLANG, {}),
@@ -69,7 +69,7 @@ class Wanted:
         model: Where its model is put, below the lab's directory.
         seed: Of the model's weights.
         ranks: Its tensor-parallel size.
-        settings: Further keys of its ``[[engine]]`` table, dotted: ``{"args.max-num-seqs": 1}``.
+        settings: Merged into its ``[[engine]]`` table: ``{"args": {"max-num-seqs": 1}}``.
     """
 
     name: str
@@ -78,7 +78,7 @@ class Wanted:
     model: str = "tiny"
     seed: int = 0
     ranks: int = 1
-    settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    settings: SettingsData = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -154,7 +154,7 @@ class Engine:
 
     def failed_loads(self) -> int:
         """What the daemon has counted, once it has sampled all that has happened until now."""
-        exporter = tomllib.loads(self.node.settings.read_text())["observe"]["exporter"]
+        exporter = self.node.read_settings()["observe"]["exporter"]
         called_at = time.time()
 
         def fresh_status() -> dict[str, Any] | None:
@@ -191,42 +191,45 @@ class Engine:
 class ConnectorLab:
     """One node, or a cluster of the nodes a and b with a as its master. Use it as a context manager.
 
-    ``pool`` has keys of ``[pool]``, and ``extra`` is TOML for the end of each node's settings.
+    ``settings`` are merged into those of each node.
     """
 
-    def __init__(self, wanted: Sequence[Wanted], *, extra: str = "", **pool: Any) -> None:
-        pool = {"dram": "1GiB", "protocol": "device_sdma", **pool}
+    def __init__(self, wanted: Sequence[Wanted], *settings: SettingsData) -> None:
         count = len({each.node for each in wanted})
-        self.cluster = Cluster(count, 'mode = "static"\nmaster = "a"', net=31, pool=pool.pop("dram"))
+        pool = {"dram": "1GiB", "protocol": "device_sdma"}
+        self.cluster = Cluster(count, STATIC, {"pool": pool, "engine": {"ref": None}})
         self.node = self.cluster["a"]
         try:
             self.engines = {
                 each.name: Engine(each, self.cluster[each.node], self.cluster.memory) for each in wanted
             }
+            if count == 1:
+                self.node.configure({"cluster": None})
             for node in self.cluster.nodes.values():
-                head, _, rest = node.settings.read_text().partition("[[engine]]")
                 here = [each for each in wanted if each.node == node.name]
                 free_devices = itertools.count()
-                node.settings.write_text(
-                    head.replace("[pool]\n", f"[pool]\n{_lines(pool)}")
-                    + "".join(self._table(each, free_devices) for each in here)
-                    + (rest[rest.index("[cluster]") :] if count > 1 else "")
-                    + extra
-                )
+                engines = {each.name: self._engine_settings(each, free_devices) for each in here}
+                node.configure({"engine": engines}, *settings)
         except BaseException:
             self.cluster.close()
             raise
 
-    def _table(self, wanted: Wanted, free_devices: Iterator[int]) -> str:
+    def _engine_settings(self, wanted: Wanted, free_devices: Iterator[int]) -> SettingsData:
         name, options = CONNECTORS[wanted.connector]
         engine = self.engines[wanted.name]
-        keys = dict(_dotted(tomllib.loads((environment(name) / "engine.toml").read_text())))
-        keys |= {"name": wanted.name, "model": str(engine.model), "port": engine.port}
-        keys["devices"] = [next(free_devices) for _ in range(wanted.ranks)]
-        keys |= _parallel_options(wanted)
-        keys |= {"env.PYTHONPATH": str(IN_ENGINE), "env.LAB_FORK": "1", "env.LAB_HOOKS": str(engine.hooks)}
-        keys["env.VLLM_RPC_BASE_PATH"] = str(engine.node.directory)  # the nodes share a host, and so /tmp
-        return f"[[engine]]\n{_lines({**keys, **options, **wanted.settings})}\n"
+        own = {
+            "model": engine.model,
+            "port": engine.port,
+            "devices": [next(free_devices) for _ in range(wanted.ranks)],
+            "env": {
+                "PYTHONPATH": IN_ENGINE,
+                "LAB_FORK": "1",
+                "LAB_HOOKS": engine.hooks,
+                "VLLM_RPC_BASE_PATH": engine.node.directory,  # the nodes share a host, and so /tmp
+            },
+        }
+        layers = [own, _parallel_options(wanted), options, wanted.settings]
+        return functools.reduce(merge, layers, engine_settings_of(name))
 
     def __getitem__(self, name: str) -> Engine:
         return self.engines[name]
@@ -252,14 +255,19 @@ class ConnectorLab:
             wait_until(functools.partial(_follows, node), READY_SECONDS, self.cluster.told, POLL_SECONDS)
 
 
+def engine_settings_of(name: str) -> dict[str, Any]:
+    """Returns the settings that an engine needs to run in this cached environment."""
+    return tomllib.loads((environment(name) / "engine.toml").read_text())
+
+
 def _parallel_options(wanted: Wanted) -> dict[str, Any]:
     if wanted.ranks == 1:
         return {}
     if wanted.connector == "sglang":
         # Without a list of cores for each rank, SGLang wants a NUMA node for each.
         cores = "|".join(map(str, range(wanted.ranks)))
-        return {"args.tp-size": wanted.ranks, "env.SGLANG_CPU_OMP_THREADS_BIND": cores}
-    return {"args.tensor-parallel-size": wanted.ranks, "args.distributed-executor-backend": "mp"}
+        return {"args": {"tp-size": wanted.ranks}, "env": {"SGLANG_CPU_OMP_THREADS_BIND": cores}}
+    return {"args": {"tensor-parallel-size": wanted.ranks, "distributed-executor-backend": "mp"}}
 
 
 def _follows(node: ClusterNode) -> bool:
@@ -267,18 +275,6 @@ def _follows(node: ClusterNode) -> bool:
     status = node.status()
     states = {unit.state for unit in status.units if unit.kind != "meta"}
     return states == {"ready"} and not status.problems
-
-
-def _dotted(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for key, value in table.items():
-        if isinstance(value, dict):
-            yield from _dotted(value, f"{prefix}{key}.")
-        else:
-            yield f"{prefix}{key}", value
-
-
-def _lines(keys: Mapping[str, Any]) -> str:
-    return "".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items())
 
 
 def main() -> None:
@@ -292,7 +288,7 @@ def main() -> None:
     options = parser.parse_args()
     wanted = [Wanted(name, name.partition("-")[0], ranks=options.ranks) for name in options.engines]
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    lab = ConnectorLab(wanted, placement=options.placement, protocol=options.protocol)
+    lab = ConnectorLab(wanted, {"pool": {"placement": options.placement, "protocol": options.protocol}})
     print(f"kvtierctl --settings {lab.node.settings} status", flush=True)
     with contextlib.suppress(KeyboardInterrupt), lab:
         for engine in lab.engines.values():

@@ -12,6 +12,7 @@ from tests.engines.connector_lab import BLOCK_TOKENS, Answer, Engine, RequestErr
 from tests.engines.reference_model import Reference
 from tests.support.waiting import wait_until
 
+BLOCKS = 4  # of a stored prompt
 SAVE_SECONDS = 0.25  # saves go on behind the answer
 
 
@@ -122,3 +123,28 @@ def assert_long_prompts_come_right(connector: str, route: Sequence[Engine], refe
         wait_until(enough, 120, "eight requests load eight blocks or more")
     assert [request.error for request in load.requests if request.error] == []
     assert [request.answer for request in load.requests if request.is_wrong(reference)] == []
+
+
+def ask_right(engine: Engine, reference: Reference, tokens: list[int]) -> Answer:
+    """Asks with empty L1 and L2, and checks the answer."""
+    engine.empty_own_tiers()
+    answer = engine.ask(tokens)
+    assert reference.agrees(engine.model, tokens, answer.tokens, answer.logprobs), answer
+    return answer
+
+
+def wait_for_whole_hit(engine: Engine, reference: Reference, tokens: list[int]) -> None:
+    def is_whole() -> bool:
+        return ask_right(engine, reference, tokens).pool_tokens == BLOCKS * BLOCK_TOKENS
+
+    wait_until(is_whole, 60, f"{engine.name} finds all blocks in the pool")
+
+
+def stored_prompt(engine: Engine, reference: Reference) -> list[int]:
+    """A new prompt that is in the pool and nowhere in the engine."""
+    tokens = prompt(uuid.uuid4().hex, BLOCKS)
+    wait_for_whole_hit(engine, reference, tokens)
+    # Freed blocks are used again. If they still held this prompt, an ignored failure would give the right answer.
+    ask_right(engine, reference, prompt(uuid.uuid4().hex, 3 * BLOCKS))
+    engine.empty_own_tiers()
+    return tokens

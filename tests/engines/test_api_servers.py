@@ -7,13 +7,13 @@ import pytest
 from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, Wanted, prompt
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
 
 
 def test_two_api_servers_become_ready_under_the_name_in_the_file(tmp_path):
     config = tmp_path / "vllm.yaml"
     config.write_text("served_model_name: from-file\n")
-    settings = {"args.api-server-count": 2, "args.config": str(config), "args.keep-model-path": True}
+    settings = {"args": {"api-server-count": 2, "config": config, "keep-model-path": True}}
     with ConnectorLab([Wanted("two", "v023", settings=settings)]) as lab:
         engine = lab["two"]
         assert [model["id"] for model in json.loads(engine.request("GET", "/v1/models"))["data"]] == [

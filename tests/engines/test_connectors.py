@@ -50,7 +50,7 @@ PLACED = {
     ),
 }
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1500 + 30 * ROUNDS)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500 + 30 * ROUNDS)]
 
 
 @pytest.fixture(scope="module")

@@ -33,13 +33,14 @@ ROUTES = {
     "sglang": ("sglang", "sglang-b"),
 }
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
 
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[ConnectorLab]:
     """Four engines a node, each with the least that a rank can bring. Untouched pages cost nothing."""
-    with ConnectorLab(ENGINES, placement="engine", protocol="device_rdma", dram="4GiB") as started:
+    pool = {"placement": "engine", "protocol": "device_rdma", "dram": "4GiB"}
+    with ConnectorLab(ENGINES, {"pool": pool}) as started:
         yield started
 
 

@@ -7,27 +7,19 @@ import urllib.request
 
 import pytest
 
-from tests.engines.connector_lab import IN_ENGINE
-from tests.support.environments import SGLANG, VLLM_CACHE, VLLM_CPU, environment, make_model, python_of
-from tests.support.gateway_lab import GatewayNode, kvtierctl
+from tests.engines.connector_lab import IN_ENGINE, engine_settings_of
+from tests.engines.vllm_cpu_client import ONE_PROCESS, SMALL_ENGINE
+from tests.support.demo_node import kvtierctl
+from tests.support.environments import SGLANG, VLLM_CPU, make_model, python_of
+from tests.support.gateway_lab import GatewayNode
+from tests.support.nodes import merge
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1200)]
 
 
 def vllm():
-    return f"""plugin = "vllm-cpu"
-python = "{python_of(VLLM_CPU)}"
-args.dtype = "float32"
-args.max-model-len = 512
-args.num-gpu-blocks-override = 64
-args.enforce-eager = true
-env.VLLM_CPU_OMP_THREADS_BIND = "nobind"
-env.OMP_NUM_THREADS = "1"
-env.VLLM_ENABLE_V1_MULTIPROCESSING = "0"
-env.TORCH_COMPILE_DISABLE = "1"
-env.VLLM_CACHE_ROOT = "{VLLM_CACHE}"
-"""
+    return merge(SMALL_ENGINE, {"python": python_of(VLLM_CPU), **ONE_PROCESS})
 
 
 def vllm_embedding(model):
@@ -41,17 +33,18 @@ def vllm_embedding(model):
 
 def vllm_reranker(_model):
     """Its score comes from the logits of two tokens, as that of Qwen3-Reranker does."""
-    overrides = 'architectures = ["LlamaForSequenceClassification"], classifier_from_token = ["n", "y"]'
-    return f'{vllm()}args.hf-overrides = {{ {overrides}, method = "from_2_way_softmax" }}\n'
+    overrides = {
+        "architectures": ["LlamaForSequenceClassification"],
+        "classifier_from_token": ["n", "y"],
+        "method": "from_2_way_softmax",
+    }
+    return merge(vllm(), {"args": {"hf-overrides": overrides}})
 
 
 def sglang_embedding(_model):
     """Its /health computes nothing: the gateway asks every 2 s, so the engine would never be idle for a probe."""
-    return f"""{(environment(SGLANG) / "engine.toml").read_text()}
-args.is-embedding = true
-env.LAB_FORK = "1"
-env.SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION = "0"
-"""
+    env = {"LAB_FORK": "1", "SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION": "0"}
+    return merge(engine_settings_of(SGLANG), {"args": {"is-embedding": True}, "env": env})
 
 
 def post(url, body):
@@ -71,9 +64,13 @@ def post(url, body):
 )
 def test_it_gets_ready_is_watched_and_serves(tmp_path, settings, probed, wrong_tries, path, body, field):
     model = make_model(tmp_path)
-    engine = f'{settings(model)}model = "{model}"\nidle_probe = "2s"\n'
-    engine += f'args.served-model-name = "tiny"\nenv.PYTHONPATH = "{IN_ENGINE}"\n'
-    with GatewayNode(engine, count=1, ready_seconds=900) as node:
+    common = {
+        "model": model,
+        "idle_probe": "2s",
+        "args": {"served-model-name": "tiny"},
+        "env": {"PYTHONPATH": IN_ENGINE},
+    }
+    with GatewayNode(engine=merge(settings(model), common), count=1, ready_seconds=900) as node:
         (unit,) = (u for u in json.loads(node.client.get_plan().plan_json)["units"] if u["kind"] == "engine")
         assert not unit["uses_pool"]
 

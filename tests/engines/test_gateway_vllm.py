@@ -6,34 +6,23 @@ from pathlib import Path
 
 import pytest
 
-from tests.engines.connector_lab import IN_ENGINE
-from tests.support.environments import VLLM_CACHE, VLLM_CPU, make_model, python_of
+from tests.engines.vllm_cpu_client import ONE_PROCESS, SMALL_ENGINE
+from tests.support.demo_node import kvtierctl
+from tests.support.environments import VLLM_CPU, make_model, python_of
 from tests.support.gateway_clients import Load, errors, reference_texts
-from tests.support.gateway_lab import GatewayNode, kvtierctl, replace_gateway
+from tests.support.gateway_lab import GatewayNode, replace_gateway
+from tests.support.nodes import merge
 
-MODEL = "tiny"
-ENGINE = f"""plugin = "vllm-cpu"
-args.dtype = "float32"
-args.max-model-len = 512
-args.num-gpu-blocks-override = 64
-args.enforce-eager = true
-args.served-model-name = "{MODEL}"
-# One thread each: the spinning threads of two engines on the same cores starve each other.
-env.VLLM_CPU_OMP_THREADS_BIND = "nobind"
-env.OMP_NUM_THREADS = "1"
-# For short starts: scheduler and worker in one process, and nothing compiled.
-env.VLLM_ENABLE_V1_MULTIPROCESSING = "0"
-env.TORCH_COMPILE_DISABLE = "1"
-env.PYTHONPATH = "{IN_ENGINE}"
-env.VLLM_CACHE_ROOT = "{VLLM_CACHE}"
-"""
+MODEL = SMALL_ENGINE["args"]["served-model-name"]
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(2400)]
 
 
 def test_no_request_fails_while_engines_daemon_and_gateway_are_replaced(tmp_path: Path) -> None:
-    engine = f'{ENGINE}python = "{python_of(VLLM_CPU)}"\nmodel = "{make_model(tmp_path)}"\n'
-    with GatewayNode(engine, pool="256MiB", ready_seconds=900) as node:
+    engine = merge(
+        SMALL_ENGINE, {"python": python_of(VLLM_CPU), "model": make_model(tmp_path), **ONE_PROCESS}
+    )
+    with GatewayNode({"pool": {"dram": "256MiB"}}, engine=engine, ready_seconds=900) as node:
         units = ("kvtier-engine-ref", "kvtier-engine-ref2")
         before = {node.pid(unit) for unit in units}
         expected = reference_texts(node.engines["ref"], MODEL)

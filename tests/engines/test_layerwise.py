@@ -13,11 +13,11 @@ from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, Wanted, prom
 from tests.support.demo_node import endpoint_status
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
 
 
 def test_verify_outlasts_a_remembered_miss_and_each_block_is_loaded_once() -> None:
-    settings = {"args.enable-prefix-caching": True, "env.VLLM_SERVER_DEV_MODE": "1"}
+    settings = {"args": {"enable-prefix-caching": True}, "env": {"VLLM_SERVER_DEV_MODE": "1"}}
     with ConnectorLab([Wanted("layer", "layer", settings=settings)]) as lab:
         proof = json.loads(lab.node.kvtierctl("verify", "layer", "--yes", "--json").stdout)
         assert proof["ok"], proof
@@ -45,7 +45,7 @@ def test_a_save_that_the_reuse_gate_refuses_costs_no_request() -> None:
         try:
             lab.node.client.purge()  # the holder cannot confirm that it has forgotten them
             during = engine.ask(prompt("refused"))
-            wait_until(lambda: endpoint_status(lab.node)["gate"]["refused_saves"], limit_seconds=3)
+            wait_until(lambda: endpoint_status(lab.node)["gate"]["refused_saves"])
         finally:
             os.kill(holder, signal.SIGCONT)
 

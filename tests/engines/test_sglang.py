@@ -26,7 +26,6 @@ from kvtierd.base.secrets.files import read_secret
 from kvtierd.engines.talk import ask
 from kvtierd.errors import KvtierError
 from kvtierd.plan.engine import TierTokens
-from kvtierd.workload.demo import free_ports
 from tests.engines.connector_lab import (
     BLOCK_TOKENS,
     IN_ENGINE,
@@ -43,28 +42,35 @@ DRIVER = SglangDriver()
 L1_TOKENS = 12800  # of the environment's engine.toml
 LONG_ANSWER_TOKENS = 600
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1200)]
 
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConnectorLab]:
-    with_files = f"""
-        [[engine]]
-        name = "files"
-        plugin = "sglang-cpu"
-        python = "{python_of(SGLANG)}"
-        model = "{make_model(tmp_path_factory.mktemp("model"))}"
-        port = {free_ports(1)[0]}
-        l2 = "1GB"
-        env.OMP_NUM_THREADS = "1"
-        env.PYTHONPATH = "{IN_ENGINE}"
-        env.LAB_FORK = "1"
-        env.TORCH_EXTENSIONS_DIR = "{environment(SGLANG)}/torch_extensions"
-        args = {{ l3 = "on", dtype = "float32", page-size = {BLOCK_TOKENS}, max-total-tokens = 8192, sleep-on-idle = true }}
-    """
+    with_files = {
+        "plugin": "sglang-cpu",
+        "python": python_of(SGLANG),
+        "model": make_model(tmp_path_factory.mktemp("model")),
+        "l2": "1GB",
+        "env": {
+            "OMP_NUM_THREADS": "1",
+            "PYTHONPATH": IN_ENGINE,
+            "LAB_FORK": "1",
+            "TORCH_EXTENSIONS_DIR": environment(SGLANG) / "torch_extensions",
+        },
+        "args": {
+            "l3": "on",
+            "dtype": "float32",
+            "page-size": BLOCK_TOKENS,
+            "max-total-tokens": 8192,
+            "sleep-on-idle": True,
+        },
+    }
     # Its processes are started in SGLang's own way, since their end is tested.
-    settings = {"l3_switch": True, "env.LAB_FORK": "0"}
-    with ConnectorLab([Wanted("sgl", "sglang", settings=settings)], extra=with_files) as started:
+    settings = {"l3_switch": True, "env": {"LAB_FORK": "0"}}
+    with ConnectorLab(
+        [Wanted("sgl", "sglang", settings=settings)], {"engine": {"files": with_files}}
+    ) as started:
         yield started
 
 

@@ -6,16 +6,19 @@ Each rank stores and loads its own half of a block, so a load can fail on one ra
 from __future__ import annotations
 
 import json
-import uuid
 from collections.abc import Iterator, Sequence
 
 import pytest
 
 from tests.engines.connector_faults import Routes, Trial, assert_only_misses
 from tests.engines.connector_lab import BLOCK_TOKENS, Answer, ConnectorLab, Engine, Wanted, prompt
-from tests.engines.connector_load import assert_long_prompts_come_right
+from tests.engines.connector_load import (
+    ask_right,
+    assert_long_prompts_come_right,
+    stored_prompt,
+    wait_for_whole_hit,
+)
 from tests.engines.reference_model import Reference
-from tests.support.waiting import wait_until
 
 VLLM = ("async", "v023")
 ROUTES = {
@@ -23,9 +26,8 @@ ROUTES = {
     "v023": ("v023", "v023", "v023"),
     "sglang": ("sglang-2", "sglang", "sglang-2"),
 }
-BLOCKS = 4
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
 
 
 @pytest.fixture(scope="module")
@@ -38,30 +40,6 @@ def lab() -> Iterator[ConnectorLab]:
 @pytest.fixture
 def routes(lab: ConnectorLab) -> Routes:
     return {connector: [lab[name] for name in route] for connector, route in ROUTES.items()}
-
-
-def ask_right(engine: Engine, reference: Reference, tokens: list[int]) -> Answer:
-    engine.empty_own_tiers()
-    answer = engine.ask(tokens)
-    assert reference.agrees(engine.model, tokens, answer.tokens, answer.logprobs), answer
-    return answer
-
-
-def wait_for_whole_hit(engine: Engine, reference: Reference, tokens: list[int]) -> None:
-    def is_whole() -> bool:
-        return ask_right(engine, reference, tokens).pool_tokens == BLOCKS * BLOCK_TOKENS
-
-    wait_until(is_whole, 60, f"{engine.name} finds both halves of all blocks in the pool")
-
-
-def stored_prompt(engine: Engine, reference: Reference) -> list[int]:
-    """A new prompt that is in the pool and nowhere in the engine."""
-    tokens = prompt(uuid.uuid4().hex, BLOCKS)
-    wait_for_whole_hit(engine, reference, tokens)
-    # Freed blocks are used again. If they still held this prompt, an ignored failure would give the right answer.
-    ask_right(engine, reference, prompt(uuid.uuid4().hex, 3 * BLOCKS))
-    engine.empty_own_tiers()
-    return tokens
 
 
 def ask_and_lose_halves(engine: Engine, tokens: list[int], ranks: Sequence[int]) -> Answer:

@@ -14,6 +14,7 @@ import statistics
 import subprocess
 import sys
 import time
+import tomllib
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -22,8 +23,7 @@ from typing import Any
 import psutil
 import pytest
 
-from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.workload.demo import ENGINE, DemoNode, hub_environment
+from kvtierd.workload.demo import ENGINE, hub_environment
 from tests.engines.vllm_cpu_client import (
     ARGS,
     BLOCK,
@@ -38,6 +38,7 @@ from tests.engines.vllm_cpu_client import (
     until_the_pool_has,
 )
 from tests.support.environments import VLLM_CPU, python_of
+from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
 DOCUMENTS = 6
@@ -46,33 +47,31 @@ L1_BLOCKS = 27  # three documents: with six, most repeats come from the pool
 MAX_SILENCE_SECONDS = 15
 RESTART_CPU_SECONDS = 2.0  # the next MetaService and the purge start on the cores that the engine computes on
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
 
 
 @pytest.fixture(scope="module")
-def node() -> Iterator[DemoNode]:
+def node() -> Iterator[RealNode]:
     """No shutdown-timeout in the settings: the driver's default is what is tested."""
-    keys = {"plugin": "vllm-cpu", "python": str(python_of(VLLM_CPU)), "model": MODEL}
-    keys |= {f"args.{name}": value for name, value in (ARGS | {"num-gpu-blocks-override": L1_BLOCKS}).items()}
-    keys |= {f"env.{name}": value for name, value in ENV.items()}
-    engine = "".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items()) + hub_environment()
-    with DemoNode(
-        lambda _text: None, engine=engine, ready_seconds=READY_SECONDS, pool="1GiB", orderly=False
+    engine = {
+        "plugin": "vllm-cpu",
+        "python": python_of(VLLM_CPU),
+        "model": MODEL,
+        "args": ARGS | {"num-gpu-blocks-override": L1_BLOCKS},
+        "env": ENV | tomllib.loads(hub_environment()).get("env", {}),
+    }
+    with RealNode(
+        {"pool": {"dram": "1GiB"}, "engine": {ENGINE: engine}}, ready_seconds=READY_SECONDS
     ) as started:
         yield started
 
 
 @pytest.fixture(scope="module")
-def engine(node: DemoNode) -> Client:
+def engine(node: RealNode) -> Client:
     return Client(node.engine_port)
 
 
-def unit(node: DemoNode, kind: str) -> pb.Unit:
-    (found,) = (u for u in node.status().units if kind in u.id)
-    return found
-
-
-def said(node: DemoNode) -> str:
+def said(node: RealNode) -> str:
     """What the connector and the scheduler said last, for the message of a failed test."""
     lines = engine_log(node).splitlines()
     return "\n".join(
@@ -80,7 +79,7 @@ def said(node: DemoNode) -> str:
     )[-4000:]
 
 
-def engine_log(node: DemoNode) -> str:
+def engine_log(node: RealNode) -> str:
     """Of all starts; ``kvtierctl logs`` may show the next one already."""
     (log,) = node.directory.rglob(f"kvtier-engine-{ENGINE}.log")
     return log.read_text(errors="replace")
@@ -127,7 +126,7 @@ def dataset(directory: Path, name: str, *, documents: int, repeat: int, seed: in
     return made
 
 
-def test_the_verdict_agrees_with_the_client(node: DemoNode) -> None:
+def test_the_verdict_agrees_with_the_client(node: RealNode) -> None:
     """It runs first: the verdict counts all requests since the engine's start."""
 
     def post(path: str, body: object) -> float:
@@ -159,7 +158,7 @@ def test_the_verdict_agrees_with_the_client(node: DemoNode) -> None:
 
 
 def test_ttft_at_half_hits_and_what_the_curve_had_said(
-    node: DemoNode, tokenizer: Path, tmp_path: Path, record_property: pytest.RecordProperty
+    node: RealNode, tokenizer: Path, tmp_path: Path, record_property: pytest.RecordProperty
 ) -> None:
     """The practice guide's headline, by kvtierctl's own verbs as docs/workload.md walks through them."""
     once = dataset(tmp_path, "once", documents=2 * DOCUMENTS, repeat=1, seed=1)
@@ -223,10 +222,10 @@ def test_a_longer_prompt_loads_its_beginning_and_saves_the_rest(engine: Client) 
         answer, _, found = engine.hits_of(lambda: engine.ask(2, tokens=LONGER_TOKENS))
         return found == longest and answer.text == longer.text
 
-    assert wait_until(all_of_it, what="the longer prompt comes from the pool", limit_seconds=20)
+    assert wait_until(all_of_it, what="the longer prompt comes from the pool")
 
 
-def test_kvtierctl_verify_proves_the_tiers(node: DemoNode) -> None:
+def test_kvtierctl_verify_proves_the_tiers(node: RealNode) -> None:
     proof = kvtierctl("--settings", node.settings, "verify", ENGINE, "--yes")
     tiers = {step["name"]: (step["l1"], step["l3"]) for step in proof["steps"]}
     whole = tiers["warm"][0]
@@ -249,11 +248,11 @@ def ask_through(engine: Client, seconds: float, first_seed: int) -> list[float]:
 
 @pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "hung"])
 def test_a_metaservice_that_dies_or_hangs_costs_no_request(
-    node: DemoNode, engine: Client, blow: signal.Signals
+    node: RealNode, engine: Client, blow: signal.Signals
 ) -> None:
     until_the_pool_has(engine, 6)
     cold = max(engine.ask(seed).seconds for seed in range(100 + blow * 10, 103 + blow * 10))
-    process = psutil.Process(unit(node, "meta").pid)
+    process = psutil.Process(node.pid("meta-main"))
     victim = next(
         (p for p in [process, *process.children(recursive=True)] if "run_meta" in " ".join(p.cmdline())),
         process,
@@ -264,13 +263,11 @@ def test_a_metaservice_that_dies_or_hangs_costs_no_request(
     assert max(took) < cold + added, (took, said(node))
     with contextlib.suppress(psutil.NoSuchProcess):  # kvtierd has replaced it
         victim.send_signal(signal.SIGCONT)
-    wait_until(
-        lambda: unit(node, "meta").state == "ready" and not node.status().problems, 90, "the tier is back"
-    )
+    node.wait_ready()
     until_the_pool_has(engine, 7)
 
 
-def stream_through_restart(node: DemoNode, *, max_tokens: int, choices: int = 1) -> list[str]:
+def stream_through_restart(node: RealNode, *, max_tokens: int, choices: int = 1) -> list[str]:
     """The stream's events. The engine is restarted after the first; raises when the connection breaks."""
     node.wait_ready()
     body = {"prompt": "Once", "max_tokens": max_tokens, "n": choices, "ignore_eos": True, "stream": True}
@@ -292,14 +289,14 @@ def stream_through_restart(node: DemoNode, *, max_tokens: int, choices: int = 1)
 
 
 def test_a_restart_finishes_a_stream_and_the_first_request_after_it_hits(
-    node: DemoNode, engine: Client
+    node: RealNode, engine: Client
 ) -> None:
-    before, pid = until_the_pool_has(engine, 4), unit(node, "engine").pid
+    before, pid = until_the_pool_has(engine, 4), node.pid(f"engine-{ENGINE}")
     *_, last, usage, done = stream_through_restart(node, max_tokens=40)
     assert json.loads(last)["choices"][0]["finish_reason"] == "length"
     assert (json.loads(usage)["usage"]["completion_tokens"], done) == (40, "[DONE]")
     assert "draining in-flight requests count=1 " in engine_log(node), "it had ended before the signal"
-    wait_until(lambda: unit(node, "engine").pid not in (0, pid), 60, "the engine is started again")
+    wait_until(lambda: node.pid(f"engine-{ENGINE}") not in (0, pid), 60, "the engine is started again")
     node.wait_ready()
     after, local, pool = engine.hits_of(lambda: engine.ask(4))
     assert (local, pool) == (0, FULL_BLOCKS * BLOCK)
@@ -315,7 +312,7 @@ def test_a_reset_of_the_pool_makes_everything_cold_and_saves_anew(engine: Client
     until_the_pool_has(engine, 5)
 
 
-def test_a_stream_that_does_not_fit_into_the_deadline_ends_with_an_error(node: DemoNode) -> None:
+def test_a_stream_that_does_not_fit_into_the_deadline_ends_with_an_error(node: RealNode) -> None:
     """vLLM's error event races with its own shutdown; when it loses, SIGKILL must break the connection soon."""
     try:
         *_, last, done = stream_through_restart(node, max_tokens=2000, choices=32)

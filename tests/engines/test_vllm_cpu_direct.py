@@ -36,7 +36,7 @@ OLDEST, NEWEST = "0.32.0", "0.35.0"
 POOL = "1GB"  # a block is 6 MB
 HUB = {name: value for name, value in os.environ.items() if name == "HOME" or name.startswith("HF_")}
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
 
 
 class Bare:

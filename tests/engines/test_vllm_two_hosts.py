@@ -13,46 +13,33 @@ import psutil
 import pytest
 
 from kvtierd.workload.demo import free_ports
-from tests.engines.connector_lab import IN_ENGINE, POLL_SECONDS
-from tests.support.cluster_lab import ENGINE, Cluster
-from tests.support.environments import VLLM_CACHE, VLLM_CPU, make_model, python_of
+from tests.engines.connector_lab import POLL_SECONDS
+from tests.engines.vllm_cpu_client import SMALL_ENGINE
+from tests.support.cluster_lab import STATIC, Cluster
+from tests.support.environments import VLLM_CPU, make_model, python_of
+from tests.support.nodes import merge
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(2400)]
-VLLM = """plugin = "vllm-cpu"
-python = "{python}"
-model = "{model}"
-idle_probe = "3s"
-args.dtype = "float32"
-args.max-model-len = 512
-args.num-gpu-blocks-override = 64
-args.enforce-eager = true
-args.served-model-name = "tiny"
-args.data-parallel-size = 2
-args.data-parallel-size-local = 1
-args.data-parallel-rpc-port = {port}
-args.api-server-count = 1
-env.VLLM_CPU_OMP_THREADS_BIND = "nobind"
-env.OMP_NUM_THREADS = "1"
-env.VLLM_HOST_IP = "127.0.0.1"
-env.TORCH_COMPILE_DISABLE = "1"
-env.PYTHONPATH = "{in_engine}"
-env.LAB_FORK = "1"
-env.VLLM_CACHE_ROOT = "{cache}"
-"""
-POLICY = '[policy]\nengine_hung = "10s"\nengine_hung_busy = "20s"\n'
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(2400)]
+POLICY = {"engine_hung": "10s", "engine_hung_busy": "20s"}
 
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    model = make_model(tmp_path_factory.mktemp("model"))
-    engine = VLLM.format(
-        python=python_of(VLLM_CPU), model=model, port=free_ports(1)[0], cache=VLLM_CACHE, in_engine=IN_ENGINE
-    )
-    cluster = Cluster(2, 'mode = "static"\nmaster = "a"', net=88, pool="256MiB")
-    for node in cluster.nodes.values():
-        node.settings.write_text(node.settings.read_text().replace(ENGINE, engine) + POLICY)
-    with cluster:
+    engine = {
+        "python": python_of(VLLM_CPU),
+        "model": make_model(tmp_path_factory.mktemp("model")),
+        "idle_probe": "3s",
+        "args": {
+            "data-parallel-size": 2,
+            "data-parallel-size-local": 1,
+            "data-parallel-rpc-port": free_ports(1)[0],
+            "api-server-count": 1,
+        },
+        "env": {"VLLM_HOST_IP": "127.0.0.1", "LAB_FORK": "1"},
+    }
+    settings = {"pool": {"dram": "256MiB"}, "policy": POLICY, "engine": {"ref": merge(SMALL_ENGINE, engine)}}
+    with Cluster(2, STATIC, {"engine": {"ref": {"args": None}}}, settings) as cluster:
         wait_until(lambda: serves(cluster), 600, cluster.told, POLL_SECONDS)
         yield cluster
 

@@ -16,7 +16,7 @@ from kvtierd_vllm.cpu import VllmCpuDriver
 import kvtierd
 from tests.engines.connector_lab import IN_ENGINE
 from tests.support.environments import VLLM_CACHE
-from tests.support.waiting import wait_until
+from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TEXT = (Path(kvtierd.__file__).parent / "data" / "alice_in_wonderland.txt").read_text(encoding="utf-8")
@@ -24,6 +24,25 @@ DRIVER = VllmCpuDriver()
 # Compiling the model takes two minutes on two cores and changes nothing here; bfloat16 is very slow without AVX-512.
 ARGS: dict[str, Any] = {"dtype": "float32", "max-model-len": 2048, "enforce-eager": True}
 ENV = {"VLLM_CACHE_ROOT": str(VLLM_CACHE), "PYTHONPATH": str(IN_ENGINE)}
+# For a generated model, and for several engines side by side.
+SMALL_ENGINE = {
+    "plugin": "vllm-cpu",
+    "args": {
+        "dtype": "float32",
+        "max-model-len": 512,
+        "num-gpu-blocks-override": 64,
+        "enforce-eager": True,
+        "served-model-name": "tiny",
+    },
+    "env": {
+        **ENV,
+        # One thread each: the spinning threads of two engines on the same cores starve each other.
+        "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+        "OMP_NUM_THREADS": "1",
+        "TORCH_COMPILE_DISABLE": "1",  # for short starts
+    },
+}
+ONE_PROCESS = {"env": {"VLLM_ENABLE_V1_MULTIPROCESSING": "0"}}  # for scheduler and worker; it starts sooner
 READY_SECONDS = 900.0  # on a busy machine
 BLOCK = 128
 PROMPT_TOKENS = 900
@@ -113,7 +132,7 @@ class Client:
         return answer, local_now - local, pool_now - pool
 
 
-def until_the_pool_has(engine: Client, seed: int, seconds: float = 20.0) -> Answer:
+def until_the_pool_has(engine: Client, seed: int, idle_seconds: float = PATIENCE_SECONDS) -> Answer:
     """Saves go on behind the answer: asks until the whole prompt comes from the pool."""
 
     def from_the_pool() -> Answer | None:
@@ -121,6 +140,4 @@ def until_the_pool_has(engine: Client, seed: int, seconds: float = 20.0) -> Answ
         answer, _, pool = engine.hits_of(lambda: engine.ask(seed))
         return answer if pool == FULL_BLOCKS * BLOCK else None
 
-    return wait_until(
-        from_the_pool, what="all blocks of the prompt come from the pool", limit_seconds=seconds
-    )  # type: ignore[return-value]
+    return wait_until(from_the_pool, idle_seconds, "all blocks of the prompt come from the pool")
