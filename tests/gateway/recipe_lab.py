@@ -10,22 +10,23 @@ import subprocess
 import sys
 from pathlib import Path
 
+from kvtierd.workload.demo import free_ports
 from tests.gateway.ansible_lab import ANSIBLE, PLAYBOOKS, ansible_environment, write_inventory
 from tests.support.cluster_lab import Cluster
-from tests.support.gateway_lab import edit_settings, unused_ports, wait_for_workers
+from tests.support.gateway_lab import wait_for_workers
+from tests.support.nodes import gateway_ports, merge
 from tests.support.releases import CHECKOUT
 from tests.support.stand_in_docker import StandInDocker
 from tests.support.waiting import wait_until
 
 PAGE = (CHECKOUT / "docs/recipes.md").read_text()
-NET = 34
 ENGINE = 'plugin = "refengine"\nargs.preset = "tiny"\nargs.l3-cooldown = "500ms"'
 
 # All that differs from the page: patterns in its text, and what the lab has in their place.
 IN_THE_LAB = {
     r"/etc/kvtierd": "<host>",
     r"/data/weights": "<lab>/weights",
-    r"10\.20\.0\.1(\d)": lambda found: f"127.0.{NET}.{int(found[1]) + 1}",
+    r"10\.20\.0\.1(\d)": r"<address \1>",
     r"port = 8114": "port = <spare port>",
     r"(\d+)GiB": r"\1MiB",
     # There is no NPU.
@@ -80,32 +81,30 @@ class Hosts(Cluster):
     """host-a to host-e, with nothing running. What sets them apart on one machine is in a drop-in of each."""
 
     def __init__(self, placement: str) -> None:
-        super().__init__(5, net=NET)
+        super().__init__(5)
         self.nodes = {f"host-{letter}": node for letter, node in self.nodes.items()}
         self.addresses = {f"host-{letter}": address for letter, address in self.addresses.items()}
         self.members: list[str] = []  # what "each" stands for
         self.voters: list[str] = []
-        port, metrics_port, self.spare_port = unused_ports(3, *self.nodes.values())
-        self.url = f"http://127.0.0.1:{port}"
+        gateway = gateway_ports()
+        (self.spare_port,) = free_ports(1)
+        self.url = f"http://127.0.0.1:{gateway['port']}"
         self.weights = self.memory / "weights"
         shutil.copytree(PLAYBOOKS, self.memory / "ca")
         self.docker = StandInDocker(self.memory)
         for name, node in self.nodes.items():
-            own = node.settings.read_text().partition("[[engine]]")[0].replace('dram = "64MiB"\n', "")
-            own = own.replace(f'name = "{node.name}"', f'name = "{name}"')
-            own = own.replace("[pool]\n", f'[pool]\nplacement = "{placement}"\n')
+            own = merge(node.read_settings(), {"cluster": None, "engine": None, "node": {"name": name}})
+            node.write_drop_in("lab-host", merge(own, {"pool": {"dram": None, "placement": placement}}))
             tls = {"ca": "ca.pem", "cert": "node.pem", "key": "node.key"}
+            in_cluster = {
+                "cluster": {"tls": {key: node.directory / file for key, file in tls.items()}},
+                "gateway": gateway,
+                "engine": {"a": {"host": self.addresses[name], "port": node.engine_port}},
+            }
+            node.write_drop_in("lab-cluster", in_cluster)
             node.name = name
             node.settings.unlink()
             (self.memory / name).mkdir()  # root's home
-            (drop_ins := node.directory / "conf.d").mkdir()
-            (drop_ins / "lab-host.toml").write_text(own)
-            (drop_ins / "lab-cluster.toml").write_text(
-                "[cluster.tls]\n"
-                + "".join(f'{key} = "{node.directory / file}"\n' for key, file in tls.items())
-                + f"[gateway]\nport = {port}\nmetrics_port = {metrics_port}\n"
-                + f'[[engine]]\nname = "a"\nhost = "{self.addresses[name]}"\nport = {node.engine_port}\n'
-            )
 
     def set_up(self) -> None:
         """The cluster that the page begins with."""
@@ -181,6 +180,7 @@ class Hosts(Cluster):
     def _translate(self, text: str, host: str = "") -> str:
         for pattern, replacement in IN_THE_LAB.items():
             text = re.sub(pattern, replacement, text)
+        text = re.sub(r"<address (\d)>", lambda found: self.hosts.address(int(found[1]) + 1), text)
         if host in self.nodes:
             text = text.replace("<host>", str(self[host].directory))
         return text.replace("<lab>", str(self.memory)).replace("<spare port>", str(self.spare_port))
@@ -188,7 +188,9 @@ class Hosts(Cluster):
     def _patch(self, diff: str, hosts: list[str]) -> None:
         old, new = ("".join(row[1:] for row in diff.splitlines(True) if row[0] != other) for other in "+-")
         for name in hosts:
-            edit_settings(self[name], old, new)
+            text = self[name].settings.read_text()
+            assert old in text
+            self[name].settings.write_text(text.replace(old, new))
         copy = self.memory / "ca/kvtierd.toml"
         copy.write_text(copy.read_text().replace(old, new))
 

@@ -8,9 +8,9 @@ import pytest
 
 from kvtierd.cli import main
 from kvtierd.errors import KvtierError
-from kvtierd.workload.demo import DemoNode, free_ports
 from kvtierd.workload.stream import complete
 from tests.support.cluster_lab import ENGINE
+from tests.support.gateway_lab import GatewayNode
 
 WAIT = [
     "--wait",
@@ -30,8 +30,8 @@ WAIT = [
 @pytest.mark.real
 @pytest.mark.timeout(300)
 def test_changes_of_the_engine_and_of_the_gateway(capsys):
-    port, metrics_port = free_ports(2)
-    gateway = f"\n[gateway]\nport = {port}\nmetrics_port = {metrics_port}\n"
+    node = GatewayNode(engine=ENGINE, count=1)
+    port = node.read_settings()["gateway"]["port"]
     stop = threading.Event()
 
     def send():
@@ -39,8 +39,8 @@ def test_changes_of_the_engine_and_of_the_gateway(capsys):
             with contextlib.suppress(KvtierError):
                 complete("127.0.0.1", port, model="refengine", prompt="one prefix " * 30, max_tokens=1)
 
-    def apply(old, new, *options):
-        node.settings.write_text(node.settings.read_text().replace(old, new))
+    def apply(change, *options):
+        node.configure(change)
         with pytest.raises(SystemExit) as ended:
             main(["apply", "--settings", str(node.settings), *WAIT, *options])
         return ended.value.code, capsys.readouterr().out
@@ -48,17 +48,17 @@ def test_changes_of_the_engine_and_of_the_gateway(capsys):
     def passed(output):
         return {check["name"] for check in json.loads(output)["checks"] if check["result"] == "pass"}
 
-    with DemoNode(lambda _: None, pool="64MiB", engine=ENGINE, extra=gateway, orderly=False) as node:
+    with node:
         client = threading.Thread(target=send)
         client.start()
         try:
-            code, output = apply("640KiB", "1MiB", "--json")
+            code, output = apply({"engine": {"ref": {"args": {"l1": "1MiB"}}}}, "--json")
             assert (code, "gateway" in passed(output)) == (0, True), output
             assert [worker.state for worker in node.status().gateway.workers] == ["in"]
-            code, output = apply("[gateway]", '[gateway]\npolicy = "round_robin"', "--json")
+            code, output = apply({"gateway": {"policy": "round_robin"}}, "--json")
             assert (code, "gateway_failures" in passed(output)) == (0, True), output
             good = node.settings.read_text()
-            code, output = apply('"1MiB"', '"1MiB", max-model-len = 64', "--rollback")
+            code, output = apply({"engine": {"ref": {"args": {"max-model-len": 64}}}}, "--rollback")
             print(output)
             assert (code, "verdict: bad" in output) == (1, True)
             assert (output.splitlines()[-1], node.settings.read_text()) == ("verdict: ready", good)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -12,29 +11,25 @@ from pathlib import Path
 import pytest
 
 from kvtierd.cluster.certificates.authority import make_authority
+from tests.gateway.ansible_lab import ANSIBLE, PLAYBOOKS, needs_ansible
 from tests.support.cluster_lab import Cluster, hits
+from tests.support.nodes import to_toml
 from tests.support.waiting import wait_until
 
-PLAYBOOK = Path(__file__).parents[2] / "examples/ansible/cluster.yml"
-ANSIBLE = os.environ.get("ANSIBLE_PLAYBOOK", "")
+PLAYBOOK = PLAYBOOKS / "cluster.yml"
 
-pytestmark = [
-    pytest.mark.real,
-    pytest.mark.timeout(900),
-    pytest.mark.skipif(not ANSIBLE, reason="needs ANSIBLE_PLAYBOOK, which make test-gateway sets"),
-]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(900), needs_ansible]
 
 
 @pytest.fixture
 def lab():
     """Four hosts without settings or certificates. A drop-in has the paths and ports that differ on one machine."""
-    made = Cluster(3, net=33, observers=1, tls=True)
+    made = Cluster(3, observers=1, tls=True)
     try:
         for node in made.nodes.values():
-            own, _, cluster = node.settings.read_text().partition("[cluster]")
-            tls = re.search(r"tls = .*", cluster)[0].replace(f"{made.memory}/ca", str(node.directory))
-            (node.directory / "conf.d").mkdir()
-            (node.directory / "conf.d/own.toml").write_text(f"{own}[cluster]\n{tls}\n")
+            own = node.read_settings()
+            own["cluster"] = {"tls": own["cluster"]["tls"] | {"ca": node.directory / "ca.pem"}}
+            node.write_drop_in("own", own)
             for name in ("kvtierd.toml", "node.pem", "node.key"):
                 (node.directory / name).unlink()
         yield made
@@ -44,12 +39,9 @@ def lab():
 
 def play(lab, directory, names, *options):
     """Runs the playbook for a cluster of these hosts; returns its exit code and output."""
-    peers = ", ".join(
-        f'{{ name = "{n}", address = "{lab.addresses[n]}", voter = {json.dumps(n != "d")} }}' for n in names
-    )
-    (directory / "cluster.toml").write_text(
-        f'[pool]\ndram = "64MiB"\n[cluster]\nmode = "lease"\nname = "lab"\nlease = "15s"\npeers = [{peers}]\n'
-    )
+    peers = [{"name": name, "address": lab.addresses[name], "voter": name != "d"} for name in names]
+    cluster = {"mode": "lease", "name": "lab", "lease": "15s", "peers": peers}
+    (directory / "cluster.toml").write_text(to_toml({"pool": {"dram": "64MiB"}, "cluster": cluster}))
     hosts = {f"{name}.example.com": {"kvtierd_settings": str(lab[name].settings)} for name in names}
     shared = {
         "ansible_connection": "local",
@@ -72,9 +64,8 @@ def play(lab, directory, names, *options):
         )  # fmt: skip
 
     def has_ended():
-        for (
-            node
-        ) in lab.nodes.values():  # in place of systemd, which join asks only for the default settings file
+        # In place of systemd, which join asks only for the default settings file.
+        for node in lab.nodes.values():
             if node.settings.exists() and not node.alive:
                 node.start_daemon()
         return playbook.poll() is not None

@@ -9,8 +9,10 @@ import venv
 import psutil
 import pytest
 
+from kvtierd.workload.demo import free_ports
+from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import Load, ask, errors, reference_texts
-from tests.support.gateway_lab import GATEWAY, GatewayNode, edit_settings, kvtierctl, unused_ports
+from tests.support.gateway_lab import GATEWAY, GatewayNode
 from tests.support.waiting import wait_until
 
 
@@ -23,13 +25,11 @@ def node():
         assert started.pid("kvtier-engine-ref") == engine
 
 
-def unit(node):
-    return next(unit for unit in node.status().units if unit.id == GATEWAY)
-
-
 def wait_for_restart(node, before) -> None:
     wait_until(
-        lambda: (now := unit(node)).restarts > before.restarts and now.state == "ready", 60, "a restart"
+        lambda: (now := node.unit(GATEWAY)).restarts > before.restarts and now.state == "ready",
+        60,
+        "a restart",
     )
     assert not ask(node.url, "hello").error
 
@@ -39,32 +39,32 @@ def test_restart_and_apply_refuse_no_connection(node) -> None:
     [first] = main.children()
     with Load(node.url, reference_texts(node.engines["ref"])) as load:
         kvtierctl(node, "restart", "gateway")
-        before = unit(node)
-        edit_settings(node, "[gateway]\n", '[gateway]\npolicy = "round_robin"\n')
+        before = node.unit(GATEWAY)
+        node.configure({"gateway": {"policy": "round_robin"}})
         kvtierctl(node, "apply", "--yes")
         wait_for_restart(node, before)
         load.wait_for_more(20)
     assert not errors(load.answers)
     wait_until(lambda: len(main.children()) == 1, 60, "the old servers have ended")
     assert not first.is_running()
-    assert not unit(node).stale
+    assert not node.unit(GATEWAY).stale
 
     node.stop_daemon()
     node.start_daemon()
     node.wait_ready()
-    assert (unit(node).pid, unit(node).stale) == (main.pid, False)
+    assert (node.unit(GATEWAY).pid, node.unit(GATEWAY).stale) == (main.pid, False)
 
 
 @pytest.mark.parametrize("victim", ["launcher", "server"])
 def test_a_killed_gateway_comes_back_with_its_workers(node, victim) -> None:
-    before = unit(node)
+    before = node.unit(GATEWAY)
     main = psutil.Process(before.pid)
     (main if victim == "launcher" else main.children()[-1]).kill()
     wait_for_restart(node, before)
 
 
 def test_a_frozen_gateway_is_killed_and_started(node) -> None:
-    before = unit(node)
+    before = node.unit(GATEWAY)
     psutil.Process(before.pid).children()[-1].send_signal(signal.SIGSTOP)
     wait_for_restart(node, before)
 
@@ -73,32 +73,33 @@ def test_it_waits_for_a_taken_port(node) -> None:
     kvtierctl(node, "stop", "gateway")
     with socket.create_server(("127.0.0.1", int(node.url.rpartition(":")[2]))):
         kvtierctl(node, "start", "gateway", "--wait", "0")
-        wait_until(lambda: f"pid {psutil.Process().pid}" in unit(node).reason, 30, "the holder is named")
-    wait_until(lambda: unit(node).state == "ready", 60, "the gateway starts")
+        wait_until(
+            lambda: f"pid {psutil.Process().pid}" in node.unit(GATEWAY).reason, 30, "the holder is named"
+        )
+    wait_until(lambda: node.unit(GATEWAY).state == "ready", 60, "the gateway starts")
 
 
 def test_a_new_port_stops_and_starts_it(node) -> None:
-    before, [port] = unit(node), unused_ports(1, node)
-    edit_settings(node, f"port = {node.url.rpartition(':')[2]}", f"port = {port}")
+    before, [port] = node.unit(GATEWAY), free_ports(1)
+    node.configure({"gateway": {"port": port}})
     node.url = f"http://127.0.0.1:{port}"
     kvtierctl(node, "apply", "--yes")
     wait_for_restart(node, before)
-    assert unit(node).pid != before.pid
+    assert node.unit(GATEWAY).pid != before.pid
 
 
 def test_without_the_package_the_old_server_stays_and_a_start_fails_for_good(node, tmp_path) -> None:
     venv.create(tmp_path, symlinks=True)
-    line = f'python = "{tmp_path}/bin/python"\n'
-    edit_settings(node, "[gateway]\n", f"[gateway]\n{line}")
+    node.configure({"gateway": {"python": tmp_path / "bin" / "python"}})
     kvtierctl(node, "apply", "--yes")
-    wait_until(lambda: "pip install smg" in unit(node).reason, 60, "the failure is shown")
-    assert (unit(node).state, unit(node).stale) == ("degraded", True)
+    wait_until(lambda: "pip install smg" in node.unit(GATEWAY).reason, 60, "the failure is shown")
+    assert (node.unit(GATEWAY).state, node.unit(GATEWAY).stale) == ("degraded", True)
     assert not ask(node.url, "hello").error
 
-    psutil.Process(unit(node).pid).kill()
-    wait_until(lambda: unit(node).state == "failed", 60, "the start fails")
-    assert "pip install smg" in unit(node).reason
+    psutil.Process(node.unit(GATEWAY).pid).kill()
+    wait_until(lambda: node.unit(GATEWAY).state == "failed", 60, "the start fails")
+    assert "pip install smg" in node.unit(GATEWAY).reason
 
-    edit_settings(node, line, "")
+    node.configure({"gateway": {"python": None}})
     kvtierctl(node, "apply", "--yes")
-    wait_until(lambda: unit(node).state == "ready", 60, "the gateway starts")
+    wait_until(lambda: node.unit(GATEWAY).state == "ready", 60, "the gateway starts")

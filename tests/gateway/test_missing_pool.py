@@ -10,11 +10,11 @@ import pytest
 from kvtierd.plan.pool_wait import WITHOUT_POOL
 from kvtierd.workload.stream import complete
 from tests.support.demo_node import ask, kvtierctl, units
-from tests.support.gateway_lab import GatewayNode, edit_settings, wait_for_workers
+from tests.support.gateway_lab import GatewayNode, wait_for_workers
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
-ENGINE = 'plugin = "refengine"\nargs = { preset = "tiny", l3-init-deadline = "1s" }\n'
+ENGINE = {"args": {"preset": "tiny", "l3-init-deadline": "1s"}}
 
 
 def hits_the_pool(node):
@@ -30,20 +30,19 @@ def hits_the_pool(node):
 @pytest.mark.parametrize(
     ("endpoint", "missing", "then"),
     [
-        ("relay", ["pool-0"], "join"),
+        pytest.param("relay", ["pool-0"], "join", marks=pytest.mark.release),
         ("relay", ["pool-0", "meta-main"], "join"),
-        ("direct", ["pool-0", "meta-main"], "restart"),
+        pytest.param("direct", ["pool-0", "meta-main"], "restart", marks=pytest.mark.release),
     ],
 )
 def test_it_serves_after_the_wait_and_uses_the_pool_when_it_comes(endpoint, missing, then):
-    node = GatewayNode(ENGINE, count=1)
-    edit_settings(node, "[meta]\n", f'[meta]\nendpoint = "{endpoint}"\n')
+    node = GatewayNode({"meta": {"endpoint": endpoint}}, engine=ENGINE, count=1)
 
     def engine():
         return units(node)["engine-ref"]
 
     with node:
-        edit_settings(node, "[pool]\n", '[pool]\nengine_wait = "3s"\n')
+        node.configure({"pool": {"engine_wait": "3s"}})
         kvtierctl(node, "reload")
         (planned,) = json.loads(kvtierctl(node, "plan", "--json"))["engine_waits"]
         assert (planned["seconds"], planned["then"]) == (3, then)
@@ -65,9 +64,9 @@ def test_it_serves_after_the_wait_and_uses_the_pool_when_it_comes(endpoint, miss
             wait_until(lambda: engine().reason.startswith(WITHOUT_POOL))
         assert "nothing changed" in kvtierctl(node, "apply")
         if then == "restart":  # a change of the pool does not concern it either
-            edit_settings(node, "[pool]\n", "[pool]\nholders = 2\n")
+            node.configure({"pool": {"holders": 2}})
             assert "engine-ref" not in kvtierctl(node, "apply")
-            edit_settings(node, 'deadline = "1s"', 'deadline = "2s"')
+            node.configure({"engine": {"ref": {"args": {"l3-init-deadline": "2s"}}}})
             assert "engine-ref" in kvtierctl(node, "apply", "--dry-run")
         assert (engine().pid, engine().state, engine().stale) == (pid, "degraded", False)
         kvtierctl(node, "start", *reversed(missing))

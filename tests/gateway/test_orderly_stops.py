@@ -11,17 +11,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.support.cluster_lab import Cluster, Loopback
+from tests.support.cluster_lab import Cluster
+from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import Load, ask, errors, reference_texts
-from tests.support.gateway_lab import (
-    GATEWAY,
-    TINY,
-    GatewayNode,
-    edit_settings,
-    kvtierctl,
-    unused_ports,
-    wait_for_workers,
-)
+from tests.support.gateway_lab import GATEWAY, GatewayNode, wait_for_workers
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
@@ -42,8 +35,7 @@ def test_restart_stop_drain_and_removal_lose_no_request() -> None:
                 assert (worker["state"], worker["reason"]) == ("out", "it is stopped")
                 kvtierctl(node, "start", "ref")
                 assert states(node) == {"ref": "in", "ref2": "in"}
-            port = node.engines["ref2"].rpartition(":")[2]
-            edit_settings(node, f'[[engine]]\nname = "ref2"\n{TINY}port = {port}\n', "")
+            node.configure({"engine": {"ref2": None}})
             kvtierctl(node, "apply")
             wait_until(lambda: states(node) == {"ref": "in"}, 60, "ref2 is gone")
             load.wait_for_more(8)
@@ -72,11 +64,10 @@ def test_an_aborted_drain_goes_back_in_and_a_frozen_gateway_blocks_no_stop() -> 
 
 
 def test_nodes_take_turns_and_the_list_outlives_their_daemons() -> None:
-    cluster = Cluster(3, hosts=Loopback(net=124))
-    port, metrics_port = unused_ports(2, *cluster.nodes.values())
-    gateway = f'[gateway]\nnodes = ["a"]\nport = {port}\nmetrics_port = {metrics_port}\n'
+    cluster = Cluster(3, {"gateway": {"nodes": ["a"]}})
+    port = cluster["a"].read_settings()["gateway"]["port"]
     for name, node in cluster.nodes.items():
-        edit_settings(node, "[[engine]]\n", f'{gateway}\n[[engine]]\nhost = "{cluster.addresses[name]}"\n')
+        node.configure({"engine": {"ref": {"host": cluster.addresses[name]}}})
     with cluster:
         a, url, fewest = cluster["a"], f"http://127.0.0.1:{port}", 3
         wait_for_workers(a, 3, 150)

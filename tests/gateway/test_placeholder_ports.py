@@ -15,8 +15,9 @@ import pytest
 
 from kvtierd.gateway import smg
 from kvtierd.gateway.placeholders import Placeholders
+from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import ask
-from tests.support.gateway_lab import GATEWAY, GatewayNode, kvtierctl, replace_gateway
+from tests.support.gateway_lab import GATEWAY, GatewayNode, replace_gateway
 from tests.support.releases import unpack
 from tests.support.smg_lab import DRIVER, Engine
 from tests.support.waiting import PATIENCE_SECONDS, wait_until
@@ -76,7 +77,7 @@ def patient(monkeypatch):
 
 
 @pytest.mark.usefixtures("patient")
-@pytest.mark.parametrize("prompt_bytes", [2, 8_000_000])
+@pytest.mark.parametrize("prompt_bytes", [pytest.param(2, marks=pytest.mark.release), 8_000_000])
 def test_clients_get_the_placeholders_own_answer(gateway, prompt_bytes):
     gateway.start()
     asyncio.run(list_placeholder(gateway))

@@ -14,19 +14,13 @@ import pytest
 
 import kvtierd
 from tests.support.cluster_lab import Cluster, ClusterNode, Loopback
+from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import REFUSED, Answer, Load, errors, reference_texts
-from tests.support.gateway_lab import (
-    edit_settings,
-    kvtierctl,
-    replace_gateway,
-    unused_ports,
-    wait_for_workers,
-)
+from tests.support.gateway_lab import replace_gateway, wait_for_workers
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]
 
-REQUESTS = 10_000
 CLIENTS = 8
 NEW_VERSION = f"{kvtierd.__version__}.post1"
 
@@ -35,7 +29,7 @@ class Installations(Loopback):
     """Each daemon runs its own copy of the package: ``python -m`` imports from the working directory."""
 
     def __init__(self, root: Path) -> None:
-        super().__init__(net=122)
+        super().__init__()
         self._root = root
 
     def enter(self, number: int) -> list[str]:
@@ -54,18 +48,17 @@ class Installations(Loopback):
 
 
 class GatewayCluster(Cluster):
-    """An engine on each of three nodes, and the gateway on node a."""
+    """An engine on each of three nodes, and the gateway on node a. The steps act on ``replaced_nodes``."""
 
     hosts: Installations
 
-    def __init__(self, root: Path) -> None:
-        super().__init__(3, hosts=Installations(root))
-        port, metrics_port = unused_ports(2, *self.nodes.values())
-        self.url = f"http://127.0.0.1:{port}"
-        gateway = f'[gateway]\nnodes = ["a"]\nport = {port}\nmetrics_port = {metrics_port}\n'
+    def __init__(self, root: Path, replaced_names: str) -> None:
+        super().__init__(3, {"gateway": {"nodes": ["a"]}}, hosts=Installations(root))
+        self.replaced_nodes = [self[name] for name in replaced_names]
+        self.url = f"http://127.0.0.1:{self['a'].read_settings()['gateway']['port']}"
         for name, node in self.nodes.items():
             self.hosts.install(node.number, kvtierd.__version__)
-            edit_settings(node, "[[engine]]\n", f'{gateway}\n[[engine]]\nhost = "{self.addresses[name]}"\n')
+            node.configure({"engine": {"ref": {"host": self.addresses[name]}}})
 
     def settle(self) -> None:
         def ready() -> bool:
@@ -94,31 +87,31 @@ class GatewayCluster(Cluster):
 
 
 @pytest.fixture
-def lab(tmp_path: Path) -> Iterator[GatewayCluster]:
-    with GatewayCluster(tmp_path) as running:
+def lab(tmp_path: Path, replaced_names: str) -> Iterator[GatewayCluster]:
+    with GatewayCluster(tmp_path, replaced_names) as running:
         running.settle()
         yield running
 
 
 def restart_engines(lab: GatewayCluster) -> None:
-    for node in lab.nodes.values():
+    for node in lab.replaced_nodes:
         lab.replace_engine(node, "restart", "ref")
 
 
 def apply_new_settings(lab: GatewayCluster) -> None:
-    for node in lab.nodes.values():
-        edit_settings(node, 'l1 = "640KiB"', 'l1 = "1MiB"')
+    for node in lab.replaced_nodes:
+        node.configure({"engine": {"ref": {"args": {"l1": "1MiB"}}}})
         lab.replace_engine(node, "apply", "--yes")
 
 
 def drain_engines(lab: GatewayCluster) -> None:
-    for node in lab.nodes.values():
+    for node in lab.replaced_nodes:
         kvtierctl(node, "drain", "ref")
         lab.replace_engine(node, "start", "ref")
 
 
 def kill_daemons(lab: GatewayCluster) -> None:
-    for node in lab.nodes.values():
+    for node in lab.replaced_nodes:
         lab.replace_daemon(node, signal.SIGKILL)
 
 
@@ -130,7 +123,7 @@ def move_master(lab: GatewayCluster) -> None:
 
 
 def upgrade_packages(lab: GatewayCluster) -> None:
-    for node in lab.nodes.values():
+    for node in lab.replaced_nodes:
         lab.hosts.install(node.number, NEW_VERSION)
         lab.replace_daemon(node, signal.SIGTERM)
         assert node.status().version == NEW_VERSION
@@ -141,13 +134,13 @@ def restart_gateway(lab: GatewayCluster) -> None:
 
 
 STEPS = {
-    "3 engines restarted": restart_engines,
-    "3 daemons killed and started": kill_daemons,
-    "3 engines changed by apply": apply_new_settings,
+    "engines restarted": restart_engines,
+    "daemons killed and started": kill_daemons,
+    "engines changed by apply": apply_new_settings,
     "master moved": move_master,
-    "3 packages upgraded": upgrade_packages,
+    "packages upgraded": upgrade_packages,
     "gateway restarted": restart_gateway,
-    "3 engines drained and started": drain_engines,
+    "engines drained and started": drain_engines,
 }
 
 
@@ -158,8 +151,11 @@ def summary(answers: list[Answer]) -> str:
     return text + (f" for {max(refused) - min(refused):.2f} s" if refused else "")
 
 
+@pytest.mark.parametrize(
+    ("replaced_names", "min_requests"), [("a", 0), pytest.param("abc", 10_000, marks=pytest.mark.release)]
+)
 def test_no_request_fails_while_everything_is_replaced(
-    lab: GatewayCluster, record_property: Callable[[str, object], None]
+    lab: GatewayCluster, min_requests: int, record_property: Callable[[str, object], None]
 ) -> None:
     expected = reference_texts(f"http://{lab.addresses['a']}:{lab['a'].engine_port}")
     times = [time.monotonic()]
@@ -170,16 +166,17 @@ def test_no_request_fails_while_everything_is_replaced(
             load.wait_for_more(50)
             times.append(time.monotonic())
         # Requests at rest would prove nothing, so the count is filled up under further restarts.
-        while len(load.answers) < REQUESTS:
+        while len(load.answers) < min_requests:
             restart_engines(lab)
     times.append(time.monotonic())
 
     failed = {}
+    where = f"{len(lab.replaced_nodes)} of 3 nodes"
     for name, (start, end) in zip(
         [*STEPS, "further engine restarts"], itertools.pairwise(times), strict=True
     ):
         if answers := [answer for answer in load.answers if start <= answer.sent_at < end]:
-            record_property(f"{name} ({end - start:.0f} s)", summary(answers))
+            record_property(f"{where}: {name} ({end - start:.0f} s)", summary(answers))
             failed[name] = Counter(errors(answers))
-    record_property("all replacements", summary(load.answers))
+    record_property(f"{where}: all replacements", summary(load.answers))
     assert not any(failed.values()), f"{failed}\n{lab.told()}"

@@ -14,20 +14,20 @@ from kvtierd.errors import KvtierError
 from tests.cluster.spanning_plugin import MODULE
 from tests.e2e.model_files import write_model
 from tests.gateway.ansible_lab import ANSIBLE, PLAYBOOKS, ansible_environment, needs_ansible, write_inventory
-from tests.support.cluster_lab import Cluster
+from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.gateway_clients import reference_texts
-from tests.support.gateway_lab import edit_settings
 from tests.support.netns_lab import NetLab, why_not
+from tests.support.nodes import from_toml, merge, to_toml
 from tests.support.real_tier import install_plugin
 from tests.support.stand_in_docker import StandInDocker
 
 # Short windows on a shared machine are noisy, so TTFT gets a wide limit.
 WAIT = ["--window", "5", "--warmup", "5", "--min-requests", "2", "--max-ttft-ratio", "4", "--timeout", "120"]
 PROMPT = "every request has the same long prefix " * 12
-TINY = 'preset = "tiny", l1 = "640KiB"'
 
 pytestmark = [
     pytest.mark.real,
+    pytest.mark.release,
     pytest.mark.timeout(600),
     needs_ansible,
 ]
@@ -37,7 +37,10 @@ pytestmark = [
 def lab():
     if reason := why_not():
         pytest.skip(reason)
-    with NetLab(3) as hosts, Cluster(3, 'mode = "lease"\nlease = "15s"', hosts=hosts) as cluster:
+    with (
+        NetLab(3) as hosts,
+        Cluster(3, {"cluster": {"lease": "15s", "mode": "lease"}}, hosts=hosts) as cluster,
+    ):
         cluster.wait_well(180)
         for node in cluster.living():
             node.settings.chmod(0o640)
@@ -74,8 +77,9 @@ def engine_pids(lab):
     return {n.name: next(u.pid for u in n.status().units if u.kind == "engine") for n in lab.living()}
 
 
-def with_env(text, line):
-    return text.replace('plugin = "refengine"\n', f'plugin = "refengine"\nenv.{line}\n')
+def with_engine(text, **changes):
+    """Returns a settings file's text with these changes of its engine."""
+    return to_toml(merge(from_toml(text), {"engine": {"ref": changes}}))
 
 
 def roll_out(lab, directory, new, *options):
@@ -115,7 +119,10 @@ def assert_clean(lab):
 
 
 def test_a_good_change_reaches_every_host_in_order(lab, tmp_path):
-    new, pids = {n: with_env(text, 'GOOD = "1"') for n, text in settings(lab).items()}, engine_pids(lab)
+    new, pids = (
+        {n: with_engine(text, env={"GOOD": "1"}) for n, text in settings(lab).items()},
+        engine_pids(lab),
+    )
     with load(*lab.living()):
         code, output = roll_out(lab, tmp_path, new)
     assert (code, settings(lab)) == (0, new)
@@ -128,9 +135,9 @@ def test_a_good_change_reaches_every_host_in_order(lab, tmp_path):
 
 def test_an_engine_that_does_not_start_stops_the_rollout_at_its_host(lab, tmp_path):
     old, pids = settings(lab), engine_pids(lab)
-    new = {name: with_env(text, 'SECOND = "1"') for name, text in old.items()}
+    new = {name: with_engine(text, env={"SECOND": "1"}) for name, text in old.items()}
     (tmp_path / "numpy.py").write_text("raise ImportError('a broken installation')")
-    new["b"] = with_env(new["b"], f'PYTHONPATH = "{tmp_path}"')
+    new["b"] = with_engine(new["b"], env={"PYTHONPATH": tmp_path})
     with load(lab["a"], lab["b"]):
         code, output = roll_out(lab, tmp_path, new)
     assert (code, settings(lab)) == (2, old | {"a": new["a"]})
@@ -147,16 +154,19 @@ def test_an_engine_that_does_not_start_stops_the_rollout_at_its_host(lab, tmp_pa
 @pytest.mark.parametrize(
     ("args", "verdict", "why"),
     [
-        pytest.param('preset = "base", block-size = 512', "bad", "ttft_p50_seconds:", id="much slower"),
-        pytest.param(f"{TINY}, max-model-len = 64", "bad", "failed_requests:", id="refuses requests"),
-        pytest.param(f"{TINY}, max-queue = 9", "unproven", "requests: 0 -> 0", id="no traffic"),
-        pytest.param("not toml", None, "kvtierd.toml", id="invalid settings"),
+        pytest.param(
+            {"preset": "base", "l1": None, "block-size": 512}, "bad", "ttft_p50_seconds:", id="much slower"
+        ),
+        pytest.param({"max-model-len": 64}, "bad", "failed_requests:", id="refuses requests"),
+        pytest.param({"max-queue": 9}, "unproven", "requests: 0 -> 0", id="no traffic"),
+        pytest.param(None, None, "kvtierd.toml", id="invalid settings"),
     ],
 )
 def test_the_first_host_is_restored_and_no_other_is_touched(lab, tmp_path, args, verdict, why):
     old, pids = settings(lab), engine_pids(lab)
+    new = {name: with_engine(text, args=args) if args else "not toml" for name, text in old.items()}
     with load(*([lab["a"]] if verdict == "bad" else [])):
-        code, output = roll_out(lab, tmp_path, {n: text.replace(TINY, args) for n, text in old.items()})
+        code, output = roll_out(lab, tmp_path, new)
     assert (code, settings(lab)) == (2, old)
     assert (f'"verdict": "{verdict}"' if verdict else "kvtierctl apply:") in output
     assert why in why_stopped(output)
@@ -169,7 +179,7 @@ def test_nothing_changes_on_a_rerun_in_check_mode_or_after_an_interrupted_run(la
     old, pids = settings(lab), engine_pids(lab)
     code, output = roll_out(lab, tmp_path, {"a": old["a"]})
     assert (code, "changed=0" in output) == (0, True)
-    new = {"a": with_env(old["a"], 'NEVER = "1"')}
+    new = {"a": with_engine(old["a"], env={"NEVER": "1"})}
     assert roll_out(lab, tmp_path, new, "--check")[0] == 0
     saved = lab["a"].directory / "kvtierd.toml.before-rollout"
     saved.write_text("the last good settings")
@@ -204,7 +214,7 @@ def test_hosts_that_are_named_together_share_a_turn(lab, tmp_path):
 
 def test_a_rollout_that_ended_half_way_is_taken_back(lab, tmp_path):
     old = settings(lab)
-    new = {"a": with_env(old["a"], 'HALF = "1"')}
+    new = {"a": with_engine(old["a"], env={"HALF": "1"})}
     # Both apply and the way back fail on this option.
     assert roll_out(lab, tmp_path, new, "-e", "{kvtierd_wait_args: [--timeout, 0]}")[0] == 2
     lab["a"].settings.write_text(new["a"])  # as if it had ended before it restored the file
@@ -230,12 +240,11 @@ def parts(tmp_path_factory):
     """Both hosts read the weights through one link, as on a shared mount."""
     directory = tmp_path_factory.mktemp("parts")
     install_plugin(directory, "parts", MODULE)
-    cluster = Cluster(2, 'mode = "static"\nmaster = "a"', net=36)
+    cluster = Cluster(2, STATIC)
     write_model(cluster.memory / "v1")
     write_model(cluster.memory / "v2", tuned=True)
     (cluster.memory / "model").symlink_to("v1")
-    for node in cluster.nodes.values():
-        edit_settings(node, 'plugin = "refengine"', f'plugin = "parts"\nmodel = "{cluster.memory}/model"')
+    cluster.configure({"engine": {"ref": {"plugin": "parts", "model": cluster.memory / "model"}}})
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(directory))
         with cluster:
@@ -275,16 +284,14 @@ class TestAnEngineOverTwoHosts:
 
     def test_both_hosts_go_back_if_one_fails(self, parts, tmp_path):
         old = settings(parts)
-        new = {name: text.replace(TINY, f"{TINY}, max-queue = 9") for name, text in old.items()}
+        new = {name: with_engine(text, args={"max-queue": 9}) for name, text in old.items()}
         pids = engine_pids(parts)
         code, output = roll_out(parts, tmp_path, new | {"b": "not toml"}, "-e", "kvtierd_window=0")
         assert (code, settings(parts), engine_pids(parts)) == (2, old, pids)
         assert "It failed on b: kvtierctl apply:" in why_stopped(output)
 
     def test_settings_reach_both_at_once_and_new_weights_need_a_new_weights_id(self, parts, tmp_path):
-        new = {
-            n: text.replace('"parts"', '"parts"\nweights_id = "one"') for n, text in settings(parts).items()
-        }
+        new = {n: with_engine(text, weights_id="one") for n, text in settings(parts).items()}
         assert roll_out(parts, tmp_path, new, "-e", "kvtierd_window=0")[0] == 0
         assert not any(node.unit("engine-ref").stale for node in parts.living())
         pids = engine_pids(parts)
@@ -294,6 +301,6 @@ class TestAnEngineOverTwoHosts:
 
         old = self.texts(parts)
         weights = json.dumps({"kvtierd_weights": {str(parts.memory / "model"): "v2"}})
-        newer = {name: text.replace('"one"', '"two"') for name, text in new.items()}
+        newer = {name: with_engine(text, weights_id="two") for name, text in new.items()}
         assert roll_out(parts, tmp_path, newer, "-e", weights)[0] == 0
         assert old[0] not in self.texts(parts)

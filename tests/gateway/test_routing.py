@@ -13,7 +13,7 @@ import pytest
 from tests.support.gateway_clients import Answer, ask, errors, session, stream
 from tests.support.gateway_lab import GatewayNode
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(600)]
 
 Record = Callable[[str, object], None]
 PAIRS = 1000
@@ -47,8 +47,8 @@ def cached_share(policy: str, pool: str, record: Record) -> float:
     documents = ["".join(rng.choices(string.ascii_letters, k=DOCUMENT_TOKENS)) for _ in range(DOCUMENTS)]
     prompts = [f"{document} Q{number}?" for document in documents for number in range(QUESTIONS)]
     rng.shuffle(prompts)
-    engine = f'plugin = "refengine"\nargs = {{ l1 = "{L1}", l3 = "{pool}" }}\n'
-    with GatewayNode(engine, count=3, gateway=f'policy = "{policy}"') as node:
+    engine = {"args": {"l1": L1, "l3": pool}}
+    with GatewayNode({"gateway": {"policy": policy}}, engine=engine, count=3) as node:
         answers = [ask(node.url, prompt) for prompt in prompts]
     assert errors(answers) == []
     total = sum(answer.usage["prompt_tokens"] for answer in answers)

@@ -79,7 +79,14 @@ def test_a_stop_lets_streams_finish(gateway) -> None:
     wait_until(lambda: gateway.process.status() == psutil.STATUS_ZOMBIE, 30, "the launcher ends")
 
 
-@pytest.mark.parametrize("text", ["", '{"version": 1, "work', '{"version": 0, "workers": []}'])
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{"version": 1, "work',
+        pytest.param("", marks=pytest.mark.release),
+        pytest.param('{"version": 0, "workers": []}', marks=pytest.mark.release),
+    ],
+)
 def test_a_bad_list_leaves_the_last_good_one(gateway, text) -> None:
     gateway.start()
     gateway.write(text)
@@ -96,7 +103,14 @@ def test_it_starts_without_workers_and_takes_the_next_list(gateway, text) -> Non
     wait_until(lambda: gateway.status() == 200, 30, "the worker is used")
 
 
-@pytest.mark.parametrize("policy", ["cache_aware", "round_robin", "least_load"])
+@pytest.mark.parametrize(
+    "policy",
+    [
+        "cache_aware",
+        pytest.param("round_robin", marks=pytest.mark.release),
+        pytest.param("least_load", marks=pytest.mark.release),
+    ],
+)
 def test_sticky_sessions_work_with_every_policy(gateway, policy) -> None:
     other, worker = gateway.add_engine("second")
     gateway.write(DRIVER.render_workers([gateway.worker, worker]))
@@ -169,7 +183,7 @@ def test_a_stop_during_the_start_leaves_no_process(gateway) -> None:
     config["options"]["port"], config["options"]["prometheus_port"] = free_ports(2)
     (gateway.root / "second.json").write_text(json.dumps(config))
     with psutil.Popen([*gateway.spec.argv[:-1], gateway.root / "second.json"], env={}) as launcher:
-        (child,) = wait_until(launcher.children, what="SMG is starting", limit_seconds=10)
+        (child,) = wait_until(launcher.children, what="SMG is starting")
         time.sleep(0.05)  # the launcher waits for it
         launcher.terminate()
         assert launcher.wait(10) == 0

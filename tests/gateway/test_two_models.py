@@ -9,43 +9,31 @@ import urllib.request
 
 import pytest
 
-from tests.support.cluster_lab import Cluster
+from tests.support.cluster_lab import STATIC, Cluster
+from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import Load, ask, errors, reference_texts
-from tests.support.gateway_lab import (
-    GatewayNode,
-    edit_settings,
-    kvtierctl,
-    print_gateway_log,
-    replace_gateway,
-    unused_ports,
-    wait_for_workers,
-)
+from tests.support.gateway_lab import GatewayNode, replace_gateway, wait_for_workers
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]
 
 REQUESTS = 10_000
 MODELS = {"chat": "ref", "code": "other"}  # served name -> its engine on each node
-OTHER = 'plugin = "refengine"\nmodel = "code"\nargs = { preset = "tiny", seed = 7 }\n'
+OTHER = {"plugin": "refengine", "model": "code", "args": {"preset": "tiny", "seed": 7}}
 
 
 @pytest.fixture
 def lab():
-    made = Cluster(2, 'mode = "static"\nmaster = "a"', net=123)
-    port, metrics_port, *ports = unused_ports(4, *made.nodes.values())
-    made.url = f"http://127.0.0.1:{port}"
-    made.direct = {"chat": made["a"].engine_port, "code": ports[0]}
-    gateway = f'[gateway]\nnodes = ["a"]\nport = {port}\nmetrics_port = {metrics_port}\n'
-    for (name, node), own in zip(made.nodes.items(), ports, strict=True):
-        host = f'host = "{made.addresses[name]}"\n'
-        other = f'[[engine]]\nname = "other"\n{host}port = {own}\n{OTHER}'
-        edit_settings(node, "[[engine]]\n", f'{gateway}\n{other}\n[[engine]]\n{host}model = "chat"\n')
+    made = Cluster(
+        2, STATIC, {"gateway": {"nodes": ["a"]}, "engine": {"ref": {"model": "chat"}, "other": OTHER}}
+    )
+    made.url = f"http://127.0.0.1:{made['a'].read_settings()['gateway']['port']}"
+    made.direct = {model: made["a"].port_of(engine) for model, engine in MODELS.items()}
+    for name, node in made.nodes.items():
+        node.configure({"engine": {engine: {"host": made.addresses[name]} for engine in MODELS.values()}})
     with made:
-        try:
-            wait_for_workers(made["a"], 4, 120)
-            yield made
-        finally:
-            print_gateway_log(made["a"])
+        wait_for_workers(made["a"], 4, 120)
+        yield made
 
 
 def replace_everything(lab):
@@ -64,6 +52,7 @@ def replace_everything(lab):
     wait_for_workers(lab["a"], 4)
 
 
+@pytest.mark.release
 def test_no_request_fails_or_reaches_the_wrong_model_while_everything_is_replaced(lab, record_property):
     expected = {
         model: reference_texts(f"http://{lab.addresses['a']}:{port}", model)
@@ -88,8 +77,7 @@ def test_no_request_fails_or_reaches_the_wrong_model_while_everything_is_replace
 
 
 def test_a_model_without_an_engine_gets_503_and_the_other_serves_on():
-    node = GatewayNode()
-    edit_settings(node, 'name = "ref2"\n', 'name = "ref2"\nmodel = "code"\n')
+    node = GatewayNode({"engine": {"ref2": {"model": "code"}}})
 
     def page():
         url = next(e.message for e in node.client.events() if e.kind == "exporter.listens").split()[-1]

@@ -3,12 +3,15 @@
 import pytest
 
 from tests.compat.installed_node import UpgradedNode
+from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import ask
-from tests.support.gateway_lab import GATEWAY, kvtierctl, replace_gateway, unused_ports, wait_for_workers
+from tests.support.gateway_lab import GATEWAY, replace_gateway, wait_for_workers
 from tests.support.releases import BEFORE_0_3, BEFORE_0_4, RELEASES, require_mount_namespace, unpack
 from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
+
+FIRST_VERSION, *LATER_VERSIONS = (version for version in RELEASES if version not in BEFORE_0_3)
 
 
 def advises_a_stop(node):
@@ -16,13 +19,15 @@ def advises_a_stop(node):
     return any("kvtierctl stop gateway-main" in note for note in node.status().notes)
 
 
-@pytest.mark.parametrize("version", [version for version in RELEASES if version not in BEFORE_0_3])
+@pytest.mark.parametrize(
+    "version",
+    [FIRST_VERSION, *(pytest.param(version, marks=pytest.mark.release) for version in LATER_VERSIONS)],
+)
 def test_status_names_a_launcher_without_placeholders_until_it_is_replaced(version, tmp_path):
     require_mount_namespace(version)
     node = UpgradedNode(unpack(version, tmp_path / "release"), tmp_path)
-    port, metrics_port = unused_ports(2, node)
-    with node.settings.open("a") as settings:
-        settings.write(f"[gateway]\nport = {port}\nmetrics_port = {metrics_port}\n")
+    node.configure({"gateway": {}})
+    port = node.read_settings()["gateway"]["port"]
     with node:
         node.upgrade()
         if version in BEFORE_0_4:  # the launcher is asked when the next list of workers is written
@@ -30,7 +35,7 @@ def test_status_names_a_launcher_without_placeholders_until_it_is_replaced(versi
         kvtierctl(node, "status")  # exits with 0
 
         replace_gateway(node)
-        assert node.processes() == node.started_as
+        assert node.unit_pids() == node.started_as
         assert advises_a_stop(node) == (version in BEFORE_0_4)
         assert ask(f"http://127.0.0.1:{port}", "hi").status == 200
 

@@ -14,9 +14,10 @@ from urllib.request import urlopen
 import pytest
 
 from kvtierd.settings import load_settings
+from tests.support.demo_node import kvtierctl
 from tests.support.fake_openai import FakeOpenAi, serving
 from tests.support.gateway_clients import Load, ask, reference_texts
-from tests.support.gateway_lab import TINY, GatewayNode, edit_settings, kvtierctl, wait_for_workers
+from tests.support.gateway_lab import GatewayNode, wait_for_workers
 from tests.support.samples import check_sample
 from tests.support.waiting import wait_until
 
@@ -33,16 +34,11 @@ def sample(node, name, command, code=0, **how):
     check_sample(name, command, "\n".join(line.rstrip() for line in lines), **how)
 
 
-def state(node, unit_id):
-    return next(unit.state for unit in node.status().units if unit.id == unit_id)
-
-
 def test_the_samples_of_the_manual():
     node = GatewayNode()
     (python := node.directory / "python").write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
     python.chmod(0o755)
-    edit_settings(node, 'name = "demo"', 'name = "host-a"')
-    edit_settings(node, 'name = "ref2"\n', f'name = "ref2"\npython = "{python}"\n')
+    node.configure({"node": {"name": "host-a"}, "engine": {"ref2": {"python": python}}})
     with node:
         topics = itertools.count()
 
@@ -54,12 +50,12 @@ def test_the_samples_of_the_manual():
 
         wait_until(counted, 90, "the hits are counted")
         sample(node, "status", "status")
-        edit_settings(node, '"64MiB"', '"128MiB"')
+        node.configure({"pool": {"dram": "128MiB"}})
         sample(node, "apply", "apply --dry-run")
 
         python.unlink()
         os.kill(node.pid(SECOND), signal.SIGKILL)
-        wait_until(lambda: state(node, SECOND) == "failed", 60, "the engine has failed")
+        wait_until(lambda: node.unit(SECOND).state == "failed", 60, "the engine has failed")
         sample(node, "status-trouble", "status", code=1)
         sample(node, "events", "events -u engine-ref2 -n 3")
         sample(node, "why", "why engine-ref2", may_be_longer=True)  # a busy host adds events
@@ -92,7 +88,7 @@ def test_whatever_shows_a_figure_of_an_emulated_node_says_so(tmp_path):
 def test_an_apply_is_a_note_until_it_is_done_also_when_the_daemon_is_killed():
     with GatewayNode() as node, Load(node.url, reference_texts(node.engines["ref"]), clients=2) as load:
         old = {node.pid(FIRST), node.pid(SECOND)}
-        edit_settings(node, TINY, f'{TINY}env = {{ CHANGED = "1" }}\n')
+        node.configure({"engine": {name: {"env": {"CHANGED": "1"}} for name in node.engines}})
         said = kvtierctl(node, "apply")
         assert "failed requests   none" in said
         assert "still under way" in said
@@ -127,12 +123,8 @@ def test_with_a_full_state_directory_a_dead_engine_leaves_the_gateway(record_pro
         with Load(node.url, reference_texts(node.engines["ref"]), clients=2) as load:
             os.kill(node.pid(SECOND), signal.SIGKILL)
             workers = directory / "gateway/workers.json"
-            wait_until(
-                lambda: "ref2" not in workers.read_text(),
-                what="the engine has left the list",
-                limit_seconds=10,
-            )
-            wait_until(lambda: state(node, SECOND) == "ready", 120, "it is back")
+            wait_until(lambda: "ref2" not in workers.read_text(), what="the engine has left the list")
+            wait_until(lambda: node.unit(SECOND).state == "ready", 120, "it is back")
             wait_for_workers(node, 2)
             load.wait_for_more(20)
         failed = [answer.error for answer in load.answers if answer.error]

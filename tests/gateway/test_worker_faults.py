@@ -13,9 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import demo_node
+from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import Answer, ask, errors, session, stream
-from tests.support.gateway_lab import GatewayNode, edit_settings, kvtierctl, smg_process, wait_for_workers
+from tests.support.gateway_lab import GatewayNode, smg_process, wait_for_workers
+from tests.support.nodes import SettingsData
 from tests.support.real_tier import install_plugin
 from tests.support.waiting import wait_until
 
@@ -42,12 +43,13 @@ PLUGIN = f"""
     def kvtierd_engine_drivers():
         return [Driver()]
 """
-ENGINE = 'plugin = "faulty"\nmodel = "refengine"\nargs = { l3 = "off" }\n'
+ENGINE = {"plugin": "faulty", "model": "refengine", "args": {"l3": "off"}}
+ROUND_ROBIN = {"gateway": {"policy": "round_robin"}}
 
 
 class FaultyNode(GatewayNode):
-    def __init__(self, gateway: str) -> None:
-        super().__init__(ENGINE, gateway=gateway)
+    def __init__(self, *settings: SettingsData) -> None:
+        super().__init__(*settings, engine=ENGINE)
 
     def _call(self, engine: str, method: str, path: str) -> bytes:
         with closing(
@@ -78,7 +80,7 @@ def plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def node() -> Iterator[FaultyNode]:
-    with FaultyNode('policy = "round_robin"') as started:
+    with FaultyNode(ROUND_ROBIN) as started:
         yield started
 
 
@@ -93,7 +95,8 @@ def test_broken_streams_reach_the_client_as_errors_and_a_503_is_retried(node: Fa
 
 
 def test_a_slow_engine_delays_only_its_own_requests_until_the_timeout() -> None:
-    with FaultyNode('policy = "least_load"\nrequest_timeout = "5s"') as node, ThreadPoolExecutor() as threads:
+    gateway = {"policy": "least_load", "request_timeout": "5s"}
+    with FaultyNode({"gateway": gateway}) as node, ThreadPoolExecutor() as threads:
         node.set_mode("hold")
         held = threads.submit(ask, node.url, "hello")
         wait_until(lambda: node.running() == 1, 30, "the stream has begun")
@@ -122,7 +125,7 @@ def test_streams_survive_a_change_of_the_list(node: FaultyNode) -> None:
 
 
 def test_a_session_stays_on_its_engine_and_moves_when_that_leaves() -> None:
-    with FaultyNode('policy = "round_robin"\nsticky_sessions = true') as node:
+    with FaultyNode(ROUND_ROBIN, {"gateway": {"sticky_sessions": True}}) as node:
 
         def engines(key: str) -> set[str]:
             return {
@@ -135,6 +138,7 @@ def test_a_session_stays_on_its_engine_and_moves_when_that_leaves() -> None:
         assert all(engines(key) == {"ref2"} for key in sessions)
 
 
+@pytest.mark.release
 def test_a_thousand_streams_at_once(record_property: Callable[[str, object], None]) -> None:
     async def crowd() -> list[Answer]:
         async with session() as client:
@@ -143,7 +147,7 @@ def test_a_thousand_streams_at_once(record_property: Callable[[str, object], Non
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (1024, hard))  # what a daemon usually inherits
     try:
-        with FaultyNode("") as node, ThreadPoolExecutor() as threads:
+        with FaultyNode() as node, ThreadPoolExecutor() as threads:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
             node.set_mode("hold")
             answers = threads.submit(asyncio.run, crowd())
@@ -161,11 +165,10 @@ def test_a_thousand_streams_at_once(record_property: Callable[[str, object], Non
 
 @pytest.mark.parametrize(("handover", "code"), [("transfer-params", 0), ("", 1)])
 def test_verify_tells_whether_kv_is_handed_over(handover: str, code: int) -> None:
-    node = GatewayNode(f'{ENGINE}env.HANDOVER = "{handover}"\n')
-    edit_settings(node, 'name = "ref"\n', 'name = "ref"\nrole = "prefill"\n')
-    edit_settings(node, 'name = "ref2"\n', 'name = "ref2"\nrole = "decode"\n')
-    with node:
-        proof = json.loads(demo_node.kvtierctl(node, "verify", "--handover", "--json", code=code))
+    roles = {"ref": "prefill", "ref2": "decode"}
+    engines = {name: {"role": role, "env": {"HANDOVER": handover}} for name, role in roles.items()}
+    with FaultyNode({"engine": engines}) as node:
+        proof = json.loads(kvtierctl(node, "verify", "--handover", "--json", code=code))
         assert proof["computed_tokens"] == (1 if handover else proof["prompt_tokens"])
         assert ("no way that a gateway knows" in kvtierctl(node, "reload", "--json")) == (not handover)
         kvtierctl(node, "stop", "ref2")
@@ -173,8 +176,8 @@ def test_verify_tells_whether_kv_is_handed_over(handover: str, code: int) -> Non
 
 
 def test_an_engine_that_stalls_leaves_the_list_while_another_serves() -> None:
-    node = FaultyNode('policy = "round_robin"\n[policy]\nengine_hung = "3s"')
-    edit_settings(node, 'model = "refengine"\n', 'model = "refengine"\nidle_probe = "off"\n')
+    node = FaultyNode(ROUND_ROBIN, {"policy": {"engine_hung": "3s"}})
+    node.configure({"engine": {name: {"idle_probe": "off"} for name in node.engines}})
     with node, ThreadPoolExecutor() as threads:
         node.set_mode("hold")
         held = [threads.submit(ask, node.engines["ref"], "hello")]
