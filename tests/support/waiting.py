@@ -55,9 +55,9 @@ def seconds_until(condition, limit_seconds, what=""):
     return time.monotonic() - started
 
 
-async def until(condition, limit_seconds=None, describe=str):
+async def until(condition, limit_seconds=None, describe=str, *, idle_seconds=PATIENCE_SECONDS):
     """The same on the running loop and its clock. ``condition`` may be async; ``describe()`` explains a failure."""
-    patience = _patience(PATIENCE_SECONDS, limit_seconds, asyncio.get_running_loop().time)
+    patience = _patience(idle_seconds, limit_seconds, asyncio.get_running_loop().time)
     while True:
         value = condition()
         if inspect.isawaitable(value):
