@@ -15,6 +15,7 @@ import pytest
 from tests.support.guest import ROOT, CannotBootError, booted, runs_the_checkout
 from tests.support.private_dev import private_dev, run
 
+pytestmark = pytest.mark.release
 PROBE = """
 import asyncio, json, sys
 from kvtierd.pool.ssd import smart

@@ -14,7 +14,7 @@ from tests.support.guest import INSTALLING, CannotBootError, booted
 from tests.support.installed import APT_GET, PACKAGES, SETTINGS, Host, debs
 from tests.support.packages import NEXT_VERSION
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release, pytest.mark.root, pytest.mark.timeout(900)]
 UNIT, PORT = "kvtier-gateway-main", 8100
 
 

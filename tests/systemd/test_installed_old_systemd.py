@@ -12,6 +12,7 @@ from tests.support.guest import CannotBootError, booted
 from tests.support.installed import APT_GET, Host
 
 pytestmark = [
+    pytest.mark.release,
     pytest.mark.root,
     pytest.mark.timeout(900),
     pytest.mark.skipif(not shutil.which("micromamba"), reason="no micromamba: the packages have no Python"),

@@ -14,9 +14,10 @@ from tests.support.packages import released
 from tests.support.releases import RELEASES
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
+*OLDER, LATEST = RELEASES
 
 
-@pytest.fixture(params=RELEASES)
+@pytest.fixture(params=[*(pytest.param(each, marks=pytest.mark.release) for each in OLDER), LATEST])
 def host(request: pytest.FixtureRequest, dist: Path) -> Iterator[Host]:
     """Runs the released version, which is ``this`` here; ``next`` is the checkout's."""
     try:

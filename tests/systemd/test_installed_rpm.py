@@ -19,7 +19,7 @@ from tests.support.guest import INSTALLING, CannotBootError, Guest, booted
 from tests.support.installed import PAGES, Host, debs
 from tests.support.packages import NEXT_VERSION, OTHER_SETTINGS, OTHER_VERSION, with_other_settings
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release, pytest.mark.root, pytest.mark.timeout(900)]
 NAMES = ("kvtierd-[0-9]", "kvtierd-plugin-vllm-", "kvtierd-plugin-refengine-")
 SETTINGS_FILE = "/etc/kvtierd/kvtierd.toml"
 

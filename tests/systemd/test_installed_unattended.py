@@ -16,7 +16,7 @@ from tests.support.installed import APT_GET, SETTINGS, Host
 from tests.support.packages import released
 from tests.support.releases import RELEASES
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release, pytest.mark.root, pytest.mark.timeout(900)]
 RELEASE = "0.1.0"
 # Prints a line at the first token, and the stream's last line at its end.
 CLIENT = """

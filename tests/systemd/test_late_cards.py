@@ -19,7 +19,7 @@ from kvtierd.emulator.build import ensure_driver
 from kvtierd.node.assembly import cache_directory
 from tests.support.guest import ROOT, CannotBootError, Guest, booted, image, runs_the_checkout
 
-pytestmark = [pytest.mark.root, pytest.mark.real, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.release, pytest.mark.root, pytest.mark.real, pytest.mark.timeout(600)]
 LATE_SECONDS = 90
 ANSWERS = ROOT / "tests/fixtures/host/npu-smi"
 SETTINGS = """

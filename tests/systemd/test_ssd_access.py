@@ -9,7 +9,7 @@ import pytest
 from tests.support.guest import CannotBootError, booted
 from tests.support.private_dev import private_dev
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.release, pytest.mark.root, pytest.mark.timeout(600)]
 WRITE_AS_UNIT = """
 import asyncio, os, pathlib, sys
 from kvtierd.plan.model import UnitSpec

@@ -13,7 +13,7 @@ from kvtierd.quantities import GIB
 from tests.support.guest import ROOT, CannotBootError, booted, runs_the_checkout
 from tests.support.private_dev import private_dev
 
-pytestmark = [pytest.mark.real, pytest.mark.root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release, pytest.mark.real, pytest.mark.root, pytest.mark.timeout(900)]
 USER = "kvtier-engine"
 SETTINGS = """
 [node]

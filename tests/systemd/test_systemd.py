@@ -16,7 +16,7 @@ SUITE = "tests/e2e/test_unit_backends.py"
 BACKEND = "tests/systemd/guest/test_systemd_backend.py"
 DAEMON = "tests/systemd/guest/test_daemon.py"
 SANDBOX = "tests/systemd/guest/test_sandbox.py"
-pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.release, pytest.mark.root, pytest.mark.timeout(600)]
 PROVED: list[str] = []
 
 

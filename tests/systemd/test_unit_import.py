@@ -9,7 +9,7 @@ from kvtierd.errors import KvtierError
 from kvtierd.importing.scripts import engines_in_files
 from tests.support.guest import CannotBootError, booted
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.release, pytest.mark.root]
 STAND_IN = """#!/bin/sh
 printf '%s\\0' "$(id -un)" "$PWD" "$@" > /mnt/out/$2.words
 cat /proc/$$/environ > /mnt/out/$2.env

@@ -56,4 +56,4 @@ def test_nothing_is_imported_from_a_test_file():
 def test_make_help_lists_every_target():
     targets = re.findall(r"^([a-z][\w-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE)
     text = subprocess.run(["make", "help"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    assert re.findall(r"^  (\S+) ", text.partition("What to install")[0], re.MULTILINE) == targets
+    assert re.findall(r"^  (\S+) ", text, re.MULTILINE) == targets

@@ -12,7 +12,14 @@ def test_the_workflows_only_call_what_runs_in_any_checkout():
     workflows = [yaml.safe_load(file.read_text()) for file in (ROOT / ".github/workflows").iterdir()]
     jobs = [job for workflow in workflows for job in workflow["jobs"].values()]
     commands = {step["run"] for job in jobs for step in job["steps"] if "run" in step}
-    assert commands == {".ci/run", "make release"}
+    preparations = {command for command in commands if command.startswith(("apt-get ", "git config "))}
+    assert commands - preparations == {".ci/run", ".ci/set-up check", "make check", "make release"}
+
+
+def test_make_check_runs_on_a_schedule():
+    workflow = yaml.safe_load((ROOT / ".github/workflows/check.yml").read_text())
+    assert workflow[True]["schedule"]  # YAML reads the key "on" as true
+    assert {"run": "make check"} in workflow["jobs"]["check"]["steps"]
 
 
 def test_the_issue_form_has_a_field_for_each_command_that_the_readme_asks_for():

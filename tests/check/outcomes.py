@@ -1,0 +1,27 @@
+"""The file in which pytest tells the runner how each test ended: one line of JSON for each outcome."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from pathlib import Path
+
+
+@dataclasses.dataclass(frozen=True)
+class Outcome:
+    test: str
+    result: str  # passed, failed or skipped
+    skip_reason: str = ""
+
+
+def append_outcome(file: Path, outcome: Outcome) -> None:
+    with file.open("a") as lines:
+        lines.write(json.dumps(dataclasses.asdict(outcome)) + "\n")
+
+
+def read_outcomes(file: Path) -> list[Outcome]:
+    """Returns each test's last outcome, so that a failed teardown overrides a passed call."""
+    if not file.exists():
+        return []
+    outcomes = (Outcome(**json.loads(line)) for line in file.read_text().splitlines())
+    return list({outcome.test: outcome for outcome in outcomes}.values())

@@ -1,0 +1,110 @@
+"""The runner of make check, with stages of its own and a real pytest."""
+
+import re
+
+import psutil
+import pytest
+
+from tests.check import stages
+from tests.check.outcomes import Outcome
+from tests.check.report import StageResult, render_report
+from tests.check.requirements import Condition
+from tests.check.runner import run_stages
+from tests.check.stages import Level, Stage
+
+
+def stage(name, *commands, level=Level.CHECK, **more):
+    return Stage(name, level, 0, commands, **more)
+
+
+def verdicts(results):
+    return re.findall(r"^(\S+) +(ok|FAILED) ", render_report(results), re.MULTILINE)
+
+
+def test_a_failed_stage_ends_at_its_failure_runs_once_and_stops_no_other(tmp_path):
+    failing = stage("first", "echo begun", "false", "echo unreached")
+    results = run_stages([failing, stage("second", "true")], tmp_path)
+    assert verdicts(results) == [("first", "FAILED"), ("second", "ok"), ("all", "FAILED")]
+    assert (tmp_path / "first.log").read_text() == "begun\n"
+    assert 'make check STAGES="first"' in render_report(results)
+
+
+def test_a_missing_tool_is_a_failure_that_names_the_package_before_anything_runs(
+    tmp_path, monkeypatch, capsys
+):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    needy = stage("needy", "/bin/true", requirements=("nft", "promtool", Condition(bool, "needs root")))
+    results = run_stages([stage("first", "/bin/true"), needy], tmp_path)
+    assert results[1].list_failures() == [
+        "tools are missing: apt-get install nftables prometheus",
+        "needs root",
+    ]
+    assert capsys.readouterr().out.startswith("needy will fail: tools are missing")
+
+
+@pytest.mark.parametrize(("level", "failures"), [(Level.CI, []), (Level.CHECK, ["skipped: needs /dev/fuse"])])
+def test_a_skip_fails_a_stage_beyond_ci(level, failures):
+    outcomes = [Outcome("a", "passed"), Outcome("b", "skipped", "needs /dev/fuse")]
+    assert StageResult(stage("some", level=level), outcomes=outcomes).list_failures() == failures
+
+
+def test_a_stage_of_tests_that_runs_none_fails():
+    assert StageResult(stage("some", suites=("unit",))).list_failures() == ["no test passed"]
+
+
+@pytest.mark.slow
+def test_a_stage_is_interrupted_at_its_deadline_with_its_children(tmp_path, monkeypatch):
+    monkeypatch.setattr(stages, "MIN_DEADLINE_MINUTES", 0.02)
+    hanging = stage("hangs", "sh -c 'sleep 999 & echo $!; wait'")
+    results = run_stages([hanging, stage("next", "true")], tmp_path)
+    assert verdicts(results)[:2] == [("hangs", "FAILED"), ("next", "ok")]
+    assert "did not end within" in results[0].errors[0]
+    child_pid = int((tmp_path / "hangs.log").read_text())
+    assert not psutil.pid_exists(child_pid) or psutil.Process(child_pid).status() == psutil.STATUS_ZOMBIE
+
+
+def test_ctrl_c_still_gives_a_row_for_every_stage(tmp_path, monkeypatch):
+    def press_ctrl_c(_seconds):
+        monkeypatch.undo()
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("tests.check.runner.time.sleep", press_ctrl_c)
+    monkeypatch.setattr("tests.check.runner.CLEAN_UP_SECONDS", 1)
+    results = run_stages([stage("first", "sleep 999"), stage("second", "true")], tmp_path)
+    assert [result.errors for result in results] == [["interrupted"], ["not run"]]
+
+
+SUITE = """
+import pytest
+
+pytestmark = pytest.mark.cluster
+
+@pytest.fixture
+def broken_teardown():
+    yield
+    raise OSError
+
+def test_passes(): pass
+def test_fails(): assert False
+def test_teardown(broken_teardown): pass
+def test_skips(): pytest.skip("needs nft")
+
+@pytest.mark.release
+def test_matrix(): pass
+"""
+
+
+@pytest.mark.slow
+def test_pytest_runs_and_reports_the_tests_of_each_stage(tmp_path):
+    (tmp_path / "test_suite.py").write_text(SUITE)
+    command = f"pytest -p tests.check.plugin -p no:cacheprovider -n 1 {tmp_path / 'test_suite.py'}"
+    results = run_stages([stage("cluster", command), stage("cluster-matrix", command)], tmp_path)
+    check, release = ({each.test.partition("::")[2]: each.result for each in r.outcomes} for r in results)
+    assert check == {
+        "test_passes": "passed",
+        "test_fails": "failed",
+        "test_teardown": "failed",
+        "test_skips": "skipped",
+    }
+    assert release == {"test_matrix": "passed"}
+    assert "skipped: needs nft" in results[0].list_failures()
