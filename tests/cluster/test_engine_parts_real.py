@@ -6,30 +6,53 @@ import psutil
 import pytest
 
 from tests.cluster.spanning_plugin import MODULE
-from tests.support.cluster_lab import Cluster, hits
+from tests.support.cluster_lab import STATIC, Cluster, hits
 from tests.support.real_tier import install_plugin
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
+PARTS = {"engine": {"ref": {"plugin": "parts", "model": "refengine"}}}
 
-@pytest.mark.parametrize(("missing", "restarted"), [("b", "b"), ("b", "a"), ("a", "ab")])
-def test_all_parts_leave_the_pool_and_return_together(tmp_path, monkeypatch, missing, restarted):
+
+@pytest.fixture(autouse=True)
+def plugin(tmp_path, monkeypatch):
     install_plugin(tmp_path, "parts", MODULE)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    lab = Cluster(2, 'mode = "static"\nmaster = "a"', net=87)
 
-    def edit(old, new):
-        for node in lab.nodes.values():
-            node.settings.write_text(node.settings.read_text().replace(old, new))
+
+@pytest.mark.e2e
+def test_a_crash_of_one_part_restarts_the_other():
+    with Cluster(2, STATIC, PARTS) as lab:
+
+        def both_know_each_other():
+            units = [lab[name].unit("engine-ref") for name in "ab"]
+            return all(unit and [part.state for part in unit.other_parts] == ["ready"] for unit in units)
+
+        lab.wait_well()
+        wait_until(both_know_each_other, 10, lab.told, 0.3)
+        head = lab["a"].pid("engine-ref")
+        psutil.Process(lab["b"].pid("engine-ref")).kill()
+        wait_until(lambda: lab["a"].pid("engine-ref") not in {0, head}, 15, lab.told, 0.3)
+
+
+@pytest.mark.parametrize(
+    ("missing", "restarted"),
+    [
+        pytest.param("b", "b", marks=pytest.mark.release),
+        pytest.param("b", "a", marks=pytest.mark.release),
+        ("a", "ab"),
+    ],
+)
+def test_all_parts_leave_the_pool_and_return_together(missing, restarted):
+    lab = Cluster(2, STATIC, PARTS)
 
     def pids():
         return [lab[name].pid("engine-ref") for name in "ab"]
 
-    edit('plugin = "refengine"', 'plugin = "parts"\nmodel = "refengine"')
     with lab:
         lab.wait_well(120)
-        edit("[pool]\n", '[pool]\nengine_wait = "3s"\n')
+        lab.configure({"pool": {"engine_wait": "3s"}})
         for node in lab.nodes.values():
             node.client.reload(restart_changed=False)
         before = pids()
@@ -55,13 +78,8 @@ def test_all_parts_leave_the_pool_and_return_together(tmp_path, monkeypatch, mis
         wait_until(lambda: hits(lab, "a", "b"), 30, lab.told)
 
 
-def test_parts_end_restart_stop_and_start_together(tmp_path, monkeypatch):
-    install_plugin(tmp_path, "parts", MODULE)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    lab = Cluster(2, 'mode = "static"\nmaster = "a"', net=89)
-    for node in lab.nodes.values():
-        parts = 'plugin = "parts"\nmodel = "refengine"'
-        node.settings.write_text(node.settings.read_text().replace('plugin = "refengine"', parts))
+def test_parts_end_restart_stop_and_start_together():
+    lab = Cluster(2, STATIC, PARTS)
 
     def units():
         return [lab[name].unit("engine-ref") for name in "ab"]
@@ -85,9 +103,7 @@ def test_parts_end_restart_stop_and_start_together(tmp_path, monkeypatch):
         assert [u.restarts for u in units()] == [u.restarts + 1 for u in before], lab.told()
 
     def apply(name):
-        lab[name].settings.write_text(
-            lab[name].settings.read_text().replace('l1 = "640KiB"', 'l1 = "768KiB"')
-        )
+        lab[name].configure({"engine": {"ref": {"args": {"l1": "768KiB"}}}})
         lab[name].client.reload(restart_changed=True)
 
     with lab:
@@ -99,14 +115,12 @@ def test_parts_end_restart_stop_and_start_together(tmp_path, monkeypatch):
             restarts_once(lambda name=name: lab[name].client.control_unit("ref", "ACTION_RESTART", 60))
 
         apply("a")
-        wait_until(
-            lambda: "apply there too" in " ".join(lab["a"].status().problems), what=lab.told, limit_seconds=20
-        )
+        wait_until(lambda: "apply there too" in " ".join(lab["a"].status().problems), 20, lab.told)
         restarts_once(lambda: apply("b"))
         assert not any(unit.stale for unit in units())
 
         lab["b"].client.control_unit("ref", "ACTION_STOP", 60)
-        wait_until(lambda: [u.state for u in units()] == ["stopped"] * 2, what=lab.told, limit_seconds=20)
+        wait_until(lambda: [u.state for u in units()] == ["stopped"] * 2, 20, lab.told)
         assert units()[0].since <= units()[1].since, "the head ends first"
         lab["a"].client.control_unit("ref", "ACTION_START", 60)
         until_whole()

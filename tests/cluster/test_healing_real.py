@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.workload.demo import DemoNode
-from tests.support.cluster_lab import Cluster
-from tests.support.demo_node import TEXT, ask, kvtierctl, quiet, units
+from tests.support.cluster_lab import STATIC, Cluster
+from tests.support.demo_node import TEXT, ask, kvtierctl, units
+from tests.support.nodes import RealNode
 from tests.support.real_tier import install_plugin
 from tests.support.waiting import wait_until
 
@@ -47,7 +47,7 @@ class Untagged(Careless):
 def kvtierd_engine_drivers():
     return [Careless(), Untagged()]
 """
-ENGINE = 'plugin = "careless"\nmodel = "refengine"\n'
+CARELESS = {"engine": {"ref": {"plugin": "careless", "model": "refengine", "args": {"preset": "tiny"}}}}
 PROMPT = TEXT[:300]
 
 
@@ -83,12 +83,19 @@ def share_a_prompt(writer, reader):
     return prompt if cached_tokens(reader, prompt) else None
 
 
+@pytest.mark.e2e
+def test_an_ignored_failed_load_empties_the_engine_and_the_pool():
+    with RealNode(CARELESS) as node:
+        ask(node, PROMPT)
+        assert cached_tokens(node) > 0
+        log_failed_load(node)
+        wait_until(lambda: events(node, "tier.healed"), 15, "the caches are emptied", 0.3)
+        assert cached_tokens(node) == 0
+
+
 def test_one_engine_is_flushed_and_that_of_another_node_restarted_before_the_purge():
-    lab = Cluster(2, 'mode = "static"\nmaster = "a"', net=93)
-    for name, engine in (("a", ENGINE), ("b", ENGINE + 'env.NO_FLUSH = "1"\n')):
-        lab[name].settings.write_text(
-            lab[name].settings.read_text().replace('plugin = "refengine"\n', engine)
-        )
+    lab = Cluster(2, STATIC, CARELESS)
+    lab["b"].configure({"engine": {"ref": {"env": {"NO_FLUSH": "1"}}}})
     with lab:
         lab.wait_well(60)
         prompts = {
@@ -106,12 +113,15 @@ def test_one_engine_is_flushed_and_that_of_another_node_restarted_before_the_pur
 
 
 @pytest.mark.parametrize(
-    ("policy", "why"), [("disruptive_per_hour = 0", "budget"), ('failed_loads = "advise"', "advise")]
+    ("policy", "why"),
+    [
+        ({"disruptive_per_hour": 0}, "budget"),
+        pytest.param({"failed_loads": "advise"}, "advise", marks=pytest.mark.release),
+    ],
+    ids=["budget", "advise"],
 )
 def test_a_blocked_healing_outlasts_the_daemon_and_its_commands_end_it(policy, why):
-    engine = ENGINE + 'args.preset = "tiny"\n'
-    node = DemoNode(quiet, pool="64MiB", engine=engine, extra=f"[policy]\n{policy}\n", orderly=False)
-    node.settings.write_text(node.settings.read_text().replace("[pool]\n", '[pool]\nplacement = "engine"\n'))
+    node = RealNode(CARELESS, {"policy": policy, "pool": {"placement": "engine"}})
 
     def state():
         return f"{node.status().problems} {[event.message for event in node.client.events()]}"
@@ -138,8 +148,7 @@ def test_a_blocked_healing_outlasts_the_daemon_and_its_commands_end_it(policy, w
 
 
 def test_a_report_without_a_tag_is_only_a_problem_until_a_fault_of_the_pool_confirms_one():
-    engine = ENGINE.replace("careless", "untagged") + 'args.preset = "tiny"\n'
-    with DemoNode(quiet, pool="64MiB", engine=engine, orderly=False) as node:
+    with RealNode(CARELESS, {"engine": {"ref": {"plugin": "untagged"}}}) as node:
 
         def unconfirmed():
             return [text for text in node.status().problems if "nothing confirms" in text]

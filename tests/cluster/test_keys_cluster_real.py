@@ -10,7 +10,7 @@ import pytest
 
 from kvtierd.engines.parts import POLL_SECONDS
 from tests.cluster.spanning_plugin import MODULE
-from tests.support.cluster_lab import Cluster
+from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.real_tier import install_plugin
 from tests.support.releases import CHECKOUT, install, require_mount_namespace, unpack
 from tests.support.waiting import wait_until
@@ -23,13 +23,12 @@ def lab(tmp_path, monkeypatch):
     """Two nodes whose daemons have not started."""
     install_plugin(tmp_path, "parts", MODULE)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    lab = Cluster(2, 'mode = "static"\nmaster = "a"', net=88)
+    lab = Cluster(2, STATIC)
     for name, node in lab.nodes.items():
         (tmp_path / name).mkdir()
         (tmp_path / name / "config.json").write_text("1")
         (tmp_path / name / "training_args.bin").write_text("only kvtierd 0.3 counts this")
-        engine = f'plugin = "parts"\nmodel = "{tmp_path / name}"'
-        node.settings.write_text(node.settings.read_text().replace('plugin = "refengine"', engine))
+        node.configure({"engine": {"ref": {"plugin": "parts", "model": tmp_path / name}}})
     yield lab
     lab.close()
 
@@ -52,6 +51,16 @@ def weight_problems(node):
     return [problem for problem in node.status().problems if "different weights" in problem]
 
 
+@pytest.mark.e2e
+def test_parts_with_different_weights_get_the_same_keys_and_are_named(lab, tmp_path):
+    (tmp_path / "b" / "config.json").write_text("2")
+    for node in lab.nodes.values():
+        node.start_daemon()
+    wait_until(lambda: identities(lab), 60, lab.told, 0.3)
+    wait_until(lambda: all(map(weight_problems, lab.nodes.values())), 15, lab.told, 0.3)
+    settled(lab, lambda a, b: a == b)
+
+
 def test_after_a_crash_all_parts_get_the_keys_of_the_weights_that_they_load(lab, tmp_path):
     def replace_and_crash(name):
         (tmp_path / name / "config.json").write_text("2")
@@ -72,6 +81,7 @@ def test_after_a_crash_all_parts_get_the_keys_of_the_weights_that_they_load(lab,
     wait_until(lambda: not any(map(weight_problems, lab.nodes.values())), 30, lab.told)
 
 
+@pytest.mark.release
 def test_parts_agree_on_their_keys_while_one_node_after_the_other_leaves_0_3(lab, tmp_path):
     require_mount_namespace("0.3.0")
     release = unpack("0.3.0", tmp_path / "release")

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import json
 import os
 import signal
 import time
@@ -9,10 +10,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from kvtierd.base.state_formats import GOOD_SETTINGS
 from tests.e2e.model_files import write_model
-from tests.support.cluster_lab import Cluster
+from tests.support.cluster_lab import STATIC, Cluster
+from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import Load, errors, reference_texts
-from tests.support.gateway_lab import kvtierctl, unused_ports, wait_for_workers
+from tests.support.gateway_lab import wait_for_workers
+from tests.support.nodes import gateway_ports
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
@@ -25,43 +29,47 @@ if sys.orig_argv[1] == "-c" and "kvtierd_refengine.server" in sys.orig_argv:
     print("RuntimeError: NPU out of memory", flush=True)
     os._exit(1)
 """
-# The engine's new settings, or None for new weights; and what the other nodes must quote.
-BAD_CHANGES = {
-    "exits-at-once": ('env.PYTHONMALLOC = "jemalloc"', "PYTHONMALLOC"),
-    "fails-late": ('env = { PYTHONPATH = "<lab>", LOAD_SECONDS = "6" }', "NPU out of memory"),
-    "never-ready": (
-        'env = { PYTHONPATH = "<lab>", LOAD_SECONDS = "9999" }\nready_within = "5s"',
-        "not ready",
-    ),
-    "truncated-weights": (None, "cannot build the engine"),
+# By kind of bad change, what the other nodes must quote.
+CAUSES = {
+    "exits-at-once": "PYTHONMALLOC",
+    "fails-late": "NPU out of memory",
+    "never-ready": "not ready",
+    "truncated-weights": "cannot build the engine",
 }
+CHECKED_CASES = {("truncated-weights", "at-once")}  # the others are variants, for the release check
+EXITS_AT_ONCE = {"env": {"PYTHONMALLOC": "jemalloc"}}
 
 
 class Lab(Cluster):
-    """The nodes share their weights, as over NFS."""
+    """The nodes share their weights, as over NFS.
+
+    Attributes:
+        bad_changes: By kind, the engine's new settings, or ``None`` for new weights.
+    """
 
     def __init__(self, *, gateway):
-        super().__init__(3, net=53)
+        super().__init__(3)
         self.gateway = gateway
         self.link = self.memory / "model"
         self.numbers = itertools.count(100)
+        self.bad_changes = {
+            "exits-at-once": EXITS_AT_ONCE,
+            "fails-late": {"env": {"PYTHONPATH": self.memory, "LOAD_SECONDS": "6"}},
+            "never-ready": {"env": {"PYTHONPATH": self.memory, "LOAD_SECONDS": "9999"}, "ready_within": "5s"},
+            "truncated-weights": None,
+        }
         (self.memory / "sitecustomize.py").write_text(BAD_LIBRARY)
         write_model(self.memory / "good")
         write_model(self.memory / "truncated", tuned=True)
         os.truncate(self.memory / "truncated/model.safetensors", 5000)
         self.link_to("good")
-        port, metrics_port = unused_ports(2, *self.nodes.values())
-        self.url = f"http://127.0.0.1:{port}"
+        ports = gateway_ports()
+        self.url = f"http://127.0.0.1:{ports['port']}"
         for name, node in self.nodes.items():
-            (node.directory / "conf.d").mkdir()
-            text = f'model = "{self.link}"\nhost = "{self.addresses[name]}"\n'
+            settings = {"engine": {"ref": {"model": self.link, "host": self.addresses[name]}}}
             if gateway:
-                text += f'[gateway]\nnodes = ["a"]\nport = {port}\nmetrics_port = {metrics_port}\n'
-            self.drop_in(node, "00-lab", text)
-
-    def drop_in(self, node, name, text):
-        text = text.replace("<lab>", str(self.memory))
-        (node.directory / f"conf.d/{name}.toml").write_text(f'[[engine]]\nname = "ref"\n{text}\n')
+                settings["gateway"] = {"nodes": ["a"], **ports}
+            node.write_drop_in("00-lab", settings)
 
     def link_to(self, directory):
         self.link.with_name("next").symlink_to(directory)
@@ -77,7 +85,7 @@ class Lab(Cluster):
         if settings is None:
             node.kvtierctl("restart", ENGINE)
         else:
-            self.drop_in(node, "change", settings)
+            node.write_drop_in("change", {"engine": {"ref": settings}})
             kvtierctl(node, "apply")
 
     def change_all(self, settings, *, together):
@@ -113,9 +121,9 @@ class Lab(Cluster):
 
     def assert_a_good_change_goes_through(self):
         before = self.pids()
-        text = f"args.max-queue = {next(self.numbers)}"
+        settings = {"engine": {"ref": {"args": {"max-queue": next(self.numbers)}}}}
         for node in self.nodes.values():
-            self.drop_in(node, "good", text)
+            node.write_drop_in("good", settings)
         with ThreadPoolExecutor(3) as threads:
             verb = ("apply", "--wait", "--window", "0")
             list(threads.map(lambda node: kvtierctl(node, *verb), self.nodes.values()))
@@ -145,11 +153,46 @@ def lab():
         yield running
 
 
+@pytest.mark.e2e
+def test_a_bad_change_halts_on_the_second_node_and_a_rollback_undoes_it():
+    with Cluster(2, STATIC) as lab:
+
+        def is_recorded(node):
+            file = node.directory / "state" / GOOD_SETTINGS.name
+            return file.exists() and json.loads(file.read_text())["entries"]
+
+        def is_settled(node):
+            unit = node.unit(ENGINE)
+            return unit.state == "ready" and not unit.stale and not node.status().pending_restarts
+
+        lab.wait_well()
+        wait_until(lambda: all(map(is_recorded, lab.nodes.values())), 10, lab.told, 0.3)
+        spared = lab["b"].pid(ENGINE)
+        lab.configure({"engine": {"ref": EXITS_AT_ONCE}})
+        lab["a"].client.reload(restart_changed=True)
+        wait_until(lambda: lab["a"].unit(ENGINE).state in {"backoff", "failed"}, 15, lab.told, 0.3)
+        lab["b"].client.reload(restart_changed=True)
+        wait_until(lambda: lab["b"].status().halted_restarts, 15, lab.told, 0.3)
+        assert CAUSES["exits-at-once"] in " ".join(lab["b"].status().problems)
+
+        for node in lab.nodes.values():
+            kvtierctl(node, "rollback")
+        wait_until(lambda: all(map(is_settled, lab.nodes.values())), 30, lab.told, 0.3)
+        assert lab["b"].pid(ENGINE) == spared
+        assert lab["a"].ask("after the rollback").text
+
+
 class TestBehindAGateway:
-    @pytest.mark.parametrize("order", ["in-turn", "at-once"])
-    @pytest.mark.parametrize("kind", BAD_CHANGES)
+    @pytest.mark.parametrize(
+        ("kind", "order"),
+        [
+            pytest.param(*case, marks=() if case in CHECKED_CASES else pytest.mark.release)
+            for case in itertools.product(CAUSES, ("in-turn", "at-once"))
+        ],
+    )
     def test_a_bad_change_costs_one_engine(self, lab, kind, order, record_property):
-        settings, cause = BAD_CHANGES[kind]
+        settings = lab.bad_changes[kind]
+        cause = CAUSES[kind]
         before = lab.pids()
         with lab.requests() as load:
             load.wait_for_more(4)
@@ -183,7 +226,7 @@ class TestBehindAGateway:
     def test_a_crash_brings_the_old_engine_back_and_force_shows_the_harm(self, lab):
         """The model's name and the weights behind the old name both change."""
         expected = lab.texts(lab["a"])
-        first, (second, third) = lab.change_all('model = "<lab>/truncated"', together=True)
+        first, (second, third) = lab.change_all({"model": lab.memory / "truncated"}, together=True)
         lab.link_to("truncated")
         assert f"{ENGINE} on {first.name}" in " ".join(kvtierctl(second, "apply", "--dry-run").split())
         pid = second.pid(ENGINE)
@@ -200,10 +243,11 @@ class TestBehindAGateway:
         assert len(errors(load.answers)) == len(load.answers)
 
 
+@pytest.mark.release
 def test_without_a_gateway_the_hold_outlasts_the_daemons_and_ends_when_the_change_works():
     with running_lab(gateway=False) as lab:
         before = lab.pids()
-        first, halted = lab.change_all('model = "<lab>/truncated"', together=True)
+        first, halted = lab.change_all({"model": lab.memory / "truncated"}, together=True)
         wait_until(lambda: first.unit(ENGINE).state == "failed", 60, lab.told)
         for node in lab.nodes.values():
             node.stop_daemon(signal.SIGKILL)
@@ -215,12 +259,12 @@ def test_without_a_gateway_the_hold_outlasts_the_daemons_and_ends_when_the_chang
         assert_still_halted(lab, halted, before)
 
         for node in lab.nodes.values():
-            lab.change(node, 'model = "<lab>/good"')
+            lab.change(node, {"model": lab.memory / "good"})
         lab.settle()
         assert not before.items() & lab.pids().items()
 
         before = lab.pids()
-        first, halted = lab.change_all(BAD_CHANGES["fails-late"][0], together=False)
+        first, halted = lab.change_all(lab.bad_changes["fails-late"], together=False)
         (lab.memory / "sitecustomize.py").unlink()
         kvtierctl(first, "restart", ENGINE)
         lab.settle()
