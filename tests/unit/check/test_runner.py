@@ -75,11 +75,11 @@ def test_ctrl_c_still_gives_a_row_for_every_stage(tmp_path, monkeypatch):
 
 
 SUITE = """
-import pytest
+from pytest import fixture, mark, skip
 
-pytestmark = pytest.mark.cluster
+pytestmark = mark.cluster
 
-@pytest.fixture
+@fixture
 def broken_teardown():
     yield
     raise OSError
@@ -87,9 +87,9 @@ def broken_teardown():
 def test_passes(): pass
 def test_fails(): assert False
 def test_teardown(broken_teardown): pass
-def test_skips(): pytest.skip("needs nft")
+def test_skips(): skip("needs nft")
 
-@pytest.mark.release
+@mark.release
 def test_matrix(): pass
 """
 
