@@ -24,6 +24,7 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
 
 SMALL_POOL = {"pool": {"dram": "8MiB"}}
+ALL_MEMORY_MIB = psutil.virtual_memory().total >> 20  # never available, whatever other processes free
 
 
 def newest(node: RealNode) -> dict[str, Any]:
@@ -107,8 +108,7 @@ def test_a_small_pool_grows_hits_rise_and_it_shrinks_when_memory_gets_short(tmp_
 
             # Memory gets short: more must stay available than there is.
             failed = len(traffic.failed)
-            available = psutil.virtual_memory().available
-            set_host_free(node, (available >> 20) + 1024)
+            set_host_free(node, ALL_MEMORY_MIB)
             wait_until(
                 lambda: any("policy.done remove pool" in e for e in policy_events(node)),
                 120,
@@ -176,7 +176,7 @@ def test_the_pool_grows_by_a_holder_on_the_node_that_has_the_memory() -> None:
             )
             print(f"hit rate {rate:.0%} -> {l3_hit_rate(a):.0%} with a holder on the other node")
             # b runs short: its holder goes, by the master's word.
-            set_host_free(b, available + 4096)
+            set_host_free(b, ALL_MEMORY_MIB)
             wait_until(lambda: not b.pid("pool-added-0"), 120, lambda: told(a) + told(b))
             time.sleep(3)
         assert traffic.failed == [], traffic.failed[:3]
