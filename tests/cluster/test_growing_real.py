@@ -110,9 +110,8 @@ def test_hosts_come_and_go_and_a_dead_voter_is_replaced(lab):
         before = pids(lab, "abc")
         lab["a"].ask(kept)
         write_peers(lab, "abcde", "abc")
-        lab.configure(
-            DEFAULT_CEILINGS
-        )  # as after an upgrade: the new hosts have to learn the pool's ceilings
+        # As after an upgrade: the new hosts have to learn the pool's ceilings.
+        lab.configure(DEFAULT_CEILINGS)
         for name in "abc":
             assert "the peers are now a, b, c, d, e" in run(lab[name], "reload")
         for name in "de":
