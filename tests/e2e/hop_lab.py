@@ -11,16 +11,16 @@ import contextlib
 import json
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, TypeVar
 
 from kvtierd.emulator.build import EmulatedDriver
 from kvtierd.endpoint.control import EndpointControl
-from kvtierd.errors import EndpointError, MemcacheError
+from kvtierd.errors import MemcacheError
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.workload.demo import free_ports
+from tests.support.cluster_lab import Loopback
 from tests.support.endpoint_lab import CLUSTER, Authority
 from tests.support.netns_lab import NetLab
 from tests.support.real_tier import RawClient, RealTier, Unit
@@ -28,6 +28,7 @@ from tests.support.waiting import wait_until
 
 T = TypeVar("T")
 SIZE = 1024
+RETURN_SECONDS = 15.0  # far less than a client's own timeout of 60 s
 
 
 class HopNode:
@@ -36,7 +37,7 @@ class HopNode:
     def __init__(self, cluster: HopCluster, number: int) -> None:
         self.cluster, self.number, self.name = cluster, number, f"node-{'abc'[number - 1]}"
         lab = cluster.lab
-        self.host = "127.0.0.1" if lab else f"127.0.0.{number}"
+        self.host = "127.0.0.1" if lab else cluster.loopback.address(number)
         self.ip = lab.address(number) if lab else self.host
         self.enter = lab.enter(number) if lab else []
         self.folder = cluster.folder / self.name
@@ -96,22 +97,26 @@ class HopNode:
         return asyncio.run(call())
 
     def until(
-        self, condition: Callable[[dict[str, Any]], bool], timeout_seconds: float = 10.0
+        self, condition: Callable[[dict[str, Any]], bool], limit_seconds: float | None = None
     ) -> dict[str, Any]:
-        deadline = time.monotonic() + timeout_seconds
+        """Waits for such a status of the endpoint, and returns it."""
         status: dict[str, Any] = {}
-        while time.monotonic() < deadline:
-            with contextlib.suppress(EndpointError):
-                status = self.do("status")
-                if condition(status):
-                    return status
-            time.sleep(0.03)
-        log = (self.folder / "endpoint.log").read_text()[-3000:]
-        raise AssertionError(f"{self.name}, never: {json.dumps(status)}\n{log}")
 
-    def await_back(self, survivors: int, timeout_seconds: float = 15.0) -> None:
+        def is_reached() -> bool:
+            nonlocal status
+            status = self.do("status")
+            return condition(status)
+
+        def describe() -> str:
+            log = (self.folder / "endpoint.log").read_text()[-3000:]
+            return f"{self.name}, never: {json.dumps(status)}\n{log}"
+
+        wait_until(is_reached, what=describe, limit_seconds=limit_seconds)
+        return status
+
+    def await_back(self, survivors: int) -> None:
         self.until(
-            lambda s: bool(s["backend"]["reachable"]) and s["survivors"]["back"] >= survivors, timeout_seconds
+            lambda s: bool(s["backend"]["reachable"]) and s["survivors"]["back"] >= survivors, RETURN_SECONDS
         )
 
     # -- what runs on it -------------------------------------------------------------------------
@@ -126,7 +131,7 @@ class HopNode:
         tier = self.meta_tier
         tier.enter = self.enter
         unit = tier.start_meta(wait=False, **more)
-        wait_until(lambda: self.healthy(unit), what=f"/health of {self.name} says ok", limit_seconds=15.0)
+        wait_until(lambda: self.healthy(unit), what=f"/health of {self.name} says ok")
         return unit
 
     def healthy(self, unit: Unit) -> bool:
@@ -165,10 +170,11 @@ class HopNode:
 
 
 class HopCluster:
-    """Nodes a, b and perhaps c. ``lab`` says where; without one they are 127.0.0.1 to 127.0.0.3."""
+    """Nodes a, b and perhaps c. ``lab`` says where; without one they have loopback addresses."""
 
     def __init__(self, folder: Path, driver: EmulatedDriver, count: int, lab: NetLab | None) -> None:
         self.folder, self.driver, self.lab = folder, driver, lab
+        self.loopback = Loopback()
         self.authority = Authority(folder / "certificates")
         self.tier = RealTier(folder / "tier-1", driver)
         self.nodes: list[HopNode] = []

@@ -95,4 +95,4 @@ def await_roles(tier: RealTier, front: Endpoint, roles: dict[int, str]) -> None:
         wait_until(are_as_before, what=f"roles are {roles}", limit_seconds=5.0)
     except AssertionError:
         front.do("cut")  # as kvtierd does after two seconds
-        wait_until(are_as_before, what=f"roles are {roles}, after a cut", limit_seconds=10.0)
+        wait_until(are_as_before, what=f"roles are {roles}, after a cut")

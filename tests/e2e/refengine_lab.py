@@ -92,5 +92,4 @@ class Engine:
         wait_until(
             lambda: self.metric("refengine:l3_saved_blocks_total") >= blocks,
             what=f"{blocks} blocks are saved",
-            limit_seconds=10,
         )

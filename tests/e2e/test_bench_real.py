@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import json
 import random
-import subprocess
-import sys
 
 import pytest
 
-from kvtierd.workload.demo import DemoNode
 from kvtierd.workload.load.results import read_requests
+from tests.support.nodes import RealNode
 
 pytestmark = [pytest.mark.workload, pytest.mark.real, pytest.mark.timeout(240)]
 # An L1 of a few prompts, so that repeats come from the pool; prompts of some seconds' worth of words.
-ENGINE = 'plugin = "refengine"\nargs = { l1 = "20MiB" }\n'
-SMALL = ENGINE.replace("20MiB", "9MiB")
+SETTINGS = {"pool": {"dram": "512MiB"}, "engine": {"ref": {"args": {"l1": "20MiB"}}}}
+SMALLER_L1 = {"engine": {"ref": {"args": {"l1": "9MiB"}}}}
 PROMPTS, LENGTH = 6, 1500
 WORDS = "river stone winter garden letter silver window market simple bridge".split()
 
@@ -26,10 +24,7 @@ def question(number: int) -> str:
 
 
 def bench(node, *arguments):
-    return subprocess.run(
-        [sys.executable, "-m", "kvtierd.cli", "--settings", str(node.settings), "bench", *map(str, arguments)],
-        capture_output=True, text=True, timeout=150,
-    )  # fmt: skip
+    return node.kvtierctl("bench", *map(str, arguments))
 
 
 def test_every_prompt_twice(tmp_path):
@@ -38,7 +33,7 @@ def test_every_prompt_twice(tmp_path):
     dataset.write_text(
         "".join(json.dumps({"question": q, "answer": ""}) + "\n" for q in questions + questions[::-1])
     )
-    with DemoNode(lambda _: None, engine=ENGINE, orderly=False) as node:
+    with RealNode(SETTINGS) as node:
         run = ["run", "--dataset", dataset, "--concurrency", 1, "--max-tokens", 4, "--warm-up", 1]
         done = bench(node, *run, "--engine", "ref", "--output", tmp_path / "first", "--json")
         assert done.returncode == 0, done.stdout + done.stderr
@@ -72,7 +67,7 @@ def test_the_three_modes_of_one_engine(tmp_path):
     dataset.write_text(
         "".join(json.dumps({"question": question(n)[:700], "answer": ""}) + "\n" for n in range(3))
     )
-    with DemoNode(lambda _: None, engine=SMALL, orderly=False) as node:
+    with RealNode(SETTINGS, SMALLER_L1) as node:
         before = node.client.get_plan().plan_json
         asked = [
             "compare",

@@ -6,19 +6,22 @@ import json
 import os
 import random
 import signal
-import subprocess
-import sys
 import threading
 import time
 import urllib.request
 
 import pytest
 
-from kvtierd.workload.demo import DemoNode
+from tests.support.nodes import RealNode
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.workload, pytest.mark.real, pytest.mark.timeout(900)]
-ENGINE = 'plugin = "refengine"\nl3_switch = true\nargs = { preset = "%s", prefix-cache = "off", l3-call-limit = "30s" }\n'
 STALL_SECONDS = 0.4
+
+
+def node_with(preset):
+    args = {"preset": preset, "prefix-cache": "off", "l3-call-limit": "30s"}
+    return RealNode({"pool": {"dram": "512MiB"}, "engine": {"ref": {"l3_switch": True, "args": args}}})
 
 
 def ask(node, number):
@@ -35,14 +38,13 @@ def ask(node, number):
 
 
 def shown(node):
-    command = [sys.executable, "-m", "kvtierd.cli", "--settings", str(node.settings), "status"]
-    text = subprocess.run(command, capture_output=True, text=True, timeout=60).stdout
+    text = node.kvtierctl("status").stdout
     print(text)
     return text
 
 
 def test_a_pool_that_pays():
-    with DemoNode(lambda _: None, engine=ENGINE % "base", orderly=False) as node:
+    with node_with("base") as node:
         savings = []
         for number in range(80):
             savings.append(ask(node, number) - ask(node, number))
@@ -58,7 +60,7 @@ def test_a_pool_that_pays():
 
 
 def test_slow_lookups_outweigh_the_hits_without_a_trial():
-    with DemoNode(lambda _: None, engine=ENGINE % "tiny", orderly=False) as node:
+    with node_with("tiny") as node:
         (meta,) = (unit.pid for unit in node.status().units if unit.kind == "meta")
         assert meta
         for number in range(160):
@@ -73,7 +75,7 @@ def test_slow_lookups_outweigh_the_hits_without_a_trial():
 
 
 def test_a_pool_that_harms():
-    with DemoNode(lambda _: None, engine=ENGINE % "tiny", orderly=False) as node:
+    with node_with("tiny") as node:
         (meta,) = (unit.pid for unit in node.status().units if unit.kind == "meta")
         assert meta
         for batch in range(5):
@@ -91,7 +93,6 @@ def test_a_pool_that_harms():
         assert "the pool harms" in shown(node)
         assert benefit.miss_cost_seconds > STALL_SECONDS / 2
         assert "kvtierctl l3 detach engine-ref" in benefit.advice
-        deadline = time.monotonic() + 30
-        while not any(benefit.advice in event.message for event in node.client.events()):
-            assert time.monotonic() < deadline, "no warning"
-            time.sleep(0.5)
+        wait_until(
+            lambda: any(benefit.advice in event.message for event in node.client.events()), what="a warning"
+        )

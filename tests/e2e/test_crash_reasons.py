@@ -7,8 +7,7 @@ import sys
 
 import pytest
 
-from kvtierd.workload.demo import DemoNode
-from tests.support.demo_node import quiet
+from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
@@ -37,14 +36,19 @@ elif name == "sglang":
 def test_the_first_error_is_the_reason(tmp_path):
     (python := tmp_path / "python3").write_text(ENGINE)
     python.chmod(0o755)
-    engines = "".join(
-        f'[[engine]]\nname = "{name}"\nplugin = "{plugin}"\nmodel = "m"\npython = "{python}"\nport = {18113 + device}\n'
-        f'devices = [{device}]\nargs.l3 = "off"\nenv.CRASH = "{name}"\n'
-        for device, (name, plugin) in enumerate(
-            (("flood", "vllm-ascend"), ("advice", "vllm-ascend"), ("sglang", "sglang"))
-        )
-    )
-    node = DemoNode(quiet, pool="64MiB", orderly=False, wait=False, extra=engines)
+    plugins = {"flood": "vllm-ascend", "advice": "vllm-ascend", "sglang": "sglang"}
+    engines = {
+        name: {
+            "plugin": plugin,
+            "model": "m",
+            "python": python,
+            "devices": [device],
+            "args": {"l3": "off"},
+            "env": {"CRASH": name},
+        }
+        for device, (name, plugin) in enumerate(plugins.items())
+    }
+    node = RealNode({"engine": engines}, wait=False)
 
     def first_ends():
         ends = [e for e in reversed(list(node.client.events())) if e.kind in {"backoff", "failed"}]

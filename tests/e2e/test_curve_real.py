@@ -1,23 +1,22 @@
 """The live hit-rate curve with the real daemon, endpoint, MemCache and the reference engine."""
 
 import json
-import re
 import urllib.request
 
 import pytest
 
-from kvtierd.workload.demo import DemoNode
-from tests.support.demo_node import ask, kvtierctl, quiet
+from tests.support.demo_node import ask, kvtierctl
+from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
 
-ENGINE = 'plugin = "refengine"\nargs = { preset = "tiny", l1 = "640KiB" }\n'
+SETTINGS = {"pool": {"dram": "8MiB"}, "engine": {"ref": {"args": {"preset": "tiny", "l1": "640KiB"}}}}
 PROMPTS = [f"{n} " + "alpha beta " * 80 for n in range(10)]
 
 
 def test_status_page_and_metrics_show_that_half_the_pool_would_lose_the_hits():
-    with DemoNode(quiet, pool="8MiB", engine=ENGINE, orderly=False) as node:
+    with RealNode(SETTINGS) as node:
         assert node.status().curve.reason == "little-traffic"
 
         def predicted():
@@ -31,7 +30,7 @@ def test_status_page_and_metrics_show_that_half_the_pool_would_lose_the_hits():
         assert [rates[factor] for factor in (0.5, 1, 2, 4)] == pytest.approx([0, 1, 1, 1], abs=0.025)
         print(shown := kvtierctl(node, "status"))
         assert "0.5x 0%" in shown
-        address = re.search(r'exporter = "(.*)"', node.settings.read_text())[1]
+        address = node.read_settings()["observe"]["exporter"]
 
         def fetch(path):
             with urllib.request.urlopen(f"http://{address}/{path}", timeout=10) as answer:

@@ -11,7 +11,7 @@ import time
 
 import pytest
 
-from kvtierd.workload.demo import DemoNode
+from tests.support.nodes import RealNode
 from tests.support.real_tier import RealTier
 
 pytestmark = [pytest.mark.workload, pytest.mark.real, pytest.mark.timeout(1800)]
@@ -20,12 +20,11 @@ POOL_MIB = 128
 REQUESTS = 12_000
 DOCUMENTS = 2500
 # Seconds of traffic stand for hours: MemCache would evict only every 5 s, and keep what was read in the last 10 s.
-SETTINGS = """
-[meta.conf]
-"ock.mmc.evict_check_interval_seconds" = "0"
-[policy]
-dry_run = true
-"""
+SETTINGS = {
+    "meta": {"lease_ttl": "1ms", "conf": {"ock.mmc.evict_check_interval_seconds": "0"}},
+    "policy": {"dry_run": True},
+    "engine": None,
+}
 
 
 def prompts():
@@ -60,10 +59,7 @@ def serve(scheduler, worker):
 
 def run(driver, pool_mib):
     """The real hit rate, and the daemon's curve."""
-    node = DemoNode(lambda _: None, pool=f"{pool_mib}MiB", orderly=False)
-    settings = node.settings.read_text().replace("[meta]\n", '[meta]\nlease_ttl = "1ms"\n')
-    node.settings.write_text(settings.partition("[[engine]]")[0] + SETTINGS)
-    with node:
+    with RealNode(SETTINGS, {"pool": {"dram": f"{pool_mib}MiB"}}) as node:
         tier = RealTier(node.directory / "run" / "emulation", driver)
         tier.join(node)
         try:

@@ -14,8 +14,8 @@ import pytest
 from kvtierd.base.liveness import is_running
 from kvtierd.control.client import ControlClient
 from kvtierd.errors import KvtierError
-from kvtierd.workload.demo import DemoNode
-from tests.support.demo_node import TEXT, ask, kvtierctl, quiet, told, units
+from tests.support.demo_node import TEXT, ask, kvtierctl, told, units
+from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 @pytest.fixture
 def node():
-    with DemoNode(quiet, pool="64MiB", orderly=False) as running:
+    with RealNode() as running:
         yield running
 
 
@@ -64,15 +64,16 @@ def test_a_hung_meta_service_is_seen_and_replaced(node):
 def test_broken_settings_leave_everything_running(node):
     before = {n: u.pid for n, u in units(node).items()}
     good = node.settings.read_text()
-    node.settings.write_text(good.replace('dram = "64MiB"', 'dram = "64 apples"'))
+    node.configure({"pool": {"dram": "64 apples"}})
     with pytest.raises(KvtierError, match="apples"):
         node.client.reload(restart_changed=True)
     assert any("apples" in p for p in node.status().problems)
     node.stop_daemon()
     # A new daemon cannot start on broken settings; it says so and touches nothing.
     node.start_daemon()
-    assert node._daemon.wait(20) == 1
-    assert "apples" in (node.directory / "kvtierd.log").read_text()
+    wait_until(lambda: not node.alive)
+    assert node.stop_daemon() == 1
+    assert "apples" in node.log()
     assert all(is_running(pid) for pid in before.values())
     node.settings.write_text(good)
     node.start_daemon()
@@ -82,8 +83,7 @@ def test_broken_settings_leave_everything_running(node):
 
 def test_a_refused_plan_leaves_everything_running(node):
     before = {n: u.pid for n, u in units(node).items()}
-    good = node.settings.read_text()
-    node.settings.write_text(good.replace('host_reserve = "256MiB"', 'host_reserve = "100TiB"'))
+    node.configure({"pool": {"host_reserve": "100TiB"}})
     with pytest.raises(KvtierError, match="leave the host"):
         node.client.reload(restart_changed=True)
     node.stop_daemon()
@@ -97,9 +97,7 @@ def test_without_any_plan_the_running_units_are_known_and_can_be_stopped(node):
     before = {name: u.pid for name, u in units(node).items()}
     node.stop_daemon()
     (node.directory / "state" / "plan.json").write_bytes(b"")
-    node.settings.write_text(
-        node.settings.read_text().replace("emulated", "300I-A2")
-    )  # which this host is not
+    node.configure({"node": {"series": "300I-A2"}})  # which this host is not
     node.start_daemon()
     wait_until(lambda: all(u.state == "ready" for u in units(node).values()) and told(node))
     assert {name: u.pid for name, u in units(node).items()} == before

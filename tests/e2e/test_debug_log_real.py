@@ -4,18 +4,15 @@ import json
 
 import pytest
 
-from kvtierd.workload.demo import DemoNode
-from tests.support.demo_node import quiet
+from tests.support.nodes import RealNode
 
 pytestmark = pytest.mark.real
 
 
 def test_it_explains_a_restart_from_the_request_to_ready():
-    node = DemoNode(quiet, pool="32MiB", orderly=False)
-    node.settings.write_text(node.settings.read_text().replace("[daemon]", '[daemon]\nlog_level = "debug"'))
-    with node:
+    with RealNode({"pool": {"dram": "32MiB"}, "daemon": {"log_level": "debug"}}) as node:
         node.restart_engine()
-        lines = [json.loads(line) for line in (node.directory / "kvtierd.log").read_text().splitlines()]
+        lines = [json.loads(line) for line in node.log().splitlines()]
 
     assert [line for line in lines if line["event"] == "task.failed"] == []
     steps = [line for line in lines if line.get("unit") == "kvtier-engine-ref" and line["level"] == "debug"]

@@ -115,11 +115,7 @@ def test_calls_in_flight_end_as_misses_and_leases_count_as_reads(
     meta.signal(signal.SIGSTOP)
     calls = [client.submit(op, keys=keys) for op in ("exist_many", "lease_many")]
     if fault == "dies":
-        wait_until(
-            lambda: (counters()["lookups"], counters()["reads"]) == (3, 6),
-            what="both are in flight",
-            limit_seconds=10,
-        )
+        wait_until(lambda: (counters()["lookups"], counters()["reads"]) == (3, 6), what="both are in flight")
         meta.kill()
     assert [call.result(10)["result"] for call in calls] == [[0, 0, 0], [not_found] * 3]
 
@@ -182,7 +178,7 @@ def test_an_early_joiner_waits_and_joins(real_tier: RealTier, endpoint: Callable
     meta.kill()
     joiner = real_tier.client(init=False, device=0)
     joining = joiner.submit("init", device=0, init_bm=True)  # while nobody is there
-    wait_until(lambda: front.status()["waiting"] >= 1, what="the joiner waits", limit_seconds=10.0)
+    wait_until(lambda: front.status()["waiting"] >= 1, what="the joiner waits")
     real_tier.start_meta()
     front.await_back(2)
     await_roles(real_tier, front, roles)

@@ -15,8 +15,8 @@ import pytest
 
 from kvtierd.base.liveness import is_running
 from kvtierd.errors import KvtierError
-from kvtierd.workload.demo import DemoNode, free_ports
 from kvtierd.workload.stream import complete
+from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
@@ -25,10 +25,8 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 @pytest.fixture
 def pair():
     """Two engines of one group."""
-    port = free_ports(1)[0]
-    extra = f'group = "g"\n[[engine]]\nname = "two"\nplugin = "refengine"\ngroup = "g"\nport = {port}\n'
-    with DemoNode(lambda _: None, pool="64MiB", extra=extra, orderly=False) as node:
-        yield node, (node.engine_port, port)
+    with RealNode({"engine": {"ref": {"group": "g"}, "two": {"plugin": "refengine", "group": "g"}}}) as node:
+        yield node, (node.engine_port, node.port_of("two"))
 
 
 def states(node):
@@ -66,23 +64,20 @@ def test_a_rolling_restart_keeps_one_of_the_group_ready_and_fails_no_request(pai
     threads = [threading.Thread(target=load), threading.Thread(target=watch)]
     for thread in threads:
         thread.start()
-    text = node.settings.read_text()
-    node.settings.write_text(
-        text.replace('plugin = "refengine"\n', 'plugin = "refengine"\nargs = { max-queue = 7 }\n')
-    )
+    node.configure({"engine": {name: {"args": {"max-queue": 7}} for name in before}})
     reply = node.client.reload(restart_changed=True)
     assert sorted(reply.stale_units) == ["kvtier-engine-ref", "kvtier-engine-two"]
-    deadline = time.monotonic() + 90
-    while time.monotonic() < deadline:
+
+    def have_both_restarted():
         now = pids(node)
-        if all(now[n] not in {0, before[n]} for n in before) and set(states(node).values()) == {"ready"}:
-            break
-        time.sleep(0.2)
-    else:
-        raise AssertionError(f"not both restarted: {before} {pids(node)} {states(node)}")
-    stop.set()
-    for thread in threads:
-        thread.join()
+        return all(now[n] not in {0, before[n]} for n in before) and set(states(node).values()) == {"ready"}
+
+    try:
+        wait_until(have_both_restarted, 90, "both have restarted", max_poll_seconds=0.2)
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join()
     assert both_down == []
     assert failures == []
 
@@ -117,23 +112,20 @@ def test_an_engine_that_hangs_but_keeps_its_port_open_is_degraded_and_a_stop_lea
     node, _ = pair
     pid = pids(node)["two"]
     os.kill(pid, signal.SIGSTOP)
-    deadline = time.monotonic() + 20
-    while states(node)["two"] == "ready":
-        assert time.monotonic() < deadline
-        time.sleep(0.2)
+    wait_until(lambda: states(node)["two"] != "ready", what="the hang is noticed", limit_seconds=20)
     assert any("two" in p for p in node.status().problems)
     node.client.control_unit("two", "ACTION_STOP", 60.0)
     assert not is_running(pid)
     assert states(node)["ref"] == "ready"
 
 
-L3_ENGINE = 'plugin = "refengine"\nl3_switch = true\nargs = { l1 = "8MiB" }\n'
+L3_ENGINE = {"plugin": "refengine", "l3_switch": True, "args": {"l1": "8MiB"}}
 
 
 @pytest.fixture
 def switchable():
     """One engine whose L3 can be taken off and on."""
-    with DemoNode(lambda _: None, pool="64MiB", engine=L3_ENGINE, orderly=False) as node:
+    with RealNode({"engine": {"ref": L3_ENGINE}}) as node:
         yield node
 
 
@@ -159,13 +151,13 @@ def remark(node):
 
 def until_l3_hits(node, prompt):
     """Saves come behind the request, and a tier that was just attached is asked again at once."""
-    deadline = time.monotonic() + 15
-    while time.monotonic() < deadline:
+
+    def digest_of_a_hit():
         tokens, digest = ask_cold(node, prompt)
-        if tokens:
-            return digest
-        time.sleep(0.2)
-    raise AssertionError("the pool never had it")
+        return digest if tokens else None
+
+    # Less than the 32 s after which MemCache would recover by itself.
+    return wait_until(digest_of_a_hit, what="the pool has the prompt", max_poll_seconds=0.2, limit_seconds=15)
 
 
 def test_l3_is_taken_off_and_on_while_requests_are_served(switchable):
@@ -234,29 +226,20 @@ def test_a_new_daemon_knows_what_was_taken_off_and_a_new_run_of_the_engine_has_i
 @pytest.mark.parametrize("endpoint", ["relay", "direct"])
 def test_an_engine_shares_its_own_memory_again_after_it_was_taken_off(endpoint):
     """For 32 s after a new MetaService, MemCache does not tell the other engine that this memory is gone."""
-    port = free_ports(1)[0]
-    node = DemoNode(
-        lambda _: None,
-        pool="128MiB",
-        engine=L3_ENGINE,
-        extra=f'[[engine]]\nname = "two"\nport = {port}\n{L3_ENGINE}',
-        orderly=False,
-    )
-    text = node.settings.read_text().replace("[meta]\n", f'[meta]\nendpoint = "{endpoint}"\n')
-    node.settings.write_text(text.replace("[pool]\n", '[pool]\nplacement = "engine"\n'))
-    with node:
-        other = types.SimpleNamespace(engine_port=port)
+    settings = {
+        "pool": {"dram": "128MiB", "placement": "engine"},
+        "meta": {"endpoint": endpoint},
+        "engine": {"ref": L3_ENGINE, "two": L3_ENGINE},
+    }
+    with RealNode(settings) as node:
+        other = types.SimpleNamespace(engine_port=node.port_of("two"))
         for _ in range(6):  # without an endpoint, only a restart brings back a lost role report
             node.client.control_unit("meta", "ACTION_RESTART", 60.0)
             with contextlib.suppress(AssertionError):
                 wait_until(lambda: not node.status().problems, what="the pool is ready", limit_seconds=12)
                 break
         node.wait_ready()
-        try:
-            until_l3_hits(node, "back again " * 40)
-        except AssertionError as error:
-            error.add_note(f"{node.status()}\n{list(node.client.events())[-20:]}")
-            raise
+        until_l3_hits(node, "back again " * 40)
         for on in (False, True):
             node.client.switch_l3("ref", on=on, wait_seconds=20)
         prompt = "in its new memory " * 30

@@ -7,9 +7,8 @@ import sys
 import pytest
 
 from kvtierd.errors import KvtierError
-from kvtierd.workload.demo import DemoNode
-from tests.support.demo_node import kvtierctl, quiet, told, units
-from tests.support.gateway_lab import edit_settings
+from tests.support.demo_node import kvtierctl, told, units
+from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
@@ -32,9 +31,7 @@ def planning_node(tmp_path):
     python = tmp_path / "python"
     python.write_text(SLOW_PYTHON.format(python=sys.executable))
     python.chmod(0o755)
-    node = DemoNode(quiet, pool="64MiB", wait=False, orderly=False)
-    edit_settings(node, "[meta]\n", f'[meta]\npython = "{python}"\n')
-    with node:
+    with RealNode({"meta": {"python": python}}, wait=False) as node:
         wait_until(lambda: is_planning(node))
         yield node
 
@@ -56,9 +53,7 @@ def test_a_verb_that_may_not_wait_says_that_there_are_no_units_yet(planning_node
 
 
 def test_without_a_plan_nothing_starts_and_there_is_nothing_to_stop():
-    node = DemoNode(quiet, pool="64MiB", wait=False, orderly=False)
-    edit_settings(node, "[meta]\n", '[meta]\npython = "/nowhere/python"\n')
-    with node:
+    with RealNode({"meta": {"python": "/nowhere/python"}}, wait=False) as node:
         wait_until(lambda: told(node))
         error = json.loads(kvtierctl(node, "start", "--all", "--json", code=1))["error"]
         assert error["code"] == "plan.none"

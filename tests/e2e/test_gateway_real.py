@@ -8,8 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import Load, errors, reference_texts
-from tests.support.gateway_lab import GatewayNode, kvtierctl, replace_gateway
+from tests.support.gateway_lab import GatewayNode, replace_gateway
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
@@ -18,7 +19,7 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 @pytest.fixture
 def node() -> Iterator[GatewayNode]:
     # Round robin, so that an engine that is listed at the wrong time does get requests.
-    with GatewayNode(gateway='policy = "round_robin"') as started:
+    with GatewayNode({"gateway": {"policy": "round_robin"}}) as started:
         yield started
 
 

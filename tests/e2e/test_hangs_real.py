@@ -1,14 +1,13 @@
 """A real daemon, and a reference engine whose compute thread deadlocks behind a green /health."""
 
 import os
-import subprocess
-import sys
 import urllib.request
 
 import pytest
 from kvtierd_refengine.plugin import RefengineDriver
 
-from kvtierd.workload.demo import REFERENCE_ENGINE, DemoNode
+from tests.support.demo_node import kvtierctl
+from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
@@ -27,22 +26,15 @@ if sys.orig_argv[3:5] == ["-m", "kvtierd_refengine.server"]:
 """
 
 
-def kvtierctl(node, *argv):
-    command = [sys.executable, "-m", "kvtierd.cli", "--settings", str(node.settings), *argv]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
-    print(done.stdout, done.stderr)
-    return done.returncode
-
-
 @pytest.fixture
 def node(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(FAULT)
-    engine = f"""{REFERENCE_ENGINE}idle_probe = "0.5s"
-args = {{ preset = "tiny", drain = "0s" }}
-env = {{ PYTHONPATH = "{tmp_path}", TRIGGER = "{tmp_path}/trigger", OPENBLAS_NUM_THREADS = "1" }}
-"""
-    extra = '[policy]\nengine_hung = "4s"\n'
-    with DemoNode(lambda _: None, pool="64MiB", orderly=False, engine=engine, extra=extra) as running:
+    engine = {
+        "idle_probe": "0.5s",
+        "args": {"preset": "tiny", "drain": "0s"},
+        "env": {"PYTHONPATH": tmp_path, "TRIGGER": tmp_path / "trigger", "OPENBLAS_NUM_THREADS": "1"},
+    }
+    with RealNode({"engine": {"ref": engine}, "policy": {"engine_hung": "4s"}}) as running:
         yield running
 
 
@@ -57,12 +49,11 @@ def test_probes_disturb_nothing_and_find_a_deadlock(node, tmp_path):
     pid = engine().pid
     wait_until(lambda: asked_tokens() > 64, 90, "more probes than the proof of readiness could explain")
     assert next(t for t in node.status().tiers if t.name == "L1").query_tokens <= 16
-    assert kvtierctl(node, "verify", "ref", "--length", "700") == 0
+    kvtierctl(node, "verify", "ref", "--length", "700")
     assert engine().pid == pid
 
     (tmp_path / "trigger").touch()
     wait_until(lambda: (unit := engine()).pid != pid and unit.state == "ready", 150, "a new run")
-    kvtierctl(node, "events")
     (event,) = (e for e in node.client.events() if e.kind == "engine.hung")
     (dump,) = (node.directory / "logs" / "stacks").glob("*/*.txt")
     assert str(dump) in event.message

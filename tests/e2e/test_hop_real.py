@@ -28,6 +28,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.real]
 
 LONGEST_CALL_SECONDS = 1.0
 GET_ROUND_TRIPS = 3
+RELEASE = pytest.mark.release
+ATTEMPTS = [0, pytest.param(1, marks=RELEASE)]
 Make = Callable[..., HopCluster]
 
 
@@ -109,9 +111,7 @@ def check_values(client: RawClient, keys: list[str], *, ok_at_least: float = 0.0
 def restart_pool(cluster: HopCluster, node: HopNode, pool: Unit, *, device: int, proxies: int) -> Unit:
     """Starts a stranded pool holder anew, when everybody else has its role: who joins earlier is not seen by them."""
     wait_until(
-        lambda: cluster.a.roles() == ["provider"] + ["proxy"] * proxies,
-        what="the others have their roles",
-        limit_seconds=10.0,
+        lambda: cluster.a.roles() == ["provider"] + ["proxy"] * proxies, what="the others have their roles"
     )
     pool.kill()
     node.until(lambda s: s["stranded"] == 0)
@@ -119,7 +119,7 @@ def restart_pool(cluster: HopCluster, node: HopNode, pool: Unit, *, device: int,
     return node.start_pool(device=device)
 
 
-@pytest.mark.parametrize("netns", [False, True])
+@pytest.mark.parametrize("netns", [False, pytest.param(True, marks=RELEASE)])
 def test_a_client_on_another_node_joins_writes_and_reads(make: Make, netns: bool) -> None:
     cluster = make(2, netns=netns)
     pool = cluster.b.start_pool()
@@ -146,7 +146,7 @@ def test_a_client_on_another_node_joins_writes_and_reads(make: Make, netns: bool
     assert near.get_into("a", size=SIZE) == "ok"
 
 
-@pytest.mark.parametrize("attempt", range(2))
+@pytest.mark.parametrize("attempt", ATTEMPTS)
 def test_the_metaservice_is_killed(make: Make, attempt: int) -> None:
     cluster = make(2, purge_on_unclean=False)
     cluster.a.start_pool()
@@ -161,7 +161,7 @@ def test_the_metaservice_is_killed(make: Make, attempt: int) -> None:
         node.await_back(3)
     for load in (far, near):
         load.hits_after(healthy)
-    wait_until(lambda: cluster.a.roles() == roles, what="everybody has its role", limit_seconds=6.0)
+    wait_until(lambda: cluster.a.roles() == roles, what="everybody has its role")
     print(f"\nall back {time.monotonic() - healthy:.2f} s after /health")
     time.sleep(1.0)
     for load in (far, near):
@@ -183,9 +183,7 @@ def test_a_purge_is_waited_for_on_all_nodes(make: Make) -> None:
     cluster.meta = cluster.a.start_meta()
     for node, survivors in ((cluster.a, 1), (cluster.b, 2)):
         node.await_back(survivors)
-    wait_until(
-        lambda: "key" in cluster.a.ask(MetaClient.keys), what="the key was replayed", limit_seconds=5.0
-    )
+    wait_until(lambda: "key" in cluster.a.ask(MetaClient.keys), what="the key was replayed")
     cluster.b.do("serve")  # too early: the master has not said so
     assert (far.exist("key"), near.exist("key")) == (0, 0)
     assert far.put("other", size=SIZE) != 0
@@ -193,8 +191,8 @@ def test_a_purge_is_waited_for_on_all_nodes(make: Make) -> None:
     assert (far.exist("key"), near.exist("key")) == (1, 1)
 
 
-@pytest.mark.parametrize("attempt", range(2))
-@pytest.mark.parametrize("relay_processes", [1, 2])
+@pytest.mark.parametrize("attempt", ATTEMPTS)
+@pytest.mark.parametrize("relay_processes", [1, pytest.param(2, marks=RELEASE)])
 def test_the_masters_endpoint_is_killed(make: Make, attempt: int, relay_processes: int) -> None:
     cluster = make(2, relay_processes=relay_processes)
     cluster.a.start_pool()
@@ -232,7 +230,9 @@ def test_the_masters_endpoint_stops_only_after_a_replication(make: Make) -> None
     wait_until(lambda: far.get_into("key", size=SIZE) == "ok", what="the key is back", limit_seconds=20.0)
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+@pytest.mark.parametrize(
+    "number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=RELEASE)], ids=["killed", "frozen"]
+)
 def test_a_failed_relay_process_costs_no_memory(make: Make, number: int) -> None:
     cluster = make(2, relay_processes=2)
     cluster.b.start_pool()
@@ -241,7 +241,7 @@ def test_a_failed_relay_process_costs_no_memory(make: Make, number: int) -> None
     time.sleep(1.2)
     for relay in cluster.a.do("status")["inbound"]["relay_processes"]:  # one has the pool holder's links
         os.kill(relay["pid"], number)
-    cluster.a.until(lambda s: s["inbound"]["relay_failures"] == 2)
+    cluster.a.until(lambda s: s["inbound"]["relay_failures"] == 2, limit_seconds=10)
     far.hits_after(time.monotonic())
     for node, survivors in ((cluster.a, 1), (cluster.b, 3)):
         node.await_back(survivors)
@@ -261,7 +261,7 @@ def test_a_short_blackhole_costs_misses_and_nothing_else(make: Make) -> None:
     roles, links = cluster.a.roles(), cluster.a.do("status")["inbound"]["peers"][0]["links_total"]
     assert cluster.lab is not None
     cluster.lab.blackhole(1)
-    status = cluster.b.until(lambda s: s["silent"] >= 2 and not s["backend"]["reachable"])
+    status = cluster.b.until(lambda s: s["silent"] >= 2 and not s["backend"]["reachable"], limit_seconds=10)
     assert (status["mode"], status["backend"]["deaths"]) == ("serve", 0)
     time.sleep(4.0)
     cluster.lab.heal(1)
@@ -298,11 +298,7 @@ def test_the_masters_node_is_lost_and_another_takes_over(make: Make) -> None:
     for node in (cluster.b, cluster.c):
         assert node.do("status")["mode"] == "recover"
     assert far.lookup.exist_many(far.keys) == [0] * len(far.keys)  # not purged yet
-    wait_until(
-        lambda: taken.roles().count("provider") == 2,
-        what="the pool holders have their roles",
-        limit_seconds=6.0,
-    )
+    wait_until(lambda: taken.roles().count("provider") == 2, what="the pool holders have their roles")
     cluster.open_up([cluster.c, cluster.b])
     far.hits_after(served)
     print(f"\nhits {time.monotonic() - served:.2f} s after the new MetaService was told of")
@@ -337,6 +333,7 @@ def test_a_master_that_others_have_left_serves_nobody(make: Make) -> None:
     assert (near.exist("key"), far.get_into("key", size=SIZE)) == (1, "ok")
 
 
+@pytest.mark.release
 def test_a_planned_change_of_master(make: Make) -> None:
     cluster = make(3)
     cluster.a.start_pool()
@@ -350,11 +347,7 @@ def test_a_planned_change_of_master(make: Make) -> None:
     cluster.follow(cluster.c, 2)
     for node in (cluster.a, cluster.b):
         node.await_back(3)
-    wait_until(
-        lambda: cluster.c.roles().count("provider") == 2,
-        what="the pool holders have their roles",
-        limit_seconds=6.0,
-    )
+    wait_until(lambda: cluster.c.roles().count("provider") == 2, what="the pool holders have their roles")
     cluster.open_up()
     for load in (far, near):
         load.hits_after(moved)
@@ -402,7 +395,7 @@ def test_a_node_that_was_away_for_too_long(make: Make) -> None:
         return len(cluster.a.ask(MetaClient.segments)) == 2
 
     assert not cluster.a.do("unmount", 0), "its provider is there"
-    wait_until(lost_memory_is_dropped, limit_seconds=20.0)
+    wait_until(lost_memory_is_dropped)
     check_values(near.full, far.keys, ok_at_least=1.0)
 
 
@@ -425,7 +418,10 @@ def test_another_nodes_endpoint_is_killed(make: Make) -> None:
     check_values(near.full, [f"x{n}" for n in range(20)], ok_at_least=1.0)
 
 
-@pytest.mark.parametrize("fault", ["loss", "deaf-master", "deaf-node", "cable"])
+@pytest.mark.parametrize(
+    "fault",
+    ["loss", "deaf-master", pytest.param("deaf-node", marks=RELEASE), pytest.param("cable", marks=RELEASE)],
+)
 def test_a_bad_network_blocks_nobody(make: Make, fault: str) -> None:
     if fault != "cable" and (why := netns_lab.why_no_filter()):
         pytest.skip(why)

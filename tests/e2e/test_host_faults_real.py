@@ -16,8 +16,8 @@ import pytest
 
 from kvtierd.emulator.memory import shm_dir_for
 from kvtierd.errors import KvtierError
-from kvtierd.workload.demo import DemoNode
-from tests.support.demo_node import quiet, told, units, was_started_with
+from tests.support.demo_node import told, units, was_started_with
+from tests.support.nodes import RealNode
 from tests.support.real_tier import RealTier
 from tests.support.waiting import wait_until
 
@@ -29,24 +29,16 @@ def test_a_taken_port_is_named_with_its_owner():
     taken.bind(("127.0.0.1", 0))
     taken.listen()
     port = taken.getsockname()[1]
-    with taken:
-        node = DemoNode(quiet, pool="64MiB", wait=False, orderly=False)
-        text = node.settings.read_text()
-        node.settings.write_text(
-            text.replace(f"metrics_port = {node.metrics_port}", f"metrics_port = {port}")
-        )
-        with node:
-            problems = wait_until(lambda: told(node))
-            assert f"port {port}" in problems[0]
-            assert f"(pid {os.getpid()})" in problems[0]
+    with taken, RealNode({"meta": {"metrics_port": port}}, wait=False) as node:
+        problems = wait_until(lambda: told(node))
+        assert f"port {port}" in problems[0]
+        assert f"(pid {os.getpid()})" in problems[0]
 
 
 def test_a_missing_wheel_is_said_and_nothing_hangs(tmp_path):
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(tmp_path / "bare")], check=True)
     python = tmp_path / "bare" / "bin" / "python"
-    node = DemoNode(quiet, pool="64MiB", wait=False, orderly=False)
-    node.settings.write_text(node.settings.read_text().replace("[meta]\n", f'[meta]\npython = "{python}"\n'))
-    with node:
+    with RealNode({"meta": {"python": python}}, wait=False) as node:
         problems = wait_until(lambda: told(node))
         assert "MemCache was not found" in problems[0]
         assert str(python) in problems[0]
@@ -120,10 +112,7 @@ def test_a_full_disk_in_the_state_directory(tmp_path):
     state.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=512k", "tmpfs", str(state)], check=True)
     try:
-        node = DemoNode(quiet, pool="64MiB", wait=False, orderly=False)
-        text = node.settings.read_text()
-        node.settings.write_text(text.replace(f'state = "{node.directory}/state"', f'state = "{state}"'))
-        with node:
+        with RealNode({"paths": {"state": state}}, wait=False) as node:
             wait_until(lambda: node.status().units or node.status().problems)
             with (
                 (state / "filler").open("wb", buffering=0) as filler,
@@ -131,8 +120,8 @@ def test_a_full_disk_in_the_state_directory(tmp_path):
             ):
                 while True:
                     filler.write(b"x" * 512)
+            node.configure({"pool": {"dram": "96MiB"}})
             with pytest.raises(KvtierError, match="no space") as raised:
-                node.settings.write_text(node.settings.read_text().replace("64MiB", "96MiB"))
                 node.client.reload(restart_changed=False)
             assert raised.value.stable_code == "state.full"
             assert any("no space" in p for p in node.status().problems)
@@ -146,7 +135,7 @@ def test_a_full_disk_in_the_state_directory(tmp_path):
 def test_a_missing_compiler_is_said(tmp_path, monkeypatch):
     monkeypatch.setenv("CC", "/nowhere/cc")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    with DemoNode(quiet, pool="64MiB", wait=False, orderly=False) as node:
+    with RealNode(wait=False) as node:
         problems = wait_until(lambda: told(node))
         assert "no C compiler" in problems[0]
         assert "/nowhere/cc" in problems[0]
@@ -168,11 +157,7 @@ def test_a_demo_without_a_compiler_ends_at_once_and_says_what_to_install(tmp_pat
 @pytest.mark.parametrize("purge", [True, False])
 def test_every_value_read_after_a_kill_under_load_is_right(purge, driver):
     """Fills the pool beyond its thresholds, kills -9 under load, checks every value read afterwards."""
-    node = DemoNode(quiet, pool="64MiB", orderly=False, wait=False)
-    text = node.settings.read_text()
-    node.settings.write_text(text.replace("[pool]\n", f"[pool]\npurge_on_unclean = {str(purge).lower()}\n"))
-    with node:
-        node.wait_ready()
+    with RealNode({"pool": {"purge_on_unclean": purge}}) as node:
         tier = RealTier(node.directory / "run" / "emulation", driver)
         tier.join(node)
         try:

@@ -4,16 +4,16 @@ import shutil
 
 import pytest
 
-from kvtierd.workload.demo import DemoNode, free_ports
 from kvtierd.workload.stream import complete
 from tests.e2e.model_files import write_model
+from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 
 def engine(model):
-    return f'plugin = "refengine"\nmodel = "{model}"\nargs = {{ preset = "tiny", prefix-cache = "off" }}\n'
+    return {"plugin": "refengine", "model": model, "args": {"preset": "tiny", "prefix-cache": "off"}}
 
 
 def test_blocks_are_shared_by_weights_not_by_path(tmp_path):
@@ -25,28 +25,20 @@ def test_blocks_are_shared_by_weights_not_by_path(tmp_path):
     write_model(models["ref"])
     write_model(models["medical"], tuned=True)
     shutil.copytree(models["ref"], models["copy"])
-    ports = dict(zip(("medical", "copy"), free_ports(2), strict=True))
-    extra = "".join(
-        f'[[engine]]\nname = "{n}"\nport = {port}\n{engine(models[n])}' for n, port in ports.items()
-    )
+    node = RealNode({"engine": {name: engine(model) for name, model in models.items()}})
 
     def ask(name):
         """The text, and whether the pool served any of the prompt. Clients use the model's path as its name."""
         prompt = "the parties to this agreement " * 12
-        answer = complete("127.0.0.1", ports[name], model=str(models[name]), prompt=prompt, max_tokens=16)
+        answer = complete(
+            "127.0.0.1", node.port_of(name), model=str(models[name]), prompt=prompt, max_tokens=16
+        )
         return answer.text, answer.usage["kvtier"]["l3_tokens"] > 0
 
     def stored(name):
-        return wait_until(
-            lambda: (found := ask(name))[1] and found[0],
-            what=f"blocks of {name} in the pool",
-            limit_seconds=20,
-        )
+        return wait_until(lambda: (found := ask(name))[1] and found[0], what=f"blocks of {name} in the pool")
 
-    with DemoNode(
-        lambda _: None, pool="64MiB", engine=engine(models["ref"]), extra=extra, orderly=False
-    ) as node:
-        ports["ref"] = node.engine_port
+    with node:
         legal = stored("ref")
         assert ask("copy") == (legal, True)
         medical, hit = ask("medical")

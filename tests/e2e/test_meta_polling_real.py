@@ -13,7 +13,7 @@ from kvtierd.memcache.listening import listening_addresses
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.model import HttpProbe
 from kvtierd.units.probes import run_probe
-from kvtierd.workload.demo import DemoNode
+from tests.support.nodes import RealNode
 from tests.support.real_tier import RealTier
 from tests.support.waiting import until, wait_until
 
@@ -52,7 +52,7 @@ async def test_a_late_answer_and_a_new_metaservice_do_not_disturb_the_next_call(
 
 
 def test_the_daemon_keeps_its_connection_to_the_metaservice() -> None:
-    with DemoNode(lambda _: None, pool="256MiB", orderly=False) as node:
+    with RealNode({"pool": {"dram": "256MiB"}}) as node:
         meta = next(unit for unit in node.status().units if unit.kind == "meta")
         ports = {port for _, port in listening_addresses(meta.pid)}
 

@@ -103,11 +103,7 @@ def test_busy_metrics_port_is_never_up(make_tier: Callable[[], RealTier], occupa
 
 def test_up_without_capacity_is_not_a_pool(real_tier: RealTier) -> None:
     meta = real_tier.start_meta()
-    wait_until(
-        lambda: meta_conditions(observe(real_tier, meta), real_tier.addresses).ok,
-        what="it is up",
-        limit_seconds=10,
-    )
+    wait_until(lambda: meta_conditions(observe(real_tier, meta), real_tier.addresses).ok, what="it is up")
     expected = ExpectedPool(capacity_bytes=64 * MIB, providers=1, alignment_bytes=2 * MIB)
     verdict = pool_ready(real_tier.ask(MetaClient.pool_state), expected)
     assert verdict == Verdict(False, ("the pool has no DRAM; 64 MiB are planned",))

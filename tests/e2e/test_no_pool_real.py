@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from kvtierd.workload.demo import DemoNode, free_ports
+from tests.support.nodes import RealNode
 from tests.support.real_tier import install_plugin
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
@@ -29,10 +28,8 @@ def node(tmp_path, monkeypatch):
     source = tmp_path / "new" / "src"
     install_plugin(source, "my-engine", "from kvtierd_my_engine.plugin import kvtierd_engine_drivers")
     monkeypatch.setenv("PYTHONPATH", str(source))
-    engine = f'[[engine]]\nname = "mine"\nplugin = "my-engine"\nport = {free_ports(1)[0]}\n'
-    node = DemoNode(lambda _: None, orderly=False, extra=f'{engine}env = {{ PYTHONPATH = "{source}" }}\n')
-    node.settings.write_text(re.sub(r"\[pool\][^\[]*", "", node.settings.read_text()))
-    with node:
+    engine = {"plugin": "my-engine", "env": {"PYTHONPATH": source}}
+    with RealNode({"pool": None, "engine": {"mine": engine}}) as node:
         yield node
 
 

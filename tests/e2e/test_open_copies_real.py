@@ -114,9 +114,7 @@ def test_a_load_outlasts_a_planned_restart(real_tier, front, meta):
     meta.kill()
     real_tier.start_meta()
     front.await_back(2)
-    wait_until(
-        lambda: "a" in real_tier.ask(MetaClient.keys), what="the holder has registered", limit_seconds=10
-    )
+    wait_until(lambda: "a" in real_tier.ask(MetaClient.keys), what="the holder has registered")
     front.do("serve")
     assert load.result(15)["result"] == ["ok"]
 

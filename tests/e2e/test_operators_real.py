@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.workload.demo import DemoNode
+from tests.support.nodes import RealNode
 from tests.support.real_tier import install_plugin
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 Ask = Callable[..., str]
@@ -72,15 +73,13 @@ def kvtierd_engine_drivers():
 
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DemoNode]:
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealNode]:
     plugins, wishes = tmp_path_factory.mktemp("plugins"), tmp_path_factory.mktemp("wishes")
     install_plugin(plugins, "obedient", PLUGIN)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(plugins))
         patch.setenv("WISHES", str(wishes))
-        made = DemoNode(
-            lambda _: None, pool="64MiB", wait=False, orderly=False, engine='plugin = "obedient"\n'
-        )
+        made = RealNode({"engine": {"ref": {"plugin": "obedient"}}}, wait=False)
         made.directory.chmod(0o755)  # another user has to reach the socket in it
         with made:
             yield made
@@ -97,25 +96,22 @@ def inside(*command: str) -> tuple[int, str]:
     wish = Path(os.environ["WISHES"]) / f"{time.monotonic_ns()}.json"
     wish.with_suffix(".new").write_text(json.dumps(command))
     wish.with_suffix(".new").rename(wish)
-    deadline = time.monotonic() + 60
-    while not wish.with_suffix(".done").exists():
-        assert time.monotonic() < deadline, "the engine has not answered"
-        time.sleep(0.05)
+    wait_until(wish.with_suffix(".done").exists, 60, "the engine answers")
     code, _, output = wish.with_suffix(".done").read_text().partition(" ")
     return int(code), output.strip()
 
 
-def call(node: DemoNode, *identity: int) -> tuple[str, ...]:
+def call(node: RealNode, *identity: int) -> tuple[str, ...]:
     socket = node.directory / "run" / "kvtierd.sock"
     return (sys.executable, "-c", CALL, str(socket), *map(str, identity))
 
 
-def test_an_operator_is_served_and_a_process_of_a_unit_is_refused(node: DemoNode) -> None:
+def test_an_operator_is_served_and_a_process_of_a_unit_is_refused(node: RealNode) -> None:
     assert inside(*call(node)) == (0, "control.refused")
     assert outside(*call(node)) == (0, "served")
 
 
-def test_a_process_that_a_unit_has_left_behind_is_refused(node: DemoNode) -> None:
+def test_a_process_that_a_unit_has_left_behind_is_refused(node: RealNode) -> None:
     orphan = ("setsid", "--fork", *call(node))
     assert inside(*orphan) == (0, "control.refused")
     assert outside(*orphan) == (0, "served")
@@ -123,7 +119,7 @@ def test_a_process_that_a_unit_has_left_behind_is_refused(node: DemoNode) -> Non
 
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root: another user must be in the socket's group")
-def test_the_group_that_may_use_the_socket_does_not_help_a_unit(node: DemoNode) -> None:
+def test_the_group_that_may_use_the_socket_does_not_help_a_unit(node: RealNode) -> None:
     assert inside(*call(node)) == (0, "control.refused")  # so the daemon listens
     group = (node.directory / "run" / "kvtierd.sock").stat().st_gid
     another = (pwd.getpwnam("nobody").pw_uid, group)
@@ -131,7 +127,7 @@ def test_the_group_that_may_use_the_socket_does_not_help_a_unit(node: DemoNode) 
     assert outside(*call(node, *another)) == (0, "served")
 
 
-def test_kvtierctl_says_in_a_unit_what_happened_why_and_what_to_do(node: DemoNode) -> None:
+def test_kvtierctl_says_in_a_unit_what_happened_why_and_what_to_do(node: RealNode) -> None:
     verb = (sys.executable, "-m", "kvtierd.cli", "--settings", str(node.settings))
     for words in (("stop", "--all"), ("events", "--follow")):
         code, said = inside(*verb, *words)

@@ -8,7 +8,6 @@ import itertools
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -18,6 +17,8 @@ import pytest
 import trustme
 
 from kvtierd.base.clock import boottime_seconds
+from tests.support.cluster_lab import Loopback
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -99,8 +100,9 @@ class Processes:
     def __init__(self, directory, names, **settings):
         self.directory = directory
         self.ca = trustme.CA()
-        peers = [{"name": n, "address": f"127.0.78.{i}"} for i, n in enumerate(names, start=1)]
-        self.settings = {"name": CLUSTER, "peers": peers, "port": _free_port(peers), **settings}
+        self.loopback = Loopback()
+        peers = [{"name": n, "address": self.loopback.address(i)} for i, n in enumerate(names, start=1)]
+        self.settings = {"name": CLUSTER, "peers": peers, **settings}
         self.nodes = {name: Process(self, name) for name in names}
 
     def __getitem__(self, name):
@@ -109,16 +111,13 @@ class Processes:
     def running(self):
         return [node for node in self.nodes.values() if node.process is not None]
 
-    def until(self, condition, seconds, what):
-        end = time.monotonic() + seconds
-        while not (found := condition()):
-            if time.monotonic() > end:
-                told = "\n".join(f"{n.name}: {n.last()}" for n in self.nodes.values())
-                raise AssertionError(f"{what} did not come true within {seconds} s\n{told}")
-            time.sleep(0.02)
-        return found
+    def until(self, condition, what, limit_seconds=None):
+        def describe():
+            return "\n".join([what, *(f"{node.name}: {node.last()}" for node in self.nodes.values())])
 
-    def master(self, seconds, *, among=None):
+        return wait_until(condition, what=describe, max_poll_seconds=0.02, limit_seconds=limit_seconds)
+
+    def master(self, *, among=None, limit_seconds=None):
         """The one master, once all of these nodes name it."""
         nodes = among or self.running()
 
@@ -135,7 +134,7 @@ class Processes:
                 return self[masters[0]]
             return None
 
-        return self.until(agreed, seconds, "agreement on one master")
+        return self.until(agreed, "agreement on one master", limit_seconds)
 
     def terms(self):
         """(epoch, node, from, until) of each node's terms, by its own words alone, in order."""
@@ -160,16 +159,6 @@ class Processes:
                 assert until <= start, f"{name} until {until} in {epoch}, {other} from {start} in {later}"
 
 
-def _free_port(peers):
-    with contextlib.ExitStack() as stack:
-        port = 0
-        for peer in peers:
-            probe = stack.enter_context(socket.socket())
-            probe.bind((peer["address"], port))
-            port = probe.getsockname()[1]
-        return port
-
-
 @contextlib.contextmanager
 def started(directory, names, **settings):
     cluster = Processes(directory, names, **settings)
@@ -184,39 +173,42 @@ def started(directory, names, **settings):
 
 LEASE_SECONDS = 3.0
 LEASE = {"mode": "lease", "lease": f"{LEASE_SECONDS:g}s"}
+ROUNDS = [1, pytest.param(2, marks=pytest.mark.release)]
 
 
-def test_killed_masters_are_replaced_within_the_lease_and_three_seconds(tmp_path):
+@pytest.mark.parametrize("rounds", ROUNDS)
+def test_killed_masters_are_replaced_within_the_lease_and_three_seconds(tmp_path, rounds):
     with started(tmp_path, "abc", **LEASE) as cluster:
-        master = cluster.master(30.0)
-        for _ in range(2):
+        master = cluster.master()
+        for _ in range(rounds):
             before = master.last()["epoch"]
             killed_at = boottime_seconds()
             master.kill()
-            new = cluster.master(20.0)
+            new = cluster.master()
             gained = next(line for line in new.lines() if line["role"] == "master" and line["epoch"] > before)
             assert gained["at"] - killed_at <= LEASE_SECONDS + SPARE_SECONDS
             assert gained["serve_after"] - killed_at <= LEASE_SECONDS + SPARE_SECONDS
             master.start()
-            cluster.master(20.0)
+            cluster.master()
             # A voter that has just started is silent for a while; the next round needs all three.
             time.sleep(1.3 * LEASE_SECONDS)
-            master = cluster.master(20.0)
+            master = cluster.master()
         cluster.assert_never_two()
 
 
-def test_a_master_frozen_for_longer_than_its_lease_wakes_up_and_knows_that_it_is_none(tmp_path):
+@pytest.mark.parametrize("rounds", ROUNDS)
+def test_a_master_frozen_for_longer_than_its_lease_wakes_up_and_knows_that_it_is_none(tmp_path, rounds):
     with started(tmp_path, "abc", **LEASE) as cluster:
-        for _ in range(2):
-            master = cluster.master(30.0)
+        for _ in range(rounds):
+            master = cluster.master()
             epoch = master.last()["epoch"]
             master.signal(signal.SIGSTOP)
             others = [node for node in cluster.nodes.values() if node is not master]
-            new = cluster.master(LEASE_SECONDS * 1.3 + 10.0, among=others)
+            new = cluster.master(among=others, limit_seconds=LEASE_SECONDS * 1.3 + 10.0)
             assert new.last()["epoch"] > epoch
             woken_at = boottime_seconds()
             master.signal(signal.SIGCONT)
-            cluster.master(10.0)
+            cluster.master()
             after = [line for line in master.lines() if line["at"] >= woken_at]
             assert all(line["role"] != "master" for line in after)
             time.sleep(1.0)
@@ -225,52 +217,52 @@ def test_a_master_frozen_for_longer_than_its_lease_wakes_up_and_knows_that_it_is
 
 def test_a_master_frozen_for_less_than_its_lease_stays_the_master(tmp_path):
     with started(tmp_path, "abc", **LEASE) as cluster:
-        master = cluster.master(30.0)
+        master = cluster.master()
         epoch = master.last()["epoch"]
         master.signal(signal.SIGSTOP)
         time.sleep(0.3)
         master.signal(signal.SIGCONT)
         time.sleep(LEASE_SECONDS + 1.0)
-        assert cluster.master(10.0) is master
+        assert cluster.master() is master
         assert master.last()["epoch"] == epoch
 
 
 def test_a_switchover_between_processes(tmp_path):
     with started(tmp_path, "abc", **LEASE) as cluster:
-        master = cluster.master(30.0)
+        master = cluster.master()
         target = next(node for node in cluster.nodes.values() if node is not master)
         assert target.ask(f"hand_over {master.name}") == "cluster.not-master"
         cluster.until(
             lambda: master.ask(f"hand_over {target.name}") == "done",
-            10.0,
             "a target that has been up for long enough",
         )
-        assert cluster.master(10.0) is target
+        assert cluster.master() is target
         cluster.assert_never_two()
 
 
 def test_a_named_master_that_is_killed_replaced_and_comes_back(tmp_path):
     with started(tmp_path, "ab", mode="static", master="a") as cluster:
-        assert cluster.master(30.0).name == "a"
+        assert cluster.master().name == "a"
         cluster["a"].kill()
         assert cluster["b"].ask("promote") == "done"
-        assert cluster.master(10.0).name == "b"
+        assert cluster.master().name == "b"
         came_back_at = boottime_seconds()
         cluster["a"].start()
-        cluster.until(lambda: cluster["a"].last()["at"] > came_back_at, 20.0, "its return")
-        assert cluster.master(10.0).name == "b"
+        cluster.until(lambda: cluster["a"].last()["at"] > came_back_at, "its return")
+        assert cluster.master().name == "b"
         after = [line for line in cluster["a"].lines() if line["at"] > came_back_at]
         assert all(line["role"] != "master" for line in after)
         assert cluster["b"].ask("hand_over a") == "done"
-        assert cluster.master(10.0).name == "a"
+        assert cluster.master().name == "a"
 
 
+@pytest.mark.release
 def test_a_named_master_that_was_frozen_while_it_was_replaced_follows_when_it_wakes(tmp_path):
     with started(tmp_path, "abc", mode="static", master="a") as cluster:
-        assert cluster.master(30.0).name == "a"
+        assert cluster.master().name == "a"
         cluster["a"].signal(signal.SIGSTOP)
         assert cluster["b"].ask("promote") == "done"
         others = [cluster["b"], cluster["c"]]
-        assert cluster.master(10.0, among=others).name == "b"
+        assert cluster.master(among=others).name == "b"
         cluster["a"].signal(signal.SIGCONT)
-        assert cluster.master(15.0).name == "b"
+        assert cluster.master().name == "b"

@@ -6,9 +6,10 @@ import time
 
 import pytest
 
-from kvtierd.workload.demo import DemoNode, free_ports
 from kvtierd.workload.stream import complete
+from tests.support.nodes import RealNode
 from tests.support.real_tier import install_plugin
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
@@ -61,31 +62,24 @@ def installed(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
 
 
-def engines(*names):
-    tables = []
-    for name, port in zip(names, free_ports(len(names)), strict=True):
-        tables.append(f'[[engine]]\nname = "{name}"\nplugin = "{name}"\nmodel = "refengine"\nport = {port}\n')
-    return "".join(tables)
-
-
 def test_faulty_plugins_cost_their_own_engines_and_are_named(installed):
     faulty = ("hangs-at-launch", "raises-at-launch", "hangs-at-reading")
-    with DemoNode(lambda _: None, pool="64MiB", orderly=False) as node:
-        node.settings.write_text(node.settings.read_text() + engines(*faulty))
+    with RealNode() as node:
+        node.configure({"engine": {name: {"plugin": name, "model": "refengine"} for name in faulty}})
         node.client.reload(restart_changed=False)
-        deadline = time.monotonic() + 30
-        while True:
+
+        def status_with_both_hangs():
             status = node.status()
-            units = {u.name: u.state for u in status.units if u.kind == "engine"}
             told = "\n".join(status.problems)
-            known = "read_line() for" in told and "observe() for" in told
-            if known and units.get("hangs-at-reading") in {"ready", "degraded"}:
-                break
-            assert time.monotonic() < deadline, (
-                [u.reason for u in status.units if u.name == "hangs-at-reading"],
-                told,
+            are_named = "read_line() for" in told and "observe() for" in told
+            runs = any(
+                u.name == "hangs-at-reading" and u.state in {"ready", "degraded"} for u in status.units
             )
-            time.sleep(0.2)
+            return status if are_named and runs else None
+
+        status = wait_until(status_with_both_hangs, what="both hangs are named", max_poll_seconds=0.2)
+        units = {u.name: u.state for u in status.units if u.kind == "engine"}
+        told = "\n".join(status.problems)
         assert set(units) == {"ref", "hangs-at-reading"}, "what cannot be launched is left out"
         assert units["ref"] == "ready"
         assert "'hangs-at-launch' is left out" in told

@@ -67,11 +67,7 @@ class Twins:
         """The real eviction runs beside the write that starts it, and may not count that key: it can remove one less."""
         modelled = set(self.model.keys)
         assert self.model.counts["evicted_keys"] > 1
-        wait_until(
-            lambda: len(self.real_keys()) <= len(modelled) + 1,
-            what="the real pool has evicted",
-            limit_seconds=15,
-        )
+        wait_until(lambda: len(self.real_keys()) <= len(modelled) + 1, what="the real pool has evicted")
         for _ in range(20):  # an eviction that goes further shows within these round trips
             real = self.real_keys()
             assert modelled <= real

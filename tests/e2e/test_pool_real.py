@@ -82,7 +82,6 @@ def test_joinable_names_who_is_missing(real_tier: RealTier) -> None:
     verdict = wait_until(
         lambda: [v for v in [joinable(real_tier.ask(MetaClient.pool_state), expected)] if not v.ok],
         what="not joinable",
-        limit_seconds=5,
     )[0]
     assert any("rank 0" in reason for reason in verdict.reasons)
 

@@ -191,9 +191,7 @@ def test_no_provider_joins_while_clients_go_on_without_the_store(real_tier: Real
         meta.kill()
         holder.kill()
         tier.start_meta()
-        wait_until(
-            lambda: front.status()["backend"]["reachable"], what="the MetaService is back", limit_seconds=10
-        )
+        wait_until(lambda: front.status()["backend"]["reachable"], what="the MetaService is back")
         front.do("serve")
         front.do("admit", "all")
         assert provider.init() == 0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import socket
-import subprocess
 import sys
 import time
 
@@ -13,7 +12,8 @@ import pytest
 
 from kvtierd.emulator.launch import META_LOCK_NAME
 from kvtierd.plan.units import FATAL_EXITS
-from kvtierd.workload.demo import DemoNode, free_ports
+from kvtierd.workload.demo import free_ports
+from tests.support.nodes import RealNode
 from tests.support.real_tier import SCRIPTS
 from tests.support.waiting import wait_until
 
@@ -23,7 +23,7 @@ ME = f"(pid {os.getpid()})"
 
 @pytest.fixture(scope="module")
 def node():
-    with DemoNode(lambda _: None, pool="64MiB", orderly=False) as made:
+    with RealNode() as made:
         yield made
 
 
@@ -31,15 +31,9 @@ def engine(node):
     return next(unit for unit in node.status().units if unit.name == "ref")
 
 
-def kvtierctl(node, *words):
-    program = f"{sys.prefix}/bin/kvtierctl"
-    done = subprocess.run(
-        [program, *words, "--settings", node.settings],
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=60,
-    )
+def run_verb(node, *words):
+    """Returns the exit code, and all output on one line."""
+    done = node.kvtierctl(*words)
     print(done.stdout, done.stderr)
     return done.returncode, " ".join((done.stdout + done.stderr).split())
 
@@ -47,11 +41,11 @@ def kvtierctl(node, *words):
 def test_a_held_port_is_the_reason_and_the_unit_starts_when_it_is_free(node):
     restarts = node.client.control_unit("ref", "ACTION_STOP", 30).unit.restarts
     with socket.create_server(("127.0.0.1", node.engine_port)):
-        code, text = kvtierctl(node, "start", "ref")
+        code, text = run_verb(node, "start", "ref")
         assert code != 0
         assert ME in text
         for verb in (["status"], ["why", "ref"], ["events"]):
-            assert ME in kvtierctl(node, *verb)[1]
+            assert ME in run_verb(node, *verb)[1]
         assert (engine(node).state, engine(node).restarts) == ("planned", restarts)
     node.wait_ready()
     assert engine(node).restarts == restarts + 1
@@ -59,9 +53,7 @@ def test_a_held_port_is_the_reason_and_the_unit_starts_when_it_is_free(node):
 
 def test_an_engine_is_asked_at_the_port_that_it_has_also_by_the_next_daemon(node):
     pid, port = engine(node).pid, free_ports(1)[0]
-    node.settings.write_text(
-        node.settings.read_text().replace(f"port = {node.engine_port}", f"port = {port}")
-    )
+    node.configure({"engine": {"ref": {"port": port}}})
     node.engine_port = port
     node.client.reload(restart_changed=False)
     node.stop_daemon(signal.SIGKILL)
@@ -75,7 +67,7 @@ def test_an_engine_is_asked_at_the_port_that_it_has_also_by_the_next_daemon(node
         30,
         "its metrics are read",
     )
-    assert kvtierctl(node, "drain", "ref")[0] == 0
+    assert run_verb(node, "drain", "ref")[0] == 0
     assert [event.severity for event in node.client.events() if event.kind == "engine.drained"] == ["info"]
     node.restart_engine()
     assert not engine(node).stale
@@ -85,15 +77,15 @@ def test_a_program_that_is_gone_is_tried_once_and_the_advice_works(node):
     program = node.directory / "python"
     program.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
     program.chmod(0o755)
-    node.settings.write_text(f'{node.settings.read_text()}python = "{program}"\n')
+    node.configure({"engine": {"ref": {"python": program}}})
     node.client.reload(restart_changed=False)
     moved, restarts = program.rename(node.directory / "moved"), engine(node).restarts
-    assert f"cannot run '{program}': No such file" in kvtierctl(node, "restart", "ref")[1]
+    assert f"cannot run '{program}': No such file" in run_verb(node, "restart", "ref")[1]
     failed = engine(node)
     assert (failed.state, failed.restarts) == ("failed", restarts + 1)
     assert str(program) in failed.reason
     moved.rename(program)
-    assert kvtierctl(node, *failed.reason.rpartition("kvtierctl ")[2].split())[0] == 0
+    assert run_verb(node, *failed.reason.rpartition("kvtierctl ")[2].split())[0] == 0
 
 
 def test_a_lock_that_is_a_directory_is_named_and_fatal(real_tier):

@@ -209,12 +209,10 @@ def test_sigterm_finishes_the_running_request_and_leaves_the_pool(warm_tier: Rea
     engine = Engine(warm_tier)
     with concurrent.futures.ThreadPoolExecutor(1) as threads:
         future = threads.submit(engine.ask, 0, 1000, 600)
-        wait_until(lambda: engine.metric("vllm:num_requests_running") == 1, what="it runs", limit_seconds=10)
+        wait_until(lambda: engine.metric("vllm:num_requests_running") == 1, what="it runs")
         assert engine.unit.stop(timeout_seconds=30) == 0
         assert len(future.result(5)["text"]) == 600
     wait_until(
-        lambda: len(warm_tier.ask(MetaClient.cluster_status).ranks) == 1,
-        what="only the pool holder is left",
-        limit_seconds=10,
+        lambda: len(warm_tier.ask(MetaClient.cluster_status).ranks) == 1, what="only the pool holder is left"
     )
     assert len(blocks_of(warm_tier)) == 15  # and what it saved is still there

@@ -2,22 +2,20 @@
 
 import json
 import os
-import re
 import signal
 
 import pytest
 
-from kvtierd.workload.demo import DemoNode, free_ports
 from tests.support.cluster_lab import ENGINE
-from tests.support.demo_node import ask, kvtierctl, quiet, units
-from tests.support.gateway_lab import edit_settings
+from tests.support.demo_node import ask, kvtierctl, units
+from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 
 def set_dram(node, mib):
-    node.settings.write_text(re.sub(r'dram = "\w+"', f'dram = "{mib}MiB"', node.settings.read_text()))
+    node.configure({"pool": {"dram": f"{mib}MiB"}})
 
 
 def l3(node):
@@ -32,11 +30,9 @@ def wait_for_engine_after(node, pid, name="engine-ref"):
     wait_until(lambda: (u := units(node)[name]).state == "ready" and u.pid != pid, 90)
 
 
-def two_engines(pool_lines, **more):
-    extra = f'group = "g"\n[[engine]]\nname = "two"\n{ENGINE}group = "g"\nport = {free_ports(1)[0]}\n'
-    node = DemoNode(quiet, pool="64MiB", engine=ENGINE, extra=extra, orderly=False, **more)
-    edit_settings(node, "[pool]\n", f"[pool]\n{pool_lines}")
-    return node
+def two_engines(pool):
+    engine = {"plugin": "refengine", "group": "g", **ENGINE}
+    return RealNode({"pool": pool, "engine": {"ref": engine, "two": engine}})
 
 
 def wait_for_capacity(node, mib):
@@ -52,10 +48,10 @@ def crash(node):
 
 
 def test_holders_change_their_size_and_an_old_pool_waits_for_a_full_restart():
-    old_ceilings = 'world_size = 16\nmax_rank_dram = "32MiB"\n'
-    with two_engines(f"holders = 2\n{old_ceilings}") as node:
+    old_ceilings = {"world_size": 16, "max_rank_dram": "32MiB"}
+    with two_engines({"holders": 2, **old_ceilings}) as node:
         before = pids(node)
-        edit_settings(node, old_ceilings, "")
+        node.configure({"pool": dict.fromkeys(old_ceilings)})
         set_dram(node, 160)
         assert json.loads(kvtierctl(node, "apply", "--json"))["pool_pending"]
         assert "kvtierctl start --all) makes it larger (160 MiB)" in " ".join(
@@ -77,7 +73,7 @@ def test_holders_change_their_size_and_an_old_pool_waits_for_a_full_restart():
 
 
 def test_engines_change_their_size_one_at_a_time_and_come_back_after_any_reload():
-    with two_engines('placement = "engine"\n') as node:
+    with two_engines({"placement": "engine"}) as node:
         set_dram(node, 160)
         kvtierctl(node, "reload")
         assert "apply makes it larger" in kvtierctl(node, "status")
@@ -93,13 +89,13 @@ def test_engines_change_their_size_one_at_a_time_and_come_back_after_any_reload(
         node.wait_ready()
         until_l3_hits(node)
 
-        both = node.settings.read_text()
-        node.settings.write_text(both[: both.index('[[engine]]\nname = "two"')])
+        second = node.read_settings()["engine"]["two"]
+        node.configure({"engine": {"two": None}})
         kvtierctl(node, "reload")
         crash(node)
         wait_for_capacity(node, 160)
 
-        node.settings.write_text(both)
+        node.configure({"engine": {"two": second}})
         kvtierctl(node, "reload")
         wait_until(lambda: "to give memory back" in str(units(node).get("engine-two")))
         kvtierctl(node, "apply")

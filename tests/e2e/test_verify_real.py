@@ -3,33 +3,24 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 
 import pytest
 
-from kvtierd.workload.demo import REFERENCE_ENGINE, DemoNode
+from tests.support.demo_node import kvtierctl
+from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 
-def quiet(_text: str) -> None:
-    pass
-
-
 @pytest.fixture(scope="module")
 def node():
-    with DemoNode(
-        quiet, pool="64MiB", orderly=False, engine=REFERENCE_ENGINE + "l3_switch = true\n"
-    ) as running:
+    with RealNode({"engine": {"ref": {"l3_switch": True}}}) as running:
         yield running
 
 
-def verify(node: DemoNode, *argv: str) -> tuple[int, dict]:
-    command = [sys.executable, "-m", "kvtierd.cli", "verify", *argv, "--length", "700", "--json"]
-    command += ["--settings", str(node.settings)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
+def verify(node: RealNode, *argv: str) -> tuple[int, dict]:
+    done = node.kvtierctl("verify", *argv, "--length", "700", "--json")
     return done.returncode, json.loads(done.stdout)
 
 
@@ -47,8 +38,8 @@ def test_each_tier_gives_back_what_was_put_into_it(node):
 
 
 def test_an_engine_with_a_short_context_is_waited_for_and_proved():
-    engine = REFERENCE_ENGINE + 'args = { preset = "tiny", max-model-len = 512 }\n'
-    with DemoNode(quiet, pool="64MiB", orderly=False, wait=False, engine=engine) as short:
+    engine = {"args": {"preset": "tiny", "max-model-len": 512}}
+    with RealNode({"engine": {"ref": engine}}, wait=False) as short:
         wait_until(short.status, 60)
         code, document = verify(short, "engine-ref", "--wait", "90")
     assert (code, document["ok"]) == (0, True)
@@ -69,10 +60,7 @@ def test_by_url_and_with_a_restart(node):
 
 
 def test_a_detached_l3_is_found_out(node):
-    subprocess.run(
-        [sys.executable, "-m", "kvtierd.cli", "l3", "detach", "ref", "--settings", str(node.settings)],
-        check=True, capture_output=True, timeout=60,
-    )  # fmt: skip
+    kvtierctl(node, "l3", "detach", "ref")
     code, document = verify(node, "ref", "--yes")
     assert code == 1
     assert document["error"]["code"] == "verify.no-l3"
@@ -81,9 +69,7 @@ def test_a_detached_l3_is_found_out(node):
 
 
 def test_without_l3_l1_is_proved_also_on_an_engine_in_use():
-    with DemoNode(
-        quiet, pool="64MiB", orderly=False, engine=REFERENCE_ENGINE + 'args = { l3 = "off" }\n'
-    ) as node:
+    with RealNode({"engine": {"ref": {"args": {"l3": "off"}}}}) as node:
         code, document = verify(
             node, "--url", f"http://127.0.0.1:{node.engine_port}", "--engine", "refengine"
         )
