@@ -9,6 +9,7 @@ import re
 import signal
 import threading
 import time
+import tomllib
 import urllib.request
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -20,8 +21,8 @@ from kvtierd.emulator.build import ensure_driver
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.node.assembly import cache_directory
 from kvtierd.quantities import GIB, MIB
-from kvtierd.workload.demo import DemoNode
-from tests.support.demo_node import ask, kvtierctl, quiet, units
+from tests.support.demo_node import ask, kvtierctl, units
+from tests.support.nodes import RealNode
 from tests.support.private_dev import private_dev, run
 from tests.support.real_tier import RealTier
 from tests.support.waiting import wait_until
@@ -41,9 +42,8 @@ class SsdNode:
         self.dev = stack.enter_context(private_dev(directory))
         self.disks = [self.dev.attach(GIB) for _ in range(holders)]
         self.disk = self.disks[0]
-        self.node = node = DemoNode(quiet, pool="64MiB", orderly=False, ready_seconds=180)
-        pool = f'[pool]\nssd = {self.disks}\nssd_memory = "5GiB"\nholders = {holders}\n'
-        node.settings.write_text(node.settings.read_text().replace("[pool]\n", pool))
+        pool = {"ssd": self.disks, "ssd_memory": "5GiB", "holders": holders}
+        self.node = node = RealNode({"pool": pool}, ready_seconds=180)
         assert f"ssd prepare {self.disk} --identity " in kvtierctl(node, "plan", code=1)
         for disk in self.disks:
             kvtierctl(node, "ssd", "prepare", disk, "--yes")
@@ -111,7 +111,11 @@ class SsdNode:
         """Yields the unit's pid, then waits for its next run and for the pool."""
         pid = units(self.node)[name].pid
         yield pid
-        wait_until(lambda: (unit := units(self.node)[name]).state == "ready" and unit.pid != pid, 180, 0.5)
+        wait_until(
+            lambda: (unit := units(self.node)[name]).state == "ready" and unit.pid != pid,
+            180,
+            max_poll_seconds=0.5,
+        )
         wait_until(lambda: self.node.status().tier_state == "joinable", 60)
         wait_until(lambda: self.client.put(os.urandom(4).hex(), size=4096) == 0)
 
@@ -175,7 +179,7 @@ class TestOneDisk:
 
     def test_status_shows_l4_and_no_eviction_while_the_disk_has_room(self, ssd):
         def page():
-            address = re.search(r'exporter = "(.+)"', ssd.node.settings.read_text())[1]
+            address = ssd.node.read_settings()["observe"]["exporter"]
             with urllib.request.urlopen(f"http://{address}/status.json", timeout=10) as answer:
                 return json.load(answer)
 
@@ -338,10 +342,11 @@ def test_the_manuals_keys_work_where_the_engine_holds_the_pool(tmp_path):
     keys = manual[manual.index("[meta.local_conf]") :].partition("```")[0]
     with private_dev(tmp_path) as dev:
         keys = keys.replace("/dev/nvme1n1", dev.attach(GIB)).replace('"10"', '"5"').replace('"8"', '"1"')
-        engine = 'plugin = "refengine"\nargs = { preset = "tiny", l1 = "640KiB" }\n'
-        node = DemoNode(quiet, pool="8MiB", orderly=False, ready_seconds=180, engine=engine, extra=keys)
-        pool = '[pool]\nplacement = "engine"\nevict_high = 70\nevict_low = 60\n'
-        node.settings.write_text(node.settings.read_text().replace("[pool]\n", pool))
+        settings = {
+            "pool": {"dram": "8MiB", "placement": "engine", "evict_high": 70, "evict_low": 60},
+            "engine": {"ref": {"args": {"preset": "tiny", "l1": "640KiB"}}},
+        }
+        node = RealNode(settings, tomllib.loads(keys), ready_seconds=180)
         prompts = [os.urandom(250).hex() for _ in range(60)]
         with node:
             wait_until(lambda: any(ask(node, p).usage["kvtier"]["l3_tokens"] for p in prompts[-5:]), 120)

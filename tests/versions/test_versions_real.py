@@ -17,8 +17,8 @@ import pytest
 
 from kvtierd.base.http import http_request
 from kvtierd.pool.machine import LOST_MEMBER_REMEDY
-from kvtierd.workload.demo import REFERENCE_ENGINE, DemoNode
-from tests.support.demo_node import TEXT, ask, endpoint_status, kvtierctl, quiet, units
+from tests.support.demo_node import TEXT, ask, endpoint_status, kvtierctl, units
+from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 from tests.versions.wheels import RELEASES, STALLS_IN_JOINS, directory_of
 
@@ -56,24 +56,18 @@ def interpreter(version, directory):
 
 @contextlib.contextmanager
 def running(version, placement, directory):
-    python, size = interpreter(version, directory / "venv"), "64MiB"
-    pool, engine = f'placement = "{placement}"\n', REFERENCE_ENGINE
+    python = interpreter(version, directory / "venv")
+    settings = [{"pool": {"placement": placement}, "meta": {"python": python}}]
     if version == "1.0.0":  # it has no host_shm; a single rank needs no transport
         library = directory / "ordinary_pages.so"
         source = Path(__file__).with_name("ordinary_pages.c")
         subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
-        size, pool = "1GiB", pool + 'protocol = "device_rdma"\n'
-        engine += f'env.LD_PRELOAD = "{library}"\n'
-    node = DemoNode(quiet, pool=size, engine=engine, orderly=False, ready_seconds=90)
-    text = node.settings.read_text().replace("[pool]\n", f"[pool]\n{pool}")
-    node.settings.write_text(text.replace("[meta]\n", f'[meta]\npython = "{python}"\n'))
-    with node:
-        try:
-            assert node.status().memcache_version == version
-            wait_joined(node)
-            yield node
-        finally:  # shown with a failure
-            print(kvtierctl_output(node, "status"), kvtierctl_output(node, "events"))
+        settings.append({"pool": {"dram": "1GiB", "protocol": "device_rdma"}})
+        settings.append({"engine": {"ref": {"env": {"LD_PRELOAD": library}}}})
+    with RealNode(*settings, ready_seconds=90) as node:
+        assert node.status().memcache_version == version
+        wait_joined(node)
+        yield node
 
 
 def wait_joined(node):
@@ -90,11 +84,6 @@ def wait_joined(node):
         return re.search(r"^refengine:l3_attached\S* 1", metrics, re.MULTILINE)
 
     wait_until(has_joined, 120, "the engine joins the pool", max_poll_seconds=1)
-
-
-def kvtierctl_output(node, *arguments):
-    command = [Path(site.PREFIXES[0]) / "bin" / "kvtierctl", "--settings", node.settings, *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stdout
 
 
 def events(node, kind):

@@ -13,17 +13,16 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvtierd.workload.demo import DemoNode
-from kvtierd.workload.stream import complete
+from tests.support.demo_node import ask, kvtierctl, units
+from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 SERVICE = "kvtierd-under-test.service"
-TEXT = "The quick brown fox jumps over the lazy dog and thinks about caches. " * 12
 
 
-class ServiceNode(DemoNode):
-    """The demo's node, with the daemon as a service of its own (Type=notify, a watchdog)."""
+class ServiceNode(RealNode):
+    """A node with the daemon as a service of its own (Type=notify, a watchdog)."""
 
     def start_daemon(self) -> None:
         subprocess.run(
@@ -52,7 +51,7 @@ class ServiceNode(DemoNode):
 
 @pytest.fixture
 def node() -> Iterator[ServiceNode]:
-    with ServiceNode(lambda _: None, pool="64MiB", orderly=False, backend="systemd") as running:
+    with ServiceNode(backend="systemd") as running:
         yield running
     left = subprocess.run(
         ["systemctl", "list-units", "--all", "--plain", "--no-legend", "kvtier-*"],
@@ -62,23 +61,8 @@ def node() -> Iterator[ServiceNode]:
     assert left.stdout.strip() == ""
 
 
-def units(node: DemoNode) -> dict[str, object]:
-    return {u.id.removeprefix("kvtier-"): u for u in node.status().units}
-
-
-def ask(node: DemoNode) -> str:
-    return complete("127.0.0.1", node.engine_port, model="refengine", prompt=TEXT, max_tokens=4).text
-
-
-def kvtierctl(node: DemoNode, *arguments: str) -> str:
-    return subprocess.run(
-        [sys.executable, "-m", "kvtierd.cli", "--settings", str(node.settings), *arguments],
-        capture_output=True, text=True, timeout=90, check=True,
-    ).stdout  # fmt: skip
-
-
 def test_kill_9_of_the_daemon_costs_nothing_and_the_next_one_adopts(node: ServiceNode) -> None:
-    first = ask(node)
+    first = ask(node).text
     status = node.status()
     assert status.backend == "systemd"
     before = {u.id: u.pid for u in status.units}
@@ -86,13 +70,13 @@ def test_kill_9_of_the_daemon_costs_nothing_and_the_next_one_adopts(node: Servic
     assert all("/kvtierd.slice/" in Path(f"/proc/{pid}/cgroup").read_text() for pid in before.values())
     node.stop_daemon(signal.SIGKILL)
     assert all(psutil.pid_exists(pid) for pid in before.values())
-    assert ask(node) == first, "the engine serves without the daemon"
+    assert ask(node).text == first, "the engine serves without the daemon"
     node.start_daemon()
     wait_until(lambda: all(u.state == "ready" for u in node.status().units) and node.status().units)
     after = node.status()
     assert {u.id: u.pid for u in after.units} == before
     assert [u.restarts for u in after.units] == [0] * len(before)
-    assert ask(node) == first
+    assert ask(node).text == first
 
 
 def test_a_stopped_daemon_leaves_units_and_says_nothing_in_their_name(node: ServiceNode) -> None:
@@ -140,10 +124,10 @@ def test_the_daemon_lives_on_without_a_bus(node: ServiceNode) -> None:
 
 
 def test_units_of_shims_are_not_doubled_by_a_change_to_systemd() -> None:
-    with DemoNode(lambda _: None, pool="64MiB", orderly=False, backend="shim") as node:
+    with RealNode(backend="shim") as node:
         before = {u.id: u.pid for u in node.status().units}
         node.stop_daemon()
-        node.settings.write_text(node.settings.read_text().replace('backend = "shim"', 'backend = "auto"'))
+        node.configure({"daemon": {"backend": "auto"}})
         node.start_daemon()
         wait_until(lambda: {u.id: u.pid for u in node.status().units} == before)
         status = wait_until(lambda: (s := node.status()).problems and s)
