@@ -8,7 +8,7 @@ from pathlib import Path
 from bench.cpu import on_one_core, python_cpu_seconds
 from bench.ratios import ratio_guard
 from bench.report import Row, report_and_exit
-from kvtierd.workload.demo import DemoNode
+from tests.support.nodes import RealNode
 
 ROOT = Path(__file__).parent.parent
 PAIRS = 5
@@ -35,7 +35,7 @@ def _verb_row(verb: str, settings: Path, *arguments: str) -> Row:
 
 def rows() -> list[Row]:
     inventory = ROOT / "tests/fixtures/inventory/a2-2cards.json"
-    with DemoNode(lambda _: None, pool="256MiB", orderly=False) as node, on_one_core():
+    with RealNode({"pool": {"dram": "256MiB"}}) as node, on_one_core():
         return [
             _verb_row("--help", node.settings),
             _verb_row("version", node.settings),

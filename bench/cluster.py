@@ -28,8 +28,8 @@ MAX_CALL_SECONDS = 1
 
 def rows() -> list[Row]:
     """One fault after the other, in a cluster as three hosts have it by default: with TLS and no relay processes."""
-    settings = f'mode = "lease"\nlease = "{LEASE_SECONDS:.0f}s"'
-    with Cluster(3, settings, net=9, relay_processes=1, tls=True) as lab:
+    settings = {"cluster": {"mode": "lease", "lease": f"{LEASE_SECONDS:.0f}s", "relay_processes": 1}}
+    with Cluster(3, settings, tls=True) as lab:
         lab.wait_well(180)
         start_seconds, hit_seconds = _meta_service_killed(lab)
         start = (start_seconds, statistics.median(libraries_wall_seconds() for _ in range(3)))

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-import json
 import random
 import signal
 import statistics
 import subprocess
+import sys
 import time
+import tomllib
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -28,6 +29,7 @@ from bench.ratios import Pairs
 from bench.report import Row, exit_with_verdict, print_table
 from kvtierd.cli.progress import progress
 from kvtierd.cli.workload.demo import CPU_SETTINGS, HUB_MODEL
+from tests.support.nodes import SettingsData, merge
 
 T = TypeVar("T")
 
@@ -49,7 +51,7 @@ class Connector:
     """An engine and its connector.
 
     Attributes:
-        settings: Lines of the ``[[engine]]`` table, beside those of the environment.
+        settings: Keys of the ``[[engine]]`` table, beside those of the environment.
         rounds: Both engines are killed and start again between two rounds.
         stored_after_seconds: From a prompt's first answer until the engine finds it in the pool.
         against_cold: Whether a hit is also compared with computing the prompt.
@@ -58,19 +60,20 @@ class Connector:
     title: str
     environment: Path
     api: type[Server]
-    settings: str = ""
+    settings: SettingsData = dataclasses.field(default_factory=dict)
     model: str = HUB_MODEL
     rounds: int = 4
     stored_after_seconds: float = 1.0
     against_cold: bool = False
 
 
-_VLLM = "args.max-model-len = 4096\nargs.enable-prefix-caching = false\n"
+_VLLM = {"args": {"max-model-len": 4096, "enable-prefix-caching": False}}
+_LAYERWISE = {"args": {"kv-transfer": {"use_layerwise": True}}}
 CONNECTORS = {
     "vllm-ascend": Connector("vllm-ascend", VLLM_ASCEND, Vllm, _VLLM, against_cold=True),
     # It restarts as the one above does. It remembers a miss for 30 s.
     "layerwise": Connector(
-        "vllm-ascend with use_layerwise", VLLM_ASCEND, Vllm, f"{_VLLM}args.kv-transfer.use_layerwise = true\n",
+        "vllm-ascend with use_layerwise", VLLM_ASCEND, Vllm, merge(_VLLM, _LAYERWISE),
         rounds=1, stored_after_seconds=31.0,
     ),
     # On a CPU, SGLang computes attention for the cached tokens too. With a larger model that would hide all else.
@@ -178,12 +181,13 @@ def _restart(pair: Pair, samples: Samples) -> None:
 
 
 def measure(connector: Connector, options: argparse.Namespace, samples: Samples) -> None:
-    settings = (connector.environment / CPU_SETTINGS).read_text() + connector.settings
-    settings += f"model = {json.dumps(str(_directory_of(options.model or connector.model)))}\n"
+    engine = merge(tomllib.loads((connector.environment / CPU_SETTINGS).read_text()), connector.settings)
+    engine["model"] = _directory_of(options.model or connector.model)
     rounds = options.rounds or connector.rounds
+    print(f"{connector.title}: starting both engines", file=sys.stderr)
     with (
         progress(quiet=False) as say,
-        running_pair(settings, connector.api, say, metrics_by_hand=options.metrics_by_hand) as pair,
+        running_pair(engine, connector.api, metrics_by_hand=options.metrics_by_hand) as pair,
     ):
         for number in range(1, rounds + 1):
             where = f"{connector.title}, round {number} of {rounds}"

@@ -28,7 +28,8 @@ import psutil
 from kvtierd.emulator.memory import cleanup
 from kvtierd.errors import DaemonUnreachableError
 from kvtierd.plan.model import NodePlan, UnitSpec
-from kvtierd.workload.demo import DemoNode, free_ports
+from kvtierd.workload.demo import free_ports
+from tests.support.nodes import RealNode, SettingsData
 
 POOL_GIB = 1
 PROTOCOL = "device_sdma"
@@ -121,7 +122,7 @@ class Side(abc.ABC):
 
 
 class UnderKvtierd(Side):
-    def __init__(self, node: DemoNode, api: type[Server]) -> None:
+    def __init__(self, node: RealNode, api: type[Server]) -> None:
         self.node, self.server = node, api(node.engine_port)
         _wait_until(self._main_pid, "the engine's first process")
         plan = NodePlan.model_validate_json(node.client.get_plan(all_fields=True).plan_json)
@@ -240,15 +241,14 @@ class Pair(NamedTuple):
 
 
 @contextlib.contextmanager
-def running_pair(
-    settings: str, api: type[Server], say: Callable[[str], None], *, metrics_by_hand: bool
-) -> Iterator[Pair]:
-    """Both engines, ready. ``settings`` are the lines of the ``[[engine]]`` table."""
+def running_pair(engine: SettingsData, api: type[Server], *, metrics_by_hand: bool) -> Iterator[Pair]:
+    """Both engines, ready. ``engine`` is the ``[[engine]]`` table."""
+    settings = {
+        "pool": {"dram": f"{POOL_GIB}GiB", "protocol": PROTOCOL},
+        "engine": {"ref": None, "bench": engine},
+    }
     with contextlib.ExitStack() as stack:
-        node = DemoNode(
-            say, engine=settings, engine_name="bench", pool=f"{POOL_GIB}GiB", protocol=PROTOCOL,
-            ready_seconds=START_SECONDS, wait=False, orderly=False,
-        )  # fmt: skip
+        node = RealNode(settings, ready_seconds=START_SECONDS, wait=False)
         kvtierd = UnderKvtierd(stack.enter_context(node), api)
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvtierd-by-hand-")))
         by_hand = ByHand(directory, kvtierd.unit, api, metrics=metrics_by_hand)

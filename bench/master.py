@@ -33,6 +33,7 @@ from kvtierd.endpoint.control import EndpointControl
 from kvtierd.endpoint.peers.certificates import Certificates
 from kvtierd.endpoint.targets import HopTlsFiles
 from kvtierd.workload.demo import free_ports
+from tests.support.cluster_lab import Loopback
 
 HOSTS = 100
 DIES = 16
@@ -63,10 +64,11 @@ class MasterBench(_Bench):
         self.start_meta()
         _ask(self.client("F", "direct"), "seed", 1)
         self.tls = self._certificate("master")
+        self._loopback = Loopback()
         self.hosts = [
             SimulatedHost(
                 f"host-{n}",
-                f"127.0.41.{n + 1}",
+                self._loopback.address(n + 1),
                 Certificates(HopTlsFiles(**self._certificate(f"host-{n}"))).client(),
             )
             for n in range(HOSTS)

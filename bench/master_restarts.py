@@ -64,7 +64,7 @@ def rows(count: int) -> list[Row]:
     """SIGTERM and a new daemon, ``count`` times."""
     kept = extended = 0
     away = []
-    with Cluster(3, net=8) as lab:
+    with Cluster(3) as lab:
         lab.wait_well(300)
         with machine_load() as loads:
             for number in range(1, count + 1):

@@ -26,8 +26,8 @@ from bench.report import Row, report_and_exit
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.errors import KvtierError
 from kvtierd.node.assembly import cache_directory
-from kvtierd.workload.demo import DemoNode, free_ports
 from tests.support.guest import CannotBootError, booted
+from tests.support.nodes import RealNode
 from tests.support.real_tier import RawClient, RealTier
 
 REST_SECONDS = 60  # the longest period of the daemon's routine work
@@ -39,10 +39,6 @@ MAX_META_RETURN_RATIO = 2.5
 LOAD = {"size": 4096, "threads": 2, "pause_seconds": 0.005}
 
 
-def quiet(_text: str) -> None:
-    pass
-
-
 class Restart(NamedTuple):
     """From exec to READY=1, and from there until all units are known and ready again."""
 
@@ -51,14 +47,10 @@ class Restart(NamedTuple):
     adopted_seconds: float
 
 
-def _node_of_eight(backend: Literal["shim", "systemd"]) -> DemoNode:
-    ports = free_ports(3)
-    engines = "".join(
-        f'\n[[engine]]\nname = "e{i}"\nplugin = "refengine"\nport = {p}\n' for i, p in enumerate(ports)
-    )
-    node = DemoNode(quiet, pool="256MiB", extra=engines, orderly=backend == "systemd", backend=backend)
-    node.settings.write_text(node.settings.read_text().replace("[pool]\n", "[pool]\nholders = 2\n"))
-    return node
+def _node_of_eight(backend: Literal["shim", "systemd"]) -> RealNode:
+    engines = {f"e{number}": {"plugin": "refengine"} for number in range(3)}
+    settings = {"pool": {"dram": "256MiB", "holders": 2}, "engine": engines}
+    return RealNode(settings, orderly=backend == "systemd", backend=backend)
 
 
 def eight_units() -> list[Row]:
@@ -69,7 +61,7 @@ def eight_units() -> list[Row]:
             return [*_at_rest(node, "shim"), *on_systemd.result(), *_restart_rows(node)]
 
 
-def _restart_rows(node: DemoNode) -> list[Row]:
+def _restart_rows(node: RealNode) -> list[Row]:
     restarts = []
     starts = []
     adoptions = []
@@ -99,7 +91,7 @@ def _wake_ups(pid: int) -> Counter[int]:
     return counts
 
 
-def _at_rest(node: DemoNode, backend: str) -> list[Row]:
+def _at_rest(node: RealNode, backend: str) -> list[Row]:
     assert len(node.status().units) == 8
     time.sleep(3)
     daemon = psutil.Process(node.daemon_pid)
@@ -141,7 +133,7 @@ def rest_on_systemd() -> list[Row]:
     return [Row(*fields) for fields in json.loads(done.stdout)]
 
 
-def _restart(node: DemoNode) -> Restart:
+def _restart(node: RealNode) -> Restart:
     with (
         tempfile.TemporaryDirectory() as directory,
         socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify,
@@ -166,7 +158,7 @@ def _restart(node: DemoNode) -> Restart:
 
 
 @contextlib.contextmanager
-def clients_of(node: DemoNode) -> Iterator[dict[str, RawClient]]:
+def clients_of(node: RealNode) -> Iterator[dict[str, RawClient]]:
     """F and S clients of the node's pool, connected through its endpoint."""
     tier = RealTier(node.directory / "run" / "emulation", ensure_driver(cache_directory()))
     tier.join(node)
@@ -183,7 +175,7 @@ def clients_of(node: DemoNode) -> Iterator[dict[str, RawClient]]:
 def meta_service_killed(rounds: int = 3) -> list[Row]:
     """kill -9 of the MetaService under load of P, F and S clients, through kvtierd's endpoint."""
     health, longest, hits = [], [], []
-    with DemoNode(quiet, pool="256MiB", orderly=False) as node, clients_of(node) as clients:
+    with RealNode({"pool": {"dram": "256MiB"}}) as node, clients_of(node) as clients:
         for number in range(rounds):
             health_seconds, longest_seconds, hit_seconds = _kill_once(node, clients, f"r{number}")
             health.append((health_seconds, libraries_wall_seconds()))
@@ -201,7 +193,7 @@ def _span(values: list[float]) -> str:
     return f"{min(values):.2f} to {max(values):.2f} s"
 
 
-def _kill_once(node: DemoNode, clients: dict[str, RawClient], name: str) -> tuple[float, float, float]:
+def _kill_once(node: RealNode, clients: dict[str, RawClient], name: str) -> tuple[float, float, float]:
     clients["F"].call("start_load", prefix=name, **LOAD)
     time.sleep(2)
     meta = next(u for u in node.status().units if u.kind == "meta")

@@ -90,9 +90,9 @@ def _prompts(seed: int) -> Iterator[str]:
 
 def _node(*, l3: str) -> GatewayNode:
     l1_kib = L1_TOKENS * PRESETS["base"].kv_bytes_per_token // 1024
-    arguments = f'l1 = "{l1_kib}KiB", max-model-len = {L1_TOKENS}, l3 = "{l3}"'
-    engine = f'plugin = "refengine"\nargs = {{ {arguments} }}\n'
-    return GatewayNode(engine, count=ENGINES, pool=POOL, gateway='policy = "cache_aware"')
+    engine = {"args": {"l1": f"{l1_kib}KiB", "max-model-len": L1_TOKENS, "l3": l3}}
+    settings = {"pool": {"dram": POOL}, "gateway": {"policy": "cache_aware"}}
+    return GatewayNode(settings, engine=engine, count=ENGINES)
 
 
 def _warm_up(sides: Sequence[Side], prompts: Iterator[str]) -> None:

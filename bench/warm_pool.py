@@ -32,7 +32,7 @@ class Recovery(NamedTuple):
 def recover(key_count: int) -> Recovery:
     """Kills the MetaService of a pool that is full with so many keys, and later purges it."""
     size_mib = 2 * round(key_count * BLOCK_BYTES / 0.89 / (2 << 20))
-    with pool_node(f"{size_mib}MiB") as node, client_of(node) as client:
+    with pool_node({"pool": {"dram": f"{size_mib}MiB"}}) as node, client_of(node) as client:
         endpoint = psutil.Process(units(node)["endpoint-main"].pid)
         empty_bytes = endpoint.memory_info().rss
         for step in range(key_count // FILL_STEP_KEYS):
@@ -68,9 +68,9 @@ def _saves_a_second(client: Any, block_bytes: int) -> float:
 
 def _saves_row(block_bytes: int, at_least: float) -> Row:
     with (
-        pool_node("512MiB") as gated,
+        pool_node({"pool": {"dram": "512MiB"}}) as gated,
         client_of(gated) as gated_client,
-        pool_node("512MiB", "reuse_gate = false") as plain,
+        pool_node({"pool": {"dram": "512MiB", "reuse_gate": False}}) as plain,
         client_of(plain) as plain_client,
     ):
         pairs = [
