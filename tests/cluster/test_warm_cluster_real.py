@@ -1,6 +1,7 @@
 """Many faults of a full pool under writes and evictions, with every key read back. ROUNDS=20 gives the full count.
 
-The control is a pool without gate and purge. It runs until it shows a wrong key, or for a limited number of rounds.
+The control is a pool without gate and purge, which must show a wrong key. A lost host has no control: killing a host's
+processes did not show that harm. The partition's control covers the change of master.
 """
 
 import contextlib
@@ -11,38 +12,39 @@ import statistics
 import pytest
 
 from tests.support import full_pool
-from tests.support.cluster_lab import Cluster
+from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.full_pool import WITHOUT_PROTECTION, ReadBack, client_of, pool_node
-from tests.support.gateway_lab import edit_settings
 from tests.support.netns_lab import NetLab, why_not
 
-ROUNDS = int(os.environ.get("ROUNDS") or 2)
-MAX_CONTROL_ROUNDS = 20
-MAX_REPORTED_ROUNDS = 5  # of a control that need not show harm
+# docs/benchmarks.md shows medians of 99 % and more, and single rounds under 95 % only for a lost host.
+# If one round in 20 falls short by chance, the median of 5 rounds does so in one run of 860.
+# If one in 10 does, the median of 9 does so in one run of 1,100.
+MIN_MEDIAN_KEPT = 0.95
+ROUNDS = int(os.environ.get("ROUNDS") or 5)
+ROUNDS_OF_A_LOST_HOST = max(ROUNDS, 9)
+MIN_KEPT = 0.5  # in every round, since the median would hide a rare loss of the whole pool
+MAX_CONTROL_ROUNDS = 40  # harm that shows in one round of 5 is missed in one run of 7,500
 ROUNDS_OF_A_NODE = 5  # the pause before a unit's next start doubles with each crash
 NODE_BYTES = 32 << 20
+NO_GROWTH = {"policy": {"grow_holders": 0}}
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(3600)]
 needs_namespaces = pytest.mark.skipif(why_not() is not None, reason=why_not() or "")
 
 
-def on_one_node(fault, pool_settings):
+def on_one_node(fault, *settings):
     while True:
-        with pool_node(pool_settings=pool_settings) as node, client_of(node) as client:
+        with pool_node(*settings) as node, client_of(node) as client:
             for _ in range(ROUNDS_OF_A_NODE):
                 yield full_pool.suffer(node, client, fault)
 
 
-def on_three_nodes(fault, pool_settings):
+def on_three_nodes(fault, *settings):
     """The master fails. A follower writes, through a relay process."""
-    with NetLab(3) as net:
-        lab = Cluster(3, hosts=net, pool=f"{NODE_BYTES >> 20}MiB")
-        for node in lab.nodes.values():
-            edit_settings(node, "[pool]\n", f"[pool]\n{pool_settings}\n")
-            edit_settings(node, "[daemon]\n", "[policy]\ngrow_holders = 0\n\n[daemon]\n")
-        with lab:
-            while True:
-                yield _lose_master(lab, fault)
+    pool = {"pool": {"dram": f"{NODE_BYTES >> 20}MiB"}}
+    with NetLab(3) as net, Cluster(3, pool, NO_GROWTH, *settings, hosts=net) as lab:
+        while True:
+            yield _lose_master(lab, fault)
 
 
 def _lose_master(lab, fault):
@@ -57,7 +59,8 @@ def _lose_master(lab, fault):
             counts = client.read_blocks(keys=full_pool.listed_keys(successor))
         # The old master's provider may come back late, with a list of its own.
         later = client.read_blocks(keys=full_pool.listed_keys(lab[lab.wait_well(120)]))
-    return ReadBack(listed * 2 // 3, counts["ok"], meanwhile["wrong"] + counts["wrong"] + later["wrong"])
+    on_survivors = listed * 2 // 3  # the master's own third is lost with it
+    return ReadBack(on_survivors, counts["ok"], meanwhile["wrong"] + counts["wrong"] + later["wrong"])
 
 
 @contextlib.contextmanager
@@ -74,13 +77,17 @@ def partition(node):
     node.hosts.heal(node.number)
 
 
-FAULTS = [
-    pytest.param(on_one_node, full_pool.kill_metaservice, 5 * ROUNDS, id="kill_metaservice"),
-    pytest.param(on_one_node, full_pool.cut, ROUNDS, id="cut"),
-    pytest.param(on_one_node, full_pool.kill_endpoint, ROUNDS, id="kill_endpoint"),
-    pytest.param(on_three_nodes, lost_host, ROUNDS, id="lost_host", marks=needs_namespaces),
-    pytest.param(on_three_nodes, partition, ROUNDS, id="partition", marks=needs_namespaces),
+release = pytest.mark.release
+clustered = [release, needs_namespaces]
+# tests/e2e/test_warm_pool_real.py has the first two faults in CI.
+FAULTS_WITH_CONTROL = [
+    pytest.param(on_one_node, full_pool.kill_metaservice, id="kill_metaservice", marks=release),
+    pytest.param(on_one_node, full_pool.cut, id="cut", marks=release),
+    pytest.param(on_one_node, full_pool.kill_endpoint, id="kill_endpoint"),
+    pytest.param(on_three_nodes, partition, id="partition", marks=clustered),
 ]
+FAULTS = [*FAULTS_WITH_CONTROL, pytest.param(on_three_nodes, lost_host, id="lost_host", marks=clustered)]
+ROUNDS_OF_FAULT = {full_pool.kill_metaservice: 5 * ROUNDS, lost_host: ROUNDS_OF_A_LOST_HOST}
 
 
 @pytest.fixture
@@ -98,34 +105,30 @@ def run_rounds(request, record_property):
             f"{request.node.name}: {len(results)} rounds, {sum(result.readable for result in results)} keys right,"
             f" {wrong} wrong; kept {statistics.median(kept):.1%} in the median, {min(kept):.1%} at worst",
         )
-        return wrong, statistics.median(kept)
+        return wrong, kept
 
     return run
 
 
-@pytest.mark.parametrize(("lab", "fault", "rounds"), FAULTS)
-def test_gate(run_rounds, lab, fault, rounds):
-    wrong, kept = run_rounds(lab(fault, ""), rounds)
+@pytest.mark.parametrize(("lab", "fault"), FAULTS)
+def test_the_pool_keeps_its_blocks_and_none_is_wrong(run_rounds, lab, fault):
+    wrong, kept = run_rounds(lab(fault), ROUNDS_OF_FAULT.get(fault, ROUNDS))
     assert wrong == 0
-    assert kept > 0.5
+    assert statistics.median(kept) >= MIN_MEDIAN_KEPT, kept
+    assert min(kept) > MIN_KEPT, kept
 
 
-@pytest.mark.parametrize(("lab", "fault", "rounds"), FAULTS)
-def test_control(run_rounds, lab, fault, rounds):
-    must_show_harm = fault in (full_pool.kill_metaservice, full_pool.cut)
-    rounds = MAX_CONTROL_ROUNDS if must_show_harm else min(rounds, MAX_REPORTED_ROUNDS)
-    wrong, kept = run_rounds(lab(fault, WITHOUT_PROTECTION), rounds)
-    assert wrong or not must_show_harm
-    assert kept > 0, "nothing was read back"
+@pytest.mark.parametrize(("lab", "fault"), FAULTS_WITH_CONTROL)
+def test_control_a_key_has_wrong_bytes_without_gate_and_purge(run_rounds, lab, fault):
+    wrong, _ = run_rounds(lab(fault, WITHOUT_PROTECTION), MAX_CONTROL_ROUNDS)
+    assert wrong > 0
 
 
+@release
 def test_a_switchover_carries_a_large_pool_whose_removals_are_queued(record_property):
     """Its blocks stay although the gate is off, because both the quiesce and the replay are waited for."""
-    lab = Cluster(2, 'mode = "static"\nmaster = "a"', net=43, pool="512MiB")
-    for node in lab.nodes.values():
-        edit_settings(node, "[pool]\n", "[pool]\nreuse_gate = false\n")
-        edit_settings(node, "[daemon]\n", "[policy]\ngrow_holders = 0\n\n[daemon]\n")
-    with lab:
+    large_pool = {"pool": {"dram": "512MiB", "reuse_gate": False}}
+    with Cluster(2, STATIC, large_pool, NO_GROWTH) as lab:
         master = lab[lab.wait_well(120)]
         (successor,) = lab.others(master.name)
         holders = [node.pid("pool-0") for node in (master, successor)]
