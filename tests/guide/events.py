@@ -6,15 +6,15 @@ import signal
 import time
 
 from tests.guide.guide_lab import NEIGHBOUR, RANKS, dram_gib_of
-from tests.support.gateway_lab import edit_settings
 
-STALL_SECONDS = 1.5
+STALL_SECONDS = 1.5  # longer than the endpoint lets a lookup wait
 SWITCHOVER_SECONDS = 120
 
 
 def stall(lab):
     lab.stall_file.touch()
     try:
+        lab.wait_until(lambda: lab.stall_file.stat().st_size, "the MetaService holds a call")
         time.sleep(STALL_SECONDS)  # real time: the fault itself
     finally:
         lab.stall_file.unlink()
@@ -58,7 +58,7 @@ def _resize(lab, node, engines, ranks):
     """From 1 GiB a rank to 2 GiB, or back."""
     old_gib = dram_gib_of(node)
     new_gib = 2 * ranks if old_gib == ranks else ranks
-    edit_settings(node, f'\ndram = "{old_gib}GiB"', f'\ndram = "{new_gib}GiB"')
+    node.configure({"pool": {"dram": f"{new_gib}GiB"}})
     with _until_replaced(lab, node, *(f"engine-{name}" for name in engines)):
         reply = node.client.reload(restart_changed=True)
         assert reply.stale_units, reply

@@ -3,13 +3,11 @@
 Node a runs vllm-ascend 0.13's unchanged connector: two ranks an engine, from card 2 on, asynchronous scheduling, and
 the pool in the engines' memory over device_rdma. The gateway stands in front of them.
 
-    with GuideLab(engines=1, model=generated_model("100m"), engine={"args.max-model-len": 8192}) as lab:
+    with GuideLab(engines=1, model=generated_model("100m"), engine={"args": {"max-model-len": 8192}}) as lab:
         kvtierctl(lab.node, "status")  # requests for MODEL_NAME go to lab.gateway_port or lab.ports["vllm1"]
 """
 
 import contextlib
-import json
-import os
 import sys
 import tomllib
 from unittest import mock
@@ -18,16 +16,15 @@ from kvtierd.base.events import NO_PLAN_EVENT
 from kvtierd.pool.machine import LOST_ROLE_REMEDY
 from kvtierd.workload.demo import PATIENT_ENGINE, free_ports
 from tests.guide import programs
-from tests.support.cluster_lab import Cluster
+from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.environments import STAND_INS, VLLM_ASCEND_0_13, environment
+from tests.support.nodes import merge
 from tests.support.waiting import wait_until
 
 MODEL_NAME = "guide"
 NEIGHBOUR = "ref"
 RANKS = 2
 FIRST_CARD = 2
-# Labs that run side by side need loopback addresses of their own.
-NET = 151 + int(os.environ.get("PYTEST_XDIST_WORKER", "0").removeprefix("gw"))
 IDLE_SECONDS = 120  # a wait fails after so long without work, or five times as long with it
 
 
@@ -35,100 +32,80 @@ class GuideLab:
     """A context manager. The engines are called vllm1, vllm2, and so on. Each rank gives 1 GiB to the pool.
 
     Args:
+        settings: Merged into those of each node.
         model: The model's directory; by default the tiny one.
         memcache: "1.0.0", which is the guide's, or "1.3.0".
         neighbour: Adds the node b, whose reference engine holds 1 GiB of the pool and gets no requests.
-        engine, pool, meta: Further keys of these tables, dotted: ``{"args.load-guard": True}``.
-        extra: TOML for the end of each node's settings.
+        engine: Merged into the settings of each vLLM: ``{"args": {"load-guard": True}}``.
     """
 
-    def __init__(
-        self,
-        *,
-        engines=2,
-        model=None,
-        memcache="1.0.0",
-        neighbour=False,
-        engine=(),
-        pool=(),
-        meta=(),
-        extra="",
-    ):
+    def __init__(self, *settings, engines=2, model=None, memcache="1.0.0", neighbour=False, engine=None):
         self.model = model or programs.generated_model()
         self.memcache = memcache
         self.ports = {f"vllm{number}": port for number, port in enumerate(free_ports(engines), start=1)}
         (self.gateway_port,) = free_ports(1)
-        self.cluster = Cluster(
-            2 if neighbour else 1, 'mode = "static"\nmaster = "a"', net=NET, pool="1GiB", relay_processes=1
-        )
+        self.cluster = Cluster(2 if neighbour else 1, STATIC, {"cluster": {"relay_processes": 1}})
         self.node = self.cluster["a"]
         self.directory = self.cluster.memory
         self.stall_file = self.directory / "stalled"  # the MetaService stalls while it exists
         try:
-            self._write_settings(dict(engine), dict(pool), dict(meta), extra)
+            self._configure(engine or {}, settings)
         except BaseException:
             self.cluster.close()
             raise
 
-    def _write_settings(self, engine, pool, meta, extra):
+    def _configure(self, engine, settings):
         own_python = programs.own_python(self.memcache, self.directory)
-        preload = {"env.LD_PRELOAD": programs.ordinary_pages(self.directory)}
-        pool = {"placement": "engine", "protocol": "device_rdma", **pool}
-        meta = {"python": programs.stalling_python(own_python, self.stall_file), "host_alias": False, **meta}
-        for node in self.cluster.nodes.values():
-            text, _, rest = node.settings.read_text().partition("[[engine]]")
-            text = text.replace("[meta]\n", f"[meta]\n{_lines(meta)}")
-            if meta.get("endpoint") == "direct":  # clients then expect the same ports on every node
-                text = text.replace(f"port = {node.port}\n", f"port = {self.node.port}\n")
-                text = text.replace(f"port = {node.store_port}\n", f"port = {self.node.store_port}\n")
-            if node is self.node:
-                dram_gib = RANKS * len(self.ports)
-                text += self._vllm_tables(preload | engine) + self._gateway_table()
-            else:
-                dram_gib = 1
-                keys = {
-                    "name": NEIGHBOUR,
-                    "python": own_python,
-                    "port": node.engine_port,
-                    "args.preset": "tiny",
-                }
-                text += f"[[engine]]\n{PATIENT_ENGINE}{_lines(keys | preload)}\n"
-            text = text.replace('dram = "1GiB"\n', _lines({"dram": f"{dram_gib}GiB", **pool}))
-            if len(self.cluster.nodes) > 1:
-                text += rest[rest.index("[cluster]") :]
-            node.settings.write_text(text + extra)
-
-    def _vllm_tables(self, further_keys):
+        preload = {"env": {"LD_PRELOAD": programs.ordinary_pages(self.directory)}}
         common = {
+            "pool": {"dram": "1GiB", "placement": "engine", "protocol": "device_rdma"},
+            "meta": {"python": programs.stalling_python(own_python, self.stall_file), "host_alias": False},
+            "engine": {NEIGHBOUR: None},
+        }
+        self.cluster.configure(common, *settings)
+        # In turn, so that each engine loads what the other has saved.
+        gateway = {"policy": "round_robin", "port": self.gateway_port, "model": self.model, "nodes": ["a"]}
+        self.node.configure(
+            {
+                "pool": {"dram": f"{RANKS * len(self.ports)}GiB"},
+                "engine": self._vllm_settings(merge(preload, engine)),
+                "gateway": gateway,
+            }
+        )
+        if len(self.cluster.nodes) == 1:
+            self.node.configure({"cluster": None})
+            return
+        neighbour = merge(tomllib.loads(PATIENT_ENGINE), {"python": own_python, "args": {"preset": "tiny"}})
+        self.cluster["b"].configure({"engine": {NEIGHBOUR: merge(neighbour, preload)}})
+        if self.node.read_settings()["meta"].get("endpoint") == "direct":
+            # Clients then expect the same ports on every node.
+            ports = {"port": self.node.port, "config_store_port": self.node.store_port}
+            self.cluster.configure({"meta": ports})
+
+    def _vllm_settings(self, changes):
+        defaults = {
             "plugin": "vllm-ascend",
             "python": programs.vllm_python(self.memcache, self.directory),
             "model": self.model,
-            "args.served-model-name": MODEL_NAME,
-            "args.tensor-parallel-size": RANKS,
-            "args.async-scheduling": True,
-            "args.max-model-len": 2048,
-            "args.dtype": "float32",
-            "args.enforce-eager": True,
-            "args.enable-prompt-tokens-details": True,
-            "env.ASCEND_STAND_INS": STAND_INS,
-            "env.VLLM_CACHE_ROOT": environment(VLLM_ASCEND_0_13) / "cache",
+            "args": {
+                "served-model-name": MODEL_NAME,
+                "tensor-parallel-size": RANKS,
+                "async-scheduling": True,
+                "max-model-len": 2048,
+                "dtype": "float32",
+                "enforce-eager": True,
+                "enable-prompt-tokens-details": True,
+            },
+            "env": {
+                "ASCEND_STAND_INS": STAND_INS,
+                "VLLM_CACHE_ROOT": environment(VLLM_ASCEND_0_13) / "cache",
+            },
         }
-        tables = ""
+        engines = {}
         for index, (name, port) in enumerate(self.ports.items()):
             cards = [FIRST_CARD + RANKS * index + rank for rank in range(RANKS)]
-            keys = {"name": name, "port": port, "devices": cards, **common, **further_keys}
-            tables += f"[[engine]]\n{_lines(keys)}\n"
-        return tables
-
-    def _gateway_table(self):
-        keys = {
-            "port": self.gateway_port,
-            "metrics_port": free_ports(1)[0],
-            "model": self.model,
-            "nodes": ["a"],
-        }
-        # In turn, so that each engine loads what the other has saved.
-        return f'[gateway]\npolicy = "round_robin"\n{_lines(keys)}\n'
+            engines[name] = merge({"port": port, "devices": cards, **defaults}, changes)
+        return engines
 
     def __enter__(self):
         try:
@@ -199,8 +176,4 @@ class GuideLab:
 
 
 def dram_gib_of(node):
-    return int(tomllib.loads(node.settings.read_text())["pool"]["dram"].removesuffix("GiB"))
-
-
-def _lines(keys):
-    return "".join(f"{key} = {json.dumps(value, default=str)}\n" for key, value in keys.items())
+    return int(node.read_settings()["pool"]["dram"].removesuffix("GiB"))

@@ -22,7 +22,7 @@ class Outcome:
 def table(outcomes):
     rows = [[field.name.replace("_", " ") for field in dataclasses.fields(Outcome)]]
     rows += [dataclasses.astuple(row) for row in sorted(outcomes, key=lambda row: row.event)]
-    return ["{:24}{:17}{:9}{:>7}{:>10}{:>11}{!s:>15}{:>7}{:>8}{:>13}".format(*row) for row in rows]
+    return ["{:24}{:19}{:9}{:>7}{:>10}{:>11}{!s:>15}{:>7}{:>8}{:>13}".format(*row) for row in rows]
 
 
 @dataclasses.dataclass(frozen=True)

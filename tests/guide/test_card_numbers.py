@@ -14,7 +14,7 @@ from tests.support.plan_lab import configured, engine, host, plan
 from tests.support.real_tier import SCRIPTS, RealTier
 from tests.versions import wheels
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.release]
 ALL_CARDS = [f"/dev/davinci{number}" for number in range(8)]
 VISIBLE = "ASCEND_RT_VISIBLE_DEVICES"
 

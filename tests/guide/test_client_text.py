@@ -10,8 +10,9 @@ import pytest
 from tests.guide.guide_lab import MODEL_NAME, GuideLab
 from tests.guide.traffic import RACING_ENGINE, Traffic, ask, new_document
 from tests.support.demo_node import kvtierctl
+from tests.support.nodes import merge
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1200)]
 
 SECRET = "my-diagnosis"
 HEADER = "(Worker_TP0 pid=7) ERROR 01-02 03:04:05"
@@ -20,8 +21,8 @@ QUOTED_ERRORS = [
     f"{HEADER} [memcache_backend.py:82] Failed to get key ['k'],res:[-1]",
     f"{HEADER} [multiproc_executor.py:315] Worker proc VllmWorker-0 died unexpectedly",
 ]
-LOGGED_PROMPTS = {"args.enable-log-requests": True, "env.VLLM_LOGGING_LEVEL": "DEBUG"}
-SET_UPS = {"endpoint": {}, "no endpoint": {"endpoint": "direct"}}
+LOGGED_PROMPTS = {"args": {"enable-log-requests": True}, "env": {"VLLM_LOGGING_LEVEL": "DEBUG"}}
+SET_UPS = {"endpoint": {}, "no endpoint": {"meta": {"endpoint": "direct"}}}
 
 
 @pytest.fixture(scope="module")
@@ -32,8 +33,9 @@ def copy_fault(tmp_path_factory):
 
 @pytest.fixture(scope="module", params=SET_UPS)
 def lab(request, copy_fault):
-    engine = RACING_ENGINE | LOGGED_PROMPTS | {"env.KVTIERD_EMULATOR_COPY_FAULT": copy_fault}
-    with GuideLab(engines=1, engine=engine, meta=SET_UPS[request.param]) as running:
+    engine = merge(RACING_ENGINE, LOGGED_PROMPTS)
+    engine["env"]["KVTIERD_EMULATOR_COPY_FAULT"] = copy_fault
+    with GuideLab(SET_UPS[request.param], engines=1, engine=engine) as running:
         yield running
 
 

@@ -3,16 +3,19 @@
 The tests of a class share one lab, because its start takes longer than most of them.
 """
 
+import asyncio
 import dataclasses
 import os
 from typing import ClassVar
 
 import pytest
 
+from kvtierd.endpoint.control import EndpointControl
 from tests.guide import events
 from tests.guide.guide_lab import GuideLab
 from tests.guide.outcomes import Outcome
 from tests.guide.traffic import EVICTING_POOL, RACING_ENGINE, Traffic
+from tests.support.nodes import merge
 from tests.support.waiting import wait_until
 
 ROUNDS = int(os.environ.get("ROUNDS") or 20)
@@ -20,9 +23,9 @@ FEW_ROUNDS = min(ROUNDS, 3)
 MAX_CONTROL_ROUNDS = 10
 LOADS_IGNORED = "engine.loads-ignored"
 # As in a set-up by hand, nothing heals.
-WITHOUT_ENDPOINT = {"meta": {"endpoint": "direct"}, "extra": "[policy]\ndry_run = true\n"}
+WITHOUT_ENDPOINT = {"meta": {"endpoint": "direct"}, "policy": {"dry_run": True}}
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1800)]
 
 
 class Trial:
@@ -87,8 +90,8 @@ class Trial:
 
 @pytest.fixture(scope="class")
 def lab(request):
-    options = {"neighbour": True, "engine": RACING_ENGINE, "pool": EVICTING_POOL, **request.cls.lab_options}
-    with GuideLab(**options) as running:
+    options = {"neighbour": True, "engine": RACING_ENGINE, **request.cls.lab_options}
+    with GuideLab(EVICTING_POOL, getattr(request.cls, "settings", {}), **options) as running:
         yield running
 
 
@@ -117,7 +120,7 @@ class TestEndpoint:
     def test_eviction_is_harmless(self, trial):
         assert_harmless(trial.evict())
 
-    @pytest.mark.parametrize("event", [events.stall, events.purge, events.restart_of_neighbour])
+    @pytest.mark.parametrize("event", [events.purge, events.restart_of_neighbour])
     def test_no_load_fails(self, trial, event):
         assert_no_load_fails(trial, event, ROUNDS)
 
@@ -142,6 +145,41 @@ class TestEndpoint:
         assert (outcome.failed, outcome.wrong_later) == (0, 0)
 
 
+class TestStall:
+    """The endpoint answers calls with misses when the MetaService is silent, except loads that must not fail."""
+
+    set_up = "endpoint"
+    lab_options: ClassVar = {"neighbour": False}
+
+    def test_loads_wait_and_answers_go_wrong_if_they_do_not(self, trial, lab):
+        assert_no_load_fails(trial, events.stall, ROUNDS)
+
+        # The control.
+        trial.set_up = "loads do not wait"
+        rounds = 0
+        with trial.traffic() as traffic:
+            lab.node.stop_daemon()  # or it would correct the endpoint, and heal
+            asyncio.run(declare_that_all_recompute(lab.node))
+            while rounds < MAX_CONTROL_ROUNDS and not traffic.had_wrong_answer():
+                traffic.wait_for_hits()
+                events.stall(lab)
+                traffic.wait_for_hits()
+                rounds += 1
+        outcome = trial.record("stall", rounds, traffic)
+        assert outcome.a_load_failed
+        assert outcome.wrong
+
+
+async def declare_that_all_recompute(node):
+    """Tells the endpoint that every client survives a failed load, so that no load waits."""
+    control = EndpointControl(node.directory / "run" / "endpoint.sock")
+    try:
+        status = await control.status()
+        await control.set_recomputing([client["pid"] for client in status["clients"]])
+    finally:
+        await control.close()
+
+
 class TestEndpointOnMemcache13:
     """With 1.0.0, a switchover empties the pool and a resize needs a full restart."""
 
@@ -158,7 +196,7 @@ class TestEndpointOnMemcache13:
 
 class TestGuard:
     set_up = "endpoint, guard"
-    lab_options: ClassVar = {"engine": RACING_ENGINE | {"args.load-guard": True}}
+    lab_options: ClassVar = {"engine": merge(RACING_ENGINE, {"args": {"load-guard": True}})}
 
     @pytest.mark.parametrize("event", [events.kill_of_neighbour, events.kill_of_metaservice])
     def test_a_crash_is_harmless(self, trial, event):
@@ -169,12 +207,14 @@ class TestGuard:
 
 class TestDirect:
     set_up = "no endpoint"
-    lab_options: ClassVar = WITHOUT_ENDPOINT
+    settings: ClassVar = WITHOUT_ENDPOINT
+    lab_options: ClassVar = {}
 
     def test_eviction_is_harmless(self, trial):
         assert_harmless(trial.evict())
 
     def test_a_stall_is_harmless(self, trial):
+        """MemCache's client waits for a minute. This is no control: see ``TestStall``."""
         assert_harmless(trial.repeat(events.stall, FEW_ROUNDS))
 
     @pytest.mark.parametrize("event", [events.purge, events.restart_of_neighbour])
@@ -184,10 +224,8 @@ class TestDirect:
 
 class TestDirectOnMemcache13:
     set_up = "no endpoint"
-    lab_options: ClassVar = WITHOUT_ENDPOINT | {
-        "memcache": "1.3.0",
-        "pool": EVICTING_POOL | {"max_rank_dram": "2GiB"},
-    }
+    settings: ClassVar = WITHOUT_ENDPOINT | {"pool": {"max_rank_dram": "2GiB"}}
+    lab_options: ClassVar = {"memcache": "1.3.0"}
 
     @pytest.mark.parametrize("event", [events.resize_of_neighbour, events.switchover])
     def test_control_answers_go_wrong(self, trial, event):

@@ -11,7 +11,7 @@ import pytest
 from tests.guide import programs
 from tests.support.environments import STAND_INS, VLLM_ASCEND_0_13, environment
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1800)]
 
 
 @pytest.fixture(scope="module")

@@ -12,22 +12,21 @@ import pytest
 from tests.guide.guide_lab import GuideLab
 from tests.guide.outcomes import ScenarioResult
 from tests.guide.programs import generated_model
-from tests.support.gateway_lab import edit_settings, kvtierctl
+from tests.support.demo_node import kvtierctl
 
 WITH_POOL = "vllm1"
 WITHOUT_CACHE = "vllm2"
 L1_BLOCKS = 24  # far fewer than a scenario has, so that the pool is needed
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1800)]
 
 
 @pytest.fixture(scope="module")
 def lab():
     # One request at a time: vLLM counts the lookup of one that waits for room in L1 again at every step.
-    engine = {"args.num-gpu-blocks-override": L1_BLOCKS, "args.max-num-seqs": 1}
+    engine = {"args": {"num-gpu-blocks-override": L1_BLOCKS, "max-num-seqs": 1}}
     lab = GuideLab(model=generated_model("100m"), engine=engine)
-    name = f'name = "{WITHOUT_CACHE}"\n'
-    edit_settings(lab.node, name, f'{name}args.l3 = "off"\nargs.enable-prefix-caching = false\n')
+    lab.node.configure({"engine": {WITHOUT_CACHE: {"args": {"l3": "off", "enable-prefix-caching": False}}}})
     with lab:
         yield lab
 

@@ -23,8 +23,8 @@ REQUEST_SECONDS = 150  # without the endpoint, a call of MemCache can block for 
 
 # Settings for the lab. L1 holds six documents, and the pool about a hundred.
 # With the delay, an engine spends much of its time between a lookup and its load.
-RACING_ENGINE = {"args.num-gpu-blocks-override": 26, "env.ASCEND_LOAD_DELAY_SECONDS": "0.2"}
-EVICTING_POOL = {"evict_high": 2, "evict_low": 1}
+RACING_ENGINE = {"args": {"num-gpu-blocks-override": 26}, "env": {"ASCEND_LOAD_DELAY_SECONDS": "0.2"}}
+EVICTING_POOL = {"pool": {"evict_high": 2, "evict_low": 1}}
 
 POOL_HIT = re.compile(rb"Reqid: (\S+), .* need to load: [1-9]")
 FAILED_LOAD = re.compile(rb"memcache_backend.py:82\] Failed to get key|load guard: .* are missing")
