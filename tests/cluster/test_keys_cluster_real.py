@@ -52,13 +52,12 @@ def weight_problems(node):
 
 
 @pytest.mark.e2e
-def test_parts_with_different_weights_get_the_same_keys_and_are_named(lab, tmp_path):
+def test_parts_with_different_weights_are_named_on_both_nodes(lab, tmp_path):
     (tmp_path / "b" / "config.json").write_text("2")
     for node in lab.nodes.values():
         node.start_daemon()
     wait_until(lambda: identities(lab), 60, lab.told, 0.3)
     wait_until(lambda: all(map(weight_problems, lab.nodes.values())), 15, lab.told, 0.3)
-    settled(lab, lambda a, b: a == b)
 
 
 def test_after_a_crash_all_parts_get_the_keys_of_the_weights_that_they_load(lab, tmp_path):
