@@ -25,20 +25,20 @@ import dataclasses
 import logging
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 from kvtierd.endpoint.clients import ClientProcess, Identity
 from kvtierd.endpoint.config import EndpointConfig
 from kvtierd.endpoint.dial import Dialer, HopRefused, MetaGoneError
 from kvtierd.endpoint.gate.history import HistoryRecorder
 from kvtierd.endpoint.gate.tap import GatePort
-from kvtierd.endpoint.identity import HostPort, find_client
+from kvtierd.endpoint.identity import HostPort, find_client, is_alive
 from kvtierd.endpoint.peers.hop import HopReply, HopVerdict, Port
 from kvtierd.endpoint.relay.actions import LinkTimes, Mode
 from kvtierd.endpoint.relay.connection import MetaConnection
 from kvtierd.endpoint.relay.link import Link
 from kvtierd.endpoint.relay.pump import ClientConnection, ServerConnection, StoreConnection
-from kvtierd.endpoint.state import EndpointState
+from kvtierd.endpoint.state import Admission, EndpointState
 from kvtierd.endpoint.targets import PeerTarget
 from kvtierd.endpoint.watcher import BackendWatcher
 from kvtierd.memcache import framing, store_messages
@@ -201,8 +201,16 @@ class AdmissionControl:
                 self._record_generation(client, Port.CONFIG_STORE, reached[1])
                 connection.process = process
                 connection.store_since = max(self._state.backend.since or 0.0, self._state.cut_unix_seconds)
+                connection.expects_provider = self._expects_provider
                 connection.attach(reached[0])
                 return
+
+    def _expects_provider(self, ranks: Container[int]) -> bool:
+        """Whether the daemon still waits for survivors, and a running process of this host provides one of the ranks."""
+        if self._state.admission is not Admission.SURVIVORS:
+            return False
+        providers = [c for c in self._state.clients.survivors() if c.provider and not c.fenced]
+        return any(c.rank in ranks and c.identity.is_process and is_alive(c.identity) for c in providers)
 
     async def _behind_address(self, connection: StoreConnection, client: ClientProcess) -> ClientProcess:
         """Tells the processes behind one address apart by the rank in their handshake. A new one has none yet."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable, Container
 from typing import Protocol, cast
 
 from kvtierd.endpoint.clients import ClientProcess
@@ -274,8 +275,10 @@ class StoreConnection(ClientConnection):
         super().__init__(events)
         self.process: ClientProcess | None = None  # ``client``, or one of the processes behind its address
         self.store_since = 0.0  # since when providers can have reconnected to the store, in Unix seconds
+        # Whether the provider of one of these ranks is known to be on its way back.
+        self.expects_provider: Callable[[Container[int]], bool] = lambda _ranks: False
         self._handshake_reply: StoreHandshake | None = StoreHandshake()
-        # A placeholder until ``attach``, before which admission sets ``process`` and ``store_since``.
+        # A placeholder until ``attach``, before which admission sets the three public attributes.
         self._ranks = RankReuseGuard("", {})
 
     def data_received(self, data: bytes) -> None:
@@ -364,10 +367,17 @@ class StoreConnection(ClientConnection):
             asyncio.get_running_loop().call_later(RANK_CHECK_SECONDS, self._check_ranks, times - 1)
 
     def _look_for_absent(self, times: int) -> None:
-        if times and self.server is not None and self._ranks.absent:
-            self._ranks.look_for_absent(overdue=time.time() > self.store_since + RECONNECT_SECONDS)
-            self._flush()
-            asyncio.get_running_loop().call_later(ABSENT_CHECK_SECONDS, self._look_for_absent, times - 1)
+        if not times or self.server is None or not self._ranks.absent:
+            return
+        # A provider that is only slow is not given up. At its return the client would be granted memory that it has
+        # released and not mapped again, and that failed copy ends a layer-wise engine.
+        is_expected = self.expects_provider(self._ranks.absent)
+        is_late = time.time() > self.store_since + RECONNECT_SECONDS
+        self._ranks.look_for_absent(overdue=is_late and not is_expected)
+        self._flush()
+        # Checks must be left when that wait ends, or a provider that never comes would never be given up.
+        times_left = times if is_expected else times - 1
+        asyncio.get_running_loop().call_later(ABSENT_CHECK_SECONDS, self._look_for_absent, times_left)
 
     def _flush(self) -> None:
         ranks = self._ranks
