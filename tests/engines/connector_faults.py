@@ -19,6 +19,7 @@ from tests.support.waiting import wait_until
 
 MAX_STALL_SECONDS = 5.0
 STOPPED_SECONDS = 6.0  # longer than a request may stall
+HUNG_SECONDS = 30.0  # after which kvtierd restarts a hung MetaService at the latest
 HELD_SECONDS = 2.0  # of an engine between two calls, from the fault on
 NEXT_HIT_SECONDS = 300.0  # time enough to start an engine again
 Routes = Mapping[str, Sequence[Engine]]
@@ -108,6 +109,7 @@ class Cost:
     Attributes:
         stall_seconds: The longest request, without the time for which the test held it.
         next_hit_seconds: From the fault until a new prompt was stored and hit; the longest of all rounds.
+        meta_restarted: Another MetaService runs than before the fault.
     """
 
     requests: int
@@ -116,6 +118,7 @@ class Cost:
     restarts: int
     stall_seconds: float
     next_hit_seconds: float
+    meta_restarted: bool
 
 
 class Trial:
@@ -125,6 +128,7 @@ class Trial:
         lab.wait_ready()
         self._lab, self._routes = lab, routes
         self._pids = {engine: engine.unit.pid for engine in lab.engines.values()}
+        self._meta_pid = _pid(lab.node, "meta-main")
         self._requests: list[Request] = []
         self._next_hit_seconds = dict.fromkeys(routes, 0.0)
 
@@ -196,6 +200,7 @@ class Trial:
         """By connector, once everything is ready again."""
         self._lab.wait_ready()
         restarted = [engine.connector for engine, pid in self._pids.items() if engine.unit.pid != pid]
+        meta_restarted = _pid(self._lab.node, "meta-main") != self._meta_pid
         costs = {}
         for connector in self._routes:
             requests = [request for request in self._requests if request.engine.connector == connector]
@@ -207,6 +212,7 @@ class Trial:
                     restarts=restarted.count(connector),
                     stall_seconds=max(request.ended - request.began for request in requests),
                     next_hit_seconds=self._next_hit_seconds[connector],
+                    meta_restarted=meta_restarted,
                 )
         return costs
 
@@ -232,13 +238,18 @@ def assert_only_misses(lab: ConnectorLab, action: str, when: str, costs: dict[st
             continue
         assert (cost.errors, cost.restarts) == ((), 0), (connector, cost)
         if action not in PLANNED:
-            assert cost.stall_seconds <= _max_stall_seconds(lab[connector], action), (connector, cost)
+            assert cost.stall_seconds <= _max_stall_seconds(lab[connector], action, cost), (connector, cost)
 
 
-def _max_stall_seconds(engine: Engine, action: str) -> float:
+def _max_stall_seconds(engine: Engine, action: str, cost: Cost) -> float:
     """The load of an engine that would not recompute it waits for a MetaService that may still answer."""
-    if action == "MetaService stopped" and engine.planned.on_failed_load != "recomputes":
+    if engine.planned.on_failed_load == "recomputes":
+        return MAX_STALL_SECONDS
+    if action == "MetaService stopped":
         return STOPPED_SECONDS + MAX_STALL_SECONDS
+    # An endpoint that dies while a provider owes the MetaService an answer leaves the MetaService hung.
+    if action == "kill -9 endpoint" and cost.meta_restarted:
+        return HUNG_SECONDS + MAX_STALL_SECONDS
     return MAX_STALL_SECONDS
 
 
