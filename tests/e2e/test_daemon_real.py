@@ -7,46 +7,66 @@ import os
 import signal
 import threading
 import time
+import tomllib
 
 import psutil
 import pytest
 
 from kvtierd.base.liveness import is_running
 from kvtierd.errors import KvtierError
-from kvtierd.workload.demo import PATIENT_ENGINE, DemoNode
+from kvtierd.workload.demo import PATIENT_ENGINE
 from kvtierd.workload.demo_figures import wait_persisted
-from tests.support.demo_node import TEXT, ask, kvtierctl, quiet, units, was_started_with
+from tests.support.demo_node import TEXT, ask, kvtierctl, units, was_started_with
+from tests.support.nodes import RealNode
 from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
 pytestmark = [pytest.mark.main_path, pytest.mark.real, pytest.mark.timeout(1200)]
 
 
-@pytest.fixture
-def node():
-    with DemoNode(quiet, pool="64MiB", orderly=False, call_seconds=PATIENCE_SECONDS) as running:
+@pytest.fixture(scope="module")
+def shared_node():
+    """Its engine waits for a slow pool, since tests count hits."""
+    engine = tomllib.loads(PATIENT_ENGINE)
+    with RealNode({"engine": {"ref": engine}}, call_seconds=PATIENCE_SECONDS) as running:
         yield running
 
 
 @pytest.fixture
-def patient_node():
-    """For tests that count hits: its engine waits for a slow pool."""
-    with DemoNode(
-        quiet, pool="64MiB", orderly=False, call_seconds=PATIENCE_SECONDS, engine=PATIENT_ENGINE
-    ) as running:
-        yield running
+def node(shared_node):
+    """The shared node, ready and with an empty pool: tests tell from its use that their blocks have arrived."""
+    shared_node.wait_ready()
+    if _l3_used(shared_node):
+        shared_node.client.purge()
+        wait_until(lambda: _l3_used(shared_node) == 0)
+    return shared_node
 
 
-def test_kill_9_of_the_daemon_costs_nothing_and_the_next_one_adopts(node):
-    first = ask(node)
+@pytest.fixture
+def prompt(request):
+    """A prompt of over 800 tokens, of which no other test has left a block in a cache."""
+    return f"{request.node.name} {TEXT}"
+
+
+def last_event_id(node):
+    return max(event.id for event in node.client.events(last=1))
+
+
+def event_kinds_after(node, event_id):
+    return [event.kind for event in node.client.events(last=1000) if event.id > event_id]
+
+
+def test_kill_9_of_the_daemon_costs_nothing_and_the_next_one_adopts(node, prompt):
+    first = ask(node, prompt)
     before = {name: u.pid for name, u in units(node).items()}
+    restarts = {name: u.restarts for name, u in units(node).items()}
     node.stop_daemon(signal.SIGKILL)
     assert all(is_running(pid) for pid in before.values())
-    assert ask(node).text == first.text, "the engine serves without the daemon"
+    assert ask(node, prompt).text == first.text, "the engine serves without the daemon"
     node.start_daemon()
     node.wait_ready()
     after = units(node)
     assert {name: u.pid for name, u in after.items()} == before
-    assert all(u.restarts == 0 for u in after.values())
+    assert {name: u.restarts for name, u in after.items()} == restarts
     metas = [p for p in psutil.process_iter() if "run_meta.py" in " ".join(_cmdline(p))]
     ours = [p for p in metas if was_started_with(p, str(node.directory))]
     assert len(ours) == 1, "the next daemon started no second one"
@@ -59,8 +79,9 @@ def _cmdline(process: psutil.Process) -> list[str]:
         return []
 
 
-def test_a_killed_meta_service_comes_back_purged_and_no_request_fails(node):
-    cold = ask(node)
+def test_a_killed_meta_service_comes_back_with_the_pool_kept_and_no_request_fails(node, prompt):
+    event_id = last_event_id(node)
+    cold = ask(node, prompt)
     wait_until(lambda: _l3_used(node) > 0)
     meta, engine, pool = (units(node)[n] for n in ("meta-main", "engine-ref", "pool-0"))
     failures: list[Exception] = []
@@ -90,21 +111,19 @@ def test_a_killed_meta_service_comes_back_purged_and_no_request_fails(node):
     assert failures == []
     assert units(node)["engine-ref"].pid == engine.pid
     assert units(node)["pool-0"].pid == pool.pid
-    kinds = [e.kind for e in node.client.events()]
-    assert "tier.kept" in kinds
-    assert ask(node).text == cold.text
+    assert "tier.kept" in event_kinds_after(node, event_id)
+    assert ask(node, prompt).text == cold.text
 
 
-def _l3_used(node: DemoNode) -> int:
+def _l3_used(node: RealNode) -> int:
     return next(t.used_bytes for t in node.status().tiers if t.name == "L3")
 
 
-def test_an_engine_restart_finds_a_warm_pool(patient_node):
-    node = patient_node
-    cold = ask(node)
+def test_an_engine_restart_finds_a_warm_pool(node, prompt):
+    cold = ask(node, prompt)
     wait_persisted(node)
     node.restart_engine()
-    warm = ask(node)
+    warm = ask(node, prompt)
     assert warm.text == cold.text
     assert warm.usage["kvtier"]["l3_tokens"] > 700
 
@@ -112,6 +131,7 @@ def test_an_engine_restart_finds_a_warm_pool(patient_node):
 def test_killed_units_come_back(node):
     for name in ("engine-ref", "pool-0", "endpoint-main"):
         before = units(node)[name].pid
+        restarts = units(node)[name].restarts
         os.kill(before, signal.SIGKILL)
         wait_until(
             lambda name=name, before=before: (
@@ -121,21 +141,21 @@ def test_killed_units_come_back(node):
         # Once in hundreds of such kills the MetaService itself hangs on what it was telling the one that died;
         # kvtierd then replaces it, which takes longer than waiting for the unit alone.
         wait_until(lambda: not node.status().problems, idle_seconds=75)
-        assert units(node)[name].restarts >= 1
+        assert units(node)[name].restarts > restarts
         ask(node)
 
 
-def test_a_planned_restart_of_the_meta_service_needs_no_purge(patient_node):
-    node = patient_node
-    ask(node)
+def test_a_planned_restart_of_the_meta_service_needs_no_purge(node, prompt):
+    event_id = last_event_id(node)
+    ask(node, prompt)
     wait_persisted(node)
     pid = units(node)["meta-main"].pid
     kvtierctl(node, "restart", "meta")
     wait_until(lambda: node.status().tier_state == "joinable")
     assert units(node)["meta-main"].pid != pid
-    assert "tier.purged" not in [e.kind for e in node.client.events()]
+    assert "tier.purged" not in event_kinds_after(node, event_id)
     node.restart_engine()
-    assert ask(node).usage["kvtier"]["l3_tokens"] > 700, "the keys survived"
+    assert ask(node, prompt).usage["kvtier"]["l3_tokens"] > 700, "the keys survived"
 
 
 def test_stopped_by_the_operator_stays_stopped_over_a_restart_of_the_daemon(node):
@@ -152,8 +172,7 @@ def test_stopped_by_the_operator_stays_stopped_over_a_restart_of_the_daemon(node
 def test_apply_twice_changes_nothing_and_a_changed_setting_restarts_what_it_touches(node):
     assert "nothing changed" in kvtierctl(node, "apply")
     pids = {n: u.pid for n, u in units(node).items()}
-    text = node.settings.read_text()
-    node.settings.write_text(text + "args = { max-queue = 3 }\n")
+    node.configure({"engine": {"ref": {"args": {"max-queue": 3}}}})
     assert "restart needed   engine-ref" in kvtierctl(node, "reload")
     wait_until(lambda: units(node)["engine-ref"].stale)
     assert units(node)["engine-ref"].pid == pids["engine-ref"]
@@ -163,8 +182,8 @@ def test_apply_twice_changes_nothing_and_a_changed_setting_restarts_what_it_touc
     assert {n for n in now if now[n] != pids[n]} == {"engine-ref"}
 
 
-def test_verbs_and_their_json(node):
-    ask(node)
+def test_verbs_and_their_json(node, prompt):
+    ask(node, prompt)
     status = json.loads(kvtierctl(node, "status", "--json"))
     assert set(status) >= {"node", "epoch", "master", "tiers", "units", "emulated"}
     assert {"capacity_bytes", "used_bytes", "hit_rate", "hit_tokens", "query_tokens"} <= set(
@@ -177,7 +196,7 @@ def test_verbs_and_their_json(node):
     assert "EMULATED" in text
     assert "engine-ref" in text
     assert "kvtierd reference engine" in kvtierctl(node, "logs", "ref", "-n", "200")
-    events = [json.loads(line) for line in kvtierctl(node, "events", "--json").splitlines()]
+    events = [json.loads(line) for line in kvtierctl(node, "events", "--last", "0", "--json").splitlines()]
     assert "daemon.started" in [e["kind"] for e in events]
     wait_until(lambda: _l3_used(node) > 0)
     assert json.loads(kvtierctl(node, "purge", "--yes", "--json"))["seconds"] > 0
