@@ -6,7 +6,7 @@ CI runs the first test. tests/cluster/test_warm_cluster_real.py has more rounds 
 import os
 import signal
 import socket
-import tomllib
+import statistics
 
 import pytest
 
@@ -19,13 +19,28 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
+POOL_BYTES = 64 << 20
+LOW_MARK_PERCENT = 80
+FIXED_MARKS = {"pool": {"evict_high": 90, "evict_low": LOW_MARK_PERCENT}, "policy": {"off": ["thresholds"]}}
+KEYS_AT_LOW_MARK = POOL_BYTES * LOW_MARK_PERCENT / 100 / statistics.mean(full_pool.SIZES)
+MIN_KEPT_SHARE = 0.95
+
+
+def kept_share(after):
+    """Returns the readable keys as a share of those that the eviction would have left without the fault.
+
+    The keys may be counted while an eviction still runs. It then removes up to a ninth of them before the fault
+    strikes, so only those up to the low mark count. The bound thus holds in every round, also on a busy machine.
+    """
+    return after.readable / min(after.listed, KEYS_AT_LOW_MARK)
+
 
 def test_blocks_outlive_crashes_and_a_cut_but_not_a_purge():
-    with pool_node() as node, client_of(node) as client:
+    with pool_node(FIXED_MARKS) as node, client_of(node) as client:
         for fault in (full_pool.kill_metaservice, full_pool.cut, full_pool.kill_metaservice):
             after = full_pool.suffer(node, client, fault)
             assert after.wrong == 0
-            assert after.readable > after.listed / 4
+            assert kept_share(after) >= MIN_KEPT_SHARE, after
         assert "tier.kept" in event_kinds(node)
         assert "tier.purged" not in event_kinds(node)
 
@@ -37,43 +52,50 @@ def test_blocks_outlive_crashes_and_a_cut_but_not_a_purge():
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("setting", ["reuse_gate = false", ""])
-def test_a_purge_without_the_endpoint_lasts_or_is_refused(setting):
-    with pool_node("256MiB", setting) as node, client_of(node) as client:
+@pytest.mark.parametrize(
+    "reuse_gate", [pytest.param(False, marks=pytest.mark.release), None], ids=["without-the-gate", "default"]
+)
+def test_a_purge_without_the_endpoint_lasts_or_is_refused(reuse_gate):
+    has_gate = reuse_gate is None
+    with pool_node({"pool": {"dram": "256MiB", "reuse_gate": reuse_gate}}) as node, client_of(node) as client:
         client.fill(prefix="old", count=2000, size=4096)
         old_keys = set(full_pool.listed_keys(node))
         node.client.control_unit("endpoint", "ACTION_STOP", 60)
-        if setting:
+        if not has_gate:
             node.client.purge()
         else:
             with pytest.raises(KvtierError, match="restart endpoint"):
                 node.client.purge()
         node.client.control_unit("endpoint", "ACTION_RESTART", 60)
         full_pool.wait_until_usable(client)
-        if not setting:
+        if has_gate:
             assert old_keys & set(full_pool.listed_keys(node)), "the providers have brought them back"
             node.client.purge()
         assert old_keys.isdisjoint(full_pool.listed_keys(node))
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("setting", ["reuse_gate = false", "purge_on_unclean = true"])
-def test_where_a_crash_purges_no_key_outlives_it_and_the_event_says_why(setting):
-    with pool_node("256MiB", setting) as node, client_of(node) as client:
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [pytest.param("reuse_gate", False, marks=pytest.mark.release), ("purge_on_unclean", True)],
+)
+def test_where_a_crash_purges_no_key_outlives_it_and_the_event_says_why(key, value):
+    with pool_node({"pool": {"dram": "256MiB", key: value}}) as node, client_of(node) as client:
         client.fill(prefix="many", count=55_000, size=4096)  # a replay of several requests
         after = full_pool.suffer(node, client, full_pool.kill_metaservice)
         assert (after.readable, after.wrong) == (1, 0)  # that of ``wait_until_usable``
         (purge,) = [event for event in node.client.events() if event.kind == "tier.purged"]
-        assert setting.replace("=", "is") in purge.message
+        assert f"{key} is {str(value).lower()}" in purge.message
 
 
 @pytest.mark.cluster
+@pytest.mark.release
 def test_without_the_gate_blocks_outlive_a_planned_restart_but_not_a_cut():
     def restart(node, wait):
         wait()
         node.client.control_unit("meta-main", "ACTION_RESTART", 60)
 
-    with pool_node(pool_settings="reuse_gate = false") as node, client_of(node) as client:
+    with pool_node(FIXED_MARKS, {"pool": {"reuse_gate": False}}) as node, client_of(node) as client:
         after = full_pool.suffer(node, client, restart)
         assert after.wrong == 0
         assert "tier.purged" not in event_kinds(node)
@@ -87,20 +109,20 @@ def test_without_the_gate_blocks_outlive_a_planned_restart_but_not_a_cut():
         wait_until(lambda: "tier.blocks-dropped" in event_kinds(node))
 
         # The gate erases that list, and from then on keeps the blocks.
-        node.settings.write_text(node.settings.read_text().replace("reuse_gate = false", ""))
+        node.configure({"pool": {"reuse_gate": None}})
         node.client.reload(restart_changed=True)
         wait_until(lambda: endpoint_status(node)["gate"]["on"])
         full_pool.wait_until_usable(client)
         after = full_pool.suffer(node, client, full_pool.kill_metaservice)
         assert after.wrong == 0
-        assert after.readable > after.listed / 4
+        assert kept_share(after) >= MIN_KEPT_SHARE, after
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("unit", ["endpoint-main", "pool-0"])
+@pytest.mark.parametrize("unit", ["endpoint-main", pytest.param("pool-0", marks=pytest.mark.release)])
 def test_a_frozen_unit_is_replaced(unit):
     with pool_node() as node, client_of(node) as client:
-        full_pool.start_churn(client, 64 << 20, pause_seconds=0.01)
+        full_pool.start_churn(client, POOL_BYTES, pause_seconds=0.01)
         full_pool.wait_for_eviction(node)
         before = units(node)
         os.kill(before[unit].pid, signal.SIGSTOP)
@@ -117,10 +139,11 @@ def test_a_frozen_unit_is_replaced(unit):
 
 @pytest.mark.cluster
 @pytest.mark.timeout(300)
+@pytest.mark.release
 def test_a_meta_service_that_accepts_nobody_is_named_and_replaced():
     with pool_node() as node:
         blocked = units(node)["meta-main"].pid
-        meta = tomllib.loads(node.settings.read_text())["meta"]
+        meta = node.read_settings()["meta"]
         # Its only accepting thread waits for this connection's handshake. An engine that starts now cannot join.
         with (
             socket.create_connection(("127.0.0.1", meta["backend_port"])),
@@ -161,8 +184,9 @@ def test_a_save_that_a_slow_owner_has_cost_can_be_made_again():
 
 
 @pytest.mark.cluster
+@pytest.mark.release
 def test_the_pool_evicts_again_after_it_has_lost_an_owner_whose_saves_were_refused():
-    with pool_node("128MiB", "holders = 2") as node, client_of(node) as client:
+    with pool_node({"pool": {"dram": "128MiB", "holders": 2}}) as node, client_of(node) as client:
         full_pool.start_churn(client, 128 << 20)
         holder = units(node)["pool-1"].pid
         full_pool.wait_for_eviction(node)
