@@ -144,7 +144,8 @@ def _harm_to_engine(context: EngineContext, options: TransferOptions) -> _Harm |
         "ends-engine",
         "engine.layerwise-faults",
         f"with use_layerwise, {_who(context)} ends the engine when a process with the pool's memory or the endpoint"
-        " dies during a save or load, and in rare cases when the endpoint is restarted; kvtierd then starts it again",
+        " dies during a save or load, and in rare cases when the endpoint or the MetaService is restarted;"
+        " kvtierd then starts it again",
     )
 
 
