@@ -8,7 +8,9 @@ import re
 import shutil
 from pathlib import Path
 
-DIRECTORY = Path(os.environ.get("KVTIERD_TEST_FAILURES") or Path(__file__).parents[2] / ".cache" / "failures")
+DIRECTORY = Path(
+    os.environ.get("TEST_FAILURES_DIRECTORY") or Path(__file__).parents[2] / ".cache" / "failures"
+)
 KEPT_FILES = ("*.toml", "*.log", "conf.d/*", "logs/**/*", "state/*.json*")
 MAX_FILE_BYTES = 2 << 20  # the end of a longer file is kept
 MAX_NAME_CHARS = 200
