@@ -29,7 +29,7 @@ from kvtierd.node.assembly import cache_directory
 from kvtierd.plan.units import LEASE_FILE
 from kvtierd.units.guard_file import read_deadline
 from kvtierd.workload.stream import Completion, complete
-from tests.support.nodes import RealNode, SettingsData, gateway_ports, timeout_ignored
+from tests.support.nodes import RealNode, SettingsData, gateway_ports, is_failing, timeout_ignored
 from tests.support.waiting import wait_until
 
 NAMES = ("a", "b", "c", "d", "e", "f")
@@ -216,7 +216,7 @@ class Cluster:
             for node in self.nodes.values():
                 stack.callback(node.kill_host)
             # Before any node is killed, which the others would report.
-            if sys.exception() is not None:
+            if is_failing():
                 print(*(node.keep_logs() for node in self.nodes.values()), sep="\n")
 
     def __getitem__(self, name: str) -> ClusterNode:

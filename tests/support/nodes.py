@@ -205,7 +205,12 @@ class RealNode(DemoNode):
                 super()._clean_up()
 
     def _clean_up(self) -> None:
-        self.close(keep_logs=sys.exception() is not None)
+        self.close(keep_logs=is_failing())
+
+
+def is_failing() -> bool:
+    """Whether an exception is unwinding the caller, other than the one that closes a generator."""
+    return not isinstance(sys.exception(), GeneratorExit | None)
 
 
 def gateway_ports() -> dict[str, int]:
