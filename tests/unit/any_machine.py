@@ -3,6 +3,7 @@
 import psutil
 
 from kvtierd.base.http import fetch_text, http_request
+from kvtierd.base.sockets import ALL_PORTS, listeners_on, socket_inodes
 from kvtierd.control.client import ControlClient
 from kvtierd.doctor.run import examine
 from kvtierd.drivers import BoundedDriver
@@ -69,9 +70,12 @@ def _fixed_memory(view):
 
 
 def _own_ports(view):
-    owners = read_ports(view)
     if not view.live:
-        return owners
+        return read_ports(view)
     test = psutil.Process()
     own_pids = {process.pid for process in (test, *test.children(recursive=True))}
-    return tuple(owner for owner in owners if owner.pid in own_pids)
+    own_sockets = {inode for pid in own_pids for inode in socket_inodes(pid) or ()}
+    is_listening = any(listener.inode in own_sockets for listener in listeners_on(ALL_PORTS))
+    if not is_listening:
+        return ()  # spares the search through the open files of every process
+    return tuple(owner for owner in read_ports(view) if owner.pid in own_pids)

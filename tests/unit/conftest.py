@@ -2,13 +2,18 @@
 
 import asyncio
 import gc
+from pathlib import Path
 
 import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 
+from kvtierd.host import weight_samples
+from kvtierd.node.identities import Identities
 from tests.support.virtual_time import virtual_clocks
-from tests.unit import any_machine
+from tests.unit import any_machine, caches
+
+GC_THRESHOLD_OBJECTS = 50_000
 
 # The same examples in every run, however slow the machine is. --hypothesis-profile default tries new ones.
 settings.register_profile(
@@ -17,6 +22,10 @@ settings.register_profile(
 settings.load_profile("seeded")
 # By default structlog draws a traceback with rich, and all its local variables, which takes a second.
 structlog.get_config()["processors"][-1].exception_formatter = structlog.dev.plain_traceback
+
+
+def pytest_configure():
+    gc.set_threshold(GC_THRESHOLD_OBJECTS)  # at Python's default, a third of collecting the tests is the GC
 
 
 def pytest_collection_finish():
@@ -28,6 +37,8 @@ def on_any_machine():
     with pytest.MonkeyPatch.context() as patch:
         any_machine.fix_inventory(patch)
         any_machine.lengthen_deadlines(patch)
+        caches.cache_installation(patch)
+        patch.setattr(gc, "unfreeze", lambda: None)  # the end of a load run would undo the freeze above
         yield
 
 
@@ -39,8 +50,33 @@ async def virtual_time():
 
 
 @pytest.fixture(scope="module")
-def quick_keys():
+def short_keys():
     """Has the certificate authority make keys of 2048 bits, which takes a quarter of the time."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("kvtierd.cluster.certificates.authority.KEY_BITS", 2048)
         yield
+
+
+@pytest.fixture
+def quick_keys(short_keys):
+    """Has the certificate authority reuse the short keys of earlier tests. Fixtures of a wider scope get new keys."""
+    with pytest.MonkeyPatch.context() as patch:
+        caches.reuse_rsa_keys(patch)
+        yield
+
+
+@pytest.fixture
+def weights_read_in_process(monkeypatch):
+    """Fingerprints weights without starting the reader's program each time. node/test_identities.py starts it."""
+    files_by_version = {1: weight_samples.version_1_files, 2: weight_samples.model_files}
+
+    def fingerprints(path, version):
+        files = files_by_version[version](Path(path))
+        return {name: weight_samples.read(file, {})[1] for name, file in files.items()}
+
+    async def sample(_identities, files, user, version):
+        assert user is None, "only the reader's program can read as another user"
+        for path in files:
+            files[path] = await asyncio.to_thread(fingerprints, path, version)
+
+    monkeypatch.setattr(Identities, "_sample", sample)

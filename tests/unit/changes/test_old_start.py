@@ -15,6 +15,8 @@ from kvtierd.plugins import load_plugins
 from tests.support import plan_lab
 from tests.support.stand_in_docker import StandInDocker
 
+pytestmark = pytest.mark.usefixtures("weights_read_in_process")
+
 
 class Host:
     def __init__(self, directory):

@@ -9,7 +9,6 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-import typer
 from hypothesis import example, given
 from rich.cells import cell_len
 
@@ -56,7 +55,6 @@ def terminal(monkeypatch):
     monkeypatch.setenv("TERM", "dumb")
     monkeypatch.setenv("COLUMNS", "100000")
     monkeypatch.setenv("LINES", "100")  # without it rich takes 80 columns for a dumb terminal
-    monkeypatch.setattr("typer.main.get_command", functools.cache(typer.main.get_command))
 
     def run(function):
         out = Terminal()

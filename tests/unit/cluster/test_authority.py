@@ -52,7 +52,7 @@ def run(capsys, monkeypatch, tmp_path):
 
 
 @pytest.fixture(scope="module")
-def shared_ca(tmp_path_factory, quick_keys):
+def shared_ca(tmp_path_factory, short_keys):
     directory = tmp_path_factory.mktemp("authority") / "ca"
     certs.make_authority(directory)
     return directory

@@ -14,6 +14,8 @@ from kvtierd.node.identities import Identities, WeightsIdentity
 from kvtierd.plan.model import IDENTITY_MARK, KeyPlan
 from tests.support.node_lab import make_node, set_settings, unit_spec
 
+pytestmark = pytest.mark.usefixtures("weights_read_in_process")
+
 P, D, OTHER = UNITS = ("kvtier-engine-p", "kvtier-engine-d", "kvtier-engine-other")
 
 

@@ -3,6 +3,7 @@
 make, the scripts, the compiler and venv are real. Other Pythons are this one, disguised, and pip only takes notes.
 """
 
+import copy
 import fcntl
 import os
 import re
@@ -58,15 +59,17 @@ class Machine:
     """A checkout and a PATH, both with a space in their names. At first there is a compiler, but no Python."""
 
     def __init__(self, home):
+        if COMPILER is None:
+            pytest.skip("neither cc nor gcc is installed")
         self.home = home
         self.environment = {"HOME": str(home), "PATH": f"{home}/the bin:{home}/later"}
         self.checkout = home / "a checkout"
         plugins = ROOT.glob("plugins/*/pyproject.toml")
         tops = [ROOT / name for name in ("Makefile", "pyproject.toml", "requirements.lock")]
         for file in (*tops, *plugins, *ROOT.glob("packaging/*.sh")):
-            copy = self.checkout / file.relative_to(ROOT)
-            copy.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(file, copy)
+            target = self.checkout / file.relative_to(ROOT)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, target)
         self.add_compiler()
         for tool in TOOLS.split():
             (home / "the bin" / tool).symlink_to(shutil.which(tool))
@@ -128,18 +131,27 @@ class Machine:
 
 @pytest.fixture
 def machine(tmp_path):
-    if COMPILER is None:
-        pytest.skip("neither cc nor gcc is installed")
     return Machine(tmp_path)
 
 
-@pytest.fixture
-def ready(machine):
-    """A machine that is set up. The file ``lib/old`` shows whether its environment was kept."""
+@pytest.fixture(scope="module")
+def snapshot(tmp_path_factory):
+    """A machine that is set up, and a backup of its home."""
+    machine = Machine(tmp_path_factory.mktemp("home"))
     machine.add_python()
     machine.set_up()
     (machine.venv / "lib/old").touch()
-    return machine
+    backup = shutil.copytree(machine.home, tmp_path_factory.mktemp("backup") / "home", symlinks=True)
+    return machine, backup
+
+
+@pytest.fixture
+def ready(snapshot):
+    """A machine that is set up. The file ``lib/old`` shows whether its environment was kept."""
+    machine, backup = snapshot
+    shutil.rmtree(machine.home)
+    shutil.copytree(backup, machine.home, symlinks=True)  # an environment works only where it was made
+    return copy.copy(machine)
 
 
 @pytest.mark.parametrize("page", ["README.md", "CONTRIBUTING.md", "docs/install.md"])
