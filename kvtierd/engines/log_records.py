@@ -36,7 +36,7 @@ def split_records(line: str, tag: str) -> list[LogRecord]:
     return [LogRecord(without_log_tags(head), is_tagged=False), *records]
 
 
-class Origin(enum.Enum):
+class ReportOrigin(enum.Enum):
     """Who has written a report."""
 
     ENGINE = enum.auto()
@@ -53,19 +53,19 @@ class ReportChecker:
     """
 
     def __init__(self) -> None:
-        self._origins: dict[str, Origin] = {}  # by header, oldest first
+        self._origins: dict[str, ReportOrigin] = {}  # by header, oldest first
 
-    def check_record(self, text: str, *, has_report: bool, may_lack_beginning: bool) -> Origin:
+    def check_record(self, text: str, *, has_report: bool, may_lack_beginning: bool) -> ReportOrigin:
         """Takes each tagged record, and returns the origin of any report in the record."""
         header = _problem_header(text)
         if not header:
-            return Origin.CLIENT
+            return ReportOrigin.CLIENT
         if not has_report:
-            origin = Origin.CLIENT
+            origin = ReportOrigin.CLIENT
         elif may_lack_beginning:
-            origin = Origin.UNKNOWN
+            origin = ReportOrigin.UNKNOWN
         else:
-            origin = Origin.ENGINE
+            origin = ReportOrigin.ENGINE
         origin = self._origins.setdefault(header, origin)
         if len(self._origins) > MAX_HEADERS:
             del self._origins[next(iter(self._origins))]

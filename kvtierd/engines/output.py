@@ -17,7 +17,7 @@ from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.base.tasks import spawn, suppressed, wait_until
 from kvtierd.base.wording import unit_name
 from kvtierd.engines.failed_loads import FailedLoads
-from kvtierd.engines.log_records import Origin
+from kvtierd.engines.log_records import ReportOrigin
 from kvtierd.engines.output_parser import OutputParser, ParsedBatch, merged
 from kvtierd.errors import KvtierError, PluginError
 from kvtierd.plan.engine import EngineDriver, EngineObservation
@@ -213,9 +213,9 @@ class LineObserver:
         self.readings[unit_id] = merged(earlier, batch.values.model_copy(update={"failed_loads": None}))
         now = time.monotonic()
         for line, report, origin in batch.load_reports:
-            if origin is Origin.ENGINE:
+            if origin is ReportOrigin.ENGINE:
                 self._add_failed_loads(unit_id, self.failed_loads.count(unit_id, instance, line, report, now))
-            elif origin is Origin.CLIENT:
+            elif origin is ReportOrigin.CLIENT:
                 self.failed_loads.reject(unit_id, instance, line, now)
             else:
                 self.failed_loads.defer(unit_id, instance, line, report, now)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvtierd.base.foreign import describe_exception
-from kvtierd.engines.log_records import CUT_START_LINES, LogRecord, Origin, ReportChecker, split_records
+from kvtierd.engines.log_records import CUT_START_LINES, LogRecord, ReportOrigin, ReportChecker, split_records
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.units.client_text import without_request
 from kvtierd.units.first_error import Crash, FirstError
@@ -35,7 +35,7 @@ class LoadReport(NamedTuple):
 
     line: str
     report: EngineObservation
-    origin: Origin
+    origin: ReportOrigin
 
 
 @dataclasses.dataclass(slots=True)
@@ -119,13 +119,13 @@ class OutputParser:
             batch.values = parsed if batch.values is None else merged(batch.values, parsed)
         report = parsed if parsed is not None and parsed.failed_loads else None
         if not self.logs_client_text:
-            origin = Origin.ENGINE
+            origin = ReportOrigin.ENGINE
         elif record.is_tagged:
             origin = self._checker.check_record(
                 text, has_report=report is not None, may_lack_beginning=self._cut_start_lines > 0
             )
         else:
-            origin = Origin.CLIENT if self._has_seen_tag else Origin.UNKNOWN
+            origin = ReportOrigin.CLIENT if self._has_seen_tag else ReportOrigin.UNKNOWN
         if report is not None:
             batch.load_reports.append(LoadReport(line, report, origin))
 

@@ -13,7 +13,7 @@ from kvtierd_vllm.ascend import VllmAscendDriver
 from kvtierd.cluster.peers.facts import Incident, NodeFacts, OwnRank
 from kvtierd.engines.failed_loads import CONFIRM_SECONDS
 from kvtierd.engines.load_evidence import PEER_SILENCE_SECONDS, LoadEvidence
-from kvtierd.engines.log_records import CUT_START_LINES, Origin
+from kvtierd.engines.log_records import CUT_START_LINES, ReportOrigin
 from kvtierd.engines.log_tags import LogTags
 from kvtierd.engines.output import CRASH_SECONDS, LineObserver
 from kvtierd.engines.output_parser import MAX_ERRORS, OutputParser
@@ -111,7 +111,7 @@ def generated_log(seed, directory):
 
 def genuine_reports(lines, driver=None):
     batch = OutputParser(driver or VllmAscendDriver(), TAG).parse_batch(lines)
-    return [each.report for each in batch.load_reports if each.origin is Origin.ENGINE]
+    return [each.report for each in batch.load_reports if each.origin is ReportOrigin.ENGINE]
 
 
 def test_exactly_the_real_reports_count(tmp_path):
@@ -171,7 +171,7 @@ def test_lines_that_a_driver_cannot_read_do_not_hide_a_later_failed_load():
 
     parser = OutputParser(Fragile(), TAG)
     batch = parser.parse_batch([SECRET] * MAX_ERRORS + [vllm_record(*FAILED_LOADS[0])])
-    assert [report.origin for report in batch.load_reports] == [Origin.ENGINE]
+    assert [report.origin for report in batch.load_reports] == [ReportOrigin.ENGINE]
     assert parser.error.endswith("ValueError")
 
 

@@ -204,7 +204,7 @@ async def test_a_follower_ends_an_unconfirmed_load_after_the_masters_purge(lab, 
 
     async def purge_on_master():
         events.append(Event(1, time.time() + clock_offset_seconds, "warning", "tier.purged", "", ""))
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(0.01)  # real time: the purge must be later than the stop on the wall clock
         await lab.rounds()
 
     await lab.report_unconfirmed()
