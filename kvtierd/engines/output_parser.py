@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvtierd.base.foreign import describe_exception
-from kvtierd.engines.log_records import CUT_START_LINES, LogRecord, ReportOrigin, ReportChecker, split_records
+from kvtierd.engines.log_records import CUT_START_LINES, LogRecord, ReportChecker, ReportOrigin, split_records
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.units.client_text import without_request
 from kvtierd.units.first_error import Crash, FirstError

@@ -54,15 +54,15 @@ def _run_stage(stage: Stage, directory: Path) -> StageResult:
             exit_code = _run_command(argv, log, started + stage.deadline_seconds)
         except KeyboardInterrupt:
             errors.append(INTERRUPTED)
+            break
         except TimeoutError:
             errors.append(f"did not end within {stage.deadline_seconds / 60:g} min: {command}")
+            break
         except OSError as error:
             errors.append(f"cannot run {command}: {error}")
         else:
             if exit_code:
                 errors.append(f"exit code {exit_code}: {command}")
-        if errors:
-            break
     return StageResult(stage, time.monotonic() - started, read_outcomes(outcomes), errors, log)
 
 

@@ -28,7 +28,7 @@ class Stage:
 
     Attributes:
         usual_minutes: On two cores with warm caches. The deadline follows from it.
-        commands: Run in order until one fails. ``python`` is the checkout's.
+        commands: Run in order, also after one has failed. ``python`` is the checkout's.
         suites: Whose tests the commands run. A release stage runs only those that no earlier stage does.
     """
 
@@ -59,6 +59,8 @@ def build_argv(command: str, pytest_arguments: Sequence[str]) -> list[str]:
     return [sys.executable if program == "python" else program, *arguments]
 
 
+# They run alone: a call may take 1 s, of which the endpoint waits 0.9 s, and a busy processor takes more than the rest.
+HOP_TESTS = "tests/e2e/test_hop_real.py"
 NAMESPACES = (AS_ROOT, "ip", "nft")
 RELEASES = (HISTORY, "git")
 GUEST = (AS_ROOT, GUEST_PYTHON, "mmdebstrap", "systemd-nspawn", *RELEASES)
@@ -94,7 +96,10 @@ STAGES = (
         "cluster",
         Level.CHECK,
         20,
-        ("pytest -n 3 --dist loadfile tests/cluster tests/etcd tests/gateway tests/e2e",),
+        (
+            f"pytest -n 3 --dist loadfile tests/cluster tests/etcd tests/gateway tests/e2e --ignore {HOP_TESTS}",
+            f"pytest {HOP_TESTS}",
+        ),
         ("cluster", "gateway"),
         (*NAMESPACES, *RELEASES),
     ),

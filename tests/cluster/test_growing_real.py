@@ -138,6 +138,7 @@ def test_hosts_come_and_go_and_a_dead_voter_is_replaced(lab):
         lab["c"].kill_host()
         wait_until(lambda: "the voter c cannot be reached" in str(lab["a"].status().problems), 30, lab.told)
         meta = lab["a"].pid("meta-main")
+        epoch = lab.epoch()
         write_peers(lab, "abd", "abd")
         assert "kvtierd still runs on a, b, d" in run(lab["a"], "voters", "accept", code=1)
         for name in "abd":
@@ -149,7 +150,8 @@ def test_hosts_come_and_go_and_a_dead_voter_is_replaced(lab):
         wait_until(lambda: len(lab.masters()) == 1, 60, lab.told)
         assert (lab.master(), lab["a"].pid("meta-main")) == ("a", meta)
         assert hits(lab, "b", "d")
-        wait_until((lab["d"].directory / "state" / "cluster" / "epoch.json").exists, 100, lab.told)
+        # The master gets the new voter's first vote in a new epoch. A switchover across that change would be refused.
+        wait_until(lambda: all(lab[name].status().epoch > epoch for name in "abd"), 100, lab.told)
         run(lab["a"], "switchover", "d")
         wait_until(lambda: hits(lab, "a", "b"), 60, lab.told)
 

@@ -242,9 +242,12 @@ def test_a_failed_relay_process_costs_no_memory(make: Make, number: int) -> None
     for relay in cluster.a.do("status")["inbound"]["relay_processes"]:  # one has the pool holder's links
         os.kill(relay["pid"], number)
     cluster.a.until(lambda s: s["inbound"]["relay_failures"] == 2, limit_seconds=10)
-    far.hits_after(time.monotonic())
-    for node, survivors in ((cluster.a, 1), (cluster.b, 3)):
+    for node, survivors in (
+        (cluster.a, 1),
+        (cluster.b, 3),
+    ):  # which includes the start of new relay processes
         node.await_back(survivors)
+    far.hits_after(time.monotonic())
     time.sleep(1.5)
     far.end()
     assert cluster.b.do("status")["stranded"] == 0

@@ -212,6 +212,7 @@ async def test_what_is_no_etcd():
     cluster = Cluster(None, ["a"], [EtcdCoordinator(config, boot="boot")])
     cluster.begin()
     await cluster.until(lambda: cluster.leadership("a").why not in {"", "etcd has not answered yet"})
+    await cluster.until(lambda: all(contact.problem for contact in cluster.nodes["a"].peers()))
     assert cluster.leadership("a").role == "unknown"
     problems = {contact.name: contact.problem for contact in cluster.nodes["a"].peers()}
     assert "refused" in problems["127.0.0.1:1"].lower(), problems

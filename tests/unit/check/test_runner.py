@@ -21,11 +21,11 @@ def verdicts(results):
     return re.findall(r"^(\S+) +(ok|FAILED) ", render_report(results), re.MULTILINE)
 
 
-def test_a_failed_stage_ends_at_its_failure_runs_once_and_stops_no_other(tmp_path):
-    failing = stage("first", "echo begun", "false", "echo unreached")
+def test_a_failed_command_runs_once_and_stops_nothing(tmp_path):
+    failing = stage("first", "sh -c 'echo tried; false'", "echo next")
     results = run_stages([failing, stage("second", "true")], tmp_path)
     assert verdicts(results) == [("first", "FAILED"), ("second", "ok"), ("all", "FAILED")]
-    assert (tmp_path / "first.log").read_text() == "begun\n"
+    assert (tmp_path / "first.log").read_text() == "tried\nnext\n"
     assert 'make check STAGES="first"' in render_report(results)
 
 
