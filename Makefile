@@ -46,7 +46,7 @@ else
 endif
 
 test: setup  ## the unit tests, and the main paths with the real MemCache (three minutes)
-	$(BIN)/pytest -n 3 --dist worksteal -m "unit or main_path" $(PYTEST_ARGS)
+	$(BIN)/pytest -n 3 --dist worksteal tests/e2e/test_daemon_real.py tests/compat tests/unit tests/endurance plugins/*/tests -m "unit or main_path" $(PYTEST_ARGS)
 
 lint: setup  ## ruff, mypy --strict, import contracts
 	$(BIN)/ruff check .

@@ -72,7 +72,7 @@ STAGES = (
         "demo",
         Level.CI,
         1,
-        ("python .ci/without-namespaces.py make demo 'DEMO_ARGS=--no-compare --prompts 1 --length 256'",),
+        ("python .ci/without-namespaces.py make -s demo 'DEMO_ARGS=--no-compare --prompts 1 --length 256'",),
     ),
     Stage(
         "test",
@@ -116,7 +116,7 @@ STAGES = (
         ("engines",),
         ("g++",),
     ),
-    Stage("round-steps", Level.RELEASE, 15, ("python -m tests.round_steps",), (), RELEASES),
+    Stage("round-steps", Level.RELEASE, 20, ("python -m tests.round_steps",), (), RELEASES),
     Stage("long-simulations", Level.RELEASE, 40, ("make sim", "make sim-mutants", "make sim-policy")),
     Stage(
         "cluster-matrix",

@@ -26,7 +26,7 @@ def pytest_commands(stage):
 
 def is_collected(file, command, testpaths):
     ignored = tuple(re.findall(r"--ignore (\S+)", command))
-    named = re.findall(r"(?<!--ignore )\btests/\S+", command) or testpaths
+    named = re.findall(r"(?<!--ignore )\b(?:tests|plugins)/\S+", command) or testpaths
     is_named = any(parent.match(path) for path in named for parent in (Path(file), *Path(file).parents))
     return is_named and not file.startswith(ignored)
 

@@ -112,5 +112,5 @@ def test_a_test_waits_longer_while_it_works_unless_it_sets_a_limit(clock, monkey
         waiting.wait_until(lambda: clock.now > 120)
     monkeypatch.setattr(procfs, "usage", lambda pid: (clock.now, 0))
     with pytest.raises(AssertionError, match="not within 30 s"):
-        waiting.wait_until(lambda: clock.now > 120, 30)
+        waiting.wait_until(lambda: clock.now > 120, limit_seconds=30)
     waiting.wait_until(lambda: clock.now > 120)
