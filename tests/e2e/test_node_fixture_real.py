@@ -32,10 +32,10 @@ def test_hangs(node):
 
 def test_a_timeout_keeps_the_logs_and_leaves_no_process(tmp_path):
     (tmp_path / "test_hang.py").write_text(HANGING_TEST)
-    options = ["-c", "pyproject.toml", "-p", "tests.support.node_plugin", "-p", "no:cacheprovider"]
+    options = ["-c", "pyproject.toml", "-p", "no:cacheprovider"]
     variables = {"NODE_FILE": str(tmp_path / "node"), "TEST_FAILURES_DIRECTORY": str(tmp_path / "kept")}
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", *options, "--noconftest", str(tmp_path / "test_hang.py")],
+        [sys.executable, "-m", "pytest", *options, str(tmp_path / "test_hang.py")],
         cwd=CHECKOUT,
         env=os.environ | variables,
         capture_output=True,
