@@ -82,8 +82,8 @@ STAGES = (
         ("unit", "main_path"),
         (*RELEASES, "zsh", "mandoc", "systemd-analyze"),
     ),
-    Stage("simulations", Level.CI, 5, ("make test-slow",), ("slow",), RELEASES),
-    Stage("node", Level.CI, 14, ("make test-e2e",), ("e2e",), RELEASES),
+    Stage("simulations", Level.CI, 6, ("make test-slow",), ("slow",), RELEASES),
+    Stage("node", Level.CI, 11, ("make test-e2e",), ("e2e",), RELEASES),
     Stage(
         "monitoring",
         Level.CHECK,
@@ -103,7 +103,7 @@ STAGES = (
         ("cluster", "gateway"),
         (*NAMESPACES, *RELEASES),
     ),
-    Stage("systemd", Level.CHECK, 10, ("make test-systemd",), ("systemd",), GUEST),
+    Stage("systemd", Level.CHECK, 12, ("make test-systemd",), ("systemd",), GUEST),
     Stage(
         "engines",
         Level.CHECK,
