@@ -3,9 +3,12 @@ import os
 import subprocess
 import sys
 
+import psutil
+
 from kvtierd.units import procfs
 from kvtierd.units.owned import pids_under_shims
 from tests.support.stand_in_docker import StandInDocker
+from tests.support.waiting import wait_until
 
 
 def record(directory, pid, **changes):
@@ -38,6 +41,8 @@ def test_the_processes_of_a_unit_s_container_are_ours_too(tmp_path):
         subprocess.Popen(waits, stdin=subprocess.PIPE) as inside,
         subprocess.Popen([*waits, *wrapper], stdin=subprocess.PIPE) as client,
     ):
+        # Popen returns during the exec, when the kernel may still show an empty command line.
+        wait_until(psutil.Process(client.pid).cmdline)
         docker.container("n", inside.pid)
         record(tmp_path / "units" / "u", client.pid)
         assert pids_under_shims(tmp_path / "units") == {client.pid, inside.pid}
