@@ -16,7 +16,7 @@ SUITE = "tests/e2e/test_unit_backends.py"
 BACKEND = "tests/systemd/guest/test_systemd_backend.py"
 DAEMON = "tests/systemd/guest/test_daemon.py"
 SANDBOX = "tests/systemd/guest/test_sandbox.py"
-pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.release, pytest.mark.root, pytest.mark.timeout(600)]
 PROVED: list[str] = []
 
 
@@ -29,7 +29,7 @@ def root_file_system() -> None:
         pytest.skip(f"no systemd can be booted here: {error}")
 
 
-@pytest.fixture(params=["v2", pytest.param("v1", marks=pytest.mark.release)])
+@pytest.fixture(params=["v2", "v1"])
 def guest(request: pytest.FixtureRequest) -> Iterator[Guest]:
     """``v1``: the hybrid control groups of older distributions."""
     try:
