@@ -7,7 +7,8 @@
  * success and does nothing. One shared object serves under all the library names that they open (see
  * build.py).
  *
- * It is for development and tests. It emulates neither the timing nor the errors of real hardware.
+ * It is for development and tests. It emulates few errors of real hardware, and takes time only if
+ * told to (delays.py).
  *
  * KVTIERD_EMULATOR_TRACE=1 in the environment prints the name of every call to stderr.
  * KVTIERD_EMULATOR_SOC sets the chip name; the default is an 800I A2's, and device_sdma needs an A3's.
@@ -219,6 +220,7 @@ static int32_t copy_rows(char *to, size_t to_pitch, const char *from, size_t fro
 {
     if (width > to_pitch || width > from_pitch || has_copy_fault())
         return ACL_INVALID_PARAM;
+    take_time("copy");
     for (size_t row = 0; row < rows; row++)
         memmove(to + row * to_pitch, from + row * from_pitch, width);
     return OK;
@@ -255,6 +257,7 @@ API int32_t aclrtMemcpy(void *to, size_t room, const void *from, size_t size, ui
 {
     TRACE();
     (void)kind;
+    take_time("copy");
     return copy(to, room, from, size);
 }
 
@@ -262,6 +265,7 @@ API int32_t aclrtMemcpyAsync(void *to, size_t room, const void *from, size_t siz
 {
     TRACE();
     (void)kind, (void)stream;
+    take_time("copy");
     return copy(to, room, from, size);
 }
 
@@ -270,6 +274,7 @@ API int32_t rtMemcpyAsyncWithoutCheckKind(void *to, size_t room, const void *fro
 {
     TRACE();
     (void)kind, (void)stream;
+    take_time("copy");
     return copy(to, room, from, size);
 }
 
@@ -294,6 +299,7 @@ API int32_t aclrtMemcpyBatch(void **to, size_t *room, void **from, size_t *size,
 {
     TRACE();
     (void)attributes, (void)attribute_index, (void)attribute_count;
+    take_time("copy");
     for (size_t i = 0; i < count; i++) {
         int32_t result = copy(to[i], room[i], from[i], size[i]);
         if (result != OK) {
@@ -443,6 +449,7 @@ API int halMemCreate(void **handle, size_t size, const void *properties, uint64_
 {
     TRACE();
     (void)properties, (void)flag;
+    take_time("allocate");
     struct physical *memory = calloc(1, sizeof *memory);
     if (!memory)
         return DRV_OUT_OF_MEMORY;
@@ -620,6 +627,7 @@ API int halSqTaskSend(uint32_t device, const struct task_batch *batch)
     (void)device;
     if (batch->queue >= QUEUE_COUNT)
         return DRV_INVALID_VALUE;
+    take_time("copy");
     for (uint32_t i = 0; i < batch->count; i++) {
         const struct task *task = &batch->tasks[i];
         if ((task->type & TASK_TYPE_MASK) == TASK_COPY)

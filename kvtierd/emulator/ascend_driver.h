@@ -5,6 +5,8 @@
 #include <stdio.h>
 #include <stdlib.h>
 
+#include "delays.h"
+
 #define API __attribute__((visibility("default")))
 #ifndef SHARED_DIRECTORY
 #define SHARED_DIRECTORY "/dev/shm" /* all units of one emulation see the same, whatever their user or container */

@@ -386,6 +386,7 @@ API int RaSendWrV2(struct queue_pair *pair, const struct work_request *work, voi
     struct request request = {work->operation, work->remote_key, work->remote_start, local->size};
     enum direction direction = work->operation == RDMA_WRITE ? SEND : RECEIVE;
     char answer;
+    take_time("copy");
     pthread_mutex_lock(&pair->lock);
     bool done = transfer(pair->fd, SEND, &request, sizeof request) &&
                 transfer_registered(pair->fd, direction, local->key, local->start, local->size) &&

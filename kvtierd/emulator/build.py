@@ -38,7 +38,7 @@ VERSION_INFO = "Innerversion=V100R001C23SPC005B219\n"
 
 _DRIVER_SOURCES = ("ascend_driver.c", "ascend_rdma.c")
 _REDIRECT_SOURCE = "redirect.c"
-_SOURCE_NAMES = ("ascend_driver.h", *_DRIVER_SOURCES, _REDIRECT_SOURCE)
+_SOURCE_NAMES = ("ascend_driver.h", "delays.h", *_DRIVER_SOURCES, _REDIRECT_SOURCE)
 _DIGEST = "library.sha256"
 _FLAGS = ("-std=gnu11", "-O2", "-shared", "-fPIC", "-fvisibility=hidden", "-Wall", "-pthread")
 _BUILD_TIMEOUT_SECONDS = 600.0  # it takes a second; this only ends a compiler that hangs

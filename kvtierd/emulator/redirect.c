@@ -23,6 +23,8 @@
 #include <sys/un.h>
 #include <unistd.h>
 
+#include "delays.h"
+
 /* ---- The rules --------------------------------------------------------------------------------- */
 
 enum { MAX_RULES = 16, MAX_FIXED_BYTES = 128 };
@@ -247,6 +249,23 @@ REPLACE(int, shm_unlink, (const char *name))
 {
     path_buffer path;
     return shared_memory_path(name, path) ? our_unlink(path) : -1;
+}
+
+/* ---- The pool's memory over host_shm: MemFabric sizes a file, and does not ask the driver ------- */
+
+static bool is_pool_memory(int fd)
+{
+    char link[32];
+    path_buffer path = "";
+    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+    return our_readlink(link, path, PATH_MAX) > 0 && strstr(path, "/memfabric_hybrid_");
+}
+
+REPLACE(int, ftruncate, (int fd, off_t size))
+{
+    if (has_delays() && is_pool_memory(fd))
+        take_time("allocate");
+    RETURN_NEXT(ftruncate, (fd, size), -1);
 }
 
 /* ---- Unix sockets, such as those of the emulated network cards ---------------------------------- */

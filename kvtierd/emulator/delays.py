@@ -1,0 +1,53 @@
+"""Makes the emulated driver take its time to allocate and to copy, as hardware does.
+
+The delays are files in the emulation root that each call reads, so they can change while processes run.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Literal
+
+from kvtierd.emulator.memory import make_shared_directory
+
+FIXED_DIRECTORY = "/run/ascend-emulator-delays"
+"""Where the libraries look (``delays.h``). ``launch`` redirects it to ``delays_dir_for(root)``."""
+
+
+def delays_dir_for(root: Path) -> Path:
+    """Returns the directory of the delays. It exists only once a delay has been set."""
+    return root / "delays"
+
+
+def set_delays(
+    root: Path,
+    *,
+    allocate_seconds: float | None = None,
+    copy_seconds: float | None = None,
+    pid: int | None = None,
+) -> None:
+    """Sets delays for the processes of an emulation. A call that waits already follows the new value, so 0 releases it.
+
+    Args:
+        root: The emulation root. It need not exist yet.
+        allocate_seconds: How long a rank waits for its pool memory, with ``host_shm`` and ``device_sdma``.
+            Over ``device_rdma`` MemFabric does not ask the driver for that memory. ``None`` changes nothing.
+        copy_seconds: How long each call of the driver that copies waits before it moves its bytes. MemCache makes
+            one or more such calls for a batch, often one for each key. ``None`` changes nothing.
+        pid: The only process to which the values apply, as it knows itself. Its own values override the common ones.
+    """
+    directory = delays_dir_for(root)
+    make_shared_directory(directory)
+    for work, seconds in (("allocate", allocate_seconds), ("copy", copy_seconds)):
+        if seconds is None:
+            continue
+        name = work if pid is None else f"{work}-{pid}"
+        # A waiting call that read a half-written file would end early.
+        written = directory / f".{name}"
+        written.write_text(str(round(seconds * 1000)), encoding="ascii")
+        written.replace(directory / name)
+
+
+def is_waiting(root: Path, work: Literal["allocate", "copy"], pid: int) -> bool:
+    """Whether a thread of this process is inside a delay now, or was when the process was killed."""
+    return any(delays_dir_for(root).glob(f"waiting-{work}-{pid}-*"))
