@@ -26,7 +26,7 @@ async def unmount(service: EndpointService, rank: int) -> bool:
         return False
     try:
         async with asyncio.timeout(UNMOUNT_SECONDS):
-            await _call(target.meta, key_lists.unregister_request(1, rank))
+            await _call(target.meta, key_lists.unregister_request(1, rank, [key_lists.DRAM]))
     except (OSError, EOFError) as error:
         raise EndpointError(
             f"the MetaService has not confirmed that it dropped the memory of rank {rank}",

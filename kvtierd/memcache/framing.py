@@ -354,7 +354,7 @@ class Registration(NamedTuple):
     """A REGISTER request. A provider sends its list of keys in several, and then one without entries."""
 
     rank: int
-    brings_memory: bool
+    media: tuple[int, ...]  # of its segments; a client without memory has none
     entry_count: int
     entries_at: int  # in the frame
 
@@ -369,6 +369,7 @@ def parse_registration(raw: bytes) -> Registration | None:
 
 def _registration(raw: bytes, at: int) -> Registration | None:
     segment_counts = set()
+    media_at = at + 8
     try:
         for item_bytes in (2, 8, 8):  # vectors of media, addresses and capacities
             (count,) = _U64.unpack_from(raw, at)
@@ -379,13 +380,14 @@ def _registration(raw: bytes, at: int) -> Registration | None:
         return None
     if len(segment_counts) > 1:
         return None
-    return Registration(_U32.unpack_from(raw, FIELDS_AT)[0], any(segment_counts), entry_count, at + 8)
+    media = struct.unpack_from(f"<{segment_counts.pop()}H", raw, media_at)
+    return Registration(_U32.unpack_from(raw, FIELDS_AT)[0], media, entry_count, at + 8)
 
 
 def brings_memory(raw: bytes) -> bool:
     """Whether a REGISTER request announces segments. One of an unknown layout may."""
     registration = parse_registration(raw)
-    return registration is None or registration.brings_memory
+    return registration is None or bool(registration.media)
 
 
 def ends_registration(raw: bytes) -> bool:

@@ -17,8 +17,7 @@ from kvtierd.memcache import framing
 from kvtierd.memcache.framing import BLOB_BYTES, FIELDS_AT, FramingError, Opcode
 
 REMOVE = 1  # among the operations of REPLICATE; the others add
-SSD = 2  # among the media
-_DRAM = 1
+HBM, DRAM, SSD = range(3)  # the media
 
 Entry = bytes
 # The start of an entry: size, address, rank and medium. The rest of the description changes while the blob lives.
@@ -96,9 +95,9 @@ def replicate_answer(sequence: int, results: Sequence[int]) -> bytes:
     return framing.encode_frame(Opcode.REPLICATE, sequence, body)
 
 
-def unregister_request(sequence: int, rank: int) -> bytes:
-    """The request with which a provider takes its DRAM out of the pool."""
-    return _request(Opcode.UNREGISTER, sequence, [struct.pack("<I", rank), _numbers("H", [_DRAM])])
+def unregister_request(sequence: int, rank: int, media: Sequence[int]) -> bytes:
+    """The request that takes a rank's segments and their keys out of the pool. Its layout is the same in all versions."""
+    return _request(Opcode.UNREGISTER, sequence, [struct.pack("<I", rank), _numbers("H", media)])
 
 
 def allocated(opcode: int, request: bytes, answer: bytes) -> MemoryGrant:

@@ -68,6 +68,7 @@ class _Provider:
     connected_at: float
     trusted: bool
     owner: Owner = dataclasses.field(default_factory=Owner)
+    first_register: Frame | None = None  # while it waits for the MetaService to drop what it had of this rank
     last_register: int | None = None  # the sequence number of the request that ends its replay
     unanswered_keys: int = 0  # of its replay
     registered: bool = False  # its last request is answered
@@ -222,6 +223,9 @@ class ReuseGate:
             self.outbox.append((link, Side.CLIENT, frame.raw))
             if provider is not None:
                 self._register_answered(provider, frame, now)
+        elif frame.opcode == Opcode.UNREGISTER:
+            if provider is not None:
+                self._rank_unregistered(provider, now)
         elif frame.opcode != Opcode.REPLICATE:
             self._grant(link, frame, now)
         elif provider is None or provider.last_register is None:
@@ -238,10 +242,16 @@ class ReuseGate:
 
     def _register(self, link: Hashable, frame: Frame, now: float) -> None:
         registration = framing.parse_registration(frame.raw)
-        if registration is not None and registration.brings_memory:
-            provider = self._links[link].provider or self._connect(
-                link, registration, label_of(frame.raw), now
-            )
+        if registration is not None and registration.media:
+            provider = self._links[link].provider
+            if provider is None:
+                # The MetaService keeps the keys of a replay that broke off. They would point into this memory.
+                self._connect(link, registration, label_of(frame.raw), now).first_register = frame
+                request = key_lists.unregister_request(
+                    _FIRST_OWN_SEQUENCE, registration.rank, registration.media
+                )
+                self.outbox.append((link, Side.SERVER, request))
+                return
             if not registration.entry_count:
                 provider.last_register = frame.sequence
             elif not self._accept_entries(provider, frame, registration.entry_count):
@@ -249,6 +259,12 @@ class ReuseGate:
                 self.outbox.append((link, Side.CLIENT, success))
                 return
         self.outbox.append((link, Side.SERVER, with_label(frame.raw, ListHistory.UNKNOWN)))
+
+    def _rank_unregistered(self, provider: _Provider, now: float) -> None:
+        first_register, provider.first_register = provider.first_register, None
+        provider.connected_at = now
+        if first_register is not None:
+            self._register(provider.link, first_register, now)
 
     def _register_answered(self, provider: _Provider, answer: Frame, now: float) -> None:
         # Only now, or the repeated attempts at a MetaService that hangs would look like progress.

@@ -11,6 +11,7 @@ from kvtierd.memcache import framing
 from kvtierd.memcache.framing import OPCODE_AT, Key, Opcode
 
 _REGISTER = int(Opcode.REGISTER)
+_UNREGISTER = int(Opcode.UNREGISTER)
 _REPLICATE = int(Opcode.REPLICATE)
 _BATCH_UPDATE = int(Opcode.BATCH_UPDATE)
 _SERVER_REQUESTS = frozenset(map(int, (Opcode.REPLICATE, Opcode.BLOB_COPY, Opcode.BATCH_BLOB_COPY)))
@@ -62,7 +63,7 @@ class Tap:
         self._gate = gate
         self._recorder = recorder
         self.is_gated = gate is not None and gate.on
-        self.server_opcodes = {NOTICE} if gate is None else {_REGISTER}
+        self.server_opcodes = {NOTICE} if gate is None else {_REGISTER, _UNREGISTER}
         self._client_opcodes = {_REGISTER}
         if self.is_gated:
             self.server_opcodes |= _GATED_FROM_SERVER
@@ -91,9 +92,11 @@ class Tap:
     def from_server(self, frame: bytes) -> None:
         """Takes a frame with one of ``server_opcodes``."""
         opcode = frame[OPCODE_AT]
-        if self._gate_requests and _key_of(frame) in self._gate_requests:
+        if self._gate is not None and self._gate_requests and _key_of(frame) in self._gate_requests:
             self._gate_requests.remove(_key_of(frame))
-        elif self._gate is None or opcode == _BATCH_UPDATE:
+            if opcode == _UNREGISTER:
+                self._gate.send(self._deliver, Side.SERVER, frame)
+        elif self._gate is None or opcode in (_BATCH_UPDATE, _UNREGISTER):
             self._deliver(Side.CLIENT, frame)
         else:
             if opcode in _SERVER_REQUESTS:
@@ -128,6 +131,8 @@ class Tap:
         if receiver is Side.SERVER:
             if opcode == _BATCH_UPDATE:
                 self._note_update(_key_of(frame))
+            elif opcode == _UNREGISTER:  # a client's own does not pass the gate
+                self._gate_requests.add(_key_of(frame))
             self._forward(frame)
         elif opcode != NOTICE:
             self._link.receive_from_tap(frame)

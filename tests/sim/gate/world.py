@@ -121,6 +121,8 @@ class World:
             self.recorder.record(history.label_of(frame))
         elif (opcode, side) == (Opcode.REPLICATE, Side.CLIENT):
             self.unapplied.append(frame)
+        elif opcode == Opcode.UNREGISTER:
+            self.gate.receive(self.link, Side.SERVER, frames.success(opcode, sequence_of(frame)), self.now)
         elif (opcode, side) == (Opcode.REGISTER, Side.SERVER):
             for entry in filter(self._is_free, key_lists.replayed_entries(frame)):
                 self.readable[key_of(entry)] = entry

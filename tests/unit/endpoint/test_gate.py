@@ -43,12 +43,21 @@ class GateDriver:
     def replay(self, entries, history=ListHistory.GATED):
         """Connects the provider anew, and returns the entries that reach the MetaService."""
         self.gate.link_closed("provider", self.now)
-        for request in (frames.register(1, entries), frames.register(2)):
-            self.receive("provider", Side.CLIENT, with_label(request, history))
+        self.receive("provider", Side.CLIENT, with_label(frames.register(1, entries), history))
+        self.unregister()
+        self.receive("provider", Side.CLIENT, with_label(frames.register(2), history))
         self.receive("provider", Side.SERVER, frames.success(Opcode.REGISTER, 2))
         passed = self.take("provider", Side.SERVER, Opcode.REGISTER)
         assert passed[-1] == frames.register(2)
         return [entry for request in passed for entry in key_lists.replayed_entries(request)]
+
+    def unregister(self):
+        """The MetaService answers the gate's request to drop the rank, before which it has got no key."""
+        assert not self.take("provider", Side.SERVER, Opcode.REGISTER)
+        (request,) = self.take("provider", Side.SERVER, Opcode.UNREGISTER)
+        self.receive(
+            "provider", Side.SERVER, frames.success(Opcode.UNREGISTER, framing.HEADER.unpack_from(request)[3])
+        )
 
     def allocate(self, operation, entry):
         self.receive("writer", Side.CLIENT, frames.allocate(operation, key_lists.key_of(entry)))
@@ -177,6 +186,7 @@ def test_an_unproven_list_is_taken_only_by_a_new_metaservice_and_only_once(on, h
 def test_a_replay_is_progress_only_when_the_metaservice_has_answered():
     driver = GateDriver()
     driver.receive("provider", Side.CLIENT, with_label(frames.register(1, [OLD]), ListHistory.GATED))
+    driver.unregister()
     assert driver.gate.counters.replayed_keys == 0
     driver.receive("provider", Side.SERVER, frames.success(Opcode.REGISTER, 1))
     assert driver.gate.counters.replayed_keys == 1
