@@ -45,10 +45,10 @@ def client_of(node):
         shutil.rmtree(tier.work)
 
 
-def ask_metaservice(master, path):
+def ask_metaservice(master, path, timeout_seconds=60):
     def get():
         with contextlib.closing(
-            http.client.HTTPConnection("127.0.0.1", master.metrics_port, timeout=60)
+            http.client.HTTPConnection("127.0.0.1", master.metrics_port, timeout=timeout_seconds)
         ) as connection:
             connection.request("GET", path)
             return connection.getresponse().read().decode()

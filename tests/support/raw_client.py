@@ -21,8 +21,6 @@ import time
 from collections import Counter
 from typing import Any
 
-from memcache_hybrid import DistributedObjectStore
-
 OK, MISS, WRONG = "ok", "miss", "wrong"
 DEVICE_TO_POOL, POOL_TO_DEVICE = 0, 1
 HOST_TO_POOL = 3
@@ -139,6 +137,8 @@ class Churn:
 
 class Client:
     def __init__(self) -> None:
+        from memcache_hybrid import DistributedObjectStore  # not for those who only import the values
+
         self.store = DistributedObjectStore()
         self.load: Load | None = None
         self.device_memory = 0
@@ -300,10 +300,9 @@ class Client:
         return self.load.stop(timeout_seconds)
 
 
-def main() -> None:
+def main(client: Client) -> None:
     answers = os.fdopen(int(sys.argv[1]), "w", encoding="utf-8")
     lock = threading.Lock()
-    client = Client()
 
     def handle(request: dict[str, Any]) -> None:
         started = time.monotonic()
@@ -321,5 +320,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main(Client())
     os._exit(0)

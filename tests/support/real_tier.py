@@ -29,7 +29,7 @@ import sys
 import textwrap
 import threading
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -292,8 +292,12 @@ class RealTier:
         init: bool = True,
         device: int = 0,
         timeout_seconds: float = LONGEST_SECONDS,
+        program: Sequence[str] = (),
     ) -> RawClient:
-        """Starts a raw client: "F" by default, "S" with ``init_bm=False``."""
+        """Starts a raw client: "F" by default, "S" with ``init_bm=False``.
+
+        ``program`` has Python's arguments for a client that extends ``raw_client``.
+        """
         kind = "full" if init_bm else "lookup"
         conf = self.write_local_conf(
             f"client-{kind}-{len(self.units)}", dram=dram, max_dram=max_dram or self.max_dram
@@ -302,7 +306,7 @@ class RealTier:
         try:
             unit = self.spawn(
                 f"client-{kind}",
-                [self.python, str(RAW_CLIENT), str(write_end)],
+                [self.python, *(program or [str(RAW_CLIENT)]), str(write_end)],
                 {"MMC_LOCAL_CONFIG_PATH": str(conf)},
                 pass_fds=(write_end,),
             )

@@ -17,8 +17,8 @@ BEFORE_0_4 = (*BEFORE_0_3, "0.3.0")
 
 
 def unpack(version, directory):
-    """Writes a release's source to ``directory``, and returns that."""
-    commit = RELEASES[version]
+    """Writes the source of a release or commit to ``directory``, and returns that."""
+    commit = RELEASES.get(version, version)
     argv = ["git", "-C", str(CHECKOUT), "archive", commit, "kvtierd", "plugins"]
     archive = subprocess.run(argv, capture_output=True, check=False)
     if archive.returncode:

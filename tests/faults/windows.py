@@ -1,0 +1,97 @@
+"""Observes the recoveries at which faults are aimed.
+
+Each function is called just after the fault that begins the recovery. It returns a probe of whether the window is open now.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+
+from kvtierd.emulator.delays import is_waiting, set_delays
+from kvtierd.errors import KvtierError
+from tests.faults.faults import Faults
+from tests.faults.lab import Lab, ask_endpoint, emulation_root, unit_process
+
+ALLOCATE_SECONDS = 6.0
+ENDPOINT_TIMEOUT_SECONDS = 0.2  # a paused endpoint must not hide the others for long
+PURGED_SHARE = 0.25  # more than an eviction removes
+Probe = Callable[[], bool]
+
+
+def watch_replay(lab: Lab, _: Faults) -> Probe:
+    """A provider has sent a part of its keys, and not yet the end."""
+    # By the time of the endpoint's start, since a new endpoint counts from 0.
+    earlier_keys = {
+        each["started_unix_seconds"]: each["gate"]["replayed_keys"] for each in _endpoint_statuses(lab)
+    }
+
+    def is_open() -> bool:
+        for status in _endpoint_statuses(lab):
+            gate, endpoint = status["gate"], status["started_unix_seconds"]
+            if not gate["replaying"]:
+                earlier_keys[endpoint] = gate["replayed_keys"]
+            elif gate["replayed_keys"] > earlier_keys.get(endpoint, 0):
+                return True
+        return False
+
+    return is_open
+
+
+def watch_drain(lab: Lab, _: Faults) -> Probe:
+    """An endpoint lets the loads end before a planned action."""
+    return lambda: any(status["drains"] or status["mode"] == "drain" for status in _endpoint_statuses(lab))
+
+
+def watch_purge(lab: Lab, faults: Faults) -> Probe:
+    """A purge has removed a part of the keys."""
+    most_keys = 0.0
+
+    def is_open() -> bool:
+        nonlocal most_keys
+        keys = lab.metrics().get("stored_keys", 0)
+        most_keys = max(most_keys, keys)
+        return faults.purges > 0 and 0 < keys < (1 - PURGED_SHARE) * most_keys
+
+    return is_open
+
+
+def watch_join(lab: Lab, _: Faults) -> Probe:
+    """A provider is connected, and waits for its memory. From now on, allocations are slow."""
+    set_allocation_delay(lab, ALLOCATE_SECONDS)
+
+    def is_allocating(node, unit: str) -> bool:
+        process = unit_process(node, unit)
+        return process is not None and is_waiting(emulation_root(node), "allocate", process.pid)
+
+    return lambda: any(is_allocating(node, unit) for node in lab.nodes for unit in lab.provider_units())
+
+
+def watch_copy(lab: Lab, _: Faults) -> Probe:
+    """A client has an address in the pool, and the driver has not moved the bytes yet."""
+
+    def is_copying(slot) -> bool:
+        client = slot.client
+        return client is not None and is_waiting(emulation_root(slot.node), "copy", client.unit.pid)
+
+    return lambda: any(map(is_copying, lab.slots))
+
+
+def set_allocation_delay(lab: Lab, seconds: float) -> None:
+    for node in lab.nodes:
+        set_delays(emulation_root(node), allocate_seconds=seconds)
+
+
+def _endpoint_statuses(lab: Lab) -> Iterator[dict]:
+    for node in sorted(lab.nodes, key=lambda node: node is not lab.master):
+        with contextlib.suppress(KvtierError):
+            yield ask_endpoint(node, "status", timeout_seconds=ENDPOINT_TIMEOUT_SECONDS)
+
+
+WATCHERS = {
+    "replay": watch_replay,
+    "drain": watch_drain,
+    "purge": watch_purge,
+    "join": watch_join,
+    "copy": watch_copy,
+}
