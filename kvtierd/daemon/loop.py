@@ -374,6 +374,7 @@ class NodeDaemon:
         self._ssd.job.cancel()
         self._fit.job.cancel()
         self._healer.quarantine.job.cancel()
+        self._healer.unconfirmed.job.cancel()
         self._cluster_status.job.cancel()
         self._tasks.cancel()
         await self._history.job.close()
