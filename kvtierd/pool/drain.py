@@ -4,13 +4,15 @@ The endpoints do the work. The master's sees the calls of all nodes, so it alone
 reach or run an earlier release. When memory leaves, the others are asked too, because the master may change meanwhile, or
 its daemon may be down.
 
-Each drain has a name, so that drains may overlap, and outlasts its action even if this daemon dies. It then expires.
+Each drain has a name, so that drains may overlap. Its leader renews it at every node while the action lasts, so it
+expires soon after that daemon has died.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import enum
 import os
 import secrets
@@ -29,6 +31,8 @@ from kvtierd.pool.machine import SURVIVORS_SECONDS
 from kvtierd.units.processes import root_pid, unit_processes
 from kvtierd.units.procfs import ancestry_table
 
+EXPIRY_SECONDS = 20.0  # of a drain that is not renewed
+RENEW_SECONDS = 5.0
 CALL_SECONDS = 3.0  # of a step at a peer, beyond what the step waits for
 FORGET_SECONDS = 10.0  # the longest wait for the MetaService to forget memory that has left
 UNSEEN_FORGET_SECONDS = 1.0  # what it is given if it cannot be asked
@@ -38,7 +42,7 @@ POLL_SECONDS = 0.05
 class DrainStep(enum.StrEnum):
     """What a node is asked for, in this order. The values are sent to peers."""
 
-    BEGIN = "begin"
+    BEGIN = "begin"  # or renew
     WAIT = "wait"  # for the loads
     FORGET = "forget"  # the master waits until its MetaService has dropped the ranks
     END = "end"
@@ -46,6 +50,16 @@ class DrainStep(enum.StrEnum):
 
 
 _STEP_SECONDS = {DrainStep.WAIT: DRAIN_SECONDS, DrainStep.FORGET: FORGET_SECONDS}
+
+
+@dataclasses.dataclass(slots=True)
+class _LedDrain:
+    """A drain that this daemon leads. ``renewals`` has a task for each node, which runs until ``is_over`` is set."""
+
+    action: str
+    drain: PoolDrain
+    is_over: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+    renewals: dict[str, asyncio.Task[None]] = dataclasses.field(default_factory=dict)
 
 
 class PoolDrains:
@@ -60,33 +74,42 @@ class PoolDrains:
         self._node = node
         self._endpoint = endpoint
         self._keeper = keeper
-        self._endings = Background()
+        self._led: list[_LedDrain] = []
+        self._background = Background()
         self._waiting = Job("wait for the pool's loads")
 
     def cancel(self) -> None:
         """Leaves the drains under way to expire."""
-        self._endings.cancel()
+        self._background.cancel()
         self._waiting.cancel()
+
+    @property
+    def actions(self) -> list[str]:
+        """What this daemon drains the pool for at present, such as "a purge"."""
+        return [led.action for led in self._led if not led.is_over.is_set()]
 
     # -- leading a drain
 
     @contextlib.asynccontextmanager
-    async def at_master(self, action_seconds: float) -> AsyncIterator[bool]:
+    async def at_master(self, action: str) -> AsyncIterator[bool]:
         """Drains around an action on this node's MetaService. Gives false if the endpoint cannot."""
         status = await self._status()
         if status is None or status.drains is None:
             yield False
             return
-        drain = _new_drain(action_seconds)
         here = [self._node.name]
+        led = self._lead(action, _new_drain(EXPIRY_SECONDS), here)
         try:
-            yield bool(await self._begin_and_wait(drain, here))
+            yield bool(await self._begin_and_wait(led.drain, here))
         finally:
-            await self._ask(DrainStep.END, drain, here)
+            await self._end(led, here)
 
     @contextlib.asynccontextmanager
-    async def while_leaving(self, spec: UnitSpec, action_seconds: float) -> AsyncIterator[bool]:
-        """Drains around an action that takes this unit out of the pool, if a load could fail. Gives whether it drains."""
+    async def while_leaving(self, spec: UnitSpec, unattended_seconds: float) -> AsyncIterator[bool]:
+        """Drains around an action that takes this unit out of the pool, if a load could fail. Gives whether it drains.
+
+        ``unattended_seconds`` is how long the action can go on after this daemon's death, as a stop does.
+        """
         if spec.kind == "endpoint":
             # The next endpoint would know nothing of other drains, and answer lookups while memory is leaving.
             await self._wait_for_endpoint(
@@ -96,24 +119,29 @@ class PoolDrains:
         if ranks is None:
             yield False
             return
-        drain = _new_drain(action_seconds, ranks)
+        # The action may begin just before a renewal is due, and its memory must be forgotten before lookups hit.
+        seconds = max(EXPIRY_SECONDS, RENEW_SECONDS + unattended_seconds + FORGET_SECONDS)
         membership = self._node.membership
         nodes = [self._node.name, *(membership.network.links if membership.clustered else ())]
         view = self._node.view(spec.id)
-        drained = await self._begin_and_wait(drain, nodes, view.pid if view else None)
+        led = self._lead(f"taking {spec.id} out of the pool", _new_drain(seconds, ranks), nodes)
+        drained: list[str] = []
         try:
+            drained = await self._begin_and_wait(led.drain, nodes, view.pid if view else None)
             yield True
+            if drained and spec.kind != "endpoint":
+                await self._wait_until_forgotten(led.drain)
         except Exception:
-            await self._end(drain, nodes, drained)
+            await self._end(led, drained)
             raise
-        # A cancelled stop goes on without this daemon, so its drain is left to expire.
+        except BaseException:
+            led.is_over.set()  # a cancelled stop goes on without this daemon, so its drain is left to expire
+            raise
         if spec.kind == "endpoint":
             # In the background, because the next endpoint starts only when this block has ended.
-            self._endings.start("end a drain", self._end_when_clients_are_back(drain, nodes, drained))
-            return
-        if drained:
-            await self._wait_until_forgotten(drain)
-        await self._end(drain, nodes, drained)
+            self._background.start("end a drain", self._end_when_clients_are_back(led, drained))
+        else:
+            await self._end(led, drained)
 
     async def before_shutdown(self) -> None:
         """Drains for a shutdown of the host, in which the units stop after this daemon has ended."""
@@ -124,10 +152,28 @@ class PoolDrains:
         units = self._node.plan.units if self._node.plan is not None else ()
         stop_seconds = max((unit.stop.timeout_seconds for unit in units), default=0.0)
         # The engines stop first, and then the pool.
-        drain = _new_drain(2 * stop_seconds, _ranks(providers))
+        drain = _new_drain(
+            2 * CALL_SECONDS + DRAIN_SECONDS + 2 * stop_seconds + FORGET_SECONDS, _ranks(providers)
+        )
         await self._begin_and_wait(drain, {self._node.name, self._master})
         if self._master != self._node.name:
             await self._ask(DrainStep.END_LATER, drain, [self._master])
+
+    def _lead(self, action: str, drain: PoolDrain, nodes: Collection[str]) -> _LedDrain:
+        """Starts to renew a drain that is about to begin. Each node has its own task, so a silent one delays no other."""
+        led = _LedDrain(action, drain)
+        for name in nodes:
+            led.renewals[name] = self._background.start("renew a drain", self._renew(led, name))
+        self._led = [*(other for other in self._led if not other.is_over.is_set()), led]
+        return led
+
+    async def _renew(self, led: _LedDrain, node: str) -> None:
+        while not led.is_over.is_set():
+            try:
+                async with asyncio.timeout(RENEW_SECONDS):
+                    await led.is_over.wait()
+            except TimeoutError:
+                await self._ask(DrainStep.BEGIN, led.drain, [node])
 
     async def _begin_and_wait(
         self, drain: PoolDrain, nodes: Collection[str], pid: int | None = None
@@ -147,21 +193,28 @@ class PoolDrains:
         if not drain.ranks or await self._ask(DrainStep.FORGET, drain, [self._master]):
             await asyncio.sleep(UNSEEN_FORGET_SECONDS)
 
-    async def _end(self, drain: PoolDrain, nodes: Collection[str], drained: Collection[str]) -> None:
+    async def _end(self, led: _LedDrain, drained: Collection[str]) -> None:
+        led.is_over.set()
         # A node that has not answered in time may have begun all the same. Nothing waits for it again.
-        if silent := [name for name in nodes if name not in drained]:
-            self._endings.start("end a drain", self._ask(DrainStep.END, drain, silent))
-        await self._ask(DrainStep.END, drain, drained)
+        if silent := [name for name in led.renewals if name not in drained]:
+            self._background.start("end a drain", self._end_at(led, silent))
+        await self._end_at(led, drained)
 
-    async def _end_when_clients_are_back(
-        self, drain: PoolDrain, nodes: Collection[str], drained: Collection[str]
-    ) -> None:
+    async def _end_at(self, led: _LedDrain, nodes: Collection[str]) -> None:
+        # A renewal that arrived after the end would begin the drain again.
+        await asyncio.gather(*(led.renewals[name] for name in nodes), return_exceptions=True)
+        await self._ask(DrainStep.END, led.drain, nodes)
+
+    async def _end_when_clients_are_back(self, led: _LedDrain, drained: Collection[str]) -> None:
         """A lookup on another node may lead to a load on this one, which fails while its client has no link."""
-        await self._wait_until_forgotten(drain)
-        await self._wait_for_endpoint(
-            lambda status: status is not None and not status.survivors_missing, SURVIVORS_SECONDS
-        )
-        await self._end(drain, nodes, drained)
+        try:
+            await self._wait_until_forgotten(led.drain)
+            await self._wait_for_endpoint(
+                lambda status: status is not None and not status.survivors_missing, SURVIVORS_SECONDS
+            )
+        finally:
+            led.is_over.set()  # or an error would leave the drain renewed for ever
+        await self._end(led, drained)
 
     async def _wait_for_endpoint(
         self, condition: Callable[[EndpointStatus | None], bool], seconds: float
@@ -233,7 +286,7 @@ class PoolDrains:
             case DrainStep.END:
                 await endpoint.end_drain(drain.name)
             case DrainStep.END_LATER:
-                self._endings.start("end a drain", self._end_when_forgotten(drain))
+                self._background.start("end a drain", self._end_when_forgotten(drain))
             case _:
                 raise ClusterError("the step is not known", code="cluster.not-fit")
 
@@ -283,8 +336,7 @@ class PoolDrains:
         return meta is not None and meta.pid is not None
 
 
-def _new_drain(action_seconds: float, ranks: tuple[int, ...] = ()) -> PoolDrain:
-    seconds = 2 * CALL_SECONDS + DRAIN_SECONDS + action_seconds + FORGET_SECONDS
+def _new_drain(seconds: float, ranks: tuple[int, ...] = ()) -> PoolDrain:
     return PoolDrain(secrets.token_hex(8), min(seconds, MAX_DRAIN_SECONDS), ranks)
 
 

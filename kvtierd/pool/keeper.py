@@ -142,6 +142,11 @@ class TierKeeper:
         """Whether the MetaService is making progress with a replay or a purge."""
         return self._machine.is_replaying or self.removal.keys_left is not None
 
+    @property
+    def has_quiesced(self) -> bool:
+        """Whether it has ever asked the endpoint for a quiesce."""
+        return self._quiesces_begun > 0
+
     def expect(self, expected: ExpectedPool) -> None:
         """Sets the pool size that a new plan expects."""
         self._machine.expected = expected

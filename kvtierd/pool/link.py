@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from kvtierd.base.tasks import suppressed
 from kvtierd.cluster.leadership import ClusterView
-from kvtierd.endpoint.control import MAX_QUIESCE_SECONDS, EndpointControl
+from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import KvtierError, MemcacheError, UnitError
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.node.assembly import make_toolchain, purge_script
@@ -24,7 +24,6 @@ from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.endpoint_upgrade import describe_outdated_endpoint
 from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import NO_POOL, TierMachine, TierView
-from kvtierd.pool.removal import MAX_PURGE_SECONDS
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import PeerSettings
 from kvtierd.units.unit_state import UnitState
@@ -186,7 +185,7 @@ class PoolLink:
                 code="memcache.purge",
             )
         keeper = self.keeper
-        async with self.drains.at_master(MAX_QUIESCE_SECONDS + MAX_PURGE_SECONDS):
+        async with self.drains.at_master("a purge"):
             seconds = await keeper.purge(keys_can_return=self._keys_outlive_endpoint())
         self._node.events.add("warning", "tier.purged", f"the pool was emptied by {by} ({seconds:.1f} s)")
         return seconds

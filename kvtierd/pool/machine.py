@@ -73,6 +73,7 @@ class TierInputs:
         pool: The pool as it reports it; ``None`` when it does not answer.
         endpoint_mode: "serve", "quiesce", "recover"; ``None`` without an endpoint or when it does not answer.
         endpoint_admission: "all" or "survivors"; ``None`` likewise.
+        has_quiesced: This daemon has asked for a quiesce; until then, any is left from its predecessor.
         clean_stop: The previous instance was quiesced before it stopped.
         handed_over: The previous master handed over with nothing in flight, so the endpoint is recovering from a
             switchover and not from a crash.
@@ -100,6 +101,7 @@ class TierInputs:
     pool: PoolState | None
     endpoint_mode: str | None
     endpoint_admission: str | None
+    has_quiesced: bool = True
     clean_stop: bool = False
     handed_over: bool = False
     first_start: bool = False
@@ -336,10 +338,12 @@ class TierMachine:
     def _open(self, sample: TierInputs, *, restarted: bool = False) -> tuple[Action, ...]:
         """The actions that open the endpoint to all clients and requests.
 
-        A quiesce is deliberate, so it is ended only after the restart that it prepared.
+        A quiesce is deliberate, so it is ended only after the restart that it prepared, or if its daemon is gone.
         """
         actions: list[Action] = []
-        if sample.endpoint_mode == "recover" or (restarted and sample.endpoint_mode == "quiesce"):
+        # A quiesce first waits for loads, so that of a killed daemon can take effect after this one's first sample.
+        is_quiesce_over = restarted or not sample.has_quiesced
+        if sample.endpoint_mode == "recover" or (is_quiesce_over and sample.endpoint_mode == "quiesce"):
             actions.append(Action.SERVE)
         if sample.endpoint_admission == "survivors":
             actions.append(Action.ADMIT_ALL)

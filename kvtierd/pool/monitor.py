@@ -103,6 +103,7 @@ class TierMonitor:
                 pool=pool,
                 endpoint_mode=status.mode if status else None,
                 endpoint_admission=status.admission if status else None,
+                has_quiesced=keeper.has_quiesced,
                 clean_stop=clean,
                 handed_over=remote.handed_over,
                 first_start=remote.first_start,

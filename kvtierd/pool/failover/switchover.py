@@ -29,7 +29,7 @@ import psutil
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.sockets import ALL_PORTS, listeners_on, socket_inodes
 from kvtierd.base.tasks import suppressed, wait_until
-from kvtierd.endpoint.control import MAX_QUIESCE_SECONDS, EndpointControl
+from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
@@ -158,9 +158,7 @@ class Switchover:
         # Everything slow comes before the hold, which lasts for HOLD_SECONDS at most.
         self._server = await self._find_server()
         removals = await keeper.wait_for_no_removals()
-        drained = await self._drain.enter_async_context(
-            self._pool.drains.at_master(MAX_QUIESCE_SECONDS + KILL_SECONDS)
-        )
+        drained = await self._drain.enter_async_context(self._pool.drains.at_master("a switchover"))
         if not drained:
             # An endpoint of 0.3.0 drains in a quiesce, but not once it holds calls.
             self._in_step = False

@@ -29,6 +29,7 @@ class Lab:
     """Node a, whose engine holds rank 3. It stands in for endpoint and keeper too. ``steps`` has each node's."""
 
     path = ""
+    begin_seconds = 0.0
     view = TierView("joinable")
 
     def __init__(self, directory):
@@ -53,7 +54,9 @@ class Lab:
     async def status(self):
         return self.answer
 
-    async def begin_drain(self, _name, _seconds):
+    async def begin_drain(self, _name, seconds):
+        await asyncio.sleep(self.begin_seconds)
+        self.expires_at = asyncio.get_running_loop().time() + seconds
         self.steps["a"].append("begin")
 
     async def wait_drained(self):
@@ -142,6 +145,41 @@ async def test_a_failed_stop_ends_its_drain_but_one_that_outlives_the_daemon_doe
     with pytest.raises(type(error)):
         await lab.stop(error=error)
     assert lab.steps["a"][-1] == last_step
+
+
+async def test_a_drain_is_short_and_renewed_for_as_long_as_its_action_lasts(lab):
+    loop = asyncio.get_running_loop()
+    async with lab.pool.drains.at_master("a purge"):
+        for _ in range(100):
+            assert drain.DRAIN_SECONDS < lab.expires_at - loop.time() <= drain.EXPIRY_SECONDS
+            await asyncio.sleep(1)
+        assert lab.pool.drains.actions == ["a purge"]
+    await asyncio.sleep(100)
+    assert (lab.steps["a"][-1], lab.pool.drains.actions) == ("end", [])
+
+
+async def test_peers_are_renewed_too_and_a_cancelled_stop_is_covered_but_not_renewed(lab):
+    async def stop_slowly():
+        async with lab.pool.drains.while_leaving(ENGINE, 30.0):
+            await asyncio.sleep(1000)
+
+    lab.follow_b()
+    lab.unreachable = "c"
+    stopping = asyncio.create_task(stop_slowly())
+    await asyncio.sleep(3.9 * drain.RENEW_SECONDS)
+    stopping.cancel()
+    assert lab.expires_at - asyncio.get_running_loop().time() >= 30.0 + drain.FORGET_SECONDS
+    await asyncio.sleep(100)
+    assert [steps.count("begin") for steps in lab.steps.values()] == [4, 4, 4]
+    assert lab.pool.drains.actions == []
+
+
+async def test_no_renewal_arrives_after_the_end(lab):
+    async with lab.pool.drains.at_master("a purge"):
+        lab.begin_seconds = 2.0
+        await asyncio.sleep(drain.RENEW_SECONDS + 1)
+    await asyncio.sleep(100)
+    assert lab.steps["a"] == ["begin", "wait", "begin", "end"]
 
 
 @pytest.mark.parametrize("forgets", [True, False])

@@ -193,6 +193,12 @@ def test_a_quiesce_under_way_is_not_undone():
     assert story.sample(endpoint_mode="quiesce") == ()
 
 
+def test_the_quiesce_of_a_killed_daemon_is_ended_even_if_it_takes_effect_late():
+    story = Story()
+    story.sample(has_quiesced=False)
+    assert story.sample(endpoint_mode="quiesce") == ("serve",)
+
+
 def test_purge_on_unclean_can_be_switched_off():
     story = Story(purge_on_unclean=False)
     story.sample()
