@@ -28,13 +28,16 @@ class Faults:
         self._nodes = sorted(lab.nodes, key=lambda node: node is not lab.master)
         self._slots = sorted(lab.slots, key=lambda slot: self._nodes.index(slot.node))
         self._threads: dict[threading.Thread, Step] = {}
+        self.failed: list[Step] = []  # commands that were refused, or that a later fault has ended
         self.purges = 0  # that are under way
 
     def aim(self, step: Step) -> Strike | None:
         """Returns a function that strikes at once and does not block; ``None`` while the victim does not run."""
-        if step.action in ("kill", "pause"):
+        if step.action in ("kill", "pause") and step.target != "node":
             return self._aim_signal(step)
-        if step.action == "restart":
+        if step.target == "node":
+            work = self._aim_at_node(step)
+        elif step.action == "restart":
             work = self._aim_restart(step)
         elif step.action == "slow":
             client = self._slot(step).client
@@ -44,7 +47,7 @@ class Faults:
         return work and functools.partial(self._in_background, step, work)
 
     def unfinished(self) -> list[Step]:
-        """Returns the pauses that last, and the commands that have not returned."""
+        """Returns the pauses and cuts that last, and the commands that have not returned."""
         return [step for thread, step in self._threads.items() if thread.is_alive()]
 
     # -- victims
@@ -108,12 +111,22 @@ class Faults:
         )
         return restart if node.alive else None
 
+    def _aim_at_node(self, step: Step) -> Strike | None:
+        node, network = self._node(step), self._lab.network
+
+        def cut_off() -> None:
+            network.blackhole(node.number)
+            time.sleep(step.seconds)
+            network.heal(node.number)
+
+        return node.kill_host if step.action == "kill" else network and cut_off
+
     def _cut(self, step: Step) -> None:
-        """Closes the links of an endpoint's clients, or those between the master and a peer."""
+        """Closes the links of the master's endpoint: all of them, or those of one peer."""
         if step.target == "peer":
             ask_endpoint(self._lab.master, "drop_peer", self._node(step).name)
         else:
-            ask_endpoint(self._node(step), "cut")
+            ask_endpoint(self._lab.master, "cut")
 
     def _purge(self, _: Step) -> None:
         self.purges += 1
@@ -131,7 +144,8 @@ class Faults:
         def run() -> None:
             try:
                 work()
-            except (KvtierError, AssertionError, OSError) as error:  # a later fault may end any command
+            except (KvtierError, AssertionError, OSError) as error:
+                self.failed.append(step)
                 self._lab.journal.note(f"{step} failed: {str(error).splitlines()[0]}")
 
         thread = threading.Thread(target=run, daemon=True)

@@ -22,6 +22,7 @@ from kvtierd.node.assembly import cache_directory
 from kvtierd.quantities import GIB, MIB
 from tests.faults.schedule import Setup
 from tests.faults.traffic import EXIT_BUG
+from tests.support import netns_lab
 from tests.support.cluster_lab import Cluster
 from tests.support.demo_node import kvtierctl
 from tests.support.full_pool import ask_metaservice
@@ -145,6 +146,7 @@ class Lab:
     """Entering starts the set-up, and leaving ends all its processes.
 
     Attributes:
+        network: That of a cluster, if there can be network namespaces here.
         complaints: For each node, what its last ``status`` complained of; empty if nothing.
         complained_at: For each node, when its ``status`` last had a problem or did not answer.
     """
@@ -156,6 +158,7 @@ class Lab:
         self.complaints: dict[str, str] = {}
         self.complained_at: dict[str, float] = {}
         self.capacity_bytes = setup.nodes * setup.providers_per_node * setup.provider_mib * MIB
+        self.network: netns_lab.NetLab | None = None
         self._settings = settings
         self._stack = contextlib.ExitStack()
         self._stopping = threading.Event()
@@ -178,6 +181,8 @@ class Lab:
         for node in self.nodes:
             self._tiers[node.name] = RealTier(emulation_root(node), ensure_driver(cache_directory()))
             self._tiers[node.name].join(node)
+            if self.network:
+                self._tiers[node.name].enter = self.network.enter(node.number)
         for node in self.nodes * (2 if len(self.nodes) == 1 else 1):
             self.add_client(node)
 
@@ -240,9 +245,10 @@ class Lab:
         settings = ({"pool": pool, "engine": engines, "policy": POLICY}, *self._settings)
         if setup.nodes > 1:
             relays = {"cluster": {"relay_processes": setup.relays or 1}}  # 1 is the endpoint itself
-            self.nodes = list(
-                self._stack.enter_context(Cluster(setup.nodes, relays, *settings)).nodes.values()
-            )
+            if netns_lab.why_not() is None:
+                self.network = self._stack.enter_context(netns_lab.NetLab(setup.nodes))
+            cluster = self._stack.enter_context(Cluster(setup.nodes, relays, *settings, hosts=self.network))
+            self.nodes = list(cluster.nodes.values())
             return
         disk = self._attach_disk() if setup.ssds else None
         node = RealNode(*settings, wait=False)

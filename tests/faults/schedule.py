@@ -11,10 +11,10 @@ WINDOWS = ("replay", "drain", "purge", "join", "copy")
 SLOW_COPIES = ("save", "load", "layerwise-save", "layerwise-load", "second-save")
 PROCESSES = ("meta", "endpoint", "relay", "provider", "client", "daemon")
 TARGETS_OF_ACTION = {
-    "kill": PROCESSES,
+    "kill": (*PROCESSES, "node"),
     "pause": PROCESSES,
     "restart": ("meta", "endpoint", "provider", "client", "daemon"),  # a relay process ends with its endpoint
-    "cut": ("endpoint", "peer"),
+    "cut": ("endpoint", "peer", "node"),
     "purge": ("",),
     "switchover": ("",),
     "slow": SLOW_COPIES,
@@ -23,6 +23,7 @@ TARGETS_OF_ACTION = {
 SLOW_COPY_SECONDS = (4, 6, 8)
 CLIENT_PAUSE_SECONDS = (1, 3, 5)
 PAUSE_SECONDS = (1, 3, 5, 12)  # after 8 to 10 s, kvtierd replaces a frozen process
+CUT_SECONDS = (3, 12, 40)  # the master's lease lasts 6 s, and a node's memory is given up after 30 s
 SMALL_MIB = 16  # turns over during one slow copy
 LARGE_MIB = 128  # holds enough keys for a replay and a purge that can be hit
 
@@ -186,20 +187,27 @@ def _draw_opener(rng: random.Random, setup: Setup, window: str) -> Step:
 def _draw_fault(rng: random.Random, setup: Setup, faults: tuple[str, ...], earlier: list[Step]) -> Step:
     while True:
         action, _, target = rng.choice(faults).partition(" ")
-        pauses = CLIENT_PAUSE_SECONDS if target == "client" else PAUSE_SECONDS
-        seconds = rng.choice(pauses) if action == "pause" else 0
-        step = Step(action, target, _draw_number(rng, setup, target), seconds)
+        number = _draw_number(rng, setup, action, target)
+        step = Step(action, target, number, _draw_seconds(rng, action, target))
         delays_twice = step.delays_a_copy and any(each.delays_a_copy for each in earlier)
         if _is_possible(step, setup) and not delays_twice:
             return step
 
 
-def _draw_number(rng: random.Random, setup: Setup, target: str) -> int:
+def _draw_seconds(rng: random.Random, action: str, target: str) -> int:
+    if action == "pause":
+        return rng.choice(CLIENT_PAUSE_SECONDS if target == "client" else PAUSE_SECONDS)
+    return rng.choice(CUT_SECONDS) if (action, target) == ("cut", "node") else 0
+
+
+def _draw_number(rng: random.Random, setup: Setup, action: str, target: str) -> int:
+    if (action, target) == ("cut", "endpoint"):
+        return 1  # only the master's endpoint can cut
     if target in ("provider", "client"):
         return rng.randint(1, 3)
     if target == "peer":
         return rng.randint(2, 3)
-    if target in ("endpoint", "daemon") and setup.nodes > 1:
+    if target in ("endpoint", "daemon", "node") and setup.nodes > 1:
         return rng.choice((1, 1, 1, 2, 3))  # the master's matter most
     return 1
 
@@ -207,7 +215,7 @@ def _draw_number(rng: random.Random, setup: Setup, target: str) -> int:
 def _is_possible(step: Step, setup: Setup) -> bool:
     if step.target == "relay":
         return setup.relays > 0
-    needs_cluster = step.action == "switchover" or step.target == "peer"
+    needs_cluster = step.action == "switchover" or (step.action == "cut" and step.target != "endpoint")
     return setup.nodes > 1 or not needs_cluster
 
 

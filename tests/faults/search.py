@@ -13,7 +13,7 @@ from tests.faults.faults import Faults
 from tests.faults.invariants import Invariants, Violation
 from tests.faults.lab import Journal, Lab, can_have_ssd
 from tests.faults.schedule import Episode, Schedule, Step, episode_text
-from tests.faults.windows import WATCHERS, Probe, set_allocation_delay
+from tests.faults.windows import WATCHERS, set_allocation_delay
 from tests.support import failure_logs
 
 AIM_SECONDS = 20.0  # a planned restart may wait 10 s for an open copy before its replay begins
@@ -26,7 +26,7 @@ class Outcome:
 
     Attributes:
         landed: For each kind of recovery, the faults that struck while it was seen to be under way.
-        missed: The aimed faults whose recovery was not seen.
+        missed: The aimed faults whose recovery was not seen, or whose command failed.
         failure: The violation, or an error of the search itself.
     """
 
@@ -68,8 +68,7 @@ def _run_episodes(lab: Lab, outcome: Outcome) -> None:
         invariants.fill()
         outcome.episodes += 1
         lab.journal.note(f"episode {outcome.episodes}, master {lab.master.name}: {episode_text(episode)}")
-        faults = _strike_all(lab, episode, outcome)
-        invariants.wait(lambda faults=faults: [f"{step} has not ended" for step in faults.unfinished()])
+        _strike_all(lab, invariants, episode, outcome)
         invariants.wait_recovered()
         set_allocation_delay(lab, 0)
         lab.journal.note("recovered")
@@ -77,20 +76,19 @@ def _run_episodes(lab: Lab, outcome: Outcome) -> None:
     invariants.check_with_new_client()
 
 
-def _strike_all(lab: Lab, episode: Episode, outcome: Outcome) -> Faults:
+def _strike_all(lab: Lab, invariants: Invariants, episode: Episode, outcome: Outcome) -> None:
+    """Returns when all faults have ended."""
     faults = Faults(lab)
-    for step in episode:
-        is_open = WATCHERS[step.window](lab, faults) if step.window else None
-        has_landed = _strike(lab, faults, step, is_open)
-        if step.window and has_landed:
-            outcome.landed[step.window] += 1
-        elif step.window:
-            outcome.missed += 1
-    return faults
+    struck = [step for step in episode if _strike(lab, faults, step)]
+    invariants.wait(lambda: [f"{step} has not ended" for step in faults.unfinished()])
+    landed = [step.window for step in struck if step.window and step not in faults.failed]
+    outcome.landed.update(landed)
+    outcome.missed += sum(bool(step.window) for step in episode) - len(landed)
 
 
-def _strike(lab: Lab, faults: Faults, step: Step, is_open: Probe | None) -> bool:
+def _strike(lab: Lab, faults: Faults, step: Step) -> bool:
     """Strikes as soon as the victim runs and the window is open. Returns whether that time came."""
+    is_open = WATCHERS[step.window](lab, faults) if step.window else None
     deadline = time.monotonic() + AIM_SECONDS
     while time.monotonic() < deadline:
         strike = faults.aim(step)  # first, so that no time passes between the probe and the fault
