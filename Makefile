@@ -23,7 +23,7 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo check check-release test test-fast test-slow test-e2e sim sim-mutants sim-policy test-cluster test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gain bench-load bench-engines bench-hangs lock lock-python clean
+.PHONY: help setup demo check check-release test test-fast test-slow test-e2e sim sim-mutants sim-policy test-cluster test-faults test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gain bench-load bench-engines bench-hangs lock lock-python clean
 .DEFAULT_GOAL := help
 
 ##@ Everyday
@@ -46,7 +46,7 @@ else
 endif
 
 test: setup  ## the unit tests, and the main paths with the real MemCache (3 to 4 minutes)
-	$(BIN)/pytest -n 3 --dist worksteal tests/e2e/test_daemon_real.py tests/compat tests/unit tests/endurance plugins/*/tests -m "unit or main_path" $(PYTEST_ARGS)
+	$(BIN)/pytest -n 3 --dist worksteal tests/e2e/test_daemon_real.py tests/compat tests/unit tests/endurance tests/faults plugins/*/tests -m "unit or main_path" $(PYTEST_ARGS)
 
 lint: setup  ## ruff, mypy --strict, import contracts
 	$(BIN)/ruff check .
@@ -96,6 +96,10 @@ test-e2e: setup  ## the other end-to-end tests, and short clusters
 
 test-cluster: setup  ## whole clusters of real daemons and what each fault costs them, as a table (an hour; with root in network namespaces too)
 	$(BIN)/pytest -rs tests/e2e tests/etcd tests/cluster -m cluster $(PYTEST_ARGS)
+
+test-faults: setup  ## the seeded search for faults that spoil or stop the real pool; MINUTES=60, SEED=S is the first seed (root for all faults, 8 GB of memory)
+	$(BIN)/pytest -rs tests/faults $(PYTEST_ARGS)
+	$(BIN)/python -m tests.faults --minutes $(or $(MINUTES),60) $(if $(SEED),--first-seed $(SEED))
 
 test-gateway: setup  ## the real SMG under replacements and faults; failed requests, latency and cache share as a table, and the recipes of the manual (half an hour or more)
 	test -x $(ANSIBLE)/bin/ansible-playbook || { $(BIN)/python -m venv $(ANSIBLE) && $(ANSIBLE)/bin/python -m pip install --quiet --disable-pip-version-check -r tests/gateway/ansible-requirements.txt; }

@@ -61,6 +61,8 @@ def build_argv(command: str, pytest_arguments: Sequence[str]) -> list[str]:
 
 # They run alone: a call may take 1 s, of which the endpoint waits 0.9 s, and a busy processor takes more than the rest.
 HOP_TESTS = "tests/e2e/test_hop_real.py"
+# One node and three. Each seed aims at every kind of recovery, so one fault that misses leaves no count at zero.
+FAULT_SEEDS = "6 9"
 NAMESPACES = (AS_ROOT, "ip", "nft")
 RELEASES = (HISTORY, "git")
 GUEST = (AS_ROOT, GUEST_PYTHON, "mmdebstrap", "systemd-nspawn", *RELEASES)
@@ -103,6 +105,14 @@ STAGES = (
         ("cluster", "gateway"),
         (*NAMESPACES, *RELEASES),
     ),
+    Stage(
+        "faults",
+        Level.CHECK,
+        8,
+        ("pytest tests/faults", f"python -m tests.faults --seed {FAULT_SEEDS}"),
+        ("faults",),
+        NAMESPACES,
+    ),
     Stage("systemd", Level.CHECK, 12, ("make test-systemd",), ("systemd",), GUEST),
     Stage(
         "engines",
@@ -118,6 +128,7 @@ STAGES = (
     ),
     Stage("round-steps", Level.RELEASE, 20, ("python -m tests.round_steps",), (), RELEASES),
     Stage("long-simulations", Level.RELEASE, 40, ("make sim", "make sim-mutants", "make sim-policy")),
+    Stage("fault-search", Level.RELEASE, 70, ("make test-faults",), ("faults",), (*NAMESPACES, *RELEASES)),
     Stage(
         "cluster-matrix",
         Level.RELEASE,

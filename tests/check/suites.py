@@ -15,6 +15,7 @@ SUITE_OF_PATH = {
     "tests/e2e/": "e2e",
     "tests/cluster/": "cluster",
     "tests/etcd/": "cluster",
+    "tests/faults/": "faults",
     "tests/gateway/": "gateway",
     "tests/observe/": "observe",
     "tests/systemd/": "systemd",
