@@ -65,7 +65,7 @@ from kvtierd.node.carry_out import last_plan
 from kvtierd.node.identities import Identities, UnprovenLoad
 from kvtierd.node.pool_fit import PoolFit
 from kvtierd.node.replanning import Replanner
-from kvtierd.node.restart_queue import Constraints, RestartQueue
+from kvtierd.node.restart_queue import Constraints, Restart, RestartQueue
 from kvtierd.node.restart_record import RestartRecord
 from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.node.state import Node
@@ -84,6 +84,7 @@ from kvtierd.pool.curve.feed import CurveFeed
 from kvtierd.pool.failover.mastership import Mastership
 from kvtierd.pool.failover.switchover import SwitchoverSteps
 from kvtierd.pool.frozen import FreezeWatch
+from kvtierd.pool.joining import JoinWait
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.monitor import TierMonitor
 from kvtierd.pool.ssd.monitor import SsdMonitor
@@ -130,6 +131,7 @@ class NodeDaemon:
         self._mastership = mastership = Mastership(node, pool)
         self._switchover = SwitchoverSteps(node, pool, mastership)
         self._tier = TierMonitor(node, pool, mastership)
+        self._joins = JoinWait(node, pool)
         self._freezes = FreezeWatch(node, pool)
         self._clients = ClientWatcher(node, pool, mastership)
         self._curve = CurveFeed(node, pool)
@@ -211,7 +213,7 @@ class NodeDaemon:
             connected=lambda view: self._pool.recovery.connected(view.id, view.instance),
             routing=lambda: self._gateway,
             constraints=lambda: self._controller.restart_constraints() if self._controller else NO_BUDGET,
-            other_parts=lambda restart: self._whole.why_not_restart(restart),  # noqa: PLW0108 - built later
+            other_parts=self._why_not_restart,
             changes=lambda: self._hold,
         )
         return Node(
@@ -603,6 +605,9 @@ class NodeDaemon:
             if drains:
                 # An engine's workers on other hosts may end by themselves now, and take their memory along.
                 await self._whole.wait_for_partners_to_end(spec.id)
+
+    def _why_not_restart(self, restart: Restart) -> str | None:
+        return self._whole.why_not_restart(restart) or self._joins.why_not_restart(restart)
 
     def _why_not_stop(self, unit_id: str) -> str | None:
         return self._gateway.why_not_stop(unit_id) or self._whole.why_not_stop(unit_id)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.tasks import TaskFailure, repeated_failures
@@ -29,6 +29,7 @@ from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Observer
 from kvtierd.plan.resize import pending_notes
+from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.plan.upgrade import upgrade_notes
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.ssd.report import ssd_problems
@@ -114,11 +115,15 @@ class StatusCollector:
 
     def change_notes(self) -> list[str]:
         """What is unfinished of a change on this node, for the status of the cluster."""
+        return [*filter(None, [self.settings_watch.note]), *self.restart_record.notes(), *self._waits()]
+
+    def _waits(self, units: Container[str] | None = None) -> list[str]:
+        """Why restarts wait, unless that is among the problems; with ``units``, only theirs."""
         restarts = self.node.restarts
-        notes = [*filter(None, [self.settings_watch.note]), *self.restart_record.notes()]
         among_problems = {restart.unit for restart in restarts.held_up()}
         waiting = [r for r in restarts.requests if r.state == "waiting" and r.unit not in among_problems]
-        return notes + [f"the restart of {r.unit} waits: {r.detail}" for r in waiting if r.detail]
+        shown = [r for r in waiting if r.detail and (units is None or r.unit in units)]
+        return [f"the restart of {r.unit} waits: {r.detail}" for r in shown]
 
     def _problems(self, views: Sequence[UnitView]) -> list[str]:
         """All problems of the node, worst first."""
@@ -158,6 +163,7 @@ class StatusCollector:
         notes = [
             *filter(None, [self.settings_watch.note]),
             *self.restart_record.notes(),
+            *self._waits({META_ID, ENDPOINT_ID}),
             *self.start_notes(),
             *self.node.membership.notes(),
         ]

@@ -25,6 +25,7 @@ from kvtierd.memcache.answers import (
 from kvtierd.quantities import format_size
 
 Address = tuple[str, int]
+MAX_JOIN_SECONDS = 300.0  # for which a rank is taken to be allocating its memory
 
 
 class Verdict(NamedTuple):
@@ -149,8 +150,13 @@ def joinable(state: PoolState, expected: Mapping[int, str]) -> Verdict:
 
 
 def unknown_roles(cluster: ClusterStatus) -> tuple[int, ...]:
-    """The ranks whose role report was lost. The cure is to cut their connections to the MetaService once."""
+    """The ranks that have reconnected without a role: their report was lost, or they had not finished joining."""
     return tuple(rank.rank for rank in cluster.ranks if rank.role == UNKNOWN_ROLE)
+
+
+def joining_ranks(cluster: ClusterStatus) -> list[int]:
+    """The ranks that are connected but no members yet, as while they allocate their memory."""
+    return sorted(cluster.alive - cluster.roles().keys())
 
 
 def orphaned_segments(state: PoolState) -> list[int]:

@@ -237,7 +237,7 @@ class PoolDrains:
             has_clients = any(client.joined and client.connected for client in status.clients)
             return _ranks(providers) if has_clients and self._master != self._node.name else None
         view = self._node.view(spec.id)
-        own = await asyncio.to_thread(_clients_of, spec, view.pid if view else None, status.clients)
+        own = await asyncio.to_thread(clients_of, spec, view.pid if view else None, status.clients)
         if own:
             return _ranks(_providers(own)) if _providers(own) else None
         # Its processes may be hidden from the endpoint, or docker may not have named them.
@@ -364,7 +364,7 @@ def _ranks(clients: Sequence[EndpointClient]) -> tuple[int, ...]:
     return tuple(client.rank for client in clients if client.rank is not None)
 
 
-def _clients_of(spec: UnitSpec, pid: int | None, clients: Sequence[EndpointClient]) -> list[EndpointClient]:
+def clients_of(spec: UnitSpec, pid: int | None, clients: Sequence[EndpointClient]) -> list[EndpointClient]:
     """Those that are processes of this unit. Blocking."""
     root = root_pid(spec.argv, pid)
     table = ancestry_table(filter(None, [root, *(client.pid for client in clients)]))

@@ -19,6 +19,7 @@ class EndpointClient(BaseModel, frozen=True, populate_by_name=True):
     kind: str = ""
     joined: bool = False
     connected: bool = False
+    waiting: int = 0  # connections that have not been admitted
     back: bool = False
     fenced: bool = Field(False, validation_alias="stranded")
     rank: int | None = None
@@ -29,6 +30,11 @@ class EndpointClient(BaseModel, frozen=True, populate_by_name=True):
     lookup_hits: int = 0
     read_hits: int = 0
     writes: int = 0
+
+    @property
+    def is_joining(self) -> bool:
+        """Whether it has a connection, but has never reached the MetaService, which a rank does when it has its memory."""
+        return self.connected and not self.joined
 
 
 class InboundPeer(BaseModel, frozen=True):
@@ -71,6 +77,9 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
     epoch: int = 0
     epoch_seen: int = 0
     reachable: bool = Field(True, validation_alias=AliasPath("backend", "reachable"))
+    reachable_since_unix_seconds: float | None = Field(
+        None, validation_alias=AliasPath("backend", "reachable_since_unix_seconds")
+    )
     last_error: str | None = Field(None, validation_alias=AliasPath("backend", "last_error"))
     meta_instance: str | None = Field(None, validation_alias=AliasPath("backend", "life"))
     survivors_expected: int = Field(0, validation_alias=AliasPath("survivors", "expected"))

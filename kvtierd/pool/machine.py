@@ -9,17 +9,26 @@ Why it is needed (measured on MemCache 1.3.0):
 - A purge before every survivor has replayed its blobs leaves what is replayed later. So survivors first.
 - A client that joins before the survivors are back takes a survivor's rank and destroys the pool when it
   leaves. So new clients are admitted last.
-- A survivor's role report can get lost; joiners then hang. Cutting the connections once brings it back.
+- A survivor's role report can get lost; joiners then hang. Cutting the connections once brings it back. A rank
+  that was cut off while it joined has no role either, but no cut helps it (see ``joining``).
 """
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import enum
 import math
 from typing import Any, Literal, Self
 
-from kvtierd.memcache.health import ExpectedPool, PoolState, joinable, pool_ready, unknown_roles
+from kvtierd.memcache.health import (
+    MAX_JOIN_SECONDS,
+    ExpectedPool,
+    PoolState,
+    joinable,
+    pool_ready,
+    unknown_roles,
+)
 
 SURVIVORS_SECONDS = (
     10.0  # survivors need 2.1 to 2.5 s; so long after the last replayed key they count as gone
@@ -27,7 +36,8 @@ SURVIVORS_SECONDS = (
 MAX_REPLAY_SECONDS = 600.0  # however steady its progress
 UNKNOWN_ROLE_SECONDS = 2.0  # a role report that has not come by then is lost
 CUT_PAUSE_SECONDS = 5.0
-MAX_CUTS = 5
+MAX_CUTS = 5  # for one rank
+CURED_SECONDS = 60.0  # without a cut; a rank that has its role then may be cut for again
 FEW_KEYS = 10_000  # their purge is over before its progress could be shown
 PURGE_PAUSE_SECONDS = 2.0
 LOST_ROLE_REMEDY = (
@@ -80,6 +90,7 @@ class TierInputs:
         first_start: The cluster's first MetaService: the endpoint is recovering only because it got its first
             target.
         survivors_missing: Survivors that have not reconnected, including those without a rank.
+        joined_ranks: Those that the endpoint or a peer knows to have finished joining.
         many_nodes: The pool spans nodes, each of which counts its own survivors. A missing rank is not waited for
             then: its host may be lost.
         inherited: The previous MetaService ran on another node and no endpoint reports that; clients replay its
@@ -106,6 +117,7 @@ class TierInputs:
     handed_over: bool = False
     first_start: bool = False
     survivors_missing: int = 0
+    joined_ranks: frozenset[int] = frozenset()
     many_nodes: bool = False
     inherited: bool = False
     survivors_seconds: float = SURVIVORS_SECONDS
@@ -186,9 +198,9 @@ class TierMachine:
         self._purge_due = False
         self._purging: str | None = None  # the instance that is being purged
         self._next_purge_seconds = 0.0
-        self._unknown_since_seconds: float | None = None
+        self._unknown_since_seconds: dict[int, float] = {}  # by rank
         self._next_cut_seconds = 0.0
-        self._cuts = 0
+        self._cuts: collections.Counter[int] = collections.Counter()  # by the rank that they were made for
         # The ranks that had not come back when that wait ended.
         self._given_up: tuple[int, ...] = ()
 
@@ -274,6 +286,7 @@ class TierMachine:
         first = self._instance is None and self._phase == "fresh"
         # Only now: ``first`` depends on the previous instance.
         self._instance = sample.instance
+        self._cuts.clear()
         if first and sample.endpoint_mode != "recover" and not (sample.inherited or sample.handed_over):
             return
         # A recovering endpoint saw a crash: the quiesce had expired before the stop.
@@ -286,8 +299,7 @@ class TierMachine:
         self._since_seconds = sample.now_seconds
         self._replay.keys = 0
         self._given_up = ()
-        self._cuts = 0
-        self._unknown_since_seconds = None
+        self._unknown_since_seconds = {}
         if not sample.clients_alive or sample.many_nodes:
             self._members = {}
         if unclean and self._purge_on_unclean:
@@ -350,21 +362,19 @@ class TierMachine:
         return tuple(actions)
 
     def _recover_roles(self, sample: TierInputs, pool: PoolState) -> list[Action]:
+        now = sample.now_seconds
+        unknown = unknown_roles(pool.cluster)
         # A replay can delay the reports, and a cut would make it begin again.
-        if self._replay.is_under_way:
-            self._unknown_since_seconds = None
+        timed = () if self._replay.is_under_way else unknown
+        self._unknown_since_seconds = {rank: self._unknown_since_seconds.get(rank, now) for rank in timed}
+        # Not sooner: after a cut a rank is absent for a moment, and the cut that cures one may cost another its role.
+        if now >= self._next_cut_seconds + CURED_SECONDS:
+            for rank in pool.cluster.roles().keys() - unknown:
+                del self._cuts[rank]
+        curable = [rank for rank in self._lost_roles(sample, pool) if self._cuts[rank] < MAX_CUTS]
+        if not curable or sample.endpoint_mode is None or now < self._next_cut_seconds:
             return []
-        if not unknown_roles(pool.cluster):
-            self._unknown_since_seconds = None
-            self._cuts = 0
-            return []
-        if self._unknown_since_seconds is None:
-            self._unknown_since_seconds = sample.now_seconds
-        if sample.endpoint_mode is None or not self._role_is_lost(sample):
-            return []
-        if sample.now_seconds < self._next_cut_seconds or self._cuts >= MAX_CUTS:
-            return []
-        self._cuts += 1
+        self._cuts.update(curable)
         self._next_cut_seconds = sample.now_seconds + CUT_PAUSE_SECONDS
         if sample.passes_outdated_lists and self._purge_on_unclean:
             self._phase = "recovering"
@@ -374,9 +384,22 @@ class TierMachine:
             return [Action.RECOVER, Action.CUT]
         return [Action.CUT]
 
-    def _role_is_lost(self, sample: TierInputs) -> bool:
-        since = self._unknown_since_seconds
-        return since is not None and sample.now_seconds - since >= UNKNOWN_ROLE_SECONDS
+    def _overdue_roles(self, sample: TierInputs, seconds: float = UNKNOWN_ROLE_SECONDS) -> list[int]:
+        """The ranks whose role has been unknown for so long."""
+        return [
+            rank for rank, at in self._unknown_since_seconds.items() if sample.now_seconds - at >= seconds
+        ]
+
+    def _lost_roles(self, sample: TierInputs, pool: PoolState) -> list[int]:
+        """The ranks that had a role, and whose report of it is overdue."""
+        overdue = self._overdue_roles(sample)
+        if sample.endpoint_mode is None:
+            return overdue  # nothing tells which had joined, and nothing can be cut
+        with_memory = {segment.rank for segment in pool.segments if segment.total_bytes}
+        # Nobody may know of a client that kvtierd does not run, but one that was joining has given up by then.
+        outlasting = self._overdue_roles(sample, MAX_JOIN_SECONDS)
+        had_role = {*self._members, *sample.joined_ranks, *with_memory, *outlasting}
+        return [rank for rank in overdue if rank in had_role]
 
     # -- the reported state
 
@@ -396,11 +419,7 @@ class TierMachine:
         reasons = list(why_not_join)
         if self._phase == "recovering":
             reasons.append("survivors of the MetaService's restart are still coming back")
-        if self._cuts >= MAX_CUTS:
-            reasons.append(f"cutting the connections {MAX_CUTS} times did not bring the roles back")
-        cannot_cut = sample.endpoint_mode is None or self._cuts >= MAX_CUTS
-        if cannot_cut and self._phase == "serving" and self._role_is_lost(sample):
-            reasons.append(LOST_ROLE_REMEDY)
+        reasons += self._explain_unknown_roles(sample, pool)
         if can_join and not reasons:
             # Said once, in the event: the pool is whole without them, or it would not be ready.
             gone = "" if self.view.state == "joinable" else ", ".join(map(str, self._given_up))
@@ -410,6 +429,21 @@ class TierMachine:
             )
         else:
             self.view = self._make_view("pool_ready", tuple(reasons))
+
+    def _explain_unknown_roles(self, sample: TierInputs, pool: PoolState) -> list[str]:
+        lost = self._lost_roles(sample, pool)
+        cuts_have_failed = any(self._cuts[rank] >= MAX_CUTS for rank in lost)
+        reasons = [
+            f"rank {rank} seems to have been cut off while it joined, and has to begin again"
+            for rank in self._overdue_roles(sample)
+            if rank not in lost
+        ]
+        if cuts_have_failed:
+            reasons.append(f"cutting the connections {MAX_CUTS} times did not bring the roles back")
+        cannot_cut = sample.endpoint_mode is None or cuts_have_failed
+        if lost and cannot_cut and self._phase == "serving":
+            reasons.append(LOST_ROLE_REMEDY)
+        return reasons
 
     @property
     def is_replaying(self) -> bool:

@@ -53,6 +53,14 @@ class TierMonitor:
             return True  # there may be clients on other nodes, which only the MetaService knows
         return any(view.kind in {"pool", "engine"} and view.pid for view in self._node.supervisor.views())
 
+    def _joined_ranks(self) -> frozenset[int]:
+        """The ranks with a link to the MetaService through this node's endpoint, and those of the peers' started units."""
+        clients = self._pool.status.clients if self._pool.status is not None else ()
+        ranks = {client.rank for client in clients if client.back and client.rank is not None}
+        peer_facts = self._node.membership.peer_facts(self._node.settings.policy.stale)
+        ranks.update(own.rank for facts in peer_facts.values() for own in facts.ranks)
+        return frozenset(ranks)
+
     def _why_purge(self) -> str | None:
         """Why the blocks cannot be kept after a crash; ``None`` if the reuse gate vouches for them."""
         if why := self._pool.why_crash_purges() or self._mastership.remote_clients.why_crash_purges():
@@ -109,6 +117,7 @@ class TierMonitor:
                 first_start=remote.first_start,
                 many_nodes=direct or (membership.clustered and link.endpoint is not None),
                 survivors_missing=mastership.survivors_missing + remote.survivors_missing(),
+                joined_ranks=self._joined_ranks(),
                 inherited=direct and remote.inherited,
                 survivors_seconds=DEADLINE_SECONDS if direct else SURVIVORS_SECONDS,
                 clients_alive=self._clients_may_be_alive(),

@@ -19,6 +19,7 @@ from kvtierd.node.state import Node
 from kvtierd.plan.memcache_limits import why_meta_restart_empties
 from kvtierd.pool.failover.mastership import Mastership
 from kvtierd.pool.failover.switchover import Switchover, SwitchoverSteps
+from kvtierd.pool.joining import JoinWait
 from kvtierd.pool.link import PoolLink
 
 POLL_SECONDS = 0.01
@@ -147,6 +148,9 @@ class ClusterVerbs:
         await self._check_target(to)
         began = time.monotonic()
         node = self._node
+        # The other half of the time is for the switchover itself.
+        if await JoinWait(node, self._pool).before_switchover(wait_seconds / 2):
+            await self._check_target(to)  # much may have changed meanwhile
         old_epoch = membership.leadership.epoch
         # Its MetaService first: starting one takes seconds, in which nobody would have hits.
         await membership.network.prepare(to, old_epoch, PERMIT_SECONDS, PREPARE_SECONDS)

@@ -16,7 +16,9 @@ from kvtierd.plan.model import NodePlan
 from kvtierd.pool.client_recovery import FENCED, MetaServiceState, PoolClient
 from kvtierd.pool.clients.find import ProcessCache, find_clients
 from kvtierd.pool.failover.mastership import Mastership
+from kvtierd.pool.joining import CUT_OFF, cut_off_holders
 from kvtierd.pool.link import PoolLink
+from kvtierd.units.views import UnitView
 
 SAMPLE_SECONDS = 1.0  # while a client is missing
 IDLE_SAMPLE_SECONDS = 5.0  # any change of the MetaService or its ranks is sampled at once
@@ -78,6 +80,7 @@ class ClientWatcher:
         try:
             async with asyncio.timeout(FIND_SECONDS):
                 clients = await find_clients(node, self._pool, plan, self._processes)
+                cut_off = await cut_off_holders(node, plan, self._pool.status, meta.ranks)
                 self._error = ""
         except Exception as error:  # noqa: BLE001 - any failure only makes the clients' state unknown
             if (text := f"the pool's clients cannot be listed: {error!r}") != self._error:
@@ -89,7 +92,11 @@ class ClientWatcher:
         recovery.step(meta, clients, now_seconds)
         if recovery.generation != generation:
             node.restarts.forget(DISCONNECTED)
+        cut_off_runs = {(view.id, view.instance) for view in cut_off}
         for view in node.supervisor.views():
+            if (view.id, view.instance) in cut_off_runs:
+                self._restart_cut_off(view)
+                continue
             client = clients.get(view.id)
             why = recovery.overdue.get(view.id)
             if client is not None and client.instance != view.instance:
@@ -126,6 +133,12 @@ class ClientWatcher:
                 "name the engines that recompute", KvtierError
             ):  # tried again with the next sample
                 await endpoint.set_recomputing(sorted(pids))
+
+    def _restart_cut_off(self, view: UnitView) -> None:
+        # An earlier request is pending until a run of the holder is ready, but stops no further run.
+        last_request = self._requests.get(view.id)
+        if last_request is None or not last_request.pending or last_request.is_fulfilled_by(view):
+            self._requests[view.id] = self._node.queue_restart(Restart(view.id, "recovery", CUT_OFF))
 
     def _request_restart(self, unit: str, client: PoolClient | None, why: str | None) -> None:
         node = self._node

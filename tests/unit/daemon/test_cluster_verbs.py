@@ -110,7 +110,7 @@ async def test_a_switchover_tells_of_a_purge_by_the_new_master(tmp_path, answer,
 
 async def test_a_follower_does_not_purge_its_own_meta_service(tmp_path):
     with pytest.raises(MemcacheError, match="purge --yes on b"):
-        await FakeCluster(tmp_path, master=False).pool.purge("an operator")
+        await FakeCluster(tmp_path, master=False).link.purge("an operator")
 
 
 async def test_a_target_whose_meta_service_does_not_come_up_costs_nothing(tmp_path: Path) -> None:

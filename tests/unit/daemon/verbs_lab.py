@@ -70,13 +70,14 @@ class FakeCluster:
                 ),
                 contact=lambda name: PeerContact(name, True, 1.0, "" if name in self.answers else "no route"),
             )
-        self.handover, self.pool = Handover(), make_pool(self.node, keeper=self)
+        self.pool = None  # as the keeper has last seen it
+        self.handover, self.link = Handover(), make_pool(self.node, keeper=self)
         mastership = SimpleNamespace(
             handover=self.handover,
             kill_meta=self.kill_meta,
             update_fitness=lambda: self.calls.append("judged"),
         )
-        self.verbs = ClusterVerbs(self.node, self.pool, mastership, mock.AsyncMock())
+        self.verbs = ClusterVerbs(self.node, self.link, mastership, mock.AsyncMock())
 
     def age_seconds(self) -> float:
         return 0.5

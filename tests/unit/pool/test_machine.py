@@ -239,6 +239,44 @@ def test_a_lost_role_is_cured_by_cutting_not_too_often_not_for_ever():
     assert story.state == "joinable"
 
 
+def cuts_within(story, seconds, *pools):
+    """How often the machine cuts while the pool goes through these states again and again, each for 3 s."""
+    return sum("cut" in story.sample(pool=pools[step // 6 % len(pools)]) for step in range(int(2 * seconds)))
+
+
+def test_nobody_is_cut_for_a_rank_that_never_had_a_role_until_no_join_lasts_so_long():
+    story = Story()
+    story.sample()
+    joining = pool({0: "provider", 1: "proxy", 2: "unknown"})
+    assert cuts_within(story, m.MAX_JOIN_SECONDS - 1, joining) == 0
+    assert story.machine.view.reasons[-1] == InOrder("rank 2", "cut off while it joined")
+    assert cuts_within(story, 200, joining) == m.MAX_CUTS
+
+
+@pytest.mark.parametrize("evidence", ["link", "memory"])
+def test_a_new_master_cures_the_lost_role_of_a_rank_that_has_joined(evidence):
+    story = Story()
+    lost = pool({0: "unknown"})
+    if evidence == "memory":
+        lost = dataclasses.replace(lost, segments=pool().segments)
+    story.sample(pool=lost, many_nodes=True, joined_ranks=frozenset([0] if evidence == "link" else []))
+    assert story.sample(after=m.UNKNOWN_ROLE_SECONDS) == ("cut",)
+
+
+@pytest.mark.parametrize(
+    ("next_roles", "lost_ranks"),
+    [({1: "proxy"}, 1), ({0: "provider", 1: "unknown"}, 2)],
+    ids=["absent-after-each-cut", "each-cut-costs-another-role"],
+)
+def test_the_cuts_for_each_rank_are_bounded_until_it_has_kept_its_role(next_roles, lost_ranks):
+    story = Story()
+    story.sample(joined_ranks=frozenset({0, 1}))
+    lost = pool({0: "unknown", 1: "proxy"})
+    assert cuts_within(story, 90, lost, pool(next_roles)) == lost_ranks * m.MAX_CUTS
+    assert cuts_within(story, 2 * m.CURED_SECONDS, pool()) == 0
+    assert cuts_within(story, 3, lost) == 1
+
+
 def test_without_an_endpoint_nothing_can_be_cut_and_the_remedy_is_named():
     story = Story()
     story.sample(endpoint_mode=None, endpoint_admission=None)

@@ -23,9 +23,9 @@ class OldMaster(verbs_lab.FakeCluster):
     def __init__(self, directory, failing=""):
         super().__init__(directory)
         self.failing = failing
-        self.pool.endpoint = AsyncMock()
-        self.pool.endpoint.status.return_value = {"backend": {"reachable": True}, "drains": 0}
-        self.pool.drains.take = self.drain_step
+        self.link.endpoint = AsyncMock()
+        self.link.endpoint.status.return_value = {"backend": {"reachable": True}, "drains": 0}
+        self.link.drains.take = self.drain_step
         for name, link in self.node.membership.network.links.items():
             link.switchover_step = functools.partial(self.step, name)
 
@@ -75,11 +75,11 @@ async def test_a_doubtful_pool_is_neither_served_nor_called_clean(tmp_path, faul
     cluster.view = TierView(purge_due=fault == "purge due")
 
     def meanwhile():
-        cluster.pool.endpoint.status.return_value = {"backend": {"reachable": fault != "gone"}}
+        cluster.link.endpoint.status.return_value = {"backend": {"reachable": fault != "gone"}}
         if fault == "restarted":
             cluster.node.supervisor.show(META_ID, run="2")
 
-    cluster.pool.endpoint.delay_replication.side_effect = meanwhile
+    cluster.link.endpoint.delay_replication.side_effect = meanwhile
     await cluster.verbs.switchover("b", 5.0)
     assert "serve" not in cluster.calls
     assert cluster.handover.clean_epoch == 0
@@ -87,7 +87,7 @@ async def test_a_doubtful_pool_is_neither_served_nor_called_clean(tmp_path, faul
 
 async def test_an_older_endpoint_drains_in_its_quiesce_and_holds_no_calls(tmp_path):
     cluster = OldMaster(tmp_path)
-    del cluster.pool.endpoint.status.return_value["drains"]
+    del cluster.link.endpoint.status.return_value["drains"]
     await cluster.verbs.switchover("b", 5.0)
     assert [call for call in cluster.calls if isinstance(call, str)] == [
         "check",

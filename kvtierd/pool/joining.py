@@ -1,0 +1,108 @@
+"""Looks after ranks that are still joining the pool.
+
+On hardware a rank allocates its memory for a minute or more. Meanwhile it has a connection to the config store, but
+no role and no link to the MetaService. If that connection breaks, MemCache lists the rank with an unknown role when it
+reconnects, and rejects its join when the memory is there. So planned actions wait for such ranks, and a pool holder
+that was cut off is restarted before it has allocated in vain.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+
+from kvtierd.base.tasks import wait_until
+from kvtierd.base.wording import listed
+from kvtierd.cluster.leadership import PoolRank
+from kvtierd.memcache.answers import UNKNOWN_ROLE
+from kvtierd.memcache.health import MAX_JOIN_SECONDS, joining_ranks, unknown_roles
+from kvtierd.node.restart_queue import Restart
+from kvtierd.node.state import Node
+from kvtierd.plan.model import NodePlan
+from kvtierd.plan.units import ENDPOINT_ID, META_ID
+from kvtierd.pool.drain import clients_of
+from kvtierd.pool.endpoint_status import EndpointStatus
+from kvtierd.pool.link import PoolLink
+from kvtierd.units.unit_state import UnitState
+from kvtierd.units.views import UnitView
+
+POLL_SECONDS = 0.1
+CUT_OFF = "its connection broke while it joined the pool, so MemCache would reject it"
+
+
+class JoinWait:
+    """Holds back the planned actions that would cut off a joining rank, each for ``MAX_JOIN_SECONDS`` at most."""
+
+    def __init__(self, node: Node, pool: PoolLink) -> None:
+        self._node = node
+        self._pool = pool
+        self._held_since_seconds: dict[Restart, float] = {}
+
+    def why_not_restart(self, restart: Restart) -> str | None:
+        """Why this restart waits. An automatic one never does, since it mends a unit that has stopped working."""
+        if restart.automatic or restart.unit not in {META_ID, ENDPOINT_ID}:
+            return None
+        why = self._why_wait(is_endpoint=restart.unit == ENDPOINT_ID)
+        if why is None:
+            return None
+        now = time.monotonic()
+        if restart not in self._held_since_seconds:
+            self._held_since_seconds = {r: at for r, at in self._held_since_seconds.items() if r.pending}
+            self._held_since_seconds[restart] = now
+            self._report("its restart", why, MAX_JOIN_SECONDS, unit=restart.unit)
+        return why if now < self._held_since_seconds[restart] + MAX_JOIN_SECONDS else None
+
+    async def before_switchover(self, limit_seconds: float) -> bool:
+        """Waits until no rank joins, or the time is over. Returns whether it has waited."""
+        why = self._why_wait()
+        if why is None:
+            return False
+        seconds = min(limit_seconds, MAX_JOIN_SECONDS)
+        self._report("the switchover", why, seconds)
+        await wait_until(lambda: self._why_wait() is None, seconds, POLL_SECONDS)
+        return True
+
+    def _report(self, action: str, why: str, seconds: float, unit: str = "") -> None:
+        message = f"{action} waits for up to {seconds:g} s: {why}"
+        self._node.events.add("info", "tier.waits-for-join", message, unit=unit)
+
+    def _why_wait(self, *, is_endpoint: bool = False) -> str | None:
+        joiners = self._joiners(is_endpoint=is_endpoint)
+        return f"it would break off the join of {listed(joiners)} to the pool" if joiners else None
+
+    def _joiners(self, *, is_endpoint: bool) -> list[str]:
+        membership = self._node.membership
+        if membership.clustered and not membership.is_master:
+            # A follower's endpoint carries only this node's clients, and its MetaService none.
+            status = self._pool.status
+            clients = status.clients if status is not None and is_endpoint else ()
+            return [f"process {c.pid or c.name}" for c in clients if c.is_joining and not c.waiting]
+        meta = self._node.view(META_ID)
+        keeper = self._pool.keeper
+        pool = keeper.pool if keeper is not None and meta is not None and meta.started else None
+        # No join ends while a role is unknown, and a restart of the MetaService is the remedy for that.
+        if pool is None or unknown_roles(pool.cluster):
+            return []
+        return [f"rank {number}" for number in joining_ranks(pool.cluster)]
+
+
+async def cut_off_holders(
+    node: Node, plan: NodePlan, status: EndpointStatus | None, ranks: Mapping[int, PoolRank] | None
+) -> list[UnitView]:
+    """The pool holders that are still joining, and began to before the present endpoint or MetaService was there."""
+    has_unknown_role = any(rank.role == UNKNOWN_ROLE for rank in (ranks or {}).values())
+    if status is None or not has_unknown_role:
+        return []
+    linked_unix_seconds = max(status.started_unix_seconds, status.reachable_since_unix_seconds or 0.0)
+    joiners = [client for client in status.clients if client.is_joining]
+    holders = []
+    for view in node.supervisor.views():
+        spec = plan.unit(view.id)
+        is_starting_holder = view.kind == "pool" and view.state is UnitState.STARTING
+        if spec is None or not is_starting_holder or view.since_unix_seconds >= linked_unix_seconds:
+            continue
+        # A holder that a new daemon has just adopted is starting too, but has joined.
+        if await asyncio.to_thread(clients_of, spec, view.pid, joiners):
+            holders.append(view)
+    return holders

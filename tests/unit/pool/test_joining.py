@@ -1,0 +1,100 @@
+"""Which actions wait for a joining rank, and which holder is restarted because it was cut off."""
+
+import asyncio
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from kvtierd.cluster.leadership import LeadershipState, PoolRank
+from kvtierd.memcache.answers import ClusterStatus, Rank
+from kvtierd.memcache.health import MAX_JOIN_SECONDS
+from kvtierd.node.restart_queue import Restart
+from kvtierd.plan.units import ENDPOINT_ID, META_ID
+from kvtierd.pool import joining
+from kvtierd.pool.client_recovery import MetaServiceState
+from kvtierd.pool.clients.watch import ClientWatcher
+from kvtierd.pool.endpoint_status import EndpointStatus
+from tests.support.node_lab import event_kinds, join_cluster, make_node, make_pool
+
+HOLDER = "kvtier-pool-0"
+JOINER = {"pid": os.getpid(), "connected": True}
+
+
+class JoinLab:
+    """A node whose rank 0 is a member, while rank 1 allocates its memory."""
+
+    def __init__(self, directory):
+        self.node = make_node(directory, META_ID, ENDPOINT_ID, HOLDER)
+        self.pool = make_pool(self.node, SimpleNamespace(), status=EndpointStatus(clients=[JOINER]))
+        self.wait = joining.JoinWait(self.node, self.pool)
+        self.show({0: "provider"})
+
+    def show(self, roles):
+        ranks = [Rank(rank=number, role=role, state="RANK_ACTIVE") for number, role in roles.items()]
+        self.pool.keeper.pool = SimpleNamespace(cluster=ClusterStatus(ranks=ranks, alive={0, 1}))
+
+    def waiting_units(self, requester="operator"):
+        units = (META_ID, ENDPOINT_ID, HOLDER)
+        return [unit for unit in units if self.wait.why_not_restart(Restart(unit, requester, "why"))]
+
+
+@pytest.fixture
+def lab(tmp_path):
+    return JoinLab(tmp_path)
+
+
+def test_only_planned_restarts_that_would_cut_the_rank_off_wait(lab):
+    assert lab.waiting_units() == lab.waiting_units("settings") == [META_ID, ENDPOINT_ID]
+    assert lab.waiting_units("watchdog") == lab.waiting_units("policy") == []
+    join_cluster(lab.node, LeadershipState("follower", 4, "b"))
+    assert lab.waiting_units() == [ENDPOINT_ID]
+
+
+@pytest.mark.parametrize("roles", [{0: "provider", 1: "provider"}, {0: "unknown"}], ids=["joined", "blocked"])
+def test_no_restart_waits_for_a_join_that_has_ended_or_cannot(lab, roles):
+    lab.show(roles)
+    assert lab.waiting_units() == []
+
+
+def test_the_wait_of_a_restart_is_bounded_and_reported_once(lab, monkeypatch):
+    restart = Restart(META_ID, "operator", "why")
+    reasons = []
+    for now in (5, 4 + MAX_JOIN_SECONDS, 5 + MAX_JOIN_SECONDS):
+        monkeypatch.setattr(joining, "time", SimpleNamespace(monotonic=lambda now=now: now))
+        reasons.append(lab.wait.why_not_restart(restart))
+    assert ["rank 1" in (reason or "") for reason in reasons] == [True, True, False]
+    assert event_kinds(lab.node) == ["tier.waits-for-join"]
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize(("join_seconds", "waited_seconds"), [(7, 7), (100, 30)])
+async def test_a_switchover_waits_for_the_join_within_its_time(lab, join_seconds, waited_seconds):
+    loop = asyncio.get_running_loop()
+    began = loop.time()
+    loop.call_later(join_seconds, lab.show, {0: "provider", 1: "provider"})
+    assert await lab.wait.before_switchover(30)
+    assert loop.time() - began == pytest.approx(waited_seconds, abs=0.5)
+
+
+@pytest.mark.parametrize(
+    ("status", "role", "restarts"),
+    [
+        ({"started_unix_seconds": 200}, "unknown", 1),
+        ({"reachable_since_unix_seconds": 200}, "unknown", 1),
+        ({"started_unix_seconds": 50}, "unknown", 0),
+        ({"started_unix_seconds": 200}, "proxy", 0),
+        ({"started_unix_seconds": 200, "clients": [JOINER | {"joined": True}]}, "unknown", 0),
+    ],
+    ids=["new-endpoint", "new-metaservice", "started-since", "no-rank-cut-off", "adopted"],
+)
+async def test_a_holder_that_was_cut_off_while_joining_is_restarted_once(lab, status, role, restarts):
+    lab.node.supervisor.change(HOLDER, state="starting", pid=os.getpid(), since_unix_seconds=100.0)
+    lab.pool.status = EndpointStatus(**{"clients": [JOINER]} | status)
+    watcher = ClientWatcher(lab.node, lab.pool, None)
+    begun = []
+    for now in (0, 1):
+        await watcher.sample(lab.node.plan, MetaServiceState(0, True, True, {1: PoolRank(1, role)}), now)
+        begun += lab.node.restarts.step(now)
+    assert [restart.unit for restart in begun] == [HOLDER] * restarts
+    assert len(lab.node.restarts.requests) == restarts
