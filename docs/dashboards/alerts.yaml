@@ -124,6 +124,36 @@ groups:
             The MetaService's `/metrics` is unreadable, so the policy's rules see no evictions or failed allocations. Check
             whether another process has taken `[meta] metrics_port`.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdpoolmetricsunread'
+      - alert: KvtierdDrainLasts
+        expr: kvtierd_tier_draining_seconds > 120
+        labels: { severity: warning }
+        annotations:
+          summary: all lookups through the endpoint of {{ $labels.instance }} miss, because a drain does not end
+          description: >-
+            A drain has lasted 2 minutes, so engines recompute. `kvtierctl status` on each node names the action that it
+            drains for. If none does, run `kvtierctl restart endpoint`.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierddrainlasts'
+      - alert: KvtierdGateOff
+        expr: kvtierd_tier_gate_failed == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: the reuse gate on {{ $labels.instance }} has turned itself off; a crash would empty the pool
+          description: >-
+            The gate met a message that it cannot read. The pool works, but a crash of the MetaService purges it. `kvtierctl
+            status` has the reason, and `kvtierctl restart endpoint` turns the gate on. If that does not last, set `[pool]
+            reuse_gate = false` and report it with `kvtierctl support-bundle`.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdgateoff'
+      - alert: KvtierdSavesRefused
+        expr: rate(kvtierd_tier_refused_saves_total[2m]) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: the reuse gate on {{ $labels.instance }} keeps refusing saves
+          description: >-
+            A provider or its endpoint does not answer the gate in time, so saves into its memory fail. No request fails for
+            that. Look for a frozen or overloaded one with `kvtierctl status --cluster`.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdsavesrefused'
       - alert: KvtierdAllocationsFail
         expr: >-
           rate(kvtierd_pool_failed_allocations_total[5m])

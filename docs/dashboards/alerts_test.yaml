@@ -170,6 +170,48 @@ tests:
               summary: 'the MetaService''s metrics on a:9476 cannot be read; evictions are not seen'
               description: "The MetaService's `/metrics` is unreadable, so the policy's rules see no evictions or failed allocations. Check whether another process has taken `[meta] metrics_port`."
               runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdpoolmetricsunread
+  - name: 'KvtierdDrainLasts'
+    interval: 15s
+    input_series:
+      - { series: 'kvtierd_tier_draining_seconds{instance="a:9476"}', values: '0x40 15+15x60' }
+    alert_rule_test:
+      - { eval_time: 11m, alertname: KvtierdDrainLasts, exp_alerts: [] }
+      - eval_time: 13m
+        alertname: KvtierdDrainLasts
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', severity: 'warning' }
+            exp_annotations:
+              summary: 'all lookups through the endpoint of a:9476 miss, because a drain does not end'
+              description: "A drain has lasted 2 minutes, so engines recompute. `kvtierctl status` on each node names the action that it drains for. If none does, run `kvtierctl restart endpoint`."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierddrainlasts
+  - name: 'KvtierdGateOff'
+    interval: 15s
+    input_series:
+      - { series: 'kvtierd_tier_gate_failed{instance="a:9476"}', values: '0x40 1x60' }
+    alert_rule_test:
+      - { eval_time: 11m, alertname: KvtierdGateOff, exp_alerts: [] }
+      - eval_time: 12m
+        alertname: KvtierdGateOff
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', severity: 'warning' }
+            exp_annotations:
+              summary: 'the reuse gate on a:9476 has turned itself off; a crash would empty the pool'
+              description: "The gate met a message that it cannot read. The pool works, but a crash of the MetaService purges it. `kvtierctl status` has the reason, and `kvtierctl restart endpoint` turns the gate on. If that does not last, set `[pool] reuse_gate = false` and report it with `kvtierctl support-bundle`."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdgateoff
+  - name: 'KvtierdSavesRefused'
+    interval: 15s
+    input_series:
+      - { series: 'kvtierd_tier_refused_saves_total{instance="a:9476"}', values: '0x4 3x55 4+1x60' }
+    alert_rule_test:
+      - { eval_time: 7m, alertname: KvtierdSavesRefused, exp_alerts: [] }
+      - eval_time: 22m
+        alertname: KvtierdSavesRefused
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', severity: 'warning' }
+            exp_annotations:
+              summary: 'the reuse gate on a:9476 keeps refusing saves'
+              description: "A provider or its endpoint does not answer the gate in time, so saves into its memory fail. No request fails for that. Look for a frozen or overloaded one with `kvtierctl status --cluster`."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdsavesrefused
   - name: 'KvtierdAllocationsFail'
     interval: 15s
     input_series:

@@ -51,6 +51,8 @@ class ClusterView:
         pool_ranks: Members of the pool, by rank, as its MetaService sees them.
         tier_progress: How far a replay or a long purge has got, in words; "" if there is none.
         tier_reason: Why the pool accepts no clients; "" if it does, and from a master before 0.4.
+        endpoint_problems: What keeps the master's endpoint from storing or finding blocks.
+        saves_paused: That endpoint answers saves with a miss for some seconds after a broken link.
     """
 
     epoch: int
@@ -65,6 +67,8 @@ class ClusterView:
     pool_ranks: tuple[PoolRank, ...] = ()
     tier_progress: str = ""
     tier_reason: str = ""
+    endpoint_problems: tuple[str, ...] = ()
+    saves_paused: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -60,6 +60,7 @@ class NodeState:
     pending_restarts: Collection[str] = ()
     halted_restarts: Mapping[str, str] = dataclasses.field(default_factory=dict)
     units_by_client_pid: Mapping[int, str] = dataclasses.field(default_factory=dict)
+    saves_paused: bool = False
     planned: bool = True  # the first attempt to plan is over
     decisions: Decisions = Decisions()
     gateway: pb.Gateway | None = None
@@ -287,6 +288,7 @@ def status_message(state: NodeState) -> pb.StatusReply:
         benefits=_benefits(state.snapshot),
         curve=_curve(state.snapshot.curve),
         endpoint_mode=state.endpoint.mode if state.endpoint else "",
+        saves_paused=state.saves_paused,
         started=state.started_unix_seconds,
         at=state.now_unix_seconds,
     )

@@ -99,6 +99,7 @@ class StatusCollector:
             pending_restarts={restart.unit for restart in node.restarts.requests if restart.pending},
             halted_restarts={restart.unit: restart.detail for restart in node.restarts.halted()},
             units_by_client_pid={pid: c.unit for c in self.pool.recovery.clients.values() for pid in c.pids},
+            saves_paused=self.pool.saves_paused,
             planned=node.planned,
             decisions=self.decisions(),
             gateway=self.gateway.status(),

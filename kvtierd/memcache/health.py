@@ -93,13 +93,16 @@ def meta_conditions(observation: MetaObservation, expected: Collection[Address])
     return _verdict(reasons)
 
 
-def pool_ready(state: PoolState, expected: ExpectedPool, *, purge_due: bool = False) -> Verdict:
+def pool_ready(
+    state: PoolState, expected: ExpectedPool, *, purge_due: bool = False, doubt: str = ""
+) -> Verdict:
     """Whether the planned memory is present, within one alignment unit per provider.
 
     Args:
         state: The reported pool.
         expected: The planned pool.
-        purge_due: The MetaService died uncleanly and what the pool holds cannot be trusted yet.
+        purge_due: What the pool holds cannot be trusted yet.
+        doubt: Why, unless the MetaService died uncleanly.
     """
     reasons = []
     total = state.capacity.dram.total_bytes
@@ -110,7 +113,7 @@ def pool_ready(state: PoolState, expected: ExpectedPool, *, purge_due: bool = Fa
             f"the pool has {format_size(total)} of DRAM; {format_size(expected.capacity_bytes)} are planned"
         )
     if purge_due:
-        reasons.append("the pool must be purged first: its MetaService died uncleanly")
+        reasons.append(f"the pool must be purged first: {doubt or 'its MetaService died uncleanly'}")
     return _verdict(reasons)
 
 

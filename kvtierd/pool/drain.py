@@ -16,7 +16,7 @@ import dataclasses
 import enum
 import os
 import secrets
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 
 from kvtierd.base.tasks import Background, Job, suppressed
 from kvtierd.cluster.peers.facts import PoolDrain
@@ -70,10 +70,12 @@ class PoolDrains:
         node: Node,
         endpoint: Callable[[], EndpointControl | None],
         keeper: Callable[[], TierKeeper | None],
+        refresh_status: Callable[[], Awaitable[None]],
     ) -> None:
         self._node = node
         self._endpoint = endpoint
         self._keeper = keeper
+        self._refresh_status = refresh_status
         self._led: list[_LedDrain] = []
         self._background = Background()
         self._waiting = Job("wait for the pool's loads")
@@ -285,6 +287,7 @@ class PoolDrains:
                 await self._wait_for_ranks_to_leave(drain.ranks, FORGET_SECONDS)
             case DrainStep.END:
                 await endpoint.end_drain(drain.name)
+                await self._refresh_status()  # or the status would show the drain until the next sample
             case DrainStep.END_LATER:
                 self._background.start("end a drain", self._end_when_forgotten(drain))
             case _:

@@ -1,7 +1,8 @@
-"""Adds events for what the endpoint has counted: passed deadlines, failed relay processes and dropped blocks."""
+"""Adds events for what the endpoint has counted: passed deadlines, failed relay processes, and the gate's losses."""
 
 from __future__ import annotations
 
+import math
 import time
 
 from kvtierd.base.events import EventLog
@@ -9,6 +10,10 @@ from kvtierd.base.wording import counted
 from kvtierd.endpoint.control import DRAIN_SECONDS
 from kvtierd.endpoint.relay.actions import LOAD_WAIT_SECONDS
 from kvtierd.pool.endpoint_status import EndpointStatus, GateStatus
+
+REFUSAL_EVENT_SECONDS = 60.0  # between two events
+REFUSAL_GAP_SECONDS = 10.0  # without a refused save, after which refusals count as over
+LASTING_REFUSAL_SECONDS = 15.0
 
 
 class EndpointEvents:
@@ -19,6 +24,18 @@ class EndpointEvents:
         self._since_unix_seconds = time.time()
         self._last: EndpointStatus | None = None
         self._discarded_keys = 0  # not reported yet
+        self._refused_saves = 0  # likewise
+        self._next_refusal_event_seconds = -math.inf
+        # Of the latest run of refusals without a gap.
+        self._first_refusal_seconds = self._last_refusal_seconds = -math.inf
+
+    @property
+    def refuses_saves(self) -> bool:
+        """Whether the gate has been refusing saves for a while, and still does."""
+        is_recent = time.monotonic() <= self._last_refusal_seconds + REFUSAL_GAP_SECONDS
+        return (
+            is_recent and self._last_refusal_seconds >= self._first_refusal_seconds + LASTING_REFUSAL_SECONDS
+        )
 
     def report(self, status: EndpointStatus) -> None:
         before = self._last
@@ -60,6 +77,11 @@ class EndpointEvents:
                 f" a provider has reconnected with a list of keys that may be outdated{remedy}",
             )
             self._discarded_keys = 0
+        self._report_refusals(gate.refused_saves - before.refused_saves)
+        if gate.off_reason and not before.off_reason:
+            self._events.add(
+                "error", "tier.gate-off", f"the reuse gate has turned itself off: {gate.off_reason}"
+            )
         if gate.unguarded_keys and not before.unguarded_keys:
             self._events.add(
                 "warning",
@@ -67,3 +89,19 @@ class EndpointEvents:
                 "the reuse gate is full: further blocks are served,"
                 " but reach no SSD and outlive no restart of the MetaService",
             )
+
+    def _report_refusals(self, new_refusals: int) -> None:
+        now = time.monotonic()
+        if new_refusals > 0:
+            if now > self._last_refusal_seconds + REFUSAL_GAP_SECONDS:
+                self._first_refusal_seconds = now
+            self._last_refusal_seconds = now
+            self._refused_saves += new_refusals
+        if self._refused_saves and now >= self._next_refusal_event_seconds:
+            self._events.add(
+                "warning",
+                "tier.saves-refused",
+                f"the reuse gate refused {counted(self._refused_saves, 'save')}: a provider did not answer in time",
+            )
+            self._refused_saves = 0
+            self._next_refusal_event_seconds = now + REFUSAL_EVENT_SECONDS

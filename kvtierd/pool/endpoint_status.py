@@ -45,14 +45,34 @@ class InboundPeer(BaseModel, frozen=True):
 
 
 class GateStatus(BaseModel, frozen=True):
-    """The reuse gate. ``replaying`` counts the providers that have not finished their replay."""
+    """The reuse gate.
+
+    Attributes:
+        off_reason: Why it has turned itself off, or "".
+        in_doubt: The pool may hold wrong blocks, and must be purged.
+        replaying: The providers that have not finished their replay.
+        outdated_lists: The providers whose lists count as outdated, because they were slow to confirm removals.
+    """
 
     on: bool = False
+    off_reason: str = ""
     in_doubt: bool = False
+    doubt_reason: str = ""
+    refused_saves: int = 0
+    outdated_lists: int = 0
     replaying: int = 0
     replayed_keys: int = 0
     discarded_keys: int = 0
     unguarded_keys: int = 0
+
+    @property
+    def doubt(self) -> str:
+        """Why the pool must be purged, or "". An endpoint that names no reason knows only one."""
+        return (
+            (self.doubt_reason or "a provider has replayed two keys for the same memory")
+            if self.in_doubt
+            else ""
+        )
 
 
 class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
@@ -64,6 +84,8 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
         reachable: Whether the MetaService answers it. ``last_error`` says why not.
         meta_instance: Identifies the MetaService's process, alike on all nodes.
         drains: How many are in force; ``None`` from an endpoint that does not know ``begin_drain``.
+        draining_seconds: For how long drains have made lookups miss without a break.
+        saves_paused_seconds: For how much longer saves get a miss after a broken link.
         quarantined: Every request is answered as a miss; ``None`` if its release cannot do that.
     """
 
@@ -95,6 +117,8 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
     gate: GateStatus | None = None  # an endpoint before 0.4.0 has none
     replaying: int = 0  # this node's providers
     drains: int | None = None
+    draining_seconds: float = 0.0
+    saves_paused_seconds: float = 0.0
     overdue_drains: int = 0
     waiting_loads: int = 0
     overdue_loads: int = Field(0, validation_alias=AliasPath("totals", "overdue_loads"))

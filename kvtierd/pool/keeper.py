@@ -147,6 +147,17 @@ class TierKeeper:
         """Whether it has ever asked the endpoint for a quiesce."""
         return self._quiesces_begun > 0
 
+    @property
+    def doubt(self) -> str:
+        """Why the pool may hold wrong blocks until its next purge, or ""."""
+        return self._machine.doubt
+
+    def forget_doubt(self) -> None:
+        """Call it when another master has opened the pool."""
+        if self._machine.doubt:
+            self._machine.doubt = ""
+            self._save()
+
     def expect(self, expected: ExpectedPool) -> None:
         """Sets the pool size that a new plan expects."""
         self._machine.expected = expected
@@ -380,6 +391,7 @@ class TierKeeper:
             await endpoint.cut()
 
     async def _purge_and_report(self, why: str | None) -> None:
+        doubt = self.doubt  # the purge's end clears it
         try:
             seconds = await self.purge()
         except (KvtierError, OSError) as error:
@@ -387,10 +399,11 @@ class TierKeeper:
             self._events.add("error", "tier.purge-failed", str(error))
         else:
             self._machine.purge_ended(ok=True, now_seconds=time.monotonic())
+            occasion = "of possibly wrong blocks" if doubt else "after an unclean end of the MetaService"
             self._events.add(
-                "info",
+                "warning" if doubt else "info",
                 "tier.purged",
-                f"the pool was emptied after an unclean end of the MetaService ({seconds:.1f} s): {why}",
+                f"the pool was emptied {occasion} ({seconds:.1f} s): {doubt or why}",
             )
         self._purge_ended()
 

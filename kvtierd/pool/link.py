@@ -20,6 +20,7 @@ from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.pool.client_recovery import ClientRecovery
 from kvtierd.pool.drain import PoolDrains
 from kvtierd.pool.endpoint_events import EndpointEvents
+from kvtierd.pool.endpoint_health import SAVES_PAUSED, endpoint_notes, endpoint_problems
 from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.endpoint_upgrade import describe_outdated_endpoint
 from kvtierd.pool.keeper import TierKeeper
@@ -51,12 +52,12 @@ class PoolLink:
         self.keeper: TierKeeper | None = None
         self.endpoint: EndpointControl | None = None
         self.status: EndpointStatus | None = None
-        self._endpoint_is_old = False  # at its last answer
+        self._last_answer: EndpointStatus | None = None  # kept while the endpoint gives none
         self._reachability: object = None  # see ``_time_reachability``
         self._reachability_since_seconds = 0.0
         self._same_reachability_seconds = 0.0
         self.recovery = ClientRecovery()
-        self.drains = PoolDrains(node, lambda: self.endpoint, lambda: self.keeper)
+        self.drains = PoolDrains(node, lambda: self.endpoint, lambda: self.keeper, self.refresh)
         self._endpoint_events = EndpointEvents(node.events)
         self.clean_stop_instance: str | None = None
 
@@ -117,7 +118,7 @@ class PoolLink:
         self.status = status
         self._time_reachability()
         if status is not None:
-            self._endpoint_is_old = status.gate is None
+            self._last_answer = status
             self._endpoint_events.report(status)
             await self._reload_peers()
 
@@ -199,22 +200,29 @@ class PoolLink:
         return why_no_gate(settings, plan.memcache_version) is None
 
     def notes(self) -> list[str]:
-        """Reports an endpoint whose last answer came from another release."""
+        """Reports a pause of saves, a drain, and an endpoint whose last answer came from another release."""
         plan = self._node.plan
+        notes = [SAVES_PAUSED] if self.saves_paused else []
         if self.status is None or plan is None:
-            return []
+            return notes
+        notes += endpoint_notes(self.status, self.drains.actions)
         note = describe_outdated_endpoint(
             self.status, plan, keys_outlive_endpoint=self._keys_outlive_endpoint()
         )
-        return [note] if note else []
+        return [*notes, note] if note else notes
 
     def why_crash_purges(self) -> str | None:
         """Why this node keeps the pool from outliving a crash of the MetaService, as the master or as a follower."""
         plan = self._node.plan
         if plan is None:
             return "no plan is in force"
-        if self._endpoint_is_old:
-            return "the endpoint is from before 0.4.0 and has not been restarted"
+        if self.keeper is not None and self.keeper.doubt:
+            return self.keeper.doubt
+        if (answer := self._last_answer) is not None:
+            if answer.gate is None:
+                return "the endpoint is from before 0.4.0 and has not been restarted"
+            if answer.gate.off_reason:
+                return f"the reuse gate has turned itself off: {answer.gate.off_reason}"
         return why_crash_purges(self._node.settings, plan.memcache_version)
 
     @property
@@ -243,7 +251,34 @@ class PoolLink:
         return exists and self.tier.state != "joinable"
 
     def problems(self, views: Sequence[UnitView]) -> list[str]:
-        """Says why the pool is not ready or out of reach, and what only an operator can do about it."""
+        """Says why the pool does not work in full, and what only an operator can do about it."""
+        problems = self._readiness_problems(views) + self.endpoint_problems()
+        if (view := self._other_masters_view) is not None:
+            problems += [f"on the master {view.master}, {problem}" for problem in view.endpoint_problems]
+        return problems
+
+    def endpoint_problems(self) -> list[str]:
+        """Says what keeps this node's endpoint from storing or finding blocks. On the master that affects all nodes."""
+        if self.status is None:
+            return []
+        refuses_saves = self._endpoint_events.refuses_saves
+        return endpoint_problems(self.status, self.drains.actions, refuses_saves=refuses_saves)
+
+    @property
+    def saves_paused(self) -> bool:
+        """Whether the master's endpoint answers saves with a miss for some seconds after a broken link."""
+        if (view := self._other_masters_view) is not None:
+            return view.saves_paused
+        return self.status is not None and self.status.saves_paused_seconds > 0
+
+    @property
+    def _other_masters_view(self) -> ClusterView | None:
+        membership = self._node.membership
+        is_follower = membership.clustered and not membership.is_master
+        view = membership.view if is_follower else None
+        return view if view is not None and view.master != membership.name else None
+
+    def _readiness_problems(self, views: Sequence[UnitView]) -> list[str]:
         if not self.is_unready:
             return self._reach_problems() if self._same_reachability_seconds >= UNREACHED_SECONDS else []
         plan = self._node.plan

@@ -99,7 +99,7 @@ class TierInputs:
         clients_alive: Some process that may have a rank is running: without any there are no survivors to wait for.
         endpoint_is_due: There is an endpoint, but it does not answer or has not found the MetaService yet.
         passes_outdated_lists: The endpoint is from before 0.4.0, and lets every replay through.
-        in_doubt: The endpoint has let a wrong list through.
+        doubt: Why the endpoint suspects wrong blocks in the pool, or "".
         replaying, replayed_keys: How many providers replay now, and how many keys they have sent since the endpoint's start.
         why_purge: Why the blocks cannot be kept after a crash; ``None`` if they can.
         keys_to_purge: How many are left, while a long purge is making progress.
@@ -124,7 +124,7 @@ class TierInputs:
     clients_alive: bool = True
     endpoint_is_due: bool = False
     passes_outdated_lists: bool = False
-    in_doubt: bool = False
+    doubt: str = ""
     replaying: int = 0
     replayed_keys: int = 0
     why_purge: str | None = "there is no reuse gate"
@@ -196,6 +196,8 @@ class TierMachine:
         self._replay = _ReplayProgress()
         self._may_keep = False  # the purge that is due will be left out, as things stand
         self._purge_due = False
+        # Kept until a purge has succeeded: the endpoint forgets its doubt when one begins, and when it restarts.
+        self.doubt = ""
         self._purging: str | None = None  # the instance that is being purged
         self._next_purge_seconds = 0.0
         self._unknown_since_seconds: dict[int, float] = {}  # by rank
@@ -208,18 +210,20 @@ class TierMachine:
 
     def save(self) -> dict[str, Any]:
         """The state as JSON values, for the next daemon."""
-        return {
+        saved = {
             "instance": self._instance,
             "purge_due": self._purge_due,
             "members": {str(rank): role for rank, role in self._members.items()},
             "recovering": self._phase == "recovering",
         }
+        return saved | {"doubt": self.doubt} if self.doubt else saved
 
     def restore(self, saved: dict[str, Any]) -> Self:
         """Restores what ``save`` returned; invalid values count as an unclean stop."""
         try:
             self._instance = saved["instance"]
             self._purge_due = bool(saved["purge_due"])
+            self.doubt = str(saved.get("doubt", ""))
             self._members = {int(rank): str(role) for rank, role in saved["members"].items()}
             if saved["recovering"]:
                 self._phase = "recovering"
@@ -235,19 +239,21 @@ class TierMachine:
     def step(self, sample: TierInputs) -> tuple[Action, ...]:
         """Processes one sample and returns the actions to execute, in order."""
         self._replay.note(sample)
-        self._may_keep = sample.why_purge is None and self._purging is None
+        self.doubt = sample.doubt or self.doubt
+        self._purge_due |= bool(self.doubt)
+        self._may_keep = sample.why_purge is None and self._purging is None and not self.doubt
         if sample.instance is None:
             self.view = self._make_view("down", (sample.meta_problem or "the MetaService is not running",))
             return ()
         if sample.instance != self._instance:
             self._new_instance(sample)
         elif self._phase == "serving" and (
-            sample.endpoint_mode == "recover"
+            self.doubt
+            or sample.endpoint_mode == "recover"
             or (sample.endpoint_admission == "survivors" and sample.survivors_missing)
         ):
             # The instance is the same, but its clients were cut off (a hang, a restarted endpoint): survivors first.
             self._begin_recovery(sample, unclean=sample.passes_outdated_lists)
-        self._purge_due |= sample.in_doubt
         is_long_purge = sample.keys_to_purge is not None and (
             sample.pool is None or sample.keys_to_purge > FEW_KEYS
         )
@@ -279,6 +285,7 @@ class TierMachine:
         # So a purge counts only for the instance for which it began.
         if ok and purged == self._instance:
             self._purge_due = False
+            self.doubt = ""
         elif not ok:
             self._next_purge_seconds = now_seconds + PURGE_PAUSE_SECONDS
 
@@ -410,7 +417,7 @@ class TierMachine:
         if not sample.meta_up:
             self.view = self._make_view("down", (sample.meta_problem,))
             return
-        ready, why_not_ready = pool_ready(pool, self.expected, purge_due=self._will_purge)
+        ready, why_not_ready = pool_ready(pool, self.expected, purge_due=self._will_purge, doubt=self.doubt)
         if not ready:
             blocked = pool.cluster.providers_only and self._given_up
             self.view = self._make_view("meta_up", why_not_ready + ((LOST_MEMBER_REMEDY,) if blocked else ()))

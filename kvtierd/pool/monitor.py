@@ -68,8 +68,6 @@ class TierMonitor:
         status = self._pool.status
         if status is None or status.gate is None:
             return "the endpoint does not answer"
-        if status.gate.in_doubt:
-            return "a provider has replayed two keys for the same memory"
         return None if status.gate.on else "the endpoint's reuse gate is off"
 
     async def _sample(self) -> None:
@@ -82,6 +80,9 @@ class TierMonitor:
         mastership = self._mastership
         if membership.clustered and not membership.is_master:
             await link.refresh()
+            view = membership.view
+            if view is not None and view.master != membership.name and view.served_life:
+                keeper.forget_doubt()  # the heartbeats have told that master of it, which has purged
             return  # only the master manages the tier
         meta = node.view(META_ID)
         instance = meta.instance if meta is not None and meta.pid is not None else None
@@ -123,7 +124,7 @@ class TierMonitor:
                 clients_alive=self._clients_may_be_alive(),
                 endpoint_is_due=link.endpoint is not None and (status is None or not status.reachable),
                 passes_outdated_lists=status is not None and gate is None,
-                in_doubt=gate is not None and gate.in_doubt,
+                doubt=gate.doubt if gate is not None else "",
                 replaying=gate.replaying if gate is not None else 0,
                 replayed_keys=gate.replayed_keys if gate is not None else 0,
                 why_purge=self._why_purge(),

@@ -29,6 +29,7 @@ from kvtierd.observe.snapshot import (
     SsdSnapshot,
     TierWindow,
 )
+from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.machine import TierView
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
@@ -136,6 +137,7 @@ def full(*, notes=("the settings have changed",), gateway=None, **more):
         ),
         "actions": {("pool-small", "done"): 2, ("zero-hits", "said"): 1},
         "emulated": False,
+        "endpoint": EndpointStatus(gate={"on": True}),
     }  # fmt: skip
     state = ExporterState(**(figures | more))
 

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from kvtierd.workload.verify.subject import EngineUnderTest
 
 PLANNING_SECONDS = 300.0
+SAVE_PAUSE_SECONDS = 30.0  # the longest wait for the pool to take saves again; one pause lasts up to 10 s
 # A label for the name of every step that ``kvtierd.workload.verify.proof`` records.
 _STEPS = {
     "cold": "first: computed",
@@ -140,6 +141,8 @@ def verify(
         if url
         else _managed(engine_name, settings, socket, deadline)
     )
+    if not url and subject.spec.uses_pool and not answer_only:
+        _wait_for_saves(settings, socket)
     terminal = sys.stderr.isatty() and not as_json
 
     def say(text: str) -> None:
@@ -221,6 +224,14 @@ def _wait_for_start(name: str, settings: Path | None, socket: Path | None, secon
                 shown_reason = unit.reason
                 print_text(f"  {unit.state}: {unit.reason}", error=True)
             time.sleep(1.0)
+
+
+def _wait_for_saves(settings: Path | None, socket: Path | None) -> None:
+    """Waits out a pause of the pool's saves, in which the prompt would not reach L3."""
+    deadline = time.monotonic() + SAVE_PAUSE_SECONDS
+    with connect(settings, socket) as client:
+        while client.status().saves_paused and time.monotonic() < deadline:
+            time.sleep(0.2)
 
 
 def _managed(name: str, settings: Path | None, socket: Path | None, wait_seconds: float) -> EngineUnderTest:

@@ -226,6 +226,8 @@ def view_to_wire(cluster: str, view: ClusterView | None, revision: int, age_seco
         tier_state=view.tier_state,
         tier_progress=view.tier_progress,
         tier_reason=view.tier_reason,
+        endpoint_problems=view.endpoint_problems,
+        saves_paused=view.saves_paused,
         served_life=view.served_life,
         revision=revision,
         age_seconds=age_seconds,
@@ -261,6 +263,10 @@ def view_from_wire(wire: pb.View) -> ClusterView | None:
         tier_state=text("tier_state", wire.tier_state),
         tier_progress=text("tier_progress", wire.tier_progress),
         tier_reason=text("tier_reason", wire.tier_reason),
+        endpoint_problems=tuple(
+            text("problem", problem) for problem in wire.endpoint_problems[:MAX_PROBLEMS]
+        ),
+        saves_paused=wire.saves_paused,
         served_life=text("served_life", wire.served_life),
         pool_ranks=tuple(
             PoolRank(r.rank, text("role", r.role), r.active, r.memory_bytes) for r in wire.pool_ranks

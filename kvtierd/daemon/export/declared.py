@@ -29,6 +29,7 @@ from kvtierd.observe.snapshot import (
     Tier,
     TierWindow,
 )
+from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.machine import NO_POOL, TierView
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
@@ -55,6 +56,7 @@ class ExporterState:
         actions: Number of policy actions and advice since kvtierd started, by rule and outcome.
         status: Builds the status of the same moment; only for the status page, so a scrape does not pay for it.
         emulated: ``None`` without a plan.
+        endpoint: ``None`` without one, or while it does not answer.
     """
 
     now_seconds: float
@@ -69,6 +71,7 @@ class ExporterState:
     actions: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
     status: Callable[[], pb.StatusReply] = pb.StatusReply
     emulated: bool | None = None
+    endpoint: EndpointStatus | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -210,6 +213,16 @@ _UNITS: Final[MetricGroup[UnitView]] = MetricGroup(("unit", "kind"), _units, (
     Metric("kvtierd_unit_restarts_total", "Restarts of a unit that were not asked for.",
            lambda u: u.automatic_restarts),
 ), max_items=128)  # fmt: skip
+
+_ENDPOINT: Final[MetricGroup[EndpointStatus]] = MetricGroup((), lambda state: _one(state.endpoint), (
+    Metric("kvtierd_tier_draining_seconds", "For how long drains have made all lookups miss; 0 without one.",
+           lambda e: None if e.drains and not e.draining_seconds else e.draining_seconds),  # an older one cannot tell
+    Metric("kvtierd_tier_gate_on", "1 while the reuse gate is on.", lambda e: e.gate is not None and e.gate.on),
+    Metric("kvtierd_tier_gate_failed", "1 while the reuse gate has turned itself off.",
+           lambda e: e.gate is not None and bool(e.gate.off_reason)),
+    Metric("kvtierd_tier_refused_saves_total", "Calls to save that the reuse gate refused.",
+           lambda e: e.gate.refused_saves if e.gate else None),
+))  # fmt: skip
 
 _ENGINES: Final[MetricGroup[EngineSnapshot]] = MetricGroup(("engine",), _engines, (
     Metric("kvtierd_engine_up", "1 while an engine's metrics can be read; absent for a part that serves none.",
@@ -408,6 +421,6 @@ _EXPORTER: Final[MetricGroup[ExporterState]] = MetricGroup((), _one, (
 ))  # fmt: skip
 
 GROUPS: Final[Sequence[MetricGroup[Any]]] = (
-    _NODE, _UNITS, _ENGINES, _POOL, _SEGMENTS, _DISKS, _GATEWAY, _MODELS, _HOST, _HUGEPAGES, _NPUS, _CLUSTER, _PEERS,
-    _EXPORTER,
+    _NODE, _UNITS, _ENDPOINT, _ENGINES, _POOL, _SEGMENTS, _DISKS, _GATEWAY, _MODELS, _HOST, _HUGEPAGES, _NPUS,
+    _CLUSTER, _PEERS, _EXPORTER,
 )  # fmt: skip

@@ -123,6 +123,7 @@ class MetricsServer:
             snapshot=self._snapshot(),
             units=state.views,
             tier=state.tier,
+            endpoint=state.endpoint,
             cluster=state.cluster,
             problems=state.problems,
             events=node.events.last(SHOWN_EVENTS),

@@ -492,6 +492,8 @@ class Mastership:
                 tier_state=action.tier_state,
                 tier_progress=keeper.view.progress if keeper is not None else "",
                 tier_reason=self._tier_reason(action.tier_state),
+                endpoint_problems=tuple(map(one_line, self._pool.endpoint_problems())),
+                saves_paused=self._pool.saves_paused,
                 served_life=action.served_life,
                 pool_ranks=pool_ranks(keeper.pool) if keeper is not None else (),
             )

@@ -29,6 +29,7 @@ class Lab:
     """Node a, whose engine holds rank 3. It stands in for endpoint and keeper too. ``steps`` has each node's."""
 
     path = ""
+    is_busy = False
     begin_seconds = 0.0
     view = TierView("joinable")
 

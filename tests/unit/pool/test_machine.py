@@ -442,7 +442,23 @@ def test_a_replay_is_given_up_when_it_stands_still_or_never_ends():
 def test_a_pool_in_doubt_is_purged_without_a_crash():
     story = Story()
     story.sample(why_purge=None)
-    assert story.sample(endpoint_mode="recover", in_doubt=True, why_purge="an overlap") == ("purge",)
+    assert story.sample(endpoint_mode="recover", doubt="an overlap") == ("purge",)
+    assert story.machine.view.reasons == (InOrder("purged", "an overlap"),)
+
+
+@pytest.mark.parametrize("purge_on_unclean", [True, False])
+def test_a_doubt_outlasts_a_failed_purge_a_new_daemon_and_an_endpoint_that_has_forgotten_it(purge_on_unclean):
+    story = Story(purge_on_unclean=purge_on_unclean)
+    story.sample(why_purge=None)
+    assert story.sample(doubt="a late save") == ("recover", "purge")
+    story.machine.purge_ended(ok=False, now_seconds=story.now)
+    assert story.sample(after=m.PURGE_PAUSE_SECONDS, doubt="") == ("purge",)
+
+    again = Story(purge_on_unclean=purge_on_unclean)
+    again.machine.restore(story.machine.save())
+    assert again.sample(why_purge=None) == ("recover", "purge")
+    again.machine.purge_ended(ok=True, now_seconds=again.now)
+    assert again.sample() == ("serve",)
 
 
 def test_a_cut_through_an_endpoint_of_an_earlier_release_is_followed_by_a_purge():

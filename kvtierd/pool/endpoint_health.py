@@ -1,0 +1,66 @@
+"""Words what keeps the endpoint from storing or finding blocks, although the pool is up. Pure.
+
+The master publishes its problems to the other nodes, so their texts have no figure that changes with each sample.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvtierd.base.wording import counted, listed
+from kvtierd.pool.endpoint_status import EndpointStatus
+
+LONG_DRAIN_SECONDS = 60.0  # beyond the wait for loads, a unit's usual stop and the wait for the MetaService
+SAVES_PAUSED = (
+    "the pool takes no saves for some seconds, since a copy from before a broken link may still be open;"
+    " lookups and loads go on"
+)
+
+
+def endpoint_problems(
+    status: EndpointStatus, drain_actions: Sequence[str], *, refuses_saves: bool
+) -> list[str]:
+    """Returns the problems for ``kvtierctl status``.
+
+    Args:
+        status: The endpoint's last answer.
+        drain_actions: What this daemon drains the pool for.
+        refuses_saves: The gate has been refusing saves for a while.
+    """
+    problems = []
+    if status.draining_seconds >= LONG_DRAIN_SECONDS:
+        remedy = "it ends with that" if drain_actions else "if it does not end, kvtierctl restart endpoint"
+        problems.append(
+            f"all lookups have missed for over {LONG_DRAIN_SECONDS:g} s: {_describe_drain(drain_actions)}; {remedy}"
+        )
+    if status.gate is not None and status.gate.off_reason:
+        problems.append(
+            f"the reuse gate has turned itself off ({status.gate.off_reason}),"
+            " so a crash of the MetaService empties the pool;"
+            " kvtierctl restart endpoint turns it on; if that does not last, set [pool] reuse_gate = false"
+            " and report it with kvtierctl support-bundle"
+        )
+    if refuses_saves:
+        problems.append(
+            "the reuse gate keeps refusing saves, because a provider or its endpoint does not answer in time;"
+            " look for a frozen or overloaded one with kvtierctl status --cluster"
+        )
+    return problems
+
+
+def endpoint_notes(status: EndpointStatus, drain_actions: Sequence[str]) -> list[str]:
+    """Returns what ends by itself, and is no problem yet."""
+    notes = []
+    if status.drains and status.draining_seconds < LONG_DRAIN_SECONDS:
+        notes.append(f"lookups miss for now: {_describe_drain(drain_actions)}")
+    if status.gate is not None and status.gate.outdated_lists:
+        notes.append(
+            f"a crash of the MetaService now would drop the blocks of {counted(status.gate.outdated_lists, 'provider')}"
+            " that the reuse gate found too slow"
+        )
+    return notes
+
+
+def _describe_drain(actions: Sequence[str]) -> str:
+    purpose = listed(actions) if actions else "an action of another node or an earlier kvtierd"
+    return f"the pool is drained for {purpose}"

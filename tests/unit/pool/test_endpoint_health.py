@@ -1,0 +1,90 @@
+"""What status, events and peers learn of drains, the reuse gate and a pause of saves."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from kvtierd import __version__
+from kvtierd.cluster.leadership import ClusterView, LeadershipState
+from kvtierd.cluster.peers import wire
+from kvtierd.pool import endpoint_events
+from kvtierd.pool.endpoint_health import LONG_DRAIN_SECONDS, SAVES_PAUSED
+from kvtierd.pool.machine import TierView
+from tests.support.mentions import InOrder
+from tests.support.node_lab import event_kinds, event_messages, join_cluster, make_node, make_pool
+
+
+class HealthLab:
+    """A ready pool whose endpoint answers what the test says."""
+
+    def __init__(self, directory, monkeypatch):
+        self.now = 0.0
+        monkeypatch.setattr(endpoint_events, "time", SimpleNamespace(monotonic=lambda: self.now, time=float))
+        self.node = make_node(directory)
+        keeper = SimpleNamespace(is_busy=False, view=TierView("joinable"), doubt="")
+        self.pool = make_pool(self.node, keeper, endpoint=self)
+
+    async def status(self):
+        return self.answer
+
+    async def sample(self, after_seconds=2.0, **answer):
+        """Returns the problems and the notes."""
+        self.now += after_seconds
+        self.answer = {"version": __version__, "gate": {"on": True}} | answer
+        await self.pool.refresh()
+        return self.pool.problems([]), self.pool.notes()
+
+
+@pytest.fixture
+def lab(tmp_path, monkeypatch):
+    return HealthLab(tmp_path, monkeypatch)
+
+
+async def test_a_drain_is_a_note_until_it_lasts_and_names_its_action(lab):
+    assert await lab.sample(drains=0) == ([], [])
+    assert await lab.sample(drains=1, draining_seconds=19) == ([], [InOrder("miss", "earlier kvtierd")])
+    lasting = {"drains": 1, "draining_seconds": LONG_DRAIN_SECONDS}
+    assert await lab.sample(**lasting) == ([InOrder("missed", "restart endpoint")], [])
+    lab.pool.drains = SimpleNamespace(actions=["a purge"])
+    assert await lab.sample(**lasting) == ([InOrder("missed", "for a purge")], [])
+
+
+async def test_a_gate_that_has_turned_itself_off_is_a_problem_and_makes_a_crash_purge(lab):
+    assert await lab.sample(gate={"on": False}) == ([], [])
+    for _ in range(2):
+        problems, _notes = await lab.sample(gate={"on": False, "off_reason": "opcode 99"})
+    assert problems == [InOrder("opcode 99", "restart endpoint", "reuse_gate = false")]
+    assert event_kinds(lab.node) == ["tier.gate-off"]
+    assert lab.pool.why_crash_purges() == InOrder("opcode 99")
+
+
+async def test_peers_hear_of_a_doubt_so_that_the_next_master_purges(lab):
+    lab.pool.keeper.doubt = "a late save"
+    assert lab.pool.why_crash_purges() == "a late save"
+
+
+async def test_single_refusals_are_events_at_a_limited_rate_and_no_problem(lab):
+    for refused in range(1, 5):
+        assert await lab.sample(20, gate={"refused_saves": refused}) == ([], [])
+    assert event_messages(lab.node, "tier.saves-refused") == [InOrder("1 save"), InOrder("3 saves")]
+
+
+async def test_refusals_are_a_problem_while_they_go_on(lab):
+    has_problem = [
+        bool((await lab.sample(5, gate={"refused_saves": refused}))[0])
+        for refused in (1, 2, 3, 4, 4, 4, 4, 5)
+    ]
+    assert has_problem == [False, False, False, True, True, True, False, False]
+
+
+async def test_a_pause_of_saves_is_no_problem(lab):
+    assert await lab.sample(saves_paused_seconds=7.5) == ([], [SAVES_PAUSED])
+    assert lab.pool.saves_paused
+
+
+async def test_a_follower_shows_what_the_master_publishes(lab):
+    view = ClusterView(4, "b", tier_state="joinable", endpoint_problems=("it fails",), saves_paused=True)
+    received = wire.view_from_wire(wire.view_to_wire("cluster", view, 1, 0.0))
+    cache = SimpleNamespace(newest=received, age_seconds=lambda: 0.5)
+    join_cluster(lab.node, LeadershipState("follower", 4, "b"), leader_cache=cache)
+    assert await lab.sample() == (["on the master b, it fails"], [SAVES_PAUSED])
