@@ -11,6 +11,8 @@ from kvtierd.endpoint.relay.actions import HIT_LIFE_SECONDS, LATE_LOAD_SECONDS, 
 from kvtierd.endpoint.relay.link import Link
 from kvtierd.memcache.framing import LOOKUP_OPCODES
 
+QUIET_SECONDS = 0.5  # a client that does not answer the MetaService counts as done after so long a silence
+
 
 class ActivitySummary(NamedTuple):
     """Times are monotonic, which is one clock for all processes of a host."""
@@ -19,8 +21,9 @@ class ActivitySummary(NamedTuple):
     in_flight: int = 0
     plain: bool = False
     traffic_at: float = 0.0
-    unfinished_traffic_at: float | None = None  # of links with an uncompleted put or get
-    copying_until: float = -math.inf  # see ``Link``
+    unfinished_traffic_at: float | None = None  # of links whose client owes the MetaService an answer
+    copying_since: float = math.inf  # of the oldest open save or load
+    layerwise_until: float = -math.inf  # see ``Link``
     hit_at: float = -math.inf
     read_at: float = -math.inf
     looking_up: bool = False  # a lookup is in flight, and may still hit
@@ -29,13 +32,17 @@ class ActivitySummary(NamedTuple):
     loaded_at: float = -math.inf
     replicated_at: float = -math.inf
 
-    def is_quiet(self, started: float, quiet_seconds: float, settled_seconds: float) -> bool:
-        """Whether no request was in flight and no client in the middle of a put or get.
+    @property
+    def is_copying(self) -> bool:
+        return self.copying_since < math.inf
 
-        A client with an uncompleted put or get may still be copying, so it must be idle for ``quiet_seconds``,
-        counted from ``started`` at the earliest. For the others ``settled_seconds`` is enough.
+    def is_quiet(self, started: float, quiet_seconds: float, settled_seconds: float) -> bool:
+        """Whether no request was in flight and no save or load was open.
+
+        A client that owes an answer must be idle for ``quiet_seconds``, counted from ``started`` at the earliest.
+        For the others ``settled_seconds`` is enough.
         """
-        if self.in_flight or self.plain:
+        if self.in_flight or self.plain or self.is_copying:
             return False
         unfinished_at = self.unfinished_traffic_at
         if unfinished_at is not None and self.taken_at - max(started, unfinished_at) < quiet_seconds:
@@ -48,20 +55,23 @@ def summarize(links: Sequence[Link], now: float) -> ActivitySummary:
     of_ranks = [link.activity for link in links if link.client.has_rank]
     waiting_since = [a.requests.oldest_load_at for a in activities]
     # A client that never reports the end of a copy must not hold up every later drain.
-    copying_since = [a.read_at for a in activities if a.reading_keys and now < a.loaded_at + HIT_LIFE_SECONDS]
+    reading_since = [a.read_at for a in activities if a.reading_keys and now < a.loaded_at + HIT_LIFE_SECONDS]
     return ActivitySummary(
         taken_at=now,
         # Behind a change that a provider has not answered, the MetaService may have queued removals for all of them.
         in_flight=sum(len(link.in_flight) + link.owes_replication for link in links),
         plain=any(link.state is LinkState.PLAIN for link in links),
         traffic_at=max((link.traffic_at for link in links), default=0.0),
-        unfinished_traffic_at=max((link.traffic_at for link in links if link.unfinished), default=None),
-        copying_until=max((link.copying_until for link in links), default=-math.inf),
+        unfinished_traffic_at=max(
+            (link.traffic_at for link in links if link.activity.server_requests), default=None
+        ),
+        copying_since=min((a.copies.since(now) for a in activities), default=math.inf),
+        layerwise_until=max((link.layerwise_until for link in links), default=-math.inf),
         hit_at=max((a.hit_at for a in activities), default=-math.inf),
         read_at=max((a.read_at for a in activities), default=-math.inf),
         looking_up=any(opcode in LOOKUP_OPCODES for link in links for _, opcode in link.in_flight),
         unloaded_hit_at=max((a.hit_at for a in of_ranks if a.hit_at > a.read_at), default=-math.inf),
-        loading_since=min(waiting_since + copying_since, default=math.inf),
+        loading_since=min(waiting_since + reading_since, default=math.inf),
         loaded_at=max((a.loaded_at for a in activities), default=-math.inf),
         replicated_at=max((a.replicated_at for a in activities), default=-math.inf),
     )
@@ -77,7 +87,7 @@ def describe_activity(requests_in_flight: int, summaries: Sequence[ActivitySumma
         return "a provider has not confirmed a change of its list of keys"
     if any(s.plain for s in summaries):
         return "a client's traffic is not understood, so its end cannot be seen"
-    if any(s.unfinished_traffic_at is not None for s in summaries):
+    if any(s.is_copying or s.unfinished_traffic_at is not None for s in summaries):
         return "a client has not finished a save or load"
     return "the traffic has not paused for long enough"
 
@@ -88,7 +98,7 @@ def is_drained(summaries: Sequence[ActivitySummary]) -> bool:
     Counting keys would not tell: any number of ranks may load a key that was found once, or none.
     """
     now = min(s.taken_at for s in summaries)
-    if any(s.looking_up or now < s.copying_until for s in summaries):
+    if any(s.looking_up or now < s.layerwise_until for s in summaries):
         return False
 
     hit_at = max(s.hit_at for s in summaries)

@@ -25,7 +25,7 @@ import dataclasses
 import logging
 import secrets
 import time
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 
 from kvtierd.endpoint.clients import ClientProcess, Identity
 from kvtierd.endpoint.config import EndpointConfig
@@ -87,7 +87,9 @@ class AdmissionControl:
         watcher: BackendWatcher,
         changed: Signal,
         gate: GatePort,
+        after_saving: Callable[[Callable[[], None]], None],
     ) -> None:
+        self._after_saving = after_saving
         self._gate = gate
         self._config = config
         self._state = state
@@ -174,7 +176,9 @@ class AdmissionControl:
             client.rank = rank  # another process behind the same address may have connected meanwhile
             link = Link(client, self._state.link_mode, time.monotonic(), self._times)
             gate = self._gate if answer is None else None  # behind a hop, the master's endpoint has it
-            recorder = None if rank is None else HistoryRecorder(client.list_histories, rank)
+            recorder = (
+                None if rank is None else HistoryRecorder(client.list_histories, rank, self._after_saving)
+            )
             connection.start_link(link, server, handshake_reply, gate, recorder)
             return
 
@@ -285,6 +289,8 @@ class AdmissionControl:
             return "its memory is lost to the pool until the process is restarted"
         if not self._state.backend.reachable:
             return f"no MetaService: {self._state.backend.last_error}"
+        if self._state.has_lost_leases and not client.survivor:
+            return "copies from before a broken link may still be open"
         return (
             "only clients of the previous MetaService are admitted"
             if not self._state.admits(client)

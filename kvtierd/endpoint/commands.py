@@ -8,8 +8,8 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from kvtierd.endpoint.activity import QUIET_SECONDS
 from kvtierd.endpoint.control import DRAIN_SECONDS, MAX_DRAIN_SECONDS, MAX_QUIESCE_SECONDS
-from kvtierd.endpoint.gate.reuse import COPY_SECONDS
 from kvtierd.endpoint.hold import FAST_POLL_SECONDS, CallHold
 from kvtierd.endpoint.peers.hop import MAX_EPOCH
 from kvtierd.endpoint.relay.actions import Mode
@@ -223,6 +223,8 @@ class Commands:
         return {}
 
     async def _release(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        # The held saves must not find a pause for want of a fresh report.
+        await self._service.peer_listener.relays.sync()
         self._calls.end(serve=arguments.get("serve") is True)
         return {"mode": self._service.state.mode.value}
 
@@ -245,7 +247,7 @@ class Commands:
 
     async def _quiesce(self, arguments: dict[str, Any]) -> dict[str, Any]:
         timeout_seconds = _seconds(arguments, "timeout_seconds", None, 600.0)
-        quiet_seconds = _seconds(arguments, "quiet_seconds", COPY_SECONDS, 60.0)
+        quiet_seconds = _seconds(arguments, "quiet_seconds", QUIET_SECONDS, 60.0)
         settled_seconds = _seconds(arguments, "settled_seconds", SETTLED_SECONDS, 60.0)
         if self._quiescing:
             raise EndpointError("another quiesce is under way", code="endpoint.busy")

@@ -11,7 +11,7 @@ import contextlib
 import time
 from collections.abc import Callable
 
-from kvtierd.endpoint.gate.reuse import COPY_SECONDS
+from kvtierd.endpoint.activity import QUIET_SECONDS
 from kvtierd.endpoint.identity import is_alive
 from kvtierd.endpoint.relay.actions import LinkState, Mode
 from kvtierd.endpoint.service import SETTLED_SECONDS, EndpointService
@@ -68,7 +68,7 @@ class CallHold:
         self._state.held_until = started + seconds
         self._service.mode_changed()
         try:
-            await self._until(lambda: self._service.is_quiet(time.monotonic(), started, COPY_SECONDS, 0.0))
+            await self._until(lambda: self._service.is_quiet(time.monotonic(), started, QUIET_SECONDS, 0.0))
         finally:
             self._resume_replication()
 
@@ -83,6 +83,10 @@ class CallHold:
 
     def end(self, *, serve: bool) -> None:
         """Releases the calls: to the new MetaService with ``serve``, else to whatever the mode does with them."""
+        if serve:
+            # The old master has handed over cleanly, and its quiesce has waited for all copies.
+            self._state.gate.lost_leases.record_quiet_predecessor()
+            self._service.review_lost_leases(time.monotonic())
         # Once the hold has expired, or while a provider has not registered, the mode stays as it is.
         if serve and self._state.held_until is not None and self._registered():
             self._state.serve()

@@ -222,7 +222,8 @@ class PeerListener:
                 )
             case ["refused", number, reason]:
                 self._refused(reason, self._arrivals[number].peer, self._arrivals[number].host)
-            case ["closed", number, bytes_from, bytes_to]:
+            case ["closed", number, bytes_from, bytes_to, copying_until]:
+                self._state.gate.lost_leases.record_closed_link(copying_until)
                 self._forget(self._arrivals[number], bytes_from, bytes_to)
             case ["backend-lost"]:
                 self.backend_lost()

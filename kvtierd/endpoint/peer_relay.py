@@ -11,6 +11,7 @@ cancellation, ``_open`` closes the peer's transport. Once the link runs, its ``i
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 import time
 from collections.abc import Callable
@@ -161,6 +162,11 @@ class _PeerConnection:
         link = None if self.inbound is None else self.inbound.link
         return ClientCounters() if link is None else link.client.counters
 
+    @property
+    def copying_until(self) -> float:
+        link = self.inbound.link if isinstance(self.inbound, InboundMeta) else None
+        return -math.inf if link is None else link.copying_until
+
 
 class PeerRelay:
     """Takes the endpoint's messages in ``receive``. ``certificates`` is ``None`` with ``insecure``."""
@@ -210,6 +216,9 @@ class PeerRelay:
                 for inbound, link in self.meta_links():
                     inbound.run(link.set_mode(self._mode, now))
                 self._tick()
+            case ["pause-saves", paused]:
+                for _, link in self.meta_links():
+                    link.saves_paused = paused
             case _:
                 raise AssertionError(message)
 
@@ -364,7 +373,8 @@ class PeerRelay:
             del self._connections[connection.number]
             counters = connection.counters
             self._ended_requests += counters.requests
-            self._send(["closed", connection.number, counters.bytes_from_client, counters.bytes_to_client])
+            byte_counts = (counters.bytes_from_client, counters.bytes_to_client)
+            self._send(["closed", connection.number, *byte_counts, connection.copying_until])
 
     # -- ConnectionEvents ------------------------------------------------------------------------
 

@@ -175,6 +175,10 @@ class RelayPool:
         for relay in (self.local_handle, *self.processes):
             relay.send(["mode", mode])
 
+    def pause_saves(self, *, paused: bool) -> None:
+        for relay in (self.local_handle, *self.processes):
+            relay.send(["pause-saves", paused])
+
     def gate_switched(self) -> None:
         for process in self.processes:
             process.send(["gate", self._gate.on])
@@ -237,6 +241,7 @@ class RelayPool:
             if not process.ended:
                 # No await between these lines: later changes reach only the listed processes.
                 process.send(["gate", self._gate.on])
+                process.send(["pause-saves", self._gate.pauses_saves])
                 process.send(["mode", self._mode])
                 self.processes.append(process)
             self._starting.discard(task)

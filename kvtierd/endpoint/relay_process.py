@@ -38,6 +38,9 @@ async def _serve() -> None:
                 background.start("connecting to the gate", gate.connect(gate_socket))
             case ["gate", on]:
                 gate.on = on
+            case ["pause-saves", paused]:
+                gate.pauses_saves = paused  # for new links
+                relay.receive(message)
             case ["report"]:
                 channel.send(["report", *relay.report()])
             case _:

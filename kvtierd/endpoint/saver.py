@@ -53,15 +53,20 @@ class StateSaver:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(SAVE_EVERY_SECONDS)
-            # Without the lock, a snapshot with the old epochs could be written after ``save_epochs`` has
-            # written new ones, and a restart would go back to the old master.
-            async with self._lock:
-                value = self._take_snapshot()
-                if value is not None:
-                    await write_in_thread(self._save, value)
+            await self.save()
+
+    async def save(self) -> bool:
+        """Writes the state if it has changed. Returns whether the file has it."""
+        # Without the lock, a snapshot with the old epochs could be written after ``save_epochs`` has
+        # written new ones, and a restart would go back to the old master.
+        async with self._lock:
+            value = self._take_snapshot()
+            if value is not None:
+                await write_in_thread(self._save, value)
+            return not self._failing
 
     def save_now(self) -> None:
-        # Without the lock: call this only when ``run`` and every ``save_epochs`` have ended, as at shutdown.
+        # Without the lock: call this only while no other write can be under way, as at the start and at shutdown.
         value = self._take_snapshot()
         if value is not None:
             self._save(value)

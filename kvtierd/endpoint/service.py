@@ -10,7 +10,7 @@ import math
 import secrets
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from kvtierd.base.tasks import Background, spawn
@@ -20,7 +20,8 @@ from kvtierd.endpoint.admission import AdmissionControl, NotAdmitted, Signal
 from kvtierd.endpoint.config import EndpointConfig, load_config, wants_gate
 from kvtierd.endpoint.control import DRAIN_SECONDS, CommandServer
 from kvtierd.endpoint.dial import Dialer
-from kvtierd.endpoint.gate.wiring import LocalGate
+from kvtierd.endpoint.gate.lost_leases import LEASE_SECONDS
+from kvtierd.endpoint.gate.wiring import GateSignals, LocalGate
 from kvtierd.endpoint.identity import is_alive
 from kvtierd.endpoint.inbound import PeerListener
 from kvtierd.endpoint.listeners import BACKLOG
@@ -67,13 +68,13 @@ class EndpointService:
         )
         self.certificates = None if config.tls is None else Certificates(config.tls)
         self.changed = Signal()
-        self.gate = LocalGate(self.state.gate, self._gate_in_doubt)
+        self.gate = LocalGate(self.state.gate, self._gate_changed)
         self._gate_instance_id: int | None = None  # the MetaService for which it was last switched
         self.dialer = Dialer(config, self.state, self.certificates)
         self.dialer.on_higher_epoch = self._heard_of_epoch
         self._watcher = BackendWatcher(self.state, self.dialer, config.silence_seconds, self._backend_changed)
         self.admission_control = AdmissionControl(
-            config, self.state, self.dialer, self._watcher, self.changed, self.gate
+            config, self.state, self.dialer, self._watcher, self.changed, self.gate, self._after_saving
         )
         self.peer_listener = PeerListener(
             config,
@@ -115,6 +116,11 @@ class EndpointService:
         # The state comes first: commands and clients are served as soon as their sockets open below.
         self._saver.restore()
         self.state.clients.forget_ended(is_alive)
+        if not self.state.clients.survivors() and not self.state.epochs.assigned:
+            self.state.gate.lost_leases.record_quiet_predecessor()  # no client is left that could copy
+        # Before any grant, or a kill would leave the predecessor's ``stopped_quiet`` for the next endpoint.
+        self._saver.save_now()
+        self.gate.announce_changes()
         self._numbers.open(self.state.clients)
         self._applied_mode = self.state.link_mode
         self.peer_listener.relays.set_mode(self._applied_mode)
@@ -176,7 +182,7 @@ class EndpointService:
 
     def begin_drain(self, name: str, seconds: float) -> None:
         """Lets lookups miss and no layer-wise save begin, until all drains have ended or expired."""
-        self.state.drains[name] = time.monotonic() + seconds
+        self.state.begin_drain(name, seconds, time.monotonic())
         self.mode_changed()
 
     async def wait_drained(self, timeout_seconds: float) -> None:
@@ -196,7 +202,7 @@ class EndpointService:
             await asyncio.sleep(POLL_SECONDS)
 
     def end_drain(self, name: str) -> None:
-        self.state.drains.pop(name, None)
+        self.state.end_drain(name)
         self.mode_changed()
 
     @property
@@ -212,6 +218,8 @@ class EndpointService:
         deadline = time.monotonic() + CLOSE_SECONDS
         while (now := time.monotonic()) < deadline:
             if self.is_quiet(now, started=0.0, quiet_seconds=CLOSE_SECONDS):
+                self.state.stopped_quiet = True
+                self.state.revision += 1
                 return
             await asyncio.sleep(POLL_SECONDS)
 
@@ -271,6 +279,8 @@ class EndpointService:
         admission = self._admissions.pop(connection, None)
         if admission is not None:
             admission.cancel()
+        if isinstance(connection, MetaConnection) and connection.link is not None:
+            self.state.gate.lost_leases.record_closed_link(connection.link.copying_until)
         if isinstance(connection, StoreConnection):
             connection.detach_client(planned=self.state.link_mode in (Mode.HOLD, Mode.QUIESCE))
         client = connection.client
@@ -321,13 +331,48 @@ class EndpointService:
         if self._gate_instance_id == self.state.backend.instance_id:
             return
         self._gate_instance_id = self.state.backend.instance_id
-        self.state.gate.on = wants_gate(self.config, self._config_path)
+        self.state.gate.on = wants_gate(self.config, self._config_path) and not self.state.gate.off_reason
         self.peer_listener.relays.gate_switched()
 
-    def _gate_in_doubt(self) -> None:
-        _log.error("a provider has replayed two keys for the same memory: the pool must be purged")
-        self.state.recover()
+    def _gate_changed(self, former: GateSignals) -> None:
+        signals = self.gate.signals
+        if signals.off_reason != former.off_reason:
+            _log.error("the reuse gate has turned itself off: %s", signals.off_reason)
+        if signals.doubt_reason and not former.doubt_reason:
+            _log.error("%s: the pool must be purged", signals.doubt_reason)
+            self.state.recover()
+        if signals.broken_replays > former.broken_replays and self._target_is_local:
+            # The daemon has the MetaService drop those keys before anybody reads them or takes their rank.
+            _log.warning("a provider's replay has broken off")
+            self.state.recover()
+            self.state.admit(Admission.SURVIVORS)
+        if signals.pauses_saves != former.pauses_saves:
+            self.peer_listener.relays.pause_saves(paused=signals.pauses_saves)
+            for _, link in self.links():
+                link.saves_paused = signals.pauses_saves
+        self._wake_ticker.set()
         self.mode_changed()
+
+    def review_lost_leases(self, now: float) -> None:
+        """Lets saves and new clients go on if the copies from before a broken link have ended."""
+        gate = self.state.gate
+        if not gate.lost_leases.may_be_in_use:
+            return
+        if self._target_is_local:
+            summaries = self._summaries(now)
+            copying_since = min((summary.copying_since for summary in summaries), default=-math.inf)
+            seen_at = min((summary.taken_at for summary in summaries), default=-math.inf)
+        else:
+            copying_since = seen_at = math.inf  # the new master waits for them
+        gate.review_copies(copying_since=copying_since, seen_at=seen_at, now=now)
+        self.gate.announce_changes()
+
+    def _after_saving(self, callback: Callable[[], None]) -> None:
+        async def save() -> None:
+            if await self._saver.save():
+                callback()
+
+        self._background.start("saving the history of a list", save())
 
     def mode_changed(self) -> None:
         """Propagates the mode to all links and wakes the connections that wait for admission."""
@@ -350,12 +395,19 @@ class EndpointService:
         self, now: float, started: float, quiet_seconds: float, settled_seconds: float = SETTLED_SECONDS
     ) -> bool:
         """Whether all links are quiet (see ``ActivitySummary``). Poll it: relay processes report for the next call."""
+        if self._has_unseen_copies(now):
+            return False
         summaries = self._summaries(now)
         return bool(summaries) and all(s.is_quiet(started, quiet_seconds, settled_seconds) for s in summaries)
 
     def describe_activity(self, now: float) -> str:
         """Says what keeps the links from being quiet."""
+        if self._has_unseen_copies(now):
+            return "a save or load from before a broken link may still be open"
         return describe_activity(self.requests_in_flight, self._summaries(now))
+
+    def _has_unseen_copies(self, now: float) -> bool:
+        return self._target_is_local and now < self.state.gate.lost_leases.unseen_copies_until
 
     def replicated_at(self, now: float) -> float:
         """When a provider last answered a change of its list of keys."""
@@ -394,6 +446,7 @@ class EndpointService:
         """Some links broke, so all must: as after a restart of the endpoint, survivors reconnect first."""
         if not self._target_is_local:
             return  # they were links to a former MetaService
+        self.state.gate.lost_leases.record_closed_link(time.monotonic() + LEASE_SECONDS)  # it cannot say
         link_count = self.cut()
         _log.warning("%d links are cut because a relay process failed", link_count)
         self.state.admit(Admission.SURVIVORS)
@@ -414,7 +467,7 @@ class EndpointService:
                 await self._saver.save_epochs(epochs, target)
             # No await from here on: no task may find the new target while links to the old one still relay.
             before = self.state.target
-            links_invalid = self.state.set_target(target, epochs)
+            links_invalid = self.state.set_target(target, epochs, time.monotonic())
             if links_invalid:
                 self._leave_master()
             if self.state.target != before:
@@ -503,6 +556,9 @@ class EndpointService:
             if link.tick_in_seconds(now) < math.inf or not connection.reading:
                 connection.tick(now)
                 pause = min(pause, link.tick_in_seconds(now))
+        self.review_lost_leases(now)
+        if self.state.gate.lost_leases.may_be_in_use:
+            pause = min(pause, POLL_SECONDS)
         self.gate.tick(now)
         expired = self.state.expire(now)
         if expired:

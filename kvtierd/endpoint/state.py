@@ -25,7 +25,7 @@ from kvtierd.endpoint.epochs import Epochs
 from kvtierd.endpoint.gate.history import ListHistory
 from kvtierd.endpoint.gate.reuse import ReuseGate
 from kvtierd.endpoint.relay.actions import Mode
-from kvtierd.endpoint.targets import AnyTarget, PeerTarget, parse_target, target_dict
+from kvtierd.endpoint.targets import AnyTarget, PeerTarget, Target, parse_target, target_dict
 
 MAX_SAVED_SURVIVORS = 512
 
@@ -96,6 +96,8 @@ class EndpointState:
         self.held_until: float | None = None  # see ``hold``; not saved
         self.newcomers_wait_until: float | None = None  # after a planned stop; not saved
         self.cut_unix_seconds = 0.0  # when all clients were last made to reconnect; not saved
+        self.stopped_quiet = False  # this endpoint is ending, and leaves its successor no open copy
+        self.draining_since: float | None = None  # not saved
         self.drains: dict[str, float] = {}  # by name, when each ends at the latest; not saved
         self.likely_meta_pid: int | None = None  # spares the search of all processes for a new MetaService
         self.revision = 0
@@ -228,6 +230,20 @@ class EndpointState:
         self.gate.exclude_absent()
         self.revision += 1
 
+    def begin_drain(self, name: str, seconds: float, now: float) -> None:
+        """Begins the drain with this name, or renews it."""
+        if not self.drains:
+            self.draining_since = now
+        self.drains[name] = now + seconds
+
+    def end_drain(self, name: str) -> None:
+        self.drains.pop(name, None)
+        self._note_end_of_drains()
+
+    def _note_end_of_drains(self) -> None:
+        if not self.drains:
+            self.draining_since = None
+
     def admit(self, who: Admission) -> None:
         """Sets which clients may connect."""
         self.admission = who
@@ -237,14 +253,18 @@ class EndpointState:
         """All links to the MetaService are cut together."""
         self.backend.connection_generation = connection_generation
 
-    def set_target(self, target: AnyTarget | None, epochs: Epochs | None = None) -> bool:
+    def set_target(self, target: AnyTarget | None, epochs: Epochs | None = None, now: float = 0.0) -> bool:
         """Sets the target of new links. Returns whether the master changed, so that existing links must be dropped.
 
         Args:
             target: the new one; ``None`` suspends.
             epochs: what ``Epochs.assign`` gave for it, and was saved; ``None``: no epochs, as on a host of its own.
+            now: monotonic.
         """
         if epochs is not None:
+            is_own_successor = target == self.target and epochs.assigned <= self.epochs.assigned + 1
+            if isinstance(target, Target) and epochs.assigned > 1 and not is_own_successor:
+                self.gate.lost_leases.record_takeover(now)
             self.epochs = epochs
         self.revision += 1
         between_masters = target is None and self.epochs.assigned > 0
@@ -280,6 +300,7 @@ class EndpointState:
             self.newcomers_wait_until = None
         if any(now >= until for until in self.drains.values()):
             self.drains = {name: until for name, until in self.drains.items() if now < until}
+            self._note_end_of_drains()
             return True
         if self.held_until is not None and now >= self.held_until:
             self.held_until = None
@@ -299,7 +320,15 @@ class EndpointState:
     # -- clients ---------------------------------------------------------------------------------
 
     @property
+    def has_lost_leases(self) -> bool:
+        """Whether this is the master, and a copy may still use memory on which it has lost its lease."""
+        return isinstance(self.target, Target) and self.gate.lost_leases.may_be_in_use
+
+    @property
     def admits_newcomers(self) -> bool:
+        # A new provider would get the rank and the addresses of a lost one, and old copies would reach its memory.
+        if self.has_lost_leases:
+            return False
         return self.admission is Admission.ALL and self.newcomers_wait_until is None
 
     def admits(self, client: ClientProcess) -> bool:
@@ -332,6 +361,7 @@ class EndpointState:
             "mode_reason": self.mode_reason,
             "quiesced": self.quiesced,
             "quarantined": self.quarantined,
+            "stopped_quiet": self.stopped_quiet,
             "admission": self.admission.value,
             "target": target_dict(self.target),
             "configured_target": target_dict(self.configured_target),
@@ -384,6 +414,8 @@ class EndpointState:
         if had_backend:
             # It may have died while no endpoint ran. ``backend_gone`` counts a death only if this is set.
             self.backend.since = unix_seconds
+            if saved.get("stopped_quiet") is not True:
+                self.gate.lost_leases.record_takeover(now)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -48,10 +48,14 @@ def status(service: EndpointService) -> dict[str, Any]:
       on which a load waits for the MetaService. All since 0.4.0.
     - ``gate`` {on, in_doubt, keys, replaying, and the ``GateCounters``}: the reuse gate, which works on the master;
       ``replaying``: this node's providers whose replay is advancing. Both since 0.4.0.
+    - Since 0.5.0: ``draining_seconds``: for how long drains have been in force without a break; ``saves_paused_seconds``:
+      for how much longer at most saves get misses; in ``gate``, ``off_reason``, ``doubt_reason``, ``outdated_lists``, and
+      ``ranks``: those whose providers have a link.
     """
     state = service.state
     # This changes the state on purpose: the daemon must not wait for survivors that have ended.
     state.clients.forget_ended(is_alive)
+    now = time.monotonic()
     links = service.links()
     plain = [link for _, link in links if link.state is LinkState.PLAIN]
     back = {id(c.client) for c, _ in links if c.server is not None}
@@ -89,8 +93,12 @@ def status(service: EndpointService) -> dict[str, Any]:
         "gate": state.gate.as_dict(),
         "replaying": sum(_replay_advances(link) for c, link in links if c.server is not None),
         "drains": len(state.drains),
+        "draining_seconds": 0.0 if state.draining_since is None else now - state.draining_since,
+        "saves_paused_seconds": max(0.0, state.gate.lost_leases.expire_at - now)
+        if service.gate.pauses_saves
+        else 0.0,
         "overdue_drains": service.overdue_drains,
-        "waiting_loads": sum(link.has_waiting_load(time.monotonic()) for _, link in links),
+        "waiting_loads": sum(link.has_waiting_load(now) for _, link in links),
         "refused": service.refused,
         "failing_tasks": [dataclasses.asdict(failure) for failure in repeated_failures()],
         "started_unix_seconds": service.started_unix_seconds,

@@ -17,6 +17,7 @@ Measured behaviour:
 
 from __future__ import annotations
 
+import collections
 import enum
 import struct
 from typing import NamedTuple
@@ -75,8 +76,10 @@ class Opcode(enum.IntEnum):
     BATCH_UPDATE_BLOB = 19
     SSD_META_DELETE = 23
     BATCH_UPDATE_LEASE = 24
+    STATS_REPORT = 25
     PREFETCH = 26
     EVICT = 27
+    BATCH_PROMOTE = 28
     CONFIG_QUERY = 30
 
     SERVER_PING = 6
@@ -84,6 +87,7 @@ class Opcode(enum.IntEnum):
     BLOB_COPY = 17
     BLOB_DELETE = 20
     BATCH_BLOB_COPY = 21
+    BATCH_STORAGE_STAT = 29
 
 
 # Plain numbers: an enum member costs a slow comparison for every frame that is looked up.
@@ -100,6 +104,8 @@ LOOKUP_OPCODES = frozenset(
     map(int, (Opcode.IS_EXIST, Opcode.BATCH_IS_EXIST, Opcode.QUERY, Opcode.BATCH_QUERY))
 )
 WRITE_OPCODES = frozenset(map(int, (Opcode.ALLOC, Opcode.BATCH_ALLOC)))
+# The MetaService has a provider copy blocks, as from its SSD into memory.
+COPY_OPCODES = frozenset(map(int, (Opcode.BLOB_COPY, Opcode.BATCH_BLOB_COPY)))
 # A layer-wise load takes a lease on its keys, and then copies without a further request.
 READ_OPCODES = frozenset(map(int, (Opcode.GET, Opcode.BATCH_GET, Opcode.BATCH_UPDATE_LEASE)))
 # Requests that begin a client's call on data. Everything else finishes such a call or manages membership.
@@ -288,15 +294,43 @@ def request_keys(opcode: int, raw: bytes) -> tuple[list[bytes], list[int]]:
 
 def begins_layerwise_copy(opcode: int, raw: bytes) -> bool:
     """Whether the request takes leases or allocates for ``batch_alloc``. The copies that follow send no frames."""
-    if opcode != _BATCH_ALLOC:
-        return opcode == _LEASE and key_count(opcode, raw) > 0
+    _, is_layerwise = requested_copy(opcode, raw)
+    return is_layerwise
+
+
+def requested_copy(opcode: int, raw: bytes) -> tuple[int, bool]:
+    """The operation under which the end of a read or write will be reported, and whether the copy is layer-wise."""
     try:
-        _keys, at = _strings(raw, _ITEMS_AT, key_count(opcode, raw))
+        if opcode == _ALLOC:
+            return _U64.unpack_from(raw, len(raw) - 8)[0], False
+        if opcode == _LEASE:  # it has the same operation for each key
+            return _U64.unpack_from(raw, _ITEMS_AT)[0], key_count(opcode, raw) > 0
+        if opcode != _BATCH_ALLOC:
+            return _U64.unpack_from(raw, FIELDS_AT)[0], False
+        count = key_count(opcode, raw)
+        _keys, at = _strings(raw, _ITEMS_AT, count)
         _size_bytes, _copies, _medium, ranks = _ALLOC_OPTIONS.unpack_from(raw, at)
-        (flags,) = _U32.unpack_from(raw, at + _ALLOC_OPTIONS.size + 4 * ranks)
-        return bool(flags & _CALLER_COPIES)
+        options_bytes = _ALLOC_OPTIONS.size + 4 * ranks + 4  # the same for each key
+        (flags,) = _U32.unpack_from(raw, at + options_bytes - 4)
     except struct.error:
-        return False
+        return 0, False
+    operation_at = at + count * options_bytes + 4  # behind the flags of the whole call
+    return int.from_bytes(raw[operation_at : operation_at + 8], "little"), bool(flags & _CALLER_COPIES)
+
+
+def finished_operations(opcode: int, raw: bytes, keys: int) -> dict[int, int]:
+    """The operations that a request ends, each with its number of keys. ``keys`` is from ``finished_keys``."""
+    at = _ITEMS_AT if opcode == _LEASE else len(raw) - 8 * keys
+    try:
+        has_one_for_each_key = at >= _ITEMS_AT and _U64.unpack_from(raw, at - 8)[0] == keys
+        if not has_one_for_each_key:  # as in older versions
+            return {_U64.unpack_from(raw, len(raw) - 8)[0]: keys}
+        operations = struct.unpack_from(f"<{keys}Q", raw, at)
+    except struct.error:
+        return {}
+    if operations.count(operations[0]) == keys:
+        return {operations[0]: keys}
+    return collections.Counter(operations)
 
 
 def finished_keys(opcode: int, raw: bytes) -> int:

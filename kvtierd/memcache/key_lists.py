@@ -10,7 +10,7 @@ Every function takes a whole frame, and raises ``FramingError`` if that has anot
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
 from kvtierd.memcache import framing
@@ -22,10 +22,13 @@ HBM, DRAM, SSD = range(3)  # the media
 Entry = bytes
 # The start of an entry: size, address, rank and medium. The rest of the description changes while the blob lives.
 PLACE = struct.Struct("<QQIH")
+STATE_AT = PLACE.size  # in an entry
+READABLE = 1  # among the states
 _COUNT = struct.Struct("<Q")
 _LENGTH = struct.Struct("<I")
 _WRITE_OK = 1  # among the actions of BATCH_UPDATE
 _WRITE_FAILED = 2
+_NO_SUCH_RANK = 0xFFFF_FFFE  # one more stands for any rank
 _RESPONSE = 2  # the message id of a plain answer
 
 
@@ -38,6 +41,11 @@ class MemoryGrant(NamedTuple):
 
 def key_of(entry: Entry) -> bytes:
     return entry[BLOB_BYTES:]
+
+
+def writer_of(operation: int) -> int:
+    """The rank of the client that has numbered this operation."""
+    return operation >> 32
 
 
 def is_same_block(first: Entry, second: Entry) -> bool:
@@ -101,7 +109,9 @@ def unregister_request(sequence: int, rank: int, media: Sequence[int]) -> bytes:
 
 
 def allocated(opcode: int, request: bytes, answer: bytes) -> MemoryGrant:
-    """What the answer to ALLOC or BATCH_ALLOC grants. A key that exists already gets nothing."""
+    """What the answer to ALLOC or BATCH_ALLOC grants. A key that exists gets nothing, or layer-wise its own place."""
+    if not framing.granted_keys(opcode, answer, framing.key_count(opcode, request)):
+        return MemoryGrant([], 0)  # the answer to a call that has failed as a whole has other fields
     fields = _Fields(answer)
     if opcode == Opcode.ALLOC:
         keys = [_Fields(request).string()]
@@ -116,13 +126,43 @@ def allocated(opcode: int, request: bytes, answer: bytes) -> MemoryGrant:
             fields.numbers(kind)
         copies = [fields.blobs() for _ in range(fields.count())]
         results = fields.numbers("i")
+    fields.end(keys, copies, results)
     entries = []
-    if any(copies):
-        fields.end(keys, copies, results)
-        for key, blobs, result in zip(keys, copies, results, strict=True):
-            if result == framing.RESULT_OK:
-                entries += [blob + key for blob in blobs]
+    for key, blobs, result in zip(keys, copies, results, strict=True):
+        if result == framing.RESULT_OK:
+            entries += [blob + key for blob in blobs]
     return MemoryGrant(entries, int.from_bytes(operation, "little"))
+
+
+def without_ranks(opcode: int, sequence: int, answer: bytes, ranks: Container[int]) -> bytes:
+    """An answer that ``allocated`` has read, with an error for each key that lies in the memory of these ranks."""
+    if opcode == Opcode.ALLOC:
+        return framing.error_answer(opcode, sequence, 1)
+    fields = _Fields(answer)
+    unchanged = [_numbers(kind, fields.numbers(kind)) for kind in "HBQ"]
+    fields.numbers("B")
+    copies = [fields.blobs() for _ in range(fields.count())]
+    results = list(fields.numbers("i"))
+    for position, blobs in enumerate(copies):
+        if any(_rank_of(blob) in ranks for blob in blobs):
+            copies[position] = []
+            results[position] = framing.RESULT_NOT_LINKED
+    counts = _numbers("B", [len(blobs) for blobs in copies])
+    changed = [counts, _vector([_vector(blobs) for blobs in copies]), _numbers("i", results)]
+    return framing.encode_frame(
+        opcode, sequence, answer[framing.HEADER_BYTES : FIELDS_AT] + b"".join(unchanged + changed)
+    )
+
+
+def unwritten_part(grant: MemoryGrant, ranks: Container[int]) -> MemoryGrant:
+    """The entries in the memory of these ranks, but for keys that were readable before the grant."""
+    entries = [entry for entry in grant.entries if _rank_of(entry) in ranks and entry[STATE_AT] != READABLE]
+    return MemoryGrant(entries, grant.operation)
+
+
+def _rank_of(entry: Entry) -> int:
+    rank: int = PLACE.unpack_from(entry)[2]
+    return rank
 
 
 def copy_targets(opcode: int, request: bytes) -> list[Entry]:
@@ -145,17 +185,34 @@ def has_copied(answer: bytes, key_count: int) -> bool:
     return answer.endswith(_numbers("i", [framing.RESULT_OK] * key_count))
 
 
-def completed_writes(update: bytes) -> list[tuple[int, bytes, int]]:
-    """The rank, key and operation of each write that a BATCH_UPDATE request reports as complete."""
+def ended_writes(update: bytes) -> list[tuple[int, bytes, int, bool]]:
+    """The rank, key and operation of each write whose end a BATCH_UPDATE request reports, and whether it is complete."""
     fields = _Fields(update)
     actions = fields.numbers("B")
     keys = fields.strings()
     ranks = fields.numbers("I")
-    fields.numbers("H")  # the media
+    media = fields.numbers("H")
     operations = fields.numbers("Q")
-    fields.end(actions, keys, ranks, operations)
-    reports = zip(actions, ranks, keys, operations, strict=True)
-    return [(rank, key, operation) for action, rank, key, operation in reports if action == _WRITE_OK]
+    fields.end(actions, keys, ranks, media, operations)
+    reports = zip(actions, ranks, media, keys, operations, strict=True)
+    return [
+        (rank, key, operation, action == _WRITE_OK)
+        for action, rank, medium, key, operation in reports
+        if action in (_WRITE_OK, _WRITE_FAILED) and medium != SSD
+    ]
+
+
+def without_effect_on(update: bytes, keys: Container[bytes]) -> bytes:
+    """A BATCH_UPDATE request that names no existing rank for these keys. Its answer keeps a result for each."""
+    fields = _Fields(update)
+    fields.numbers("B")
+    reported_keys = fields.strings()
+    ranks_at = fields.at
+    ranks = [
+        _NO_SUCH_RANK if key in keys else rank
+        for key, rank in zip(reported_keys, fields.numbers("I"), strict=True)
+    ]
+    return update[:ranks_at] + _numbers("I", ranks) + update[fields.at :]
 
 
 def failed_write_request(sequence: int, grant: MemoryGrant) -> bytes:
@@ -171,15 +228,15 @@ def failed_write_request(sequence: int, grant: MemoryGrant) -> bytes:
 class _Fields:
     """Reads the fields of a frame in their order."""
 
-    __slots__ = ("_at", "_frame")
+    __slots__ = ("_frame", "at")
 
     def __init__(self, frame: bytes, at: int = FIELDS_AT) -> None:
         self._frame = frame
-        self._at = at
+        self.at = at
 
     def take(self, size_bytes: int) -> bytes:
-        start = self._at
-        self._at = end = start + size_bytes
+        start = self.at
+        self.at = end = start + size_bytes
         if end > len(self._frame):
             raise FramingError("the frame ends within a field")
         return self._frame[start:end]
@@ -194,7 +251,7 @@ class _Fields:
         # Each saved key passes here four times, so the loop makes no calls of ours.
         count = self.count()
         frame = self._frame
-        end = self._at
+        end = self.at
         strings = []
         try:
             for _ in range(count):
@@ -203,7 +260,7 @@ class _Fields:
                 strings.append(frame[start:end])
         except struct.error:
             raise FramingError("the frame ends within a field") from None
-        self.take(end - self._at)
+        self.take(end - self.at)
         return strings
 
     def blobs(self) -> list[bytes]:
@@ -217,7 +274,7 @@ class _Fields:
 
     def end(self, *vectors: Sequence[object]) -> None:
         """Checks that nothing follows, and that these vectors are equally long."""
-        if self._at != len(self._frame) or len(set(map(len, vectors))) > 1:
+        if self.at != len(self._frame) or len(set(map(len, vectors))) > 1:
             raise FramingError("the frame has other fields than expected")
 
 

@@ -4,14 +4,17 @@ import struct
 
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import BLOB_BYTES, Opcode
-from kvtierd.memcache.key_lists import PLACE, key_of
+from kvtierd.memcache.key_lists import DRAM, PLACE, READABLE, STATE_AT, key_of
 
 ADD = 0
-DRAM = 1
 
 
 def entry(key, address, size=1, rank=0, medium=DRAM):
     return PLACE.pack(size, address, rank, medium).ljust(BLOB_BYTES, b"\0") + key
+
+
+def as_readable(unwritten):
+    return unwritten[:STATE_AT] + bytes([READABLE]) + unwritten[STATE_AT + 1 :]
 
 
 def _frame(opcode, sequence, *fields):
@@ -43,6 +46,23 @@ def allocate(operation, key):
 
 def grant(operation, granted):
     return _frame(Opcode.ALLOC, operation, bytes(4), _one("40s", granted[:BLOB_BYTES]), bytes(4))
+
+
+def _vector(items):
+    return struct.pack("<Q", len(items)) + b"".join(items)
+
+
+def allocate_batch(operation, entries):
+    options = struct.pack("<QIHQI", 1, 1, DRAM, 0, 0) * len(entries)
+    keys = _vector([_string(key_of(each)) for each in entries])
+    return _frame(Opcode.BATCH_ALLOC, operation, keys, options, struct.pack("<IQQ", 0, operation, 0))
+
+
+def grant_batch(operation, entries):
+    numbers = [_vector([bytes(size_bytes)] * len(entries)) for size_bytes in (2, 1, 8)]
+    counts = _vector([b"\1"] * len(entries))
+    copies = _vector([_vector([each[:BLOB_BYTES]]) for each in entries])
+    return _frame(Opcode.BATCH_ALLOC, operation, *numbers, counts, copies, _vector([bytes(4)] * len(entries)))
 
 
 def write_ended(operation, written):

@@ -3,11 +3,15 @@
 The history must outlive masters, so it is kept on the provider's host. It travels on the provider's link, and so stays in
 order with the list's changes: to the gate as a label on each REGISTER request, and back as a *notice*, which is a frame
 that the provider never gets. An endpoint before 0.4.0 sets no label, and gets and sends no notice.
+
+A notice with a sequence number asks for a confirmation: the same frame, sent back once the record would outlast a kill of
+the endpoint. Endpoints before 0.5.0 record such a notice, but do not confirm it.
 """
 
 from __future__ import annotations
 
 import enum
+from collections.abc import Callable
 
 from kvtierd.memcache import framing
 
@@ -41,14 +45,20 @@ def label_of(frame: bytes) -> ListHistory:
     return ListHistory(frame[_LABEL_AT]) if len(frame) > _LABEL_AT else ListHistory.OUTDATED
 
 
-def notice(history: ListHistory) -> bytes:
-    return with_label(framing.encode_frame(NOTICE, 0, framing.body_start(NOTICE)), history)
+def notice(history: ListHistory, sequence: int = 0) -> bytes:
+    return with_label(framing.encode_frame(NOTICE, sequence, framing.body_start(NOTICE)), history)
 
 
 class HistoryRecorder:
-    """Keeps the history of one rank's list during one link. ``histories`` belongs to its process, and is by rank."""
+    """Keeps the history of one rank's list during one link. ``histories`` belongs to its process, and is by rank.
 
-    def __init__(self, histories: dict[int, ListHistory], rank: int) -> None:
+    ``after_saving`` calls its argument when the histories are in the state file, and never if that cannot be written.
+    """
+
+    def __init__(
+        self, histories: dict[int, ListHistory], rank: int, after_saving: Callable[[Callable[[], None]], None]
+    ) -> None:
+        self.after_saving = after_saving
         self._histories = histories
         self._rank = rank
         self._label: ListHistory | None = None

@@ -6,18 +6,22 @@ from collections.abc import Callable
 from typing import Protocol
 
 from kvtierd.endpoint.gate.history import NOTICE, HistoryRecorder, ListHistory, label_of
-from kvtierd.endpoint.gate.reuse import Side
+from kvtierd.endpoint.gate.outbox import Side
 from kvtierd.memcache import framing
-from kvtierd.memcache.framing import OPCODE_AT, Key, Opcode
+from kvtierd.memcache.framing import COPY_OPCODES, OPCODE_AT, Key, Opcode
 
 _REGISTER = int(Opcode.REGISTER)
 _UNREGISTER = int(Opcode.UNREGISTER)
 _REPLICATE = int(Opcode.REPLICATE)
 _BATCH_UPDATE = int(Opcode.BATCH_UPDATE)
-_SERVER_REQUESTS = frozenset(map(int, (Opcode.REPLICATE, Opcode.BLOB_COPY, Opcode.BATCH_BLOB_COPY)))
-# What a gate that is on needs besides REGISTER. Lookups and loads never come to it.
-_GATED_FROM_SERVER = _SERVER_REQUESTS | framing.WRITE_OPCODES
-_GATED_FROM_CLIENT = _GATED_FROM_SERVER | {_BATCH_UPDATE, int(Opcode.REMOVE_ALL)}
+_SERVER_REQUESTS = COPY_OPCODES | {_REPLICATE}
+_UNKNOWN_OPCODES = frozenset(range(256)) - set(Opcode)
+_FORWARDED_BY_GATE = frozenset({_REGISTER, _REPLICATE, _BATCH_UPDATE, NOTICE})
+# What the gate needs at all times, and what it needs besides while it is on. Lookups and loads never come to it.
+_ALWAYS_FROM_CLIENT = COPY_OPCODES | {_REGISTER}
+_ALWAYS_FROM_SERVER = COPY_OPCODES | {_REGISTER, _UNREGISTER}
+_GATED_FROM_CLIENT = framing.WRITE_OPCODES | _FORWARDED_BY_GATE | {int(Opcode.REMOVE_ALL)}
+_GATED_FROM_SERVER = framing.WRITE_OPCODES | _UNKNOWN_OPCODES | {_REPLICATE}
 
 Deliver = Callable[[Side, bytes], None]
 
@@ -27,6 +31,9 @@ class GatePort(Protocol):
 
     @property
     def on(self) -> bool: ...
+
+    @property
+    def pauses_saves(self) -> bool: ...
 
     def send(self, link: Deliver, sender: Side, frame: bytes) -> None: ...
 
@@ -63,8 +70,8 @@ class Tap:
         self._gate = gate
         self._recorder = recorder
         self.is_gated = gate is not None and gate.on
-        self.server_opcodes = {NOTICE} if gate is None else {_REGISTER, _UNREGISTER}
-        self._client_opcodes = {_REGISTER}
+        self.server_opcodes = {NOTICE} if gate is None else set(_ALWAYS_FROM_SERVER)
+        self._client_opcodes = set(_ALWAYS_FROM_CLIENT)
         if self.is_gated:
             self.server_opcodes |= _GATED_FROM_SERVER
             self._client_opcodes |= _GATED_FROM_CLIENT
@@ -83,7 +90,7 @@ class Tap:
             frame = self._recorder.label(frame)
         elif opcode == _BATCH_UPDATE:
             self._client_updates.add(_key_of(frame))
-        gate_forwards_it = self._gate is not None and opcode in (_REGISTER, _REPLICATE, _BATCH_UPDATE)
+        gate_forwards_it = self._gate is not None and opcode in _FORWARDED_BY_GATE
         if not gate_forwards_it:
             self._forward(frame)
         if self._gate is not None:
@@ -105,7 +112,8 @@ class Tap:
 
     def unanswered(self, of_link: frozenset[Key]) -> frozenset[Key]:
         """The requests that the server waits for. The link knows none that the gate holds, and also the gate's own."""
-        untapped = {(sequence, opcode) for sequence, opcode in of_link if opcode not in self.server_opcodes}
+        tapped = (_SERVER_REQUESTS | {NOTICE}) & self.server_opcodes
+        untapped = {(sequence, opcode) for sequence, opcode in of_link if opcode not in tapped}
         return frozenset(untapped | self._server_requests)
 
     def awaited(self, of_link: frozenset[Key]) -> frozenset[Key]:
@@ -136,10 +144,28 @@ class Tap:
             self._forward(frame)
         elif opcode != NOTICE:
             self._link.receive_from_tap(frame)
-        elif self._recorder is not None:
-            self._recorder.record(label_of(frame))
         else:
-            self._link.write(frame)  # for the endpoint of the client's node
+            self._take_notice(frame)
+
+    def _take_notice(self, frame: bytes) -> None:
+        """Records the notice, or passes it to the endpoint of the client's node."""
+        asks_for_confirmation, _ = _key_of(frame)
+        if self._recorder is not None:
+            self._recorder.record(label_of(frame))
+            if asks_for_confirmation:
+                self._recorder.after_saving(lambda: self._confirm_notice(frame))
+        elif asks_for_confirmation:
+            self._link.receive_from_tap(frame)  # so that the link takes the confirmation for an answer
+        else:
+            self._link.write(frame)
+
+    def _confirm_notice(self, frame: bytes) -> None:
+        if self._closed:
+            return
+        if self._gate is None:
+            self._write_to_server(frame)
+        else:
+            self._gate.send(self._deliver, Side.CLIENT, frame)
 
     def _note_update(self, request: Key) -> None:
         if request in self._client_updates:

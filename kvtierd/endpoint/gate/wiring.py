@@ -13,32 +13,49 @@ import socket
 import struct
 import time
 from collections.abc import Callable
-from typing import cast
+from typing import NamedTuple, cast
 
-from kvtierd.endpoint.gate.reuse import ReuseGate, Side
+from kvtierd.endpoint.gate.outbox import Side
+from kvtierd.endpoint.gate.reuse import ReuseGate
 from kvtierd.endpoint.gate.tap import Deliver
+from kvtierd.memcache.framing import OPCODE_AT, WRITE_OPCODES
 
 _ENVELOPE = struct.Struct("<QBI")
 
 
-class LocalGate:
-    """Runs the gate in the endpoint. ``on_doubt`` is called when the pool must not be read any more."""
+class GateSignals(NamedTuple):
+    """What the endpoint must act on; see ``ReuseGate``."""
 
-    def __init__(self, core: ReuseGate, on_doubt: Callable[[], None]) -> None:
+    doubt_reason: str = ""
+    off_reason: str = ""
+    broken_replays: int = 0
+    has_lost_leases: bool = False
+    pauses_saves: bool = False
+
+
+class LocalGate:
+    """Runs the gate in the endpoint. ``on_change`` gets the former signals, before any frame that follows the change."""
+
+    def __init__(self, core: ReuseGate, on_change: Callable[[GateSignals], None]) -> None:
         self.core = core
-        self._on_doubt = on_doubt
+        self.signals = GateSignals()
+        self._on_change = on_change
         self._flush_is_due = False
 
     @property
     def on(self) -> bool:
         return self.core.on
 
+    @property
+    def pauses_saves(self) -> bool:
+        """As last announced, so that new links agree with those that ``on_change`` has told."""
+        return self.signals.pauses_saves
+
     def send(self, link: Deliver, sender: Side, frame: bytes) -> None:
-        was_in_doubt = self.core.in_doubt
         self.core.receive(link, sender, frame, time.monotonic())
-        if self.core.in_doubt and not was_in_doubt:
-            asyncio.get_running_loop().call_soon(self._on_doubt)
-        self._flush_soon()
+        # The request of a save is only noted, and is most of what comes without an effect.
+        if sender is Side.SERVER or frame[OPCODE_AT] not in WRITE_OPCODES:
+            self._flush_soon()
 
     def close(self, link: Deliver) -> None:
         self.core.link_closed(link, time.monotonic())
@@ -52,14 +69,27 @@ class LocalGate:
         self.core.purge(time.monotonic())
         self._flush_soon()
 
+    def announce_changes(self) -> None:
+        """Calls ``on_change`` if the signals have changed."""
+        core = self.core
+        has_lost_leases = core.lost_leases.may_be_in_use
+        signals = GateSignals(
+            core.doubt_reason, core.off_reason, core.broken_replays, has_lost_leases, core.pauses_saves
+        )
+        if signals != self.signals:
+            former = self.signals
+            self.signals = signals
+            self._on_change(former)
+
     def _flush_soon(self) -> None:
         # Not at once: the caller is in the middle of a link's step, and a frame may be for that link.
-        if self.core.outbox and not self._flush_is_due:
+        if not self._flush_is_due:
             self._flush_is_due = True
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
         self._flush_is_due = False
+        self.announce_changes()
         while self.core.outbox:
             link, receiver, frame = self.core.outbox.popleft()
             cast("Deliver", link)(receiver, frame)
@@ -115,6 +145,7 @@ class RemoteGate(_GateSocket):
     def __init__(self, on_lost: Callable[[], None]) -> None:
         super().__init__()
         self.on = False
+        self.pauses_saves = False
         self._on_lost = on_lost
         self._numbers: dict[Deliver, int] = {}
         self._next_numbers = itertools.count()

@@ -9,13 +9,14 @@ Connections are named by a number. To the relay::
     refuse NUMBER REPLY
     drop NUMBERS
     mode MODE
+    pause-saves PAUSED
     report                    only to a process
 
 To the endpoint::
 
     hello NUMBER HELLO NAMES  the DNS names of the verified certificate
     refused NUMBER REASON
-    closed NUMBER BYTES_FROM BYTES_TO   the last message about every connection
+    closed NUMBER BYTES_FROM BYTES_TO COPYING_UNTIL   the last message about every connection
     backend-lost
     report REPORT             also acknowledges every message before the request
 """
@@ -30,7 +31,7 @@ from collections.abc import Callable
 from typing import Any
 
 # After an upgrade, an endpoint that still runs starts the new version's relays. Raise this when messages change.
-CHANNEL_VERSION = 3
+CHANNEL_VERSION = 4
 # A longer message ends the channel. ``inbound`` splits the numbers of a "drop" to stay below this.
 MAX_MESSAGE_BYTES = 200 * 1024
 Message = list[Any]  # a socket is the last item, and belongs to the receiver

@@ -17,8 +17,17 @@ import struct
 from kvtierd.endpoint.clients import ClientProcess, ClientTraffic
 from kvtierd.endpoint.relay.actions import HIT_LIFE_SECONDS
 from kvtierd.endpoint.relay.in_flight import MAX_IN_FLIGHT, InFlightRequests
+from kvtierd.endpoint.relay.open_copies import OpenCopies
 from kvtierd.memcache import framing
-from kvtierd.memcache.framing import DATA_OPCODES, LOOKUP_OPCODES, READ_OPCODES, WRITE_OPCODES, Key, Opcode
+from kvtierd.memcache.framing import (
+    COPY_OPCODES,
+    DATA_OPCODES,
+    LOOKUP_OPCODES,
+    READ_OPCODES,
+    WRITE_OPCODES,
+    Key,
+    Opcode,
+)
 
 MAX_BATCH_FRAMES = 256
 MAX_BATCH_BYTES = 128 * 1024
@@ -32,6 +41,7 @@ SERVER_TO_CLIENT = 3
 
 ACCESS_TIME = struct.Struct("<d")  # before each frame in the access log
 _LOGGED_OPCODES = LOOKUP_OPCODES | READ_OPCODES | WRITE_OPCODES | {int(Opcode.REMOVE_ALL)}
+_GRANTING_OPCODES = READ_OPCODES | WRITE_OPCODES
 _REGISTER = int(Opcode.REGISTER)
 _BATCH_QUERY = int(Opcode.BATCH_QUERY)
 _LEASE = int(Opcode.BATCH_UPDATE_LEASE)
@@ -45,10 +55,12 @@ class LinkActivity:
     forwarded_at: float  # when the last request went to the server
     requests: InFlightRequests = dataclasses.field(default_factory=InFlightRequests)
     server_requests: set[Key] = dataclasses.field(default_factory=set)  # that the client has not answered
-    begun_keys: int = 0  # of puts, gets and leases that the client has not completed
-    reading_keys: int = 0  # those of them that are loaded
+    copies: OpenCopies = dataclasses.field(default_factory=OpenCopies)
+    requested_copies: dict[Key, tuple[int, bool]] = dataclasses.field(
+        default_factory=dict
+    )  # of those in flight
+    reading_keys: int = 0  # of the loads that the client has not completed
     loaded_at: float = -math.inf  # when a load was last granted or completed
-    layerwise_at: float = -math.inf  # when the last layer-wise save or load began
     hit_at: float = -math.inf  # when a lookup last found a key, which a read may follow
     read_at: float = -math.inf  # when the last read went to the server
     queried_at: float = -math.inf  # when the client last made the lookup of a layer-wise engine
@@ -119,6 +131,8 @@ class FrameAccounting:
                     _account_answer(activity, traffic, request, frame, key_count, at)
                 elif len(server_requests) < MAX_IN_FLIGHT:
                     server_requests.add(request)
+                    if opcode in COPY_OPCODES:
+                        activity.copies.begin(-sequence, 1, at)  # negative, unlike the client's operations
                 continue
 
             # The client answers the server.
@@ -127,6 +141,8 @@ class FrameAccounting:
                 server_requests.discard(request)
                 if opcode == Opcode.REPLICATE:
                     activity.replicated_at = at
+                elif opcode in COPY_OPCODES:
+                    activity.copies.end(-sequence, 1)
                 continue
 
             # The client makes a request. It counts even if the endpoint answers it.
@@ -139,6 +155,7 @@ class FrameAccounting:
             # The request goes to the server.
             if not in_flight:
                 activity.busy_since = at
+                activity.requested_copies.clear()  # of requests that were given up
             activity.forwarded_at = at
             in_flight[request] = key_count
             if framing.is_part_of_load(opcode, frame, has_rank=has_rank):
@@ -152,9 +169,9 @@ class FrameAccounting:
                 activity.last_register = request
             elif opcode == _REGISTER:
                 activity.registering_at = at
-            if framing.begins_layerwise_copy(opcode, frame):
-                activity.layerwise_at = at
-                traffic.layerwise = True
+            if opcode in _GRANTING_OPCODES and key_count:
+                _, is_layerwise = activity.requested_copies[request] = framing.requested_copy(opcode, frame)
+                traffic.layerwise |= is_layerwise
             if log_accesses is not None and opcode in _LOGGED_OPCODES:
                 accesses += (ACCESS_TIME.pack(at), frame)
 
@@ -199,9 +216,12 @@ def _account_request(
         activity.queried_at = at
         traffic.queries = True
     finished_keys = framing.finished_keys(opcode, frame)
-    # A copy that began on the client's previous link may finish on this one, which has not counted it.
-    activity.begun_keys = max(0, activity.begun_keys - finished_keys)
-    if finished_keys and framing.finishes_read(opcode, frame):
+    if not finished_keys:
+        return
+    for operation, keys in framing.finished_operations(opcode, frame, finished_keys).items():
+        activity.copies.end(operation, keys)
+    if framing.finishes_read(opcode, frame):
+        # A load that began on the client's previous link may finish on this one, which has not counted it.
         activity.reading_keys = max(0, activity.reading_keys - finished_keys)
         activity.loaded_at = at
 
@@ -244,7 +264,9 @@ def _account_answer(
         traffic.last_found_keys -= queried_before_lease
         traffic.last_leased_keys = granted_keys
 
-    activity.begun_keys += granted_keys
+    operation, is_layerwise = activity.requested_copies.pop(request, (0, False))
+    if granted_keys:
+        activity.copies.begin(operation, granted_keys, at, is_layerwise=is_layerwise)
     if counters.lookup_hits > hits_before:
         activity.hit_at = at
     if request == activity.last_lookup:

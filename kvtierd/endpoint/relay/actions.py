@@ -5,8 +5,6 @@ from __future__ import annotations
 import dataclasses
 import enum
 
-from kvtierd.endpoint.gate.reuse import LAYERWISE_SECONDS
-
 # An engine loads the keys that a lookup has found in one of its next steps, or never. So a drain waits this long:
 LOAD_SECONDS = 2.0  # after the last load, for those of other ranks and of the next step
 LATE_LOAD_SECONDS = 5.0  # after a hit that no load has followed
@@ -92,7 +90,6 @@ class LinkTimes:
     # After this much silence the connection is given up. A registration may take seconds.
     registration_silence: float = 10.0
     load_wait: float = LOAD_WAIT_SECONDS
-    layerwise: float = LAYERWISE_SECONDS
     hold: float = 0.08  # longest time a request is held in quiesce: a miss costs less than a wait
     reconnect: float = 0.02  # from FIN until the next link can answer
     next_call: float = 0.04  # how long a caller that was answered with a miss may take to call again

@@ -47,6 +47,7 @@ class MetaConnection(ClientConnection):
         """
         self.link = link
         self.server = server
+        link.saves_paused = gate is not None and gate.pauses_saves
         if server is not None:
             self._tap = Tap(self, server.write, gate, recorder)
             link.divert(self._tap.server_opcodes, self._tap.from_server, must_parse=self._tap.is_gated)

@@ -31,8 +31,8 @@ that never gets out, and then waits 60 s (seen in 3 of 4 runs with four busy thr
 
 **The client is layer-wise.** A cut takes two more precautions:
 
-- A save or load copies for a whole forward pass without a frame. An ORPHAN is not cut meanwhile, since the next
-  server would give that memory to others as soon as all survivors are back.
+- A save or load copies for a whole forward pass without a frame. An ORPHAN is not cut meanwhile, since the end
+  of the copy would fail while the client has no link.
 - Step 5 can only answer with an error, since the kind of the request is unknown, and that ends a layer-wise engine.
   So if a lookup is likely to come, the FIN waits until it is held. A stopping endpoint does the same, and leaves the
   answer to its successor in the state file.
@@ -94,6 +94,7 @@ class Link:
         self.state = LinkState.RELAY if connected else LinkState.ORPHAN
         self.plain_reason = ""
         self.silent = False  # the server has said nothing for too long
+        self.saves_paused = False  # they get misses; see ``gate.lost_leases``
         self._accounting = FrameAccounting(client, now)
         # Shortcuts for the hot path. Reading ``client.counters`` or ``_requests`` ends the accounting's batch,
         # which is needless for byte counts and abandoned requests: no batch changes them.
@@ -168,16 +169,14 @@ class Link:
         return bool(self._requests or self.client.carried_requests) or self.silent or has_gaps
 
     @property
-    def unfinished(self) -> bool:
-        """The client may be copying KV right now: it has not completed a put, a get or a request of the server."""
-        activity = self._accounting.activity
-        return activity.begun_keys > 0 or bool(activity.server_requests)
+    def copying_until(self) -> float:
+        """Until when at the latest a save or load goes on; in the past if there is none."""
+        return self._accounting.activity.copies.until()
 
     @property
-    def copying_until(self) -> float:
-        """Until when at the latest a layer-wise save or load goes on; in the past if there is none."""
-        activity = self._accounting.activity
-        return activity.layerwise_at + self._times.layerwise if activity.begun_keys else -math.inf
+    def layerwise_until(self) -> float:
+        """Like ``copying_until``, for layer-wise saves and loads."""
+        return self._accounting.activity.copies.until(only_layerwise=True)
 
     @property
     def activity(self) -> LinkActivity:
@@ -244,7 +243,9 @@ class Link:
         """Whether every frame passes unchanged, whatever it and the open batch contain."""
         if self.state is not _RELAY or self._mode is not _SERVE or self._replication_replies is not None:
             return False
-        return not (self.silent or self._abandoned or self._accounting.near_limit or self.process.ranks_stale)
+        if self.silent or self.saves_paused:
+            return False
+        return not (self._abandoned or self._accounting.near_limit or self.process.ranks_stale)
 
     # -- events ----------------------------------------------------------------------------------
 
@@ -365,7 +366,7 @@ class Link:
             self._enter(LinkState.CLOSED, now)
             return [DropServer(), CloseClient()]
         keeps_connection = self.client.left and not shutdown
-        is_busy = now < max(self.copying_until, self._stays_until)
+        is_busy = now < max(self.layerwise_until, self._stays_until)
         if self.state is LinkState.ORPHAN and not shutdown and is_busy:
             self._cut_due = True
         elif self.state in (LinkState.RELAY, LinkState.ORPHAN) and not keeps_connection:
@@ -498,7 +499,8 @@ class Link:
         mode_holds = self._mode is Mode.HOLD or (self._mode is Mode.QUIESCE and self._has_server)
         if mode_holds or self.state is LinkState.HOLDING:
             return self._hold(frame, key_count, now)
-        if self._mode is Mode.DRAIN and self._begins_work(frame, now):
+        is_paused_save = self.saves_paused and frame.opcode in framing.WRITE_OPCODES
+        if is_paused_save or (self._mode is Mode.DRAIN and self._begins_work(frame, now)):
             return [self._send_answer(miss(frame, key_count))]
         if self._relays_data:
             return self._forward(frame, key_count, now)
@@ -518,7 +520,7 @@ class Link:
         """
         if frame.opcode == _BATCH_QUERY and self.client.has_rank:
             activity = self._accounting.activity
-            loading = activity.hit_at > activity.read_at or now < self.copying_until
+            loading = activity.hit_at > activity.read_at or now < self.layerwise_until
             hit_during_drain = activity.hit_at > self._mode_since
             earlier_hits_had_time = now > self._mode_since + LOAD_SECONDS
             return not loading and hit_during_drain and earlier_hits_had_time

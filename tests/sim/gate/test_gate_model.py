@@ -1,12 +1,17 @@
 """No order of steps and faults makes a key point at wrong bytes, and each rule of the gate is needed for that."""
 
+import collections
 import inspect
 import os
 import textwrap
 
 import pytest
 
+from kvtierd.endpoint.gate import grants
+from kvtierd.endpoint.gate.grants import Grants
+from kvtierd.endpoint.gate.lost_leases import LostLeases
 from kvtierd.endpoint.gate.owner import Owner
+from kvtierd.endpoint.gate.provider import Provider
 from kvtierd.endpoint.gate.reuse import ReuseGate
 from tests.sim.gate.world import World
 
@@ -14,7 +19,11 @@ RUNS = int(os.environ.get("GATE_RUNS") or 1000)
 MAX_RUNS_FOR_A_MUTANT = 4000
 
 MUTANTS = {
-    "grants are not held": (ReuseGate._decide, "provider.owner.paid < due", "False"),
+    "grants are not held": (grants._must_wait, "provider.owner.paid >= due", "True"),
+    "a list is outdated before that is saved": (grants._must_wait, "not provider.is_known_outdated", "False"),
+    "an earlier confirmation counts": (Provider.notice_confirmed, "sequence == self._awaited_notice", "True"),
+    "a trusted list stays known as outdated": (Provider.trust, "self.is_known_outdated = False", "pass"),
+    "a block is overwritten on its way to an SSD": (Owner.is_adding_within, "rank == added_rank", "False"),
     "late additions pass": (Owner.begin_change, "return False", "return True"),
     "an unfinished write is listed": (Owner.begin_change, " and address not in self._writing", ""),
     "a key that is added again loses its claim": (
@@ -30,27 +39,62 @@ MUTANTS = {
         "return self._rebuilding and",
         "return True or",
     ),
-    "a discarded list is not erased": (
-        ReuseGate._accept_entries,
-        "debts.extend(entries)",
-        "debts.extend([])",
+    "a discarded list is not erased": (ReuseGate._replay, "debts.extend(entries)", "debts.extend([])"),
+    "a list is trusted before it is erased": (Provider.send_next_change, "not owner.debts and ", ""),
+    "two changes are under way": (Provider.send_next_change, " or self._change is not None", ""),
+    "a purge leaves the lists": (ReuseGate.purge, "provider.distrust()", "pass"),
+    "a broken replay stays in the index": (ReuseGate._connect, "registration.media", "()"),
+    "a grant outlives its mount": (Grants._find_owner, " and asked_at >= provider.mounted_at", ""),
+    "a held grant outlives its mount": (
+        Grants._release,
+        "self._providers.get(provider.rank) is not provider",
+        "False",
     ),
-    "a list is trusted before it is erased": (ReuseGate._send_next_change, "not owner.debts and ", ""),
-    "a purge leaves the lists": (ReuseGate.purge, "self._distrust(provider)", "pass"),
-    "a grant outlives its mount": (ReuseGate._is_writable, " and is_of_this_link", ""),
-    "a write outlives its mount": (ReuseGate._is_writable, " and earlier_writes_ended", ""),
-    "two changes are under way": (ReuseGate._send_next_change, " or provider.change is not None", ""),
+    "a save slips through the pause": (ReuseGate._begin_replay, "self.lost_leases.may_be_in_use", "False"),
+    "a new provider does not wait": (
+        ReuseGate._drop,
+        "self.lost_leases.record_loss(now + UNMOUNT_SECONDS)",
+        "pass",
+    ),
+    "a provider returns under open loads": (
+        ReuseGate._begin_replay,
+        "if has_returned_to_same_server",
+        "if False",
+    ),
+    "open copies are not waited for": (LostLeases.review, " and copying_since > self._lost_at", ""),
+    "a closed link's copies are forgotten": (
+        LostLeases.record_closed_link,
+        ", copying_until)",
+        ", -math.inf)",
+    ),
+    "a new endpoint assumes no copies": (LostLeases.record_takeover, "now + LEASE_SECONDS", "now"),
+    "a late save goes unnoticed": (
+        ReuseGate._end_writes,
+        "has_lost_lease and not provider.is_paused",
+        "False",
+    ),
+    "a first save completes a second": (ReuseGate._end_writes, "if superseded_keys else", "if False else"),
+    "a gate turns off and leaves the lists": (ReuseGate._turn_off, "provider.stop_guarding()", "pass"),
+    "a gate that has turned off holds no grant": (ReuseGate._hold_unread, "p.owner.debts or ", ""),
 }
 
 
 def test_no_key_points_at_wrong_bytes_and_keys_outlive_faults():
-    kept = 0
+    counts = collections.Counter()
     for seed in range(RUNS):
         world = World(seed)
         assert world.run() is None, f"seed {seed}"
         assert not world.gate.in_doubt, f"seed {seed}"
-        kept += world.kept
-    assert kept > RUNS / 10
+        counts += world.counts
+    reached = ("kept", "saves across a break", "loads across a break", "outdated lists", "late saves")
+    assert min(counts[name] for name in reached) > RUNS / 100, counts
+
+
+def finds_wrong_bytes(seed):
+    try:
+        return World(seed).run()
+    except KeyError:  # a mutant may break the gate's tables first, which shows no harm
+        return None
 
 
 @pytest.mark.parametrize("name", MUTANTS)
@@ -62,4 +106,4 @@ def test_the_model_notices_a_mutant(name, monkeypatch):
     exec(source.replace(old, new), names)
     monkeypatch.setattr(method, "__code__", names[method.__name__].__code__)
 
-    assert any(World(seed).run() for seed in range(MAX_RUNS_FOR_A_MUTANT))
+    assert any(map(finds_wrong_bytes, range(MAX_RUNS_FOR_A_MUTANT)))

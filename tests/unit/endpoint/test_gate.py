@@ -1,13 +1,18 @@
 """The reuse gate's decisions one by one. tests/sim/gate holds its safety under all orders."""
 
+import math
 import random
 from unittest.mock import Mock
 
 import pytest
 
 from kvtierd.endpoint.gate import ranges
-from kvtierd.endpoint.gate.history import NOTICE, HistoryRecorder, ListHistory, label_of, with_label
-from kvtierd.endpoint.gate.reuse import CHANGE_WAIT_SECONDS, GRANT_WAIT_SECONDS, ReuseGate, Side
+from kvtierd.endpoint.gate.grants import RECORD_WAIT_SECONDS, REMOVAL_WAIT_SECONDS
+from kvtierd.endpoint.gate.history import NOTICE, HistoryRecorder, ListHistory, label_of, notice, with_label
+from kvtierd.endpoint.gate.lost_leases import LEASE_SECONDS
+from kvtierd.endpoint.gate.outbox import Side
+from kvtierd.endpoint.gate.provider import CHANGE_WAIT_SECONDS
+from kvtierd.endpoint.gate.reuse import UNMOUNT_SECONDS, ReuseGate
 from kvtierd.endpoint.gate.tap import Tap
 from kvtierd.memcache import framing, key_lists
 from kvtierd.memcache.framing import OPCODE_AT, Opcode
@@ -36,28 +41,40 @@ class GateDriver:
             self.gate.outbox.remove(item)
         return [frame for _, _, frame in sent]
 
-    def wait(self, seconds):
+    def wait(self, seconds, copying_since=math.inf):
         self.now += seconds
+        self.gate.review_copies(copying_since=copying_since, seen_at=self.now, now=self.now)
         self.gate.tick(self.now)
 
-    def replay(self, entries, history=ListHistory.GATED):
+    def replay(self, entries, history=ListHistory.GATED, *, link="provider", rank=0, copying_since=math.inf):
         """Connects the provider anew, and returns the entries that reach the MetaService."""
-        self.gate.link_closed("provider", self.now)
-        self.receive("provider", Side.CLIENT, with_label(frames.register(1, entries), history))
-        self.unregister()
-        self.receive("provider", Side.CLIENT, with_label(frames.register(2), history))
-        self.receive("provider", Side.SERVER, frames.success(Opcode.REGISTER, 2))
-        passed = self.take("provider", Side.SERVER, Opcode.REGISTER)
-        assert passed[-1] == frames.register(2)
+        self.gate.link_closed(link, self.now)
+        self.receive(link, Side.CLIENT, with_label(frames.register(1, entries, rank), history))
+        self.unregister(link)
+        self.receive(link, Side.CLIENT, with_label(frames.register(2, rank=rank), history))
+        self.receive(link, Side.SERVER, frames.success(Opcode.REGISTER, 2))
+        passed = self.take(link, Side.SERVER, Opcode.REGISTER)
+        assert passed[-1] == frames.register(2, rank=rank)
+        self.wait(UNMOUNT_SECONDS, copying_since)
         return [entry for request in passed for entry in key_lists.replayed_entries(request)]
 
-    def unregister(self):
+    def unregister(self, link="provider"):
         """The MetaService answers the gate's request to drop the rank, before which it has got no key."""
-        assert not self.take("provider", Side.SERVER, Opcode.REGISTER)
-        (request,) = self.take("provider", Side.SERVER, Opcode.UNREGISTER)
+        assert not self.take(link, Side.SERVER, Opcode.REGISTER)
+        (request,) = self.take(link, Side.SERVER, Opcode.UNREGISTER)
         self.receive(
-            "provider", Side.SERVER, frames.success(Opcode.UNREGISTER, framing.HEADER.unpack_from(request)[3])
+            link, Side.SERVER, frames.success(Opcode.UNREGISTER, framing.HEADER.unpack_from(request)[3])
         )
+
+    def confirm_notice(self):
+        """The provider's endpoint confirms the last notice."""
+        self.receive("provider", Side.CLIENT, self.take("provider", Side.CLIENT, NOTICE)[-1])
+
+    def end_write(self, operation, entry):
+        """Returns whether the MetaService hears of the write as it was reported."""
+        report = frames.write_ended(operation, entry)
+        self.receive("writer", Side.CLIENT, report)
+        return self.take("writer", Side.SERVER, Opcode.BATCH_UPDATE) == [report]
 
     def allocate(self, operation, entry):
         self.receive("writer", Side.CLIENT, frames.allocate(operation, key_lists.key_of(entry)))
@@ -101,13 +118,110 @@ def test_only_a_grant_of_listed_memory_waits_for_its_owner(driver):
     assert driver.take("provider", Side.SERVER, Opcode.REPLICATE) == []
 
 
-def test_a_silent_owner_costs_saves_and_only_the_first_waits(driver):
+def test_a_slow_owner_costs_no_save_once_its_endpoint_has_recorded_the_list_as_outdated(driver):
     driver.allocate(1, NEW)
-    driver.wait(GRANT_WAIT_SECONDS)
-    driver.allocate(2, NEW)
+    driver.wait(REMOVAL_WAIT_SECONDS)
+    assert driver.grants() == []
+    driver.confirm_notice()
+    driver.allocate(2, frames.entry(b"next", 0))
+    assert driver.grants() == [True, True]
+    assert driver.gate.as_dict()["outdated_lists"] == 1
 
-    assert driver.grants() == [False, False]
-    assert len(driver.take("writer", Side.SERVER, Opcode.BATCH_UPDATE)) == 2
+    assert driver.confirm() == [(REMOVE, OLD)]
+    assert driver.notices() == [ListHistory.GATED]
+    assert driver.gate.as_dict()["outdated_lists"] == 0
+
+
+def test_a_silent_host_costs_only_the_new_keys_in_its_own_memory(driver):
+    other = frames.entry(b"other", 0, rank=1)
+    driver.replay([frames.entry(b"listed", 9, rank=1)], link="healthy", rank=1)
+    batch = [NEW, other, frames.as_readable(ELSEWHERE)]
+    request = frames.allocate_batch(1, batch)
+    driver.receive("writer", Side.CLIENT, request)
+    driver.receive("writer", Side.SERVER, frames.grant_batch(1, batch))
+    driver.wait(REMOVAL_WAIT_SECONDS)
+    driver.wait(RECORD_WAIT_SECONDS)
+
+    (answer,) = driver.take("writer", Side.CLIENT, Opcode.BATCH_ALLOC)
+    assert key_lists.allocated(Opcode.BATCH_ALLOC, request, answer).entries == [other]
+    (failure,) = driver.take("writer", Side.SERVER, Opcode.BATCH_UPDATE)
+    assert key_lists.ended_writes(failure) == [(0, b"new", 1, False)], (
+        "a failure would remove the readable key"
+    )
+    assert driver.gate.counters.refused_saves == 1
+
+
+def test_a_block_that_is_saved_twice_stays_in_its_list(driver):
+    driver.allocate(1, frames.as_readable(OLD))
+    assert driver.grants() == [True]
+    assert driver.end_write(1, OLD)
+    assert not driver.take("provider", Side.CLIENT, Opcode.REPLICATE)
+
+
+@pytest.mark.parametrize("first_to_end", [1, 2])
+def test_either_of_two_writers_completes_a_block(driver, first_to_end):
+    driver.allocate(1, ELSEWHERE)
+    driver.allocate(2, ELSEWHERE)
+    assert driver.end_write(first_to_end, ELSEWHERE)
+    driver.add(ELSEWHERE)
+    assert driver.confirm() == [(frames.ADD, ELSEWHERE)]
+    assert driver.end_write(3 - first_to_end, ELSEWHERE)
+    assert not driver.gate.in_doubt
+
+
+def test_the_end_of_an_evicted_save_does_not_complete_the_keys_next_save(driver):
+    second_place = frames.entry(b"elsewhere", 6)
+    driver.allocate(1, ELSEWHERE)
+    driver.allocate(2, second_place)
+    assert not driver.end_write(1, ELSEWHERE)
+    assert driver.end_write(2, second_place)
+
+
+@pytest.mark.parametrize("on", [True, False])
+def test_saves_and_reads_from_an_ssd_pause_while_a_copy_from_before_a_break_is_open(on):
+    driver = GateDriver(on=on, discards=False)
+    driver.replay([OLD])
+    assert not driver.gate.pauses_saves
+    granted_at = driver.now
+    driver.replay([OLD], copying_since=granted_at)
+    driver.receive("provider", Side.SERVER, frames.read_from_ssd(9, ELSEWHERE))
+    driver.wait(LEASE_SECONDS - 1, granted_at)
+    assert driver.gate.pauses_saves
+    assert not driver.take("provider", Side.CLIENT, Opcode.BATCH_BLOB_COPY)
+
+    driver.wait(0.01, copying_since=driver.now)  # only a later copy is open
+
+    assert not driver.gate.pauses_saves
+    assert driver.take("provider", Side.CLIENT, Opcode.BATCH_BLOB_COPY)
+
+
+@pytest.mark.parametrize(("seconds", "is_late"), [(LEASE_SECONDS - 1, False), (LEASE_SECONDS, True)])
+def test_a_save_that_ends_after_the_pause_puts_the_pool_in_doubt(driver, seconds, is_late):
+    driver.allocate(1, ELSEWHERE)
+    driver.gate.lost_leases.record_closed_link(driver.now + LEASE_SECONDS)
+    driver.replay([OLD])
+    driver.wait(seconds)
+    driver.notices()
+    driver.end_write(1, ELSEWHERE)
+    assert driver.gate.in_doubt == is_late
+    assert (ListHistory.OUTDATED in driver.notices()) == is_late
+
+
+def test_a_save_whose_memory_was_granted_again_puts_the_pool_in_doubt(driver):
+    driver.allocate(1, ELSEWHERE)
+    driver.allocate(2, frames.entry(b"next", 5))
+    driver.end_write(1, ELSEWHERE)
+    assert driver.gate.in_doubt
+
+
+@pytest.mark.parametrize("is_complete", [True, False])
+def test_a_replay_that_breaks_off_is_reported(driver, is_complete):
+    if not is_complete:
+        driver.receive("next link", Side.CLIENT, with_label(frames.register(1, [OLD]), ListHistory.GATED))
+        driver.unregister("next link")
+    driver.gate.link_closed("provider" if is_complete else "next link", driver.now)
+    assert driver.gate.broken_replays == (not is_complete)
+    assert driver.gate.as_dict()["ranks"] == []
 
 
 def test_a_grant_is_refused_when_its_owner_leaves(driver):
@@ -126,8 +240,11 @@ def test_the_metaservice_gets_one_answer_to_each_change_even_from_a_silent_owner
     assert driver.take("provider", Side.SERVER, Opcode.REPLICATE) == errors
 
 
-def test_a_read_from_an_ssd_waits_like_a_save(driver):
+def test_a_read_from_an_ssd_waits_for_its_owner_and_is_never_refused(driver):
     driver.receive("provider", Side.SERVER, frames.read_from_ssd(9, NEW))
+    for _ in range(20):
+        driver.wait(1.0)
+    assert driver.take("provider", Side.SERVER, Opcode.BATCH_BLOB_COPY) == []
     assert driver.take("provider", Side.CLIENT, Opcode.BATCH_BLOB_COPY) == []
     assert driver.confirm() == [(REMOVE, OLD)]
     assert driver.take("provider", Side.CLIENT, Opcode.BATCH_BLOB_COPY) == [frames.read_from_ssd(9, NEW)]
@@ -210,18 +327,50 @@ def test_a_list_that_overlaps_itself_puts_the_pool_in_doubt_until_a_purge():
     assert not driver.gate.in_doubt
 
 
-def test_what_cannot_be_read_does_not_pass(driver):
-    driver.receive("writer", Side.CLIENT, frames.allocate(1, b"new"))
-    driver.receive("writer", Side.SERVER, frames.grant(1, ELSEWHERE) + bytes(8))
-    assert driver.grants() == [False]
+UNREADABLE = {
+    "grant": frames.grant(1, ELSEWHERE) + bytes(8),
+    "change": key_lists.replicate_request(5, [(frames.ADD, NEW)])[:-8],
+    "copy": frames.read_from_ssd(9, NEW) + bytes(8),
+    "opcode": framing.encode_frame(31, 1, bytes(8)),
+}
 
-    driver.receive("provider", Side.SERVER, key_lists.replicate_request(5, [(frames.ADD, NEW)])[:-8])
-    assert driver.take("provider", Side.CLIENT, Opcode.REPLICATE) == []
+
+@pytest.mark.parametrize("kind", UNREADABLE)
+def test_a_frame_that_cannot_be_read_turns_the_gate_off_and_saves_go_on(driver, kind):
+    frame = UNREADABLE[kind]
+    driver.receive("provider", Side.CLIENT, frames.allocate(1, b"new"))
+    driver.receive("provider", Side.SERVER, frame)
+    status = driver.gate.as_dict()
+    assert not status["on"]
+    assert str(frame[OPCODE_AT]) in status["off_reason"]
+
+    driver.allocate(2, NEW)
+    driver.wait(REMOVAL_WAIT_SECONDS)
+    assert driver.grants() == [], "a kill of the provider's endpoint would bring the list back as gated"
+    driver.confirm_notice()
+    driver.allocate(3, NEW)
+
+    assert driver.grants() == [True, True]
+    assert driver.take("provider", Side.CLIENT, frame[OPCODE_AT]) == [frame]
+    assert driver.replay([OLD]) == []
+
+
+def test_a_notice_is_confirmed_only_when_it_is_saved():
+    histories = {0: ListHistory.GATED}
+    after_saving = Mock()
+    to_server = Mock()
+    tap = Tap(Mock(), to_server, None, HistoryRecorder(histories, 0, after_saving))
+    tap.from_server(notice(ListHistory.OUTDATED, 7))
+    assert histories == {0: ListHistory.OUTDATED}
+    to_server.assert_not_called()
+    (saved,) = after_saving.call_args.args
+    saved()
+    to_server.assert_called_once_with(notice(ListHistory.OUTDATED, 7))
 
 
 def test_a_master_that_says_nothing_counts_as_one_without_a_gate():
     histories = {0: ListHistory.GATED}
-    recorder = HistoryRecorder(histories, 0)
+    recorder = HistoryRecorder(histories, 0, Mock())
     assert label_of(recorder.label(frames.register(1, [OLD]))) is ListHistory.GATED
     assert histories == {0: ListHistory.UNGATED}
 
@@ -242,7 +391,8 @@ def test_a_tap_hides_the_gates_own_requests_and_knows_what_the_server_waits_for(
 
 
 def test_the_metaservice_hears_of_a_writes_end_only_after_the_gate(driver):
-    report = frames.write_ended(1, NEW)
+    driver.allocate(1, ELSEWHERE)
+    report = frames.write_ended(1, ELSEWHERE)
     to_server = Mock()
     port = Mock(on=True)
     tap = Tap(Mock(), to_server, port, None)

@@ -115,7 +115,7 @@ def test_a_delayed_reply_reaches_the_server(event):
     link, reply = link_in(Mode.SERVE), framing.error_answer(Opcode.REPLICATE, 9, 0, 0)
     link.delay_replication()
     link.server_data(framing.encode_frame(Opcode.REPLICATE, 9, bytes(8)), 0.0)
-    assert link.unfinished
+    assert link.owes_replication
     assert link.client_data(reply + exist(1), 0.0) == [SendServer(exist(1))]
     assert link.replication_delayed
     assert event(link)[0] == SendServer(reply)

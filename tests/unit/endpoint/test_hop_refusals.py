@@ -32,6 +32,7 @@ async def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterat
     node.launch()
     await node.until(lambda s: s["inbound"]["listen_error"] == "")
     await node.control.set_target(cluster.local, epoch=3)
+    await node.control.release(serve=True)  # as after a switchover, or new clients would wait for old copies
     await node.control.admit("all")
     await node.until(lambda s: s["backend"]["reachable"])
     yield cluster

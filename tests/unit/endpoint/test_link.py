@@ -8,7 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvtierd.endpoint.activity import summarize
 from kvtierd.endpoint.clients import ClientProcess, Identity
+from kvtierd.endpoint.gate.lost_leases import LEASE_SECONDS
 from kvtierd.endpoint.relay.link import (
     Action,
     CloseClient,
@@ -24,6 +26,7 @@ from kvtierd.endpoint.relay.link import (
 )
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import FrameDecoder, Opcode
+from tests.support import list_frames as frames
 
 TIMES = LinkTimes(silence=1.0)
 
@@ -74,21 +77,35 @@ def test_a_call_passes_and_is_counted() -> None:
     assert counters.synthetic_answers == 0
 
 
-def test_a_put_is_unfinished_until_it_is_reported_done() -> None:
+def test_a_save_is_open_from_its_grant_until_each_key_is_reported() -> None:
     link = make()
-    link.client_data(request(Opcode.BATCH_ALLOC, 1, ("a", "b", "c")), 1.0)
-    assert not link.unfinished  # no room was given yet
-    granted = struct.pack("<hhI3i", 0, int(Opcode.BATCH_ALLOC), 0, 0, framing.RESULT_NOT_FOUND, 0)
-    link.server_data(framing.encode_frame(Opcode.BATCH_ALLOC, 1, granted), 1.1)
-    assert link.unfinished
-    prefix = struct.pack("<hhI", 0, int(Opcode.BATCH_UPDATE), 0)
-    for sequence, done in ((2, 1), (3, 1)):
-        assert link.unfinished
-        body = prefix + struct.pack("<Q", done) + b"\0" * 40
-        link.client_data(framing.encode_frame(Opcode.BATCH_UPDATE, sequence, body), 1.2)
-        assert link.in_flight  # which a quiesce waits for too
-        link.server_data(framing.encode_frame(Opcode.BATCH_UPDATE, sequence, prefix), 1.3)
-    assert not link.unfinished
+    entries = [frames.entry(b"a", 0), frames.entry(b"b", 1)]
+    link.client_data(frames.allocate_batch(7, entries), 1.0)
+    assert link.copying_until < 0  # no room was given yet
+    link.server_data(frames.grant_batch(7, entries), 1.5)
+    for entry in entries:
+        link.client_data(frames.write_ended(6, entry), 2.0)  # of a save from the client's previous link
+        assert link.copying_until == 1.5 + LEASE_SECONDS
+        assert not summarize([link], 9.0)._replace(in_flight=0).is_quiet(0.0, 0.5, 0.3)
+        link.client_data(frames.write_ended(7, entry), 2.0)
+    assert link.copying_until < 0
+    assert summarize([link], 9.0)._replace(in_flight=0).is_quiet(0.0, 0.5, 0.3)
+
+
+def test_a_copy_whose_end_is_never_reported_ends_with_its_lease() -> None:
+    link = make()
+    link.server_data(frames.read_from_ssd(3, frames.entry(b"a", 0)), 1.0)
+    assert summarize([link], 10.9).copying_since == 1.0
+    assert not summarize([link], 11.0).is_copying
+
+
+def test_paused_saves_get_misses_and_other_calls_pass() -> None:
+    link = make()
+    link.saves_paused = True
+    lookup = request(Opcode.IS_EXIST, 2)
+    end_of_save = frames.write_ended(3, frames.entry(b"a", 0))
+    assert answers(link.client_data(request(Opcode.BATCH_ALLOC, 1), 1.0)) == [(1, Opcode.BATCH_ALLOC)]
+    assert link.client_data(lookup + end_of_save, 1.0) == [SendServer(lookup), SendServer(end_of_save)]
 
 
 def test_half_a_frame_is_not_passed_on() -> None:

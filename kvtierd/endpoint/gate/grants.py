@@ -1,0 +1,206 @@
+"""Holds each grant of memory until no list that a later gate would take names that memory. Pure.
+
+A grant waits for the providers in whose memory it lies. Each lets it pass in one of two ways:
+
+1. The provider confirms the removal of the old entries. That takes a millisecond.
+2. If the provider is slow, its endpoint confirms that the whole list counts as outdated.
+
+If neither answers, a save loses its keys in that provider's memory. A read from an SSD waits on, since a load depends on it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Hashable, Mapping
+
+from kvtierd.endpoint.gate.outbox import Outbox
+from kvtierd.endpoint.gate.provider import Provider
+from kvtierd.memcache import framing, key_lists
+from kvtierd.memcache.framing import Frame
+from kvtierd.memcache.key_lists import PLACE, READABLE, SSD, STATE_AT, MemoryGrant
+
+# With two ticks, their sum stays below ``LinkTimes.silence``, after which the writer's lookups would miss too.
+REMOVAL_WAIT_SECONDS = 0.2
+RECORD_WAIT_SECONDS = 0.45
+MAX_CLAIMS = 4_000_000  # further keys are served, but get into no list
+
+
+@dataclasses.dataclass(slots=True)
+class GateCounters:
+    """All since the endpoint's start."""
+
+    replayed_keys: int = 0
+    discarded_keys: int = 0  # of those
+    unguarded_keys: int = 0  # granted beyond ``MAX_CLAIMS``
+    held_saves: int = 0
+    refused_saves: int = 0  # calls, in whole or in part
+
+
+@dataclasses.dataclass(eq=False, slots=True)
+class Grant:
+    """``frame`` tells the writer where to write. ``memory`` is ``None`` if the gate has not read that frame."""
+
+    link: Hashable
+    frame: Frame
+    memory: MemoryGrant | None
+    key_count: int = 0  # of a save's request
+    since: float = 0.0
+    owners: list[Provider] = dataclasses.field(default_factory=list)
+    awaited_owners: int = 0
+    refused_ranks: set[int] = dataclasses.field(default_factory=set)
+
+    @property
+    def is_save(self) -> bool:
+        return self.frame.opcode in framing.WRITE_OPCODES
+
+
+class Grants:
+    """``providers`` is by rank, and belongs to the gate."""
+
+    def __init__(
+        self, providers: Mapping[int, Provider], outbox: Outbox, counters: GateCounters, max_claims: int
+    ) -> None:
+        self._providers = providers
+        self._outbox = outbox
+        self._counters = counters
+        self._max_claims = max_claims
+        # For each provider, oldest first: the grants that wait for it, with how many debts it must have paid.
+        self._waiting: dict[Provider, list[tuple[Grant, int]]] = {}
+
+    @property
+    def claim_count(self) -> int:
+        return sum([provider.owner.claim_count for provider in self._providers.values()])
+
+    def add(self, grant: Grant, memory: MemoryGrant, asked_at: float, now: float) -> None:
+        """Claims the memory for its new keys, and releases the grant as soon as that is safe."""
+        owners: dict[int, Provider | None] = {}
+        room = self._max_claims - self.claim_count
+        for entry in memory.entries:
+            size_bytes, address, rank, medium = PLACE.unpack_from(entry)
+            if medium == SSD:
+                continue
+            if rank not in owners:
+                owners[rank] = self._find_owner(grant, rank, asked_at)
+            provider = owners[rank]
+            # A layer-wise save of a key that exists gets that key's place. It writes the bytes that are there already.
+            if provider is None or (entry[STATE_AT] == READABLE and grant.is_save):
+                continue
+            if room > 0 or provider.owner.is_writing(address, entry):
+                provider.owner.claim(address, size_bytes, entry, memory.operation)
+                room -= 1
+            else:
+                provider.owner.vacate(address, size_bytes)
+                self._counters.unguarded_keys += 1
+        grant.owners = [provider for provider in owners.values() if provider is not None]
+        self.hold(grant, grant.owners, now)
+
+    def _find_owner(self, grant: Grant, rank: int, asked_at: float) -> Provider | None:
+        """Returns the provider of this rank, or notes in the grant that the rank's memory cannot be written."""
+        provider = self._providers.get(rank)
+        # The MetaService has forgotten a grant that was asked for before it mounted the memory anew.
+        is_mounted = (
+            provider is not None and provider.last_register is not None and asked_at >= provider.mounted_at
+        )
+        if provider is None or not is_mounted or (provider.is_paused and grant.is_save):
+            grant.refused_ranks.add(rank)
+            return None
+        return provider
+
+    def hold(self, grant: Grant, providers: list[Provider], now: float) -> None:
+        """Releases the grant when these providers have no present debt left in a trusted list."""
+        grant.since = now
+        for provider in providers:
+            due = provider.owner.paid + len(provider.owner.debts)
+            if _must_wait(grant, provider, due):
+                grant.awaited_owners += 1
+                self._waiting.setdefault(provider, []).append((grant, due))
+                provider.send_next_change(now)
+        if grant.awaited_owners:
+            self._counters.held_saves += 1
+        else:
+            self._release(grant)
+
+    def review(self, provider: Provider) -> None:
+        """Releases the grants that have waited only for what this provider has done by now."""
+        still_waiting = []
+        for waiting in self._waiting.pop(provider, ()):
+            grant, due = waiting
+            if _must_wait(grant, provider, due):
+                still_waiting.append(waiting)
+            else:
+                self._end_wait(grant)
+        if still_waiting:
+            self._waiting[provider] = still_waiting
+
+    def provider_lost(self, provider: Provider) -> None:
+        for grant, _ in self._waiting.pop(provider, ()):
+            self._end_wait(grant)
+
+    def tick(self, now: float) -> None:
+        """Stops waiting for slow providers."""
+        for provider, waiting in list(self._waiting.items()):
+            oldest, _ = waiting[0]
+            if provider.outdated_since is not None:
+                if now >= provider.outdated_since + RECORD_WAIT_SECONDS:
+                    self._refuse_saves(provider)
+            elif (
+                provider.owner.debts
+                and now >= min(oldest.since, provider.silent_since) + REMOVAL_WAIT_SECONDS
+            ):
+                provider.mark_outdated(now)
+
+    def _refuse_saves(self, provider: Provider) -> None:
+        waiting = self._waiting.pop(provider)
+        if reads_from_ssd := [(grant, due) for grant, due in waiting if not grant.is_save]:
+            self._waiting[provider] = reads_from_ssd
+        for grant, _ in waiting:
+            if grant.is_save:
+                grant.refused_ranks.add(provider.rank)
+                self._end_wait(grant)
+
+    def _end_wait(self, grant: Grant) -> None:
+        grant.awaited_owners -= 1
+        if not grant.awaited_owners:
+            self._release(grant)
+
+    def _release(self, grant: Grant) -> None:
+        """Sends the grant to its writer, without the memory that is refused."""
+        for provider in grant.owners:
+            # If its link has ended during the wait, the MetaService has forgotten the grant.
+            if self._providers.get(provider.rank) is not provider:
+                grant.refused_ranks.add(provider.rank)
+            elif grant.memory is not None and provider.rank not in grant.refused_ranks:
+                provider.owner.record_release(grant.memory.operation)
+        if not grant.refused_ranks:
+            self._outbox.to_client(grant.link, grant.frame.raw)
+        elif grant.is_save:
+            self._refuse_keys(grant)
+        else:
+            self._outbox.reject(grant.link, grant.frame)  # the provider that was to copy is gone
+
+    def _refuse_keys(self, grant: Grant) -> None:
+        self._counters.refused_saves += 1
+        opcode, sequence, raw = grant.frame
+        if grant.memory is None:
+            self._outbox.to_client(grant.link, framing.error_answer(opcode, sequence, grant.key_count))
+            return
+        # Or the keys would count as being written until they are evicted, and could not be saved again.
+        abandoned = key_lists.unwritten_part(grant.memory, grant.refused_ranks)
+        if abandoned.entries:
+            self._outbox.to_server(
+                grant.link, key_lists.failed_write_request(self._outbox.next_sequence(), abandoned)
+            )
+        self._outbox.to_client(
+            grant.link, key_lists.without_ranks(opcode, sequence, raw, grant.refused_ranks)
+        )
+
+
+def _must_wait(grant: Grant, provider: Provider, due: int) -> bool:
+    if provider.is_paused:
+        return True
+    if provider.owner.paid >= due:
+        return False
+    if not provider.is_known_outdated:
+        return True
+    # A provider copies a block to its SSD while it adds the entry, and would store the next writer's bytes.
+    return grant.memory is not None and provider.owner.is_adding_within(grant.memory.entries)

@@ -1,0 +1,43 @@
+"""The frames that the gate wants sent. Pure."""
+
+from __future__ import annotations
+
+import collections
+import enum
+import itertools
+from collections.abc import Hashable
+
+from kvtierd.memcache import framing
+from kvtierd.memcache.framing import Frame
+
+_FIRST_OWN_SEQUENCE = 0x7F00_0000
+_OWN_SEQUENCES = 0x1_0000
+
+
+class Side(enum.IntEnum):
+    """An end of a link."""
+
+    CLIENT = 0
+    SERVER = 1
+
+
+class Outbox(collections.deque[tuple[Hashable, Side, bytes]]):
+    """Each frame with its link and its receiver, oldest first."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._requests = itertools.count()
+
+    def next_sequence(self) -> int:
+        """Returns a number for a request of the gate's own, far from those that MemCache uses."""
+        return _FIRST_OWN_SEQUENCE + next(self._requests) % _OWN_SEQUENCES
+
+    def to_client(self, link: Hashable, frame: bytes) -> None:
+        self.append((link, Side.CLIENT, frame))
+
+    def to_server(self, link: Hashable, frame: bytes) -> None:
+        self.append((link, Side.SERVER, frame))
+
+    def reject(self, link: Hashable, request: Frame) -> None:
+        """Answers a request of the MetaService with an error."""
+        self.to_server(link, framing.error_answer(request.opcode, request.sequence, 0))
