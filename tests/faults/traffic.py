@@ -124,7 +124,7 @@ class Client(raw_client.Client):
     def read_back(self, keys: list[str]) -> list[str]:
         """Loads and checks the keys. Returns those that could be loaded."""
         batches = (keys[start : start + BULK_KEYS] for start in range(0, len(keys), BULK_KEYS))
-        loaded = [key for batch in batches for key in self._get(batch, "read-back")]
+        loaded = [key for batch in batches for key in self._load_present(batch, "read-back")]
         self._report.write(at_once=True)
         return loaded
 
@@ -186,10 +186,13 @@ class Client(raw_client.Client):
         return list(self.store.batch_put_from(keys, buffers.addresses, buffers.sizes)).count(0)
 
     def _load(self, keys: list[str]) -> int:
-        present = [key for key, exists in zip(keys, self.exist_many(keys), strict=False) if exists == 1]
-        return len(self._get(present, "load")) if present else 0
+        return len(self._load_present(keys, "load"))
 
-    def _get(self, keys: list[str], how: str) -> list[str]:
+    def _load_present(self, wanted: list[str], how: str) -> list[str]:
+        """Looks the keys up first, as an engine does. MemCache would wait for each one that is still being written."""
+        keys = [key for key, exists in zip(wanted, self.exist_many(wanted), strict=False) if exists == 1]
+        if not keys:
+            return []
         buffers = Buffers(keys, filled=False)
         results = self.store.batch_get_into(keys, buffers.addresses, buffers.sizes)
         loaded = []

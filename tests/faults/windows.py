@@ -8,13 +8,14 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator
 
+import psutil
+
 from kvtierd.emulator.delays import is_waiting, set_delays
 from kvtierd.errors import KvtierError
 from tests.faults.faults import Faults
 from tests.faults.lab import Lab, ask_endpoint, emulation_root, unit_process
 
 ALLOCATE_SECONDS = 6.0
-ENDPOINT_TIMEOUT_SECONDS = 0.2  # a paused endpoint must not hide the others for long
 PURGED_SHARE = 0.25  # more than an eviction removes
 Probe = Callable[[], bool]
 
@@ -84,8 +85,11 @@ def set_allocation_delay(lab: Lab, seconds: float) -> None:
 
 def _endpoint_statuses(lab: Lab) -> Iterator[dict]:
     for node in sorted(lab.nodes, key=lambda node: node is not lab.master):
-        with contextlib.suppress(KvtierError):
-            yield ask_endpoint(node, "status", timeout_seconds=ENDPOINT_TIMEOUT_SECONDS)
+        process = unit_process(node, "endpoint-main")
+        with contextlib.suppress(KvtierError, psutil.Error):
+            # Waiting for a paused endpoint would hide the others.
+            if process is not None and process.status() != psutil.STATUS_STOPPED:
+                yield ask_endpoint(node, "status")
 
 
 WATCHERS = {
