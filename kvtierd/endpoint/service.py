@@ -425,6 +425,10 @@ class EndpointService:
         """Has every client reconnect, those of peers too and all together (see ``peers.hop``). How many links."""
         connected = [c for c in self._connections if c not in self._admissions]
         self.state.cut_unix_seconds = time.time()
+        # A new client would take the rank of one that is not back yet. The daemon reopens admission when all are, but
+        # may not see at once that they are gone.
+        self.state.admit(Admission.SURVIVORS)
+        self.state.newcomers_wait_until = time.monotonic() + RECONNECT_SECONDS
         # When a provider's store connection closes, MemCache 1.3 drops its memory and then closes its link. If the
         # link were cut first, the MetaService could wait on it for an answer and hang, or close the next link instead.
         awaited = {c for c, link in self.links() if self.state.gate.on and link.client.provider and c.server}
@@ -449,7 +453,6 @@ class EndpointService:
         self.state.gate.lost_leases.record_closed_link(time.monotonic() + LEASE_SECONDS)  # it cannot say
         link_count = self.cut()
         _log.warning("%d links are cut because a relay process failed", link_count)
-        self.state.admit(Admission.SURVIVORS)
         if self.state.mode is Mode.QUIESCE and not self.state.quiesced:
             self.state.serve()  # the quiesce fails: nobody knows what was in flight
         self.mode_changed()

@@ -4,8 +4,8 @@ Modes: ``serve``; ``quiesce`` (a planned stop: requests are held, then answered 
 MetaService died without a quiesce: all lookups miss until the daemon has seen the survivors return, has purged the pool
 unless the reuse gate vouches for it, and sends ``serve``).
 
-Admission: ``all`` or ``survivors`` (only processes that had joined before). It closes whenever the MetaService goes
-away, because a new client that joins ahead of the survivors is given a survivor's rank. Only the daemon reopens it.
+Admission: ``all`` or ``survivors`` (only processes that had joined before). It closes whenever all links break,
+because a new client that joins ahead of the survivors is given a survivor's rank. Only the daemon reopens it.
 
 The target is the local MetaService, the master's endpoint, or ``None`` while there is no master. A higher epoch
 with a different target counts as a death, because the new MetaService has different metadata. No target, or a
@@ -94,7 +94,7 @@ class EndpointState:
         self.gate = ReuseGate(discards=purge_on_unclean)  # only the master's gets frames; not saved
         self.quiesced = False
         self.held_until: float | None = None  # see ``hold``; not saved
-        self.newcomers_wait_until: float | None = None  # after a planned stop; not saved
+        self.newcomers_wait_until: float | None = None  # after a planned stop or a cut; not saved
         self.cut_unix_seconds = 0.0  # when all clients were last made to reconnect; not saved
         self.stopped_quiet = False  # this endpoint is ending, and leaves its successor no open copy
         self.draining_since: float | None = None  # not saved
