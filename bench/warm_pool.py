@@ -9,15 +9,19 @@ from typing import Any, NamedTuple
 
 import psutil
 
+from bench.gate_burst import burst_row
 from bench.report import Row, report_and_exit
 from tests.support import full_pool
 from tests.support.demo_node import units
 from tests.support.full_pool import client_of, event_kinds, pool_node
+from tests.support.raw_client import block_key
+from tests.support.waiting import wait_until
 
 POOL_BYTES = 64 << 20
 BLOCK_BYTES = 4096  # the smallest that MemCache allocates
 FILL_STEP_KEYS = 2000
 PAIRS = 9
+CRASHES = 9
 SAVED_BYTES = 512 << 20  # by each side of a pair
 
 
@@ -39,10 +43,11 @@ def recover(key_count: int) -> Recovery:
             client.fill(prefix=f"step{step}", count=FILL_STEP_KEYS, size=32)
             full_pool.wait_until_listed(node)
         bytes_a_key = (endpoint.memory_info().rss - empty_bytes) / key_count
+        first_key = block_key("step0", 0, 32)
         downs_before = event_kinds(node).count("tier.down")
         began = time.monotonic()
         full_pool.kill_metaservice(node)
-        full_pool.wait_until_usable(client)
+        wait_until(lambda: client.read_blocks(keys=[first_key])["ok"], 90, "the keys are readable", 0.02)
         seconds = time.monotonic() - began
         kept_share = full_pool.metric(node, "stored_keys") / key_count
         node.wait_ready()
@@ -91,14 +96,22 @@ def _gate_rows() -> Iterator[Row]:
     with pool_node() as node, client_of(node) as client:
         _churn(client, 6, 0.0)
         before = _churn(client, 10, 0.01)
-        full_pool.suffer(node, client, full_pool.kill_metaservice)
+        crashes = [full_pool.suffer(node, client, full_pool.kill_metaservice) for _ in range(CRASHES)]
         after = _churn(client, 10, 0.01)
+    kept_share = statistics.median(crash.readable / crash.listed for crash in crashes)
+    yield Row(
+        f"kept in a crash under evictions, median of {CRASHES}",
+        f"{kept_share:.0%}",
+        ">= 95%",
+        kept_share >= 0.95,
+    )
     rate_before, rate_after = (counts["ok"] / (counts["ok"] + counts["miss"]) for counts in (before, after))
     ratio = rate_after / rate_before
     yield Row("hit rate in the 10 s after a crash, beside before", f"{ratio:.2f} x", ">= 0.9 x", ratio >= 0.9)
 
 
 def rows() -> Iterator[Row]:
+    yield burst_row()
     yield from _gate_rows()
     small = recover(100_000)
     large = recover(1_000_000)
@@ -106,8 +119,8 @@ def rows() -> Iterator[Row]:
     yield Row(
         "from kill -9 until 100,000 keys are readable",
         f"{small.seconds:.1f} s",
-        "<= 10 s",
-        small.seconds <= 10,
+        "<= 5 s",
+        small.seconds <= 5,
     )
     yield Row("the same for 1,000,000", f"{large.seconds:.1f} s, {factor:.1f} x", "<= 12 x", factor <= 12)
     yield Row("of those, kept", f"{large.kept_share:.1%}", ">= 95%", large.kept_share >= 0.95)

@@ -21,7 +21,7 @@ from kvtierd.emulator.build import ensure_driver
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.node.assembly import cache_directory
 from kvtierd.quantities import GIB, MIB
-from tests.support.demo_node import ask, kvtierctl, units
+from tests.support.demo_node import ask, endpoint_status, kvtierctl, units
 from tests.support.nodes import RealNode
 from tests.support.private_dev import private_dev, run
 from tests.support.real_tier import RealTier
@@ -176,6 +176,32 @@ class TestOneDisk:
         assert warm.text == cold.text
         assert warm.usage["kvtier"]["l3_tokens"] > 0
         assert ssd.metric("get_hits_ssd_total") > hits
+
+    def test_no_load_fails_while_the_holder_pauses(self, ssd):
+        holder = units(ssd.node)["pool-0"].pid
+        for i in range(VALUES):
+            ssd.store(f"paused-{i}", 0)
+        held_before = endpoint_status(ssd.node)["gate"]["held_saves"]
+        hits_before = ssd.metric("get_hits_ssd_total")
+        loads = Counter()
+        for start in range(0, VALUES // 2, 16):  # the oldest, which are only on the SSD
+            keys = [f"paused-{i}" for i in range(start, start + 16)]
+            found = [
+                key for key, exists in zip(keys, ssd.client.exist_many(keys), strict=True) if exists == 1
+            ]
+            os.kill(holder, signal.SIGSTOP)
+            try:
+                ssd.write(
+                    f"beside-{start}", count=16
+                )  # so that the memory for the load has entries to remove
+                load = ssd.client.submit("get_many", keys=found, size=VALUE_BYTES)
+                time.sleep(1.0)
+            finally:
+                os.kill(holder, signal.SIGCONT)
+            loads.update(load.result(60)["result"])
+        assert set(loads) == {"ok"}, loads
+        assert ssd.metric("get_hits_ssd_total") > hits_before
+        assert endpoint_status(ssd.node)["gate"]["held_saves"] > held_before
 
     def test_status_shows_l4_and_no_eviction_while_the_disk_has_room(self, ssd):
         def page():

@@ -32,12 +32,18 @@ def pool_node(*settings):
 @contextlib.contextmanager
 def client_of(node):
     """A MemCache client without memory on this node."""
+    with clients_of(node, 1) as (client,):
+        yield client
+
+
+@contextlib.contextmanager
+def clients_of(node, count):
     tier = RealTier(node.directory / "run" / "emulation", ensure_driver(cache_directory()))
     tier.join(node)
     if hasattr(node, "hosts"):
         tier.enter = node.hosts.enter(node.number)
     try:
-        yield tier.client()
+        yield [tier.client() for _ in range(count)]
     finally:
         for unit in tier.units:  # not ``tier.close``, which would remove the node's pool too
             unit.kill()

@@ -130,6 +130,20 @@ def test_start_hit_killed_metaservice_and_hit_again(version, placement, tmp_path
         kvtierctl(node, "purge", "--yes")
 
 
+def test_other_frames_under_a_tested_name_turn_the_gate_off(tmp_path, record_property):
+    record_property("memcache", ("1.2.1", "standalone", "calls itself 1.3.0: the gate turns itself off"))
+    python = interpreter("1.2.1", tmp_path / "venv")
+    with RealNode({"meta": {"python": python, "version": "1.3.0"}}, ready_seconds=90) as node:
+        check_hit(node)
+        assert "cannot read" in endpoint_status(node)["gate"]["off_reason"]
+        wait_until(lambda: any("reuse gate" in problem for problem in node.status().problems))
+
+        os.kill(units(node)["meta-main"].pid, signal.SIGKILL)
+
+        wait_until(lambda: events(node, "tier.purged"), 60)
+        assert not events(node, "tier.kept")
+
+
 @pytest.mark.parametrize("version", RELEASES)
 def test_the_pool_is_drained_for_an_engine_that_holds_memory(version, tmp_path, record_property):
     record_property("memcache", (version, "engine", "hit, drain, stop"))

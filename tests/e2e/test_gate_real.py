@@ -1,0 +1,130 @@
+"""The reuse gate costs a healthy pool nothing, and catches a save that ends too late. tests/faults has the orders of faults."""
+
+import contextlib
+import os
+import signal
+import time
+
+import pytest
+
+from kvtierd.endpoint.gate.lost_leases import LEASE_SECONDS
+from tests.support import full_pool
+from tests.support.demo_node import endpoint_status, kvtierctl, units
+from tests.support.full_pool import LARGE_BYTES, client_of, clients_of, event_kinds, listed_keys, pool_node
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.real]
+
+HOLDERS = 8
+POOL_BLOCKS = (128 << 20) // LARGE_BYTES
+BATCH_KEYS = 32
+PAUSE_SECONDS = 5.0
+
+
+def save_layerwise(client, keys):
+    """Returns how many keys got memory."""
+    granted = [
+        key
+        for key, ok in zip(keys, client.begin_layerwise_save(keys=keys, size=LARGE_BYTES), strict=True)
+        if ok
+    ]
+    if granted:
+        assert not any(client.end_layerwise_save(keys=granted, size=LARGE_BYTES))
+    return len(granted)
+
+
+def save_for(client, seconds):
+    """Saves a tenth of the pool a second. Returns the share of the keys that failed."""
+    saved = tried = 0
+    ends_at = time.monotonic() + seconds
+    while (now := time.monotonic()) < ends_at:
+        saved += save_layerwise(client, [f"{now}-{number}" for number in range(BATCH_KEYS)])
+        tried += BATCH_KEYS
+        time.sleep(0.15)
+    return 1 - saved / tried
+
+
+@contextlib.contextmanager
+def paused(pid):
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+@contextlib.contextmanager
+def unwritable(path):
+    """A directory in the file's place, which keeps root from replacing it too."""
+    path.unlink()
+    path.mkdir()
+    try:
+        yield
+    finally:
+        path.rmdir()
+
+
+@pytest.mark.cluster
+def test_a_paused_provider_costs_no_save_and_a_silent_endpoint_only_that_providers():
+    with pool_node({"pool": {"dram": "128MiB", "holders": HOLDERS}}) as node, client_of(node) as client:
+        client.fill(prefix="old", count=POOL_BLOCKS, size=LARGE_BYTES, batch=16)
+        save_for(client, 2)
+        holder = units(node)["pool-1"].pid
+
+        with paused(holder):
+            save_for(client, PAUSE_SECONDS)
+            assert endpoint_status(node)["gate"]["outdated_lists"] >= 1
+        assert endpoint_status(node)["gate"]["refused_saves"] == 0
+        wait_until(lambda: not endpoint_status(node)["gate"]["outdated_lists"])
+        save_for(client, 2)
+        assert full_pool.metric(node, "stored_keys") >= 0.75 * POOL_BLOCKS  # an eviction goes down to 80 %
+
+        # The control: an endpoint that cannot save the list as outdated confirms nothing.
+        with unwritable(node.directory / "run" / "endpoint-state.json"), paused(holder):
+            failed_share = save_for(client, PAUSE_SECONDS)
+        assert endpoint_status(node)["gate"]["refused_saves"] > 0
+        assert 0 < failed_share < 2 / HOLDERS
+
+
+def test_blocks_that_were_saved_twice_outlive_a_restart():
+    twice = [f"twice{number}" for number in range(20)]
+    at_once = [f"at-once{number}" for number in range(20)]
+    with pool_node() as node, clients_of(node, 2) as (first, second):
+        assert save_layerwise(first, twice) == len(twice)
+        assert all(first.begin_layerwise_save(keys=at_once, size=LARGE_BYTES))
+        assert all(second.begin_layerwise_save(keys=at_once, size=LARGE_BYTES))
+        assert not any(first.end_layerwise_save(keys=at_once, size=LARGE_BYTES))
+        time.sleep(1.0)  # the MetaService has listed them
+        assert not any(second.end_layerwise_save(keys=at_once, size=LARGE_BYTES))
+        assert save_layerwise(second, twice) == len(twice)
+
+        kvtierctl(node, "restart", "meta")
+
+        full_pool.wait_until_usable(first)
+        assert set(first.get_many(twice + at_once, size=LARGE_BYTES)) == {"ok"}
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("reuse_gate", [None, False], ids=["default", "control-without-the-gate"])
+def test_a_save_that_outlasts_a_crash_and_its_lease_leaves_no_wrong_block(reuse_gate):
+    keys = [f"late{number}" for number in range(16)]
+    with pool_node({"pool": {"reuse_gate": reuse_gate}}) as node, clients_of(node, 2) as (late, other):
+        assert all(late.begin_layerwise_save(keys=keys, size=LARGE_BYTES))
+        granted_by = time.monotonic()
+        full_pool.kill_metaservice(node)
+        full_pool.wait_until_usable(other)
+        assert time.monotonic() - granted_by > LEASE_SECONDS - 1, "no save may begin while the lease lasts"
+        full_pool.wait_until_usable(late)
+        assert other.fill(prefix="new", count=100, size=LARGE_BYTES) == 100
+        purges = event_kinds(node).count("tier.purged")
+
+        late.end_layerwise_save(keys=keys, size=LARGE_BYTES)
+
+        wrong_blocks = other.read_blocks(keys=listed_keys(node))["wrong"]
+        if reuse_gate is False:
+            assert wrong_blocks > 0
+            return
+        assert wrong_blocks == 0
+        wait_until(lambda: event_kinds(node).count("tier.purged") > purges)
+        full_pool.wait_until_usable(other)
+        assert other.read_blocks(keys=listed_keys(node))["wrong"] == 0
