@@ -1,4 +1,4 @@
-"""The reuse gate costs a healthy pool nothing, and catches a save that ends too late. tests/faults has the orders of faults."""
+"""The reuse gate costs a healthy pool nothing, and catches a save that ends too late."""
 
 import contextlib
 import os

@@ -79,6 +79,25 @@ MUTANTS = {
 }
 
 
+# The faults under which a mutant does harm soonest. For the others the seed draws them.
+FAULTS_FOR = {
+    "an earlier confirmation counts": [],
+    "a trusted list stays known as outdated": [],
+    "a block is overwritten on its way to an SSD": [],
+    "an unfinished write is listed": ["purge"],
+    "a key that is added again loses its claim": [],
+    "any answer confirms": ["fake_answer"],
+    "an ungated list is trusted": ["change_master"],
+    "an ungated list returns at any time": ["change_master", "cut"],
+    "a broken replay stays in the index": ["crash", "kill_provider"],
+    "a grant outlives its mount": ["cut"],
+    "a provider returns under open loads": ["break_link_unnoticed"],
+    "a closed link's copies are forgotten": ["crash"],
+    "a new endpoint assumes no copies": ["kill_endpoint"],
+    "a gate that has turned off holds no grant": ["send_unknown_opcode"],
+}
+
+
 def test_no_key_points_at_wrong_bytes_and_keys_outlive_faults():
     counts = collections.Counter()
     for seed in range(RUNS):
@@ -90,9 +109,9 @@ def test_no_key_points_at_wrong_bytes_and_keys_outlive_faults():
     assert min(counts[name] for name in reached) > RUNS / 100, counts
 
 
-def finds_wrong_bytes(seed):
+def finds_wrong_bytes(seed, faults):
     try:
-        return World(seed).run()
+        return World(seed, faults).run()
     except KeyError:  # a mutant may break the gate's tables first, which shows no harm
         return None
 
@@ -106,4 +125,4 @@ def test_the_model_notices_a_mutant(name, monkeypatch):
     exec(source.replace(old, new), names)
     monkeypatch.setattr(method, "__code__", names[method.__name__].__code__)
 
-    assert any(map(finds_wrong_bytes, range(MAX_RUNS_FOR_A_MUTANT)))
+    assert any(finds_wrong_bytes(seed, FAULTS_FOR.get(name)) for seed in range(MAX_RUNS_FOR_A_MUTANT))

@@ -83,8 +83,10 @@ class Copy:
 
 
 class World:
-    def __init__(self, seed):
+    def __init__(self, seed, faults=None):
+        """Without ``faults``, the seed draws a few."""
         self.random = random.Random(seed)
+        self.faults = self.random.sample(FAULTS, self.random.randint(0, 3)) if faults is None else faults
         self.keys = (b"a", b"b", b"c")[: self.random.randint(2, 3)]
         self.addresses = range(self.random.choice((1, 3)))
         self.sizes = self.random.choice(((1,), (1, 2)))
@@ -131,8 +133,8 @@ class World:
         return None
 
     def _draw_steps(self):
-        """Each run has only some of the faults. The pace of each kind of work changes, and at times it stalls."""
-        faults = self.random.sample(FAULTS, self.random.randint(0, 3))
+        """The pace of each kind of work changes, and at times it stalls."""
+        faults = self.faults
         fault_weights = [self.random.choice((0.3, 1, 2)) for _ in faults]
         for _ in range(STEPS // STEPS_AT_ONE_PACE):
             weights = [
@@ -156,7 +158,7 @@ class World:
             raise WrongBytesError("in the index")
         # After a kill, the provider's endpoint would know only what it has saved.
         is_gated = ListHistory.GATED in (self.histories.get(0), self.saved_histories.get(0))
-        if is_gated and not all(self._is_true(entry, any_purge=True) for entry in self.listed.values()):
+        if is_gated and not all(map(self._is_true, self.listed.values())):
             raise WrongBytesError("in a gated list")
 
     def _is_true(self, entry, *, any_purge=False):
