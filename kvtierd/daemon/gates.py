@@ -19,6 +19,7 @@ from kvtierd.plan.docker import container_of
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.pool.failover.mastership import Mastership
+from kvtierd.pool.joining import has_unknown_role
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.memory import PoolMemory
 from kvtierd.pool.meta_check import check_meta as check_meta_service
@@ -113,6 +114,9 @@ class Gates:
             why = self._mastership.client_gate() or self._fit.why_unknown()
             if why:
                 return why
+        # The cut that brings the role back would break off this unit's join, which costs rank 0 its role again.
+        if is_client and self._pool.endpoint is not None and has_unknown_role(self._pool.recovery.meta.ranks):
+            return "waits until the roles of all ranks of the pool are known"
         recovering = self._pool.keeper is not None and tier.phase == "recovering"
         if recovering and self._pool.endpoint is None and spec.kind != "meta":
             return "waits until the existing clients of the MetaService are back"  # no endpoint holds new clients back

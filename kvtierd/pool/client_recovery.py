@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Mapping
 
 from kvtierd.cluster.leadership import PoolRank
-from kvtierd.memcache.answers import PROVIDER
+from kvtierd.memcache.answers import PROVIDER, UNKNOWN_ROLE
 
 # From when the MetaService answers. Clients take 2 s through an endpoint, 7.2 to 11 s without one.
 DEADLINE_SECONDS = 30.0
@@ -73,11 +73,15 @@ def why_disconnected(client: PoolClient, ranks: Mapping[int, PoolRank] | None) -
         return f"{prefix}it has no link with the MetaService"
     if ranks is None:
         return ""
+    # A rank that was cut off while it joined erases the role of another, which gets it back later (see ``joining``).
+    others = [rank for rank in ranks.values() if rank.rank not in client.ranks]
+    may_be_erased = any(rank.role == UNKNOWN_ROLE and not rank.memory_bytes for rank in others)
     for number, provider in client.ranks.items():
         rank = ranks.get(number)
         if rank is None:
             return f"the MetaService knows nothing of its rank {number}"
-        if provider and rank.role != PROVIDER:
+        is_erased = may_be_erased and rank.role == UNKNOWN_ROLE
+        if provider and rank.role != PROVIDER and not is_erased:
             return f"its rank {number} has the role {rank.role}, not {PROVIDER}"
         if not rank.active:
             return f"its rank {number} is not active"

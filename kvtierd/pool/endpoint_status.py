@@ -99,9 +99,6 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
     epoch: int = 0
     epoch_seen: int = 0
     reachable: bool = Field(True, validation_alias=AliasPath("backend", "reachable"))
-    reachable_since_unix_seconds: float | None = Field(
-        None, validation_alias=AliasPath("backend", "reachable_since_unix_seconds")
-    )
     last_error: str | None = Field(None, validation_alias=AliasPath("backend", "last_error"))
     meta_instance: str | None = Field(None, validation_alias=AliasPath("backend", "life"))
     survivors_expected: int = Field(0, validation_alias=AliasPath("survivors", "expected"))

@@ -1,9 +1,12 @@
 """Looks after ranks that are still joining the pool.
 
 On hardware a rank allocates its memory for a minute or more. Meanwhile it has a connection to the config store, but
-no role and no link to the MetaService. If that connection breaks, MemCache lists the rank with an unknown role when it
-reconnects, and rejects its join when the memory is there. So planned actions wait for such ranks, and a pool holder
-that was cut off is restarted before it has allocated in vain.
+no role and no link to the MetaService. If that connection breaks, MemCache 1.3.0 lists the rank with an unknown role
+when it reconnects, and rejects its join when the memory is there. The rank also answers the question for its role as
+rank 0, whose own role and addresses are lost by that, so that nobody else can join.
+
+So planned actions wait for joining ranks. If one is cut off all the same, the order is: its process ends (a pool holder's
+is restarted at once), one cut has rank 0 report again (see ``machine``), and only then do new clients start.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 POLL_SECONDS = 0.1
-CUT_OFF = "its connection broke while it joined the pool, so MemCache would reject it"
+CUT_OFF = "it cannot finish joining the pool, since a broken connection has left a rank without its role"
 
 
 class JoinWait:
@@ -55,6 +58,8 @@ class JoinWait:
 
     async def before_switchover(self, limit_seconds: float) -> bool:
         """Waits until no rank joins, or the time is over. Returns whether it has waited."""
+        if self._pool.keeper is not None:
+            await self._pool.keeper.fetch_pool()  # a rank may have come since the last sample
         why = self._why_wait()
         if why is None:
             return False
@@ -87,20 +92,21 @@ class JoinWait:
         return [f"rank {number}" for number in joining_ranks(pool.cluster)]
 
 
-async def cut_off_holders(
-    node: Node, plan: NodePlan, status: EndpointStatus | None, ranks: Mapping[int, PoolRank] | None
-) -> list[UnitView]:
-    """The pool holders that are still joining, and began to before the present endpoint or MetaService was there."""
-    has_unknown_role = any(rank.role == UNKNOWN_ROLE for rank in (ranks or {}).values())
-    if status is None or not has_unknown_role:
+def has_unknown_role(ranks: Mapping[int, PoolRank] | None) -> bool:
+    """Whether the role of a rank is unknown. No join succeeds meanwhile."""
+    return any(rank.role == UNKNOWN_ROLE for rank in (ranks or {}).values())
+
+
+async def joining_holders(node: Node, plan: NodePlan, status: EndpointStatus | None) -> list[UnitView]:
+    """The pool holders that have connected, and not yet joined."""
+    if status is None:
         return []
-    linked_unix_seconds = max(status.started_unix_seconds, status.reachable_since_unix_seconds or 0.0)
     joiners = [client for client in status.clients if client.is_joining]
     holders = []
     for view in node.supervisor.views():
         spec = plan.unit(view.id)
         is_starting_holder = view.kind == "pool" and view.state is UnitState.STARTING
-        if spec is None or not is_starting_holder or view.since_unix_seconds >= linked_unix_seconds:
+        if spec is None or not is_starting_holder:
             continue
         # A holder that a new daemon has just adopted is starting too, but has joined.
         if await asyncio.to_thread(clients_of, spec, view.pid, joiners):

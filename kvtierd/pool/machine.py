@@ -10,7 +10,7 @@ Why it is needed (measured on MemCache 1.3.0):
 - A client that joins before the survivors are back takes a survivor's rank and destroys the pool when it
   leaves. So new clients are admitted last.
 - A survivor's role report can get lost; joiners then hang. Cutting the connections once brings it back. A rank
-  that was cut off while it joined has no role either, but no cut helps it (see ``joining``).
+  that was cut off while it joined has no role either, and no cut helps until it has left (see ``joining``).
 """
 
 from __future__ import annotations
@@ -378,8 +378,11 @@ class TierMachine:
         if now >= self._next_cut_seconds + CURED_SECONDS:
             for rank in pool.cluster.roles().keys() - unknown:
                 del self._cuts[rank]
-        curable = [rank for rank in self._lost_roles(sample, pool) if self._cuts[rank] < MAX_CUTS]
-        if not curable or sample.endpoint_mode is None or now < self._next_cut_seconds:
+        lost = self._lost_roles(sample, pool)
+        curable = [rank for rank in lost if self._cuts[rank] < MAX_CUTS]
+        # A rank that is still joining would erase the role of rank 0 again when it reconnects.
+        may_be_joining = len(lost) < len(unknown)
+        if not curable or may_be_joining or sample.endpoint_mode is None or now < self._next_cut_seconds:
             return []
         self._cuts.update(curable)
         self._next_cut_seconds = sample.now_seconds + CUT_PAUSE_SECONDS

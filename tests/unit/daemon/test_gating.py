@@ -9,11 +9,13 @@ from typing import Any
 
 import pytest
 
+from kvtierd.cluster.leadership import PoolRank
 from kvtierd.daemon.gates import Gates
 from kvtierd.node.carry_out import HugepageState
 from kvtierd.node.pool_fit import PoolFit
 from kvtierd.node.state import Node, PlanState
 from kvtierd.plan.model import PoolPlan, UnitSpec
+from kvtierd.pool.client_recovery import MetaServiceState
 from kvtierd.pool.machine import TierView
 from tests.support.mentions import InOrder
 from tests.support.node_lab import (
@@ -106,3 +108,11 @@ def test_doctor_is_asked_last_and_only_for_what_could_start_otherwise(node: Node
     assert gates.why_not(unit("engine"), {}) == "doctor ascend.driver: none"
     assert gates.why_not(unit("pool", after=("x",)), {}) == "waits for x (not there)"
     assert checks.asked == [("engine", "kvtier-engine-x")]
+
+
+@pytest.mark.parametrize(("role", "why"), [("provider", None), ("unknown", InOrder("roles", "known"))])
+def test_no_holder_starts_before_the_cut_that_brings_a_role_back(node, role, why):
+    gates = gates_of(node)
+    gates._pool.endpoint = object()
+    gates._pool.recovery.meta = MetaServiceState(ranks={0: PoolRank(0, role)})
+    assert gates.why_not(unit("pool"), {}) == why

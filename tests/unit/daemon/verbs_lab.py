@@ -82,6 +82,9 @@ class FakeCluster:
     def age_seconds(self) -> float:
         return 0.5
 
+    async def fetch_pool(self) -> None:
+        return self.pool
+
     async def quiesce(self) -> bool:
         self.calls.append("quiesce")
         return self.quiet

@@ -3,6 +3,7 @@
 import asyncio
 import os
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -12,7 +13,7 @@ from kvtierd.memcache.health import MAX_JOIN_SECONDS
 from kvtierd.node.restart_queue import Restart
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.pool import joining
-from kvtierd.pool.client_recovery import MetaServiceState
+from kvtierd.pool.client_recovery import MetaServiceState, PoolClient, why_disconnected
 from kvtierd.pool.clients.watch import ClientWatcher
 from kvtierd.pool.endpoint_status import EndpointStatus
 from tests.support.node_lab import event_kinds, join_cluster, make_node, make_pool
@@ -26,7 +27,9 @@ class JoinLab:
 
     def __init__(self, directory):
         self.node = make_node(directory, META_ID, ENDPOINT_ID, HOLDER)
-        self.pool = make_pool(self.node, SimpleNamespace(), status=EndpointStatus(clients=[JOINER]))
+        self.pool = make_pool(
+            self.node, SimpleNamespace(fetch_pool=AsyncMock()), status=EndpointStatus(clients=[JOINER])
+        )
         self.wait = joining.JoinWait(self.node, self.pool)
         self.show({0: "provider"})
 
@@ -78,23 +81,28 @@ async def test_a_switchover_waits_for_the_join_within_its_time(lab, join_seconds
 
 
 @pytest.mark.parametrize(
-    ("status", "role", "restarts"),
+    ("roles", "joined", "restarts"),
     [
-        ({"started_unix_seconds": 200}, "unknown", 1),
-        ({"reachable_since_unix_seconds": 200}, "unknown", 1),
-        ({"started_unix_seconds": 50}, "unknown", 0),
-        ({"started_unix_seconds": 200}, "proxy", 0),
-        ({"started_unix_seconds": 200, "clients": [JOINER | {"joined": True}]}, "unknown", 0),
+        (["unknown"] * 4, False, 1),
+        (["unknown", "unknown", "proxy", "unknown"], False, 0),
+        (["unknown"] * 4, True, 0),
     ],
-    ids=["new-endpoint", "new-metaservice", "started-since", "no-rank-cut-off", "adopted"],
+    ids=["cut-off", "unknown-for-moments", "adopted"],
 )
-async def test_a_holder_that_was_cut_off_while_joining_is_restarted_once(lab, status, role, restarts):
-    lab.node.supervisor.change(HOLDER, state="starting", pid=os.getpid(), since_unix_seconds=100.0)
-    lab.pool.status = EndpointStatus(**{"clients": [JOINER]} | status)
+async def test_a_holder_that_joins_in_vain_is_restarted_once(lab, roles, joined, restarts):
+    lab.node.supervisor.change(HOLDER, state="starting", pid=os.getpid())
+    lab.pool.status = EndpointStatus(clients=[JOINER | {"joined": joined}])
     watcher = ClientWatcher(lab.node, lab.pool, None)
     begun = []
-    for now in (0, 1):
+    for now, role in enumerate(roles):
         await watcher.sample(lab.node.plan, MetaServiceState(0, True, True, {1: PoolRank(1, role)}), now)
         begun += lab.node.restarts.step(now)
     assert [restart.unit for restart in begun] == [HOLDER] * restarts
     assert len(lab.node.restarts.requests) == restarts
+
+
+def test_a_holder_is_not_blamed_for_the_role_that_a_joining_rank_has_erased():
+    holder = PoolClient(HOLDER, "1", holder=True, linked=True, ranks={0: True})
+    erased = {0: PoolRank(0, "unknown", memory_bytes=1)}
+    assert why_disconnected(holder, erased | {1: PoolRank(1, "unknown")}) == ""
+    assert "role" in why_disconnected(holder, erased)

@@ -253,6 +253,13 @@ def test_nobody_is_cut_for_a_rank_that_never_had_a_role_until_no_join_lasts_so_l
     assert cuts_within(story, 200, joining) == m.MAX_CUTS
 
 
+def test_the_role_that_a_joining_rank_has_erased_is_cured_when_that_rank_has_left():
+    story = Story()
+    story.sample()
+    assert cuts_within(story, 100, pool({0: "unknown", 1: "proxy", 2: "unknown"})) == 0
+    assert story.sample(pool=pool({0: "unknown", 1: "proxy"})) == ("cut",)
+
+
 @pytest.mark.parametrize("evidence", ["link", "memory"])
 def test_a_new_master_cures_the_lost_role_of_a_rank_that_has_joined(evidence):
     story = Story()
