@@ -62,7 +62,7 @@ def build_argv(command: str, pytest_arguments: Sequence[str]) -> list[str]:
 # They run alone: a call may take 1 s, of which the endpoint waits 0.9 s, and a busy processor takes more than the rest.
 HOP_TESTS = "tests/e2e/test_hop_real.py"
 # One node and three. Each seed aims at every kind of recovery, so one fault that misses leaves no count at zero.
-FAULT_SEEDS = "6 9"
+FAULT_SEEDS = "897 2742"
 NAMESPACES = (AS_ROOT, "ip", "nft")
 RELEASES = (HISTORY, "git")
 GUEST = (AS_ROOT, GUEST_PYTHON, "mmdebstrap", "systemd-nspawn", *RELEASES)

@@ -14,6 +14,7 @@ from tests.support.full_pool import listed_keys
 UNREPORTED_SECONDS = 30.0  # saves pause for 10 s after a broken link, and a lost drain lasts some 20 s
 RECOVERY_SECONDS = 150.0  # a unit's back-off can reach 60 s
 POLL_SECONDS = 0.2
+NOTE_SECONDS = 10.0
 FULL_SHARE = 0.89  # an eviction begins at 90 %, and goes down to 80 %
 EVICTED_SHARE = 0.55  # with an SSD, an eviction goes from 70 down to 60 %
 MIN_READABLE_SHARE = 0.6
@@ -60,8 +61,12 @@ class Invariants:
     def wait(self, find_obstacle: Callable[[], object]) -> None:
         """Waits until there is no obstacle, and keeps checking."""
         deadline = time.monotonic() + RECOVERY_SECONDS
+        noted_at = time.monotonic()
         while obstacle := find_obstacle():
             self.check()
+            if time.monotonic() > noted_at + NOTE_SECONDS:
+                noted_at = time.monotonic()
+                self._lab.journal.note(f"waiting: {obstacle}")
             if time.monotonic() > deadline:
                 raise Violation("no recovery", f"after {RECOVERY_SECONDS:.0f} s, {obstacle}")
             time.sleep(POLL_SECONDS)
