@@ -1,4 +1,4 @@
-"""Words what keeps the endpoint from storing or finding blocks, although the pool is up. Pure.
+"""Words what keeps the endpoint from storing or finding blocks, although the pool is up.
 
 The master publishes its problems to the other nodes, so their texts have no figure that changes with each sample.
 """
