@@ -2,6 +2,7 @@
 
 MemCache 1.3.0 frees the memory of a failed or refused save only when its lease ends, after 10 s. If the provider goes
 meanwhile, the segment stays for good. It then counts as free memory, so that the pool may never evict again.
+A segment also stays, with its keys, if the provider's replay breaks off.
 """
 
 from __future__ import annotations
@@ -21,8 +22,7 @@ async def unmount(service: EndpointService, rank: int) -> bool:
     """Returns false if the segment must be left alone. Raises ``EndpointError``."""
     gate = service.state.gate
     target = service.state.route
-    # Only a gate that is on is sure to see every provider, and knows the layout of the request.
-    if not isinstance(target, Target) or not gate.on or gate.has_provider(rank):
+    if not isinstance(target, Target) or gate.has_provider(rank):
         return False
     try:
         async with asyncio.timeout(UNMOUNT_SECONDS):

@@ -169,5 +169,15 @@ def orphaned_segments(state: PoolState) -> list[int]:
     return [rank for rank in empty if rank is not None and roles.get(rank) not in (PROVIDER, UNKNOWN_ROLE)]
 
 
+def ranks_with_orphaned_keys(
+    state: PoolState, linked_ranks: Collection[int], *, sees_all_links: bool
+) -> list[int]:
+    """The ranks without a provider's link in whose DRAM the MetaService may still have keys, as after a broken replay."""
+    roles = state.cluster.roles()
+    in_use = {s.rank for s in state.segments if s.medium == "DRAM" and s.used_bytes and s.rank is not None}
+    unlinked = sorted(in_use.difference(linked_ranks))
+    return [rank for rank in unlinked if sees_all_links or roles.get(rank) not in (PROVIDER, UNKNOWN_ROLE)]
+
+
 def _verdict(reasons: list[str]) -> Verdict:
     return Verdict(not reasons, tuple(reasons))

@@ -50,6 +50,7 @@ class GateStatus(BaseModel, frozen=True):
     Attributes:
         off_reason: Why it has turned itself off, or "".
         in_doubt: The pool may hold wrong blocks, and must be purged.
+        ranks: Those whose providers have a link; ``None`` from an endpoint before 0.5.0.
         replaying: The providers that have not finished their replay.
         outdated_lists: The providers whose lists count as outdated, because they were slow to confirm removals.
     """
@@ -60,6 +61,7 @@ class GateStatus(BaseModel, frozen=True):
     doubt_reason: str = ""
     refused_saves: int = 0
     outdated_lists: int = 0
+    ranks: frozenset[int] | None = None
     replaying: int = 0
     replayed_keys: int = 0
     discarded_keys: int = 0

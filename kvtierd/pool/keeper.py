@@ -7,7 +7,7 @@ import contextlib
 import functools
 import re
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -180,7 +180,9 @@ class TierKeeper:
     async def step(self, sample: TierInputs) -> None:
         """Passes one sample to the machine, executes its actions and saves its state."""
         for action in self._machine.step(sample):
-            await self._execute(action, sample)
+            has_succeeded = await self._execute(action, sample)
+            if action == Action.UNMOUNT and not has_succeeded:
+                break
         self._report_change(sample.now_seconds)
         self._save()
 
@@ -190,15 +192,21 @@ class TierKeeper:
         self._unmounted_ranks &= ranks
         ranks -= self._unmounted_ranks
         if ranks and self._endpoint is not None and self.view.phase == "serving":
-            self._unmounting.start(self._unmount, self._endpoint, sorted(ranks))
+            self._unmounting.start(self._unmount_empty, self._endpoint, sorted(ranks))
 
-    async def _unmount(self, endpoint: Endpoint, ranks: list[int]) -> None:
+    async def _unmount_empty(self, endpoint: Endpoint, ranks: Sequence[int]) -> None:
         with suppressed("drop the memory of a lost provider", KvtierError):  # tried again at the next sample
-            for rank in ranks:
-                if await endpoint.unmount(rank):
-                    self._unmounted_ranks.add(rank)
-                    message = f"the MetaService still counted the memory of the lost rank {rank}, and was told to drop it"
-                    self._events.add("info", "tier.segment-dropped", message)
+            self._unmounted_ranks |= await self._unmount(endpoint, ranks)
+
+    async def _unmount(self, endpoint: Endpoint, ranks: Sequence[int]) -> set[int]:
+        """Has the MetaService drop these ranks' segments and keys. Returns the ranks that had no provider."""
+        unmounted = set()
+        for rank in ranks:
+            if await endpoint.unmount(rank):
+                unmounted.add(rank)
+                message = f"the MetaService still counted the memory of the lost rank {rank}, and was told to drop it"
+                self._events.add("info", "tier.segment-dropped", message)
+        return unmounted
 
     async def wait_for_no_removals(self) -> dict[str, str] | None:
         """The MetaService's counts of evictions and removals, once they stand still; ``None`` if they do not soon."""
@@ -360,7 +368,7 @@ class TierKeeper:
             with contextlib.suppress(asyncio.CancelledError):
                 await self._purge_task
 
-    async def _execute(self, action: Action, sample: TierInputs) -> None:
+    async def _execute(self, action: Action, sample: TierInputs) -> bool:
         try:
             if action == Action.PURGE:
                 # This replaces no running task: the machine asks for no other purge until ``purge_ended``. ``close``
@@ -372,10 +380,14 @@ class TierKeeper:
                     "tier.kept",
                     "the pool has kept its blocks through an unclean end of the MetaService",
                 )
+            elif action == Action.UNMOUNT and self._endpoint is not None:
+                await self._unmount(self._endpoint, sample.orphaned_ranks)
             elif self._endpoint is not None:
                 await self._command_endpoint(self._endpoint, action)
         except KvtierError as error:
             self._events.add("warning", "tier.action-failed", f"{action}: {error.message}")
+            return False
+        return True
 
     async def _command_endpoint(self, endpoint: Endpoint, action: Action) -> None:
         if action == Action.SERVE:

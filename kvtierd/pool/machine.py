@@ -57,6 +57,7 @@ class Action(enum.StrEnum):
     SERVE = "serve"
     ADMIT_ALL = "admit-all"
     CUT = "cut"
+    UNMOUNT = "unmount"  # the ranks with orphaned keys; if that fails, the actions behind it are left out
     PURGE = "purge"
     KEEP = "keep"  # only reported: the blocks have outlived a crash
 
@@ -101,6 +102,7 @@ class TierInputs:
         passes_outdated_lists: The endpoint is from before 0.4.0, and lets every replay through.
         doubt: Why the endpoint suspects wrong blocks in the pool, or "".
         replaying, replayed_keys: How many providers replay now, and how many keys they have sent since the endpoint's start.
+        orphaned_ranks: Those that have no provider, but may have keys in the MetaService.
         why_purge: Why the blocks cannot be kept after a crash; ``None`` if they can.
         keys_to_purge: How many are left, while a long purge is making progress.
     """
@@ -127,6 +129,7 @@ class TierInputs:
     doubt: str = ""
     replaying: int = 0
     replayed_keys: int = 0
+    orphaned_ranks: tuple[int, ...] = ()
     why_purge: str | None = "there is no reuse gate"
     keys_to_purge: int | None = None
 
@@ -248,9 +251,7 @@ class TierMachine:
         if sample.instance != self._instance:
             self._new_instance(sample)
         elif self._phase == "serving" and (
-            self.doubt
-            or sample.endpoint_mode == "recover"
-            or (sample.endpoint_admission == "survivors" and sample.survivors_missing)
+            self.doubt or sample.endpoint_mode == "recover" or sample.endpoint_admission == "survivors"
         ):
             # The instance is the same, but its clients were cut off (a hang, a restarted endpoint): survivors first.
             self._begin_recovery(sample, unclean=sample.passes_outdated_lists)
@@ -366,6 +367,9 @@ class TierMachine:
             actions.append(Action.SERVE)
         if sample.endpoint_admission == "survivors":
             actions.append(Action.ADMIT_ALL)
+        if actions and sample.orphaned_ranks:
+            # Such keys would point into the memory of the next provider with that rank.
+            actions.insert(0, Action.UNMOUNT)
         return tuple(actions)
 
     def _recover_roles(self, sample: TierInputs, pool: PoolState) -> list[Action]:

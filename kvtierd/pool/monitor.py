@@ -7,9 +7,11 @@ import time
 
 from kvtierd.base.tasks import next_tick
 from kvtierd.base.wording import state_sentence
+from kvtierd.memcache.health import PoolState, ranks_with_orphaned_keys
 from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.client_recovery import DEADLINE_SECONDS
+from kvtierd.pool.endpoint_status import GateStatus
 from kvtierd.pool.failover.mastership import Mastership
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.machine import SURVIVORS_SECONDS, TierInputs
@@ -127,6 +129,7 @@ class TierMonitor:
                 doubt=gate.doubt if gate is not None else "",
                 replaying=gate.replaying if gate is not None else 0,
                 replayed_keys=gate.replayed_keys if gate is not None else 0,
+                orphaned_ranks=_orphaned_ranks(pool, gate),
                 why_purge=self._why_purge(),
                 keys_to_purge=keeper.removal.keys_left,
             )
@@ -145,3 +148,10 @@ class TierMonitor:
         # Set last, and kept while no MetaService runs: ``clean`` and ``recovering`` above need the previous instance.
         if instance is not None:
             self._meta_instance = instance
+
+
+def _orphaned_ranks(pool: PoolState | None, gate: GateStatus | None) -> tuple[int, ...]:
+    if pool is None or gate is None or gate.ranks is None:
+        return ()
+    # A gate that is off may not understand the registrations of this MemCache.
+    return tuple(ranks_with_orphaned_keys(pool, gate.ranks, sees_all_links=gate.on))

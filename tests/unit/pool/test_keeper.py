@@ -15,7 +15,7 @@ from kvtierd.memcache.health import ExpectedPool
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.model import MetaAddress, NodePlan
 from kvtierd.pool.keeper import TierKeeper
-from kvtierd.pool.machine import TierMachine, TierView
+from kvtierd.pool.machine import Action, TierMachine, TierView
 from tests.support.node_lab import make_node, make_pool, set_settings
 
 ADDRESS = MetaAddress(
@@ -138,3 +138,14 @@ async def test_a_client_that_joins_makes_no_event_unless_it_takes_long(tmp_path)
     ):
         assert await kinds_after(state, now_seconds) == ["tier.joinable"]
     assert await kinds_after("pool_ready", 116) == ["tier.joinable", "tier.pool_ready"]
+
+
+@pytest.mark.parametrize("error", [None, EndpointError("no answer")])
+async def test_the_pool_stays_closed_while_orphaned_keys_cannot_be_dropped(tmp_path, error):
+    endpoint = AsyncMock()
+    endpoint.unmount.side_effect = error
+    tier = keeper(tmp_path, endpoint=endpoint)
+    tier._machine.step = lambda _sample: (Action.UNMOUNT, Action.SERVE, Action.ADMIT_ALL)
+    await tier.step(SimpleNamespace(orphaned_ranks=(2,), now_seconds=0.0))
+    endpoint.unmount.assert_awaited_once_with(2)
+    assert endpoint.serve.called == endpoint.admit.called == (error is None)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Rank, Segment
-from kvtierd.memcache.health import ExpectedPool, PoolState
+from kvtierd.memcache.health import ExpectedPool, PoolState, ranks_with_orphaned_keys
 from kvtierd.pool import machine as m
 from tests.support.mentions import InOrder
 
@@ -474,3 +474,22 @@ def test_a_cut_through_an_endpoint_of_an_earlier_release_is_followed_by_a_purge(
     story.sample(pool=pool({0: "provider", 1: "unknown"}))
     assert story.sample(after=m.UNKNOWN_ROLE_SECONDS) == ("recover", "cut")
     assert story.sample(after=m.CUT_PAUSE_SECONDS, pool=pool()) == ("purge",)
+
+
+@pytest.mark.parametrize("closed", [{"endpoint_mode": "recover"}, {"endpoint_admission": "survivors"}])
+def test_orphaned_keys_are_dropped_before_the_pool_opens(closed):
+    story = Story()
+    story.sample()
+    first, _opens = story.sample(orphaned_ranks=(2,), **closed)
+    assert first == m.Action.UNMOUNT
+    assert story.sample() == ()
+
+
+@pytest.mark.parametrize(("sees_all_links", "orphaned"), [(True, [1, 2]), (False, [2])])
+def test_keys_are_orphaned_if_their_rank_has_no_link(sees_all_links, orphaned):
+    state = pool(dict.fromkeys(range(4), "provider"))
+    segments = [
+        s.model_copy(update={"medium": "DRAM", "used_bytes": 4096 * (s.rank != 3)}) for s in state.segments
+    ]
+    state = dataclasses.replace(pool({0: "provider", 1: "provider"}), segments=tuple(segments))
+    assert ranks_with_orphaned_keys(state, {0}, sees_all_links=sees_all_links) == orphaned
