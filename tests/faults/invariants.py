@@ -78,11 +78,12 @@ class Invariants:
         since = time.monotonic()
 
         def find_obstacle() -> str:
+            for name, complaint in lab.complaints.items():
+                if complaint:
+                    return f"the status of {name} says: {complaint}"
             for slot in lab.slots:
                 # kvtierd may not have noticed the last fault yet, so only calls after its last complaint count.
                 lost = _lost_abilities(slot, since=max(since, *lab.complained_at.values()))
-                if complaint := lab.complaints[slot.node.name]:
-                    return f"the status of {slot.node.name} says: {complaint}"
                 if lost or slot.client is None:
                     return f"{slot.name} has no {', '.join(lost) or 'process'}"
             capacity_bytes = lab.metrics().get(DRAM_CAPACITY, 0)

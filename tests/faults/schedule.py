@@ -8,7 +8,7 @@ import re
 from dataclasses import dataclass
 
 WINDOWS = ("replay", "drain", "purge", "join", "copy")
-SLOW_COPIES = ("save", "load", "layerwise-save", "layerwise-load", "second-save")
+SLOW_COPIES = ("save", "load", "layerwise-save", "layerwise-load", "shared-save")
 PROCESSES = ("meta", "endpoint", "relay", "provider", "client", "daemon")
 TARGETS_OF_ACTION = {
     "kill": (*PROCESSES, "node"),

@@ -80,7 +80,7 @@ def _strike_all(lab: Lab, invariants: Invariants, episode: Episode, outcome: Out
     """Returns when all faults have ended."""
     faults = Faults(lab)
     struck = [step for step in episode if _strike(lab, faults, step)]
-    invariants.wait(lambda: [f"{step} has not ended" for step in faults.unfinished()])
+    invariants.wait(lambda: ", ".join(f"{step} has not ended" for step in faults.unfinished()))
     landed = [step.window for step in struck if step.window and step not in faults.failed]
     outcome.landed.update(landed)
     outcome.missed += sum(bool(step.window) for step in episode) - len(landed)

@@ -135,7 +135,7 @@ class Client(raw_client.Client):
         while not self._stopping.wait(TICK_SECONDS - time.monotonic() % TICK_SECONDS):
             tick = round(time.monotonic() / TICK_SECONDS)
             if tick % 2 and time.monotonic() < self._slow_until:
-                self._call_slowly(*self._slow_copy)
+                self._call_slowly(tick, *self._slow_copy)
             elif tick % SHARED_TICKS == 0:
                 self._call(self._rng.choice(("save", "layerwise-save")), f"shared{tick}")
             else:
@@ -162,14 +162,17 @@ class Client(raw_client.Client):
             self._prompts.append(prompt)
         return count
 
-    def _call_slowly(self, kind: str, seconds: float) -> None:
+    def _call_slowly(self, tick: int, kind: str, seconds: float) -> None:
         """A call that misses or is refused copies nothing, and is then tried again at a later tick."""
-        prompt = self._new_prompt() if kind in ("save", "layerwise-save") else self._old_prompt(among_last=4)
+        if kind == "shared-save":  # the other clients end their saves of it while this one is open
+            ability, prompt = "layerwise-save", f"shared{tick - tick % SHARED_TICKS + SHARED_TICKS}"
+        else:
+            ability, prompt = kind, self._new_prompt() if "save" in kind else self._old_prompt(among_last=4)
         # The driver's delay counts for each of its calls. The timer ends them all at one time.
         release = threading.Timer(seconds, self._set_copy_delay, [0])
         self._set_copy_delay(3600)
         release.start()
-        self._call("layerwise-save" if kind == "second-save" else kind, prompt)
+        self._call(ability, prompt)
         if release.finished.is_set():
             self._slow_until = 0.0
         release.cancel()
