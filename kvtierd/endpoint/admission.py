@@ -37,7 +37,7 @@ from kvtierd.endpoint.peers.hop import HopReply, HopVerdict, Port
 from kvtierd.endpoint.relay.actions import LinkTimes, Mode
 from kvtierd.endpoint.relay.connection import MetaConnection
 from kvtierd.endpoint.relay.link import Link
-from kvtierd.endpoint.relay.pump import ClientConnection, ServerConnection, StoreConnection
+from kvtierd.endpoint.relay.pump import RECONNECT_SECONDS, ClientConnection, ServerConnection, StoreConnection
 from kvtierd.endpoint.state import Admission, EndpointState
 from kvtierd.endpoint.targets import PeerTarget
 from kvtierd.endpoint.watcher import BackendWatcher
@@ -49,6 +49,7 @@ RETRY_SECONDS = 0.05
 HOP_RETRY_SECONDS = 0.25
 MAX_CARRY_SECONDS = 0.3  # then a caller has waited long enough for the MetaService to come back
 RECHECK_SECONDS = 0.5
+HELLO_SECONDS = 0.1  # a client of the config store sends its handshake at once
 
 
 class NotAdmitted(Exception):  # noqa: N818
@@ -197,6 +198,8 @@ class AdmissionControl:
 
     async def _config_store(self, connection: StoreConnection, client: ClientProcess) -> None:
         process = client if client.identity.is_process else await self._behind_address(connection, client)
+        if client.identity.is_process and not client.survivor:
+            await self._refuse_broken_join(connection, client)
         deadline = time.monotonic() + self._config.waiting_seconds
         while True:
             await self._wait(connection, process, deadline)
@@ -209,6 +212,27 @@ class AdmissionControl:
                 connection.attach(reached[0])
                 return
 
+    async def _refuse_broken_join(self, connection: StoreConnection, client: ClientProcess) -> None:
+        """Raises ``NotAdmitted`` for a process that returns with a rank, but had not finished joining.
+
+        The config store would reject its join all the same. Until then it would erase the role of rank 0, and new clients
+        would map memory that is about to go.
+        """
+        with contextlib.suppress(NotAdmitted):
+            await _await_handshake(connection, HELLO_SECONDS)
+        returns_with_rank = _rank_in_hello(connection.early) not in (None, store_messages.UNSPECIFIED)
+
+        def is_unknown_to_meta_port() -> bool:
+            return client.has_rank is None or client.left
+
+        # A member that a killed endpoint had not saved yet has a rank too, but it also returns to the meta port.
+        deadline = time.monotonic() + RECONNECT_SECONDS
+        while returns_with_rank and is_unknown_to_meta_port() and time.monotonic() < deadline:
+            await self._changed.wait(RETRY_SECONDS)
+        client.has_broken_join = returns_with_rank and is_unknown_to_meta_port()
+        if client.has_broken_join:
+            raise NotAdmitted("its connection broke while it joined the pool, so it has to begin again")
+
     def _expects_provider(self, ranks: Container[int]) -> bool:
         """Whether the daemon still waits for survivors, and a running process of this host provides one of the ranks."""
         if self._state.admission is not Admission.SURVIVORS:
@@ -219,11 +243,9 @@ class AdmissionControl:
     async def _behind_address(self, connection: StoreConnection, client: ClientProcess) -> ClientProcess:
         """Tells the processes behind one address apart by the rank in their handshake. A new one has none yet."""
         await _await_handshake(connection, self._config.handshake_seconds)
-        # ``early`` now has ``CLIENT_HANDSHAKE_BYTES``, which is also the size of ``HELLO``. They stay there for the
-        # store. The hello that is understood here begins with four zero bytes.
-        if any(connection.early[:4]):  # an older MemCache
+        rank = _rank_in_hello(connection.early)
+        if rank is None:  # an older MemCache
             return client
-        rank = store_messages.HELLO.unpack_from(connection.early)[1]
         # A random number stands in for the start time, from which ``StoreConnection.attach`` names the process.
         unknown = ClientProcess(dataclasses.replace(client.identity, start_ticks=secrets.randbits(63)))
         process = client.by_rank.get(rank, unknown)
@@ -385,6 +407,14 @@ async def _await_handshake(connection: ClientConnection, seconds: float, magic: 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(left):
                 await connection.early_arrived.wait()
+
+
+def _rank_in_hello(early: bytearray) -> int | None:
+    """The rank in a client's first bytes for the config store; ``None`` unless they are the handshake of MemCache 1.3."""
+    if len(early) < store_messages.HELLO.size or any(early[:4]):
+        return None
+    rank: int = store_messages.HELLO.unpack_from(early)[1]
+    return rank
 
 
 def _generation_of(client: ClientProcess) -> int:

@@ -158,6 +158,7 @@ class ClientProcess:
     - ``connection_generations``: that of its last connection to each port (see ``peers.hop``).
     - ``fenced``: a provider whose link broke while the others' did not. They have released its memory and never
       accept the same process again, so it must be restarted.
+    - ``has_broken_join``: it lost the config store before it had joined, and is refused until it asks for a new rank.
     - ``recomputes``: the daemon has said that its engine survives a failed load, so its loads need not wait.
     - ``planned_pause_until``: until then it lacks a MetaService by plan, as in a restart or a switchover.
     """
@@ -175,6 +176,7 @@ class ClientProcess:
     has_rank: bool | None = None
     rank: int | None = None
     fenced: bool = False
+    has_broken_join: bool = False
     recomputes: bool = False
     planned_pause_until: float = -math.inf
     rank_owners: dict[int, str] = dataclasses.field(default_factory=dict)  # see ``relay.rank_reuse``
@@ -310,6 +312,7 @@ class ClientProcess:
             "layerwise": self.traffic.layerwise,
             "recomputes": self.recomputes,
             "stranded": self.fenced,
+            "broken_join": self.has_broken_join,
             "connected_since_unix_seconds": self.connected_unix_seconds,
             **self.counters.as_dict(),
         }

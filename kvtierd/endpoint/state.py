@@ -339,7 +339,7 @@ class EndpointState:
         """Records the client's completed handshake."""
         if not client.survivor:
             client.joined = True
-            client.left = False
+            client.left = client.has_broken_join = False
             self.revision += 1
 
     def fence(self, client: ClientProcess) -> bool:

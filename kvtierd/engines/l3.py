@@ -83,9 +83,7 @@ class L3Control:
                 await release_before_attach(self._pool, node.plan, spec)
             async with contextlib.AsyncExitStack() as drain:
                 if not on:
-                    await drain.enter_async_context(
-                        self._pool.drains.while_leaving(spec, wait_seconds + CALL_SECONDS)
-                    )
+                    await drain.enter_async_context(self._pool.drains.while_leaving(spec, CALL_SECONDS))
                 done = await switch(spec.id, calls, send, sample, deadline_seconds=wait_seconds)
             # The end of the drain takes time too, and the answer must be true of the engine that runs now.
             check_same_instance()

@@ -141,7 +141,7 @@ class RestartQueue:
         connected: Whether a unit's instance is known to be registered with the MetaService.
         routing: Returns the gateways in front of the engines, or ``None``.
         constraints: Returns what else holds restarts back now.
-        other_parts: Returns why an engine's parts on other nodes hold its restart back, or ``None``.
+        other_parts: Returns why an engine's parts on other nodes, or joining ranks, hold a restart back, or ``None``.
         changes: Returns what holds changes back, or ``None``.
     """
 

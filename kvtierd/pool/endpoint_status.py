@@ -20,6 +20,7 @@ class EndpointClient(BaseModel, frozen=True, populate_by_name=True):
     joined: bool = False
     connected: bool = False
     waiting: int = 0  # connections that have not been admitted
+    broken_join: bool = False  # it lost its connection while it joined, and is refused
     back: bool = False
     fenced: bool = Field(False, validation_alias="stranded")
     rank: int | None = None

@@ -1,12 +1,11 @@
 """Looks after ranks that are still joining the pool.
 
 On hardware a rank allocates its memory for a minute or more. Meanwhile it has a connection to the config store, but
-no role and no link to the MetaService. If that connection breaks, MemCache 1.3.0 lists the rank with an unknown role
-when it reconnects, and rejects its join when the memory is there. The rank also answers the question for its role as
-rank 0, whose own role and addresses are lost by that, so that nobody else can join.
+no role and no link to the MetaService. If that connection breaks, MemCache 1.3.0 rejects the rank's join when the memory
+is there. So planned actions wait for joining ranks.
 
-So planned actions wait for joining ranks. If one is cut off all the same, the order is: its process ends (a pool holder's
-is restarted at once), one cut has rank 0 report again (see ``machine``), and only then do new clients start.
+If one is cut off all the same, the endpoint does not let it reconnect, and a pool holder is restarted at once. Behind an
+older endpoint it reconnects, and erases the role of rank 0; one cut mends that when the rank has left (see ``machine``).
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 POLL_SECONDS = 0.1
-CUT_OFF = "it cannot finish joining the pool, since a broken connection has left a rank without its role"
+CUT_OFF = "its connection broke while it joined the pool, so MemCache would reject it"
 
 
 class JoinWait:
@@ -97,18 +96,17 @@ def has_unknown_role(ranks: Mapping[int, PoolRank] | None) -> bool:
     return any(rank.role == UNKNOWN_ROLE for rank in (ranks or {}).values())
 
 
-async def joining_holders(node: Node, plan: NodePlan, status: EndpointStatus | None) -> list[UnitView]:
-    """The pool holders that have connected, and not yet joined."""
-    if status is None:
+async def cut_off_holders(node: Node, plan: NodePlan, status: EndpointStatus | None) -> list[UnitView]:
+    """The pool holders that lost their connection while they joined."""
+    joiners = [client for client in status.clients if client.broken_join] if status is not None else []
+    if not joiners:
         return []
-    joiners = [client for client in status.clients if client.is_joining]
     holders = []
     for view in node.supervisor.views():
         spec = plan.unit(view.id)
         is_starting_holder = view.kind == "pool" and view.state is UnitState.STARTING
         if spec is None or not is_starting_holder:
             continue
-        # A holder that a new daemon has just adopted is starting too, but has joined.
         if await asyncio.to_thread(clients_of, spec, view.pid, joiners):
             holders.append(view)
     return holders

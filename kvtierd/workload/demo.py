@@ -309,6 +309,8 @@ def _obstacle(reply: pb.StatusReply) -> str:
             return state_sentence(unit.id, unit.state, unit.reason)
     if reply.problems:
         return reply.problems[0]
+    if reply.saves_paused:
+        return "the pool takes no saves yet"
     return "" if reply.units else "kvtierd is planning"
 
 

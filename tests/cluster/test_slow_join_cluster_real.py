@@ -20,7 +20,7 @@ def event_kinds(node) -> list[str]:
     return [event.kind for event in node.client.events()]
 
 
-def test_a_switchover_waits_for_a_join_and_one_that_cannot_costs_one_cut_at_most():
+def test_a_switchover_waits_for_a_join_and_one_that_cannot_costs_no_cut():
     with Cluster(2, STATIC) as lab, concurrent.futures.ThreadPoolExecutor() as threads:
         first = lab[lab.wait_well()]
         (second,) = lab.others(first.name)
@@ -55,4 +55,4 @@ def test_a_switchover_waits_for_a_join_and_one_that_cannot_costs_one_cut_at_most
         assert lab.wait_well() == first.name
         assert second.pid("pool-0") == holder_pid
         assert event_kinds(second).count("cluster.client-rolled") == 1
-        assert event_kinds(first).count("tier.role-lost") <= 1  # none if the joining holder had rank 0
+        assert "tier.role-lost" not in event_kinds(first)

@@ -64,7 +64,7 @@ def other_clients(node: RealNode, holder: str) -> set[int]:
 
 
 @pytest.mark.parametrize("unit", ["meta-main", "endpoint-main"])
-def test_no_client_is_cut_while_a_holder_allocates_in_vain_and_one_cut_mends_the_pool(node, holder, unit):
+def test_no_client_is_cut_while_a_holder_allocates_in_vain(node, holder, unit):
     healthy_pids = other_clients(node, holder)
     earlier_cuts = count_cuts(node)
     holder_pid = begin_slow_join(node, holder)
@@ -84,7 +84,7 @@ def test_no_client_is_cut_while_a_holder_allocates_in_vain_and_one_cut_mends_the
     holder_pid = wait_for_allocation(node, holder, after_pid=holder_pid)
     delay_allocations(node, 0)
     node.wait_ready()
-    assert count_cuts(node) == earlier_cuts + 1
+    assert count_cuts(node) == earlier_cuts
     assert (node.pid(holder), other_clients(node, holder)) == (holder_pid, healthy_pids)
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Hashable, Mapping
 
-from kvtierd.endpoint.gate.outbox import Outbox
+from kvtierd.endpoint.gate.outbox import FrameOutbox
 from kvtierd.endpoint.gate.provider import Provider
 from kvtierd.memcache import framing, key_lists
 from kvtierd.memcache.framing import Frame
@@ -37,7 +37,7 @@ class GateCounters:
 
 
 @dataclasses.dataclass(eq=False, slots=True)
-class Grant:
+class PendingGrant:
     """``frame`` tells the writer where to write. ``memory`` is ``None`` if the gate has not read that frame."""
 
     link: Hashable
@@ -58,20 +58,20 @@ class Grants:
     """``providers`` is by rank, and belongs to the gate."""
 
     def __init__(
-        self, providers: Mapping[int, Provider], outbox: Outbox, counters: GateCounters, max_claims: int
+        self, providers: Mapping[int, Provider], outbox: FrameOutbox, counters: GateCounters, max_claims: int
     ) -> None:
         self._providers = providers
         self._outbox = outbox
         self._counters = counters
         self._max_claims = max_claims
         # For each provider, oldest first: the grants that wait for it, with how many debts it must have paid.
-        self._waiting: dict[Provider, list[tuple[Grant, int]]] = {}
+        self._waiting: dict[Provider, list[tuple[PendingGrant, int]]] = {}
 
     @property
     def claim_count(self) -> int:
         return sum([provider.owner.claim_count for provider in self._providers.values()])
 
-    def add(self, grant: Grant, memory: MemoryGrant, asked_at: float, now: float) -> None:
+    def add(self, grant: PendingGrant, memory: MemoryGrant, asked_at: float, now: float) -> None:
         """Claims the memory for its new keys, and releases the grant as soon as that is safe."""
         owners: dict[int, Provider | None] = {}
         room = self._max_claims - self.claim_count
@@ -94,7 +94,7 @@ class Grants:
         grant.owners = [provider for provider in owners.values() if provider is not None]
         self.hold(grant, grant.owners, now)
 
-    def _find_owner(self, grant: Grant, rank: int, asked_at: float) -> Provider | None:
+    def _find_owner(self, grant: PendingGrant, rank: int, asked_at: float) -> Provider | None:
         """Returns the provider of this rank, or notes in the grant that the rank's memory cannot be written."""
         provider = self._providers.get(rank)
         # The MetaService has forgotten a grant that was asked for before it mounted the memory anew.
@@ -106,7 +106,7 @@ class Grants:
             return None
         return provider
 
-    def hold(self, grant: Grant, providers: list[Provider], now: float) -> None:
+    def hold(self, grant: PendingGrant, providers: list[Provider], now: float) -> None:
         """Releases the grant when these providers have no present debt left in a trusted list."""
         grant.since = now
         for provider in providers:
@@ -158,12 +158,12 @@ class Grants:
                 grant.refused_ranks.add(provider.rank)
                 self._end_wait(grant)
 
-    def _end_wait(self, grant: Grant) -> None:
+    def _end_wait(self, grant: PendingGrant) -> None:
         grant.awaited_owners -= 1
         if not grant.awaited_owners:
             self._release(grant)
 
-    def _release(self, grant: Grant) -> None:
+    def _release(self, grant: PendingGrant) -> None:
         """Sends the grant to its writer, without the memory that is refused."""
         for provider in grant.owners:
             # If its link has ended during the wait, the MetaService has forgotten the grant.
@@ -178,7 +178,7 @@ class Grants:
         else:
             self._outbox.reject(grant.link, grant.frame)  # the provider that was to copy is gone
 
-    def _refuse_keys(self, grant: Grant) -> None:
+    def _refuse_keys(self, grant: PendingGrant) -> None:
         self._counters.refused_saves += 1
         opcode, sequence, raw = grant.frame
         if grant.memory is None:
@@ -195,7 +195,7 @@ class Grants:
         )
 
 
-def _must_wait(grant: Grant, provider: Provider, due: int) -> bool:
+def _must_wait(grant: PendingGrant, provider: Provider, due: int) -> bool:
     if provider.is_paused:
         return True
     if provider.owner.paid >= due:

@@ -21,7 +21,7 @@ class Side(enum.IntEnum):
     SERVER = 1
 
 
-class Outbox(collections.deque[tuple[Hashable, Side, bytes]]):
+class FrameOutbox(collections.deque[tuple[Hashable, Side, bytes]]):
     """Each frame with its link and its receiver, oldest first."""
 
     def __init__(self) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
 from kvtierd.endpoint.gate.history import ListHistory, notice
-from kvtierd.endpoint.gate.outbox import Outbox
+from kvtierd.endpoint.gate.outbox import FrameOutbox
 from kvtierd.endpoint.gate.owner import Owner
 from kvtierd.memcache import framing, key_lists
 from kvtierd.memcache.framing import Frame, Opcode
@@ -48,7 +48,7 @@ class Provider:
         is_known_outdated: Its endpoint has confirmed that record, so no later gate will take the list.
     """
 
-    def __init__(self, link: Hashable, rank: int, outbox: Outbox, *, keeps_history: bool) -> None:
+    def __init__(self, link: Hashable, rank: int, outbox: FrameOutbox, *, keeps_history: bool) -> None:
         self.link = link
         self.rank = rank
         self.owner = Owner()

@@ -18,10 +18,10 @@ import dataclasses
 from collections.abc import Hashable
 from typing import Any
 
-from kvtierd.endpoint.gate.grants import MAX_CLAIMS, GateCounters, Grant, Grants
+from kvtierd.endpoint.gate.grants import MAX_CLAIMS, GateCounters, PendingGrant, Grants
 from kvtierd.endpoint.gate.history import NOTICE, ListHistory, label_of, with_label
 from kvtierd.endpoint.gate.lost_leases import LostLeases
-from kvtierd.endpoint.gate.outbox import Outbox, Side
+from kvtierd.endpoint.gate.outbox import FrameOutbox, Side
 from kvtierd.endpoint.gate.provider import Provider
 from kvtierd.memcache import framing, key_lists
 from kvtierd.memcache.framing import COPY_OPCODES, WRITE_OPCODES, Frame, FramingError, Opcode
@@ -55,7 +55,7 @@ class ReuseGate:
         self.off_reason = ""
         self.doubt_reason = ""
         self.broken_replays = 0
-        self.outbox = Outbox()
+        self.outbox = FrameOutbox()
         self.counters = GateCounters()
         self.lost_leases = LostLeases()
         self._discards = discards
@@ -207,7 +207,7 @@ class ReuseGate:
                 self._begin_replay(provider, now)
         else:
             self._turn_off(f"MemCache has sent the unknown opcode {frame.opcode}, which may grant memory")
-            self._hold_unread(Grant(link, frame, None), now)
+            self._hold_unread(PendingGrant(link, frame, None), now)
 
     def _change_list(self, link: Hashable, provider: Provider | None, request: Frame, now: float) -> None:
         if not self.guards:
@@ -339,7 +339,7 @@ class ReuseGate:
         request, asked_at = allocations.get(answer.sequence, (b"", now))
         memory = key_lists.allocated(answer.opcode, request, answer.raw) if self.guards else None
         allocations.pop(answer.sequence, None)
-        grant = Grant(link, answer, memory, framing.key_count(answer.opcode, request))
+        grant = PendingGrant(link, answer, memory, framing.key_count(answer.opcode, request))
         if memory is None:
             self._hold_unread(grant, now)
         else:
@@ -348,14 +348,14 @@ class ReuseGate:
     def _grant_copy(self, link: Hashable, request: Frame, now: float) -> None:
         """Takes a request that has a provider write into the pool, as when it reads blocks from its SSD."""
         if not self.guards:
-            self._hold_unread(Grant(link, request, None), now)
+            self._hold_unread(PendingGrant(link, request, None), now)
             return
         # Negative, so that it differs from the operations of clients.
         memory = MemoryGrant(key_lists.copy_targets(request.opcode, request.raw), -request.sequence)
         self._links[link].copies[request.sequence] = memory
-        self._grants.add(Grant(link, request, memory), memory, now, now)
+        self._grants.add(PendingGrant(link, request, memory), memory, now, now)
 
-    def _hold_unread(self, grant: Grant, now: float) -> None:
+    def _hold_unread(self, grant: PendingGrant, now: float) -> None:
         """Holds a grant that may lie anywhere, until the pause has ended and no list counts as gated any more."""
         self._grants.hold(grant, [p for p in self._providers.values() if p.owner.debts or p.is_paused], now)
 

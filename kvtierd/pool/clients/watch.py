@@ -16,9 +16,8 @@ from kvtierd.plan.model import NodePlan
 from kvtierd.pool.client_recovery import FENCED, MetaServiceState, PoolClient
 from kvtierd.pool.clients.find import ProcessCache, find_clients
 from kvtierd.pool.failover.mastership import Mastership
-from kvtierd.pool.joining import CUT_OFF, has_unknown_role, joining_holders
+from kvtierd.pool.joining import CUT_OFF, cut_off_holders
 from kvtierd.pool.link import PoolLink
-from kvtierd.pool.machine import UNKNOWN_ROLE_SECONDS
 from kvtierd.units.views import UnitView
 
 SAMPLE_SECONDS = 1.0  # while a client is missing
@@ -41,7 +40,6 @@ class ClientWatcher:
         self._sampling = Job("sample clients")
         self._requests: dict[str, Restart] = {}
         self._processes = ProcessCache()
-        self._unknown_role_since_seconds: float | None = None
         self._error = ""
 
     def round(self, plan: NodePlan) -> None:
@@ -51,9 +49,7 @@ class ClientWatcher:
         recovery = self._pool.recovery
         now = time.monotonic()
         meta = self.meta_service_state()
-        pause_seconds = (
-            SAMPLE_SECONDS if recovery.awaited or has_unknown_role(meta.ranks) else IDLE_SAMPLE_SECONDS
-        )
+        pause_seconds = SAMPLE_SECONDS if recovery.awaited else IDLE_SAMPLE_SECONDS
         if meta != recovery.meta or now - self._sampled_seconds >= pause_seconds:
             self._sampled_seconds = now
             self._sampling.start(self.sample, plan, meta, now)
@@ -84,7 +80,7 @@ class ClientWatcher:
         try:
             async with asyncio.timeout(FIND_SECONDS):
                 clients = await find_clients(node, self._pool, plan, self._processes)
-                cut_off = await self._cut_off_holders(plan, meta, now_seconds)
+                cut_off = await cut_off_holders(node, plan, self._pool.status)
                 self._error = ""
         except Exception as error:  # noqa: BLE001 - any failure only makes the clients' state unknown
             if (text := f"the pool's clients cannot be listed: {error!r}") != self._error:
@@ -137,20 +133,6 @@ class ClientWatcher:
                 "name the engines that recompute", KvtierError
             ):  # tried again with the next sample
                 await endpoint.set_recomputing(sorted(pids))
-
-    async def _cut_off_holders(
-        self, plan: NodePlan, meta: MetaServiceState, now_seconds: float
-    ) -> list[UnitView]:
-        """The holders that join in vain. Their next start waits until all roles are known, so they do not loop."""
-        if not has_unknown_role(meta.ranks):
-            self._unknown_role_since_seconds = None
-            return []
-        if self._unknown_role_since_seconds is None:
-            self._unknown_role_since_seconds = now_seconds
-        # Any rank that reconnects or leaves lacks its role for a moment.
-        if now_seconds < self._unknown_role_since_seconds + UNKNOWN_ROLE_SECONDS:
-            return []
-        return await joining_holders(self._node, plan, self._pool.status)
 
     def _restart_cut_off(self, view: UnitView) -> None:
         # An earlier request is pending until a run of the holder is ready, but stops no further run.

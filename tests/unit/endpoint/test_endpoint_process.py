@@ -20,7 +20,7 @@ import pytest
 
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import EndpointError
-from kvtierd.memcache import framing
+from kvtierd.memcache import framing, store_messages
 from kvtierd.memcache.framing import Opcode
 from kvtierd.workload.demo import free_ports
 from tests.support.endpoint_lab import (
@@ -274,6 +274,21 @@ async def test_newcomers_wait_until_admitted_and_survivors_do_not(rig: Rig) -> N
     new.kill()
     await new.wait()
     survivor.writer.close()
+
+
+@pytest.mark.parametrize("is_member", [False, True])
+async def test_a_rank_that_had_not_joined_does_not_reach_the_config_store_again(
+    rig: Rig, is_member: bool
+) -> None:
+    await rig.start()
+    hello = store_messages.HELLO.pack(1, 4, 16)
+    store = await Client.connect(rig.store, hello)
+    if is_member:
+        await (await Client.connect(rig.meta)).greeted()
+    assert bool(await asyncio.wait_for(store.reader.read(100), PATIENCE_SECONDS)) == is_member
+    (row,) = (await rig.control.status())["clients"]
+    assert row["broken_join"] != is_member
+    store.writer.close()
 
 
 async def test_waiting_is_bounded_in_number(rig: Rig) -> None:

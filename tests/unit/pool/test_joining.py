@@ -80,22 +80,14 @@ async def test_a_switchover_waits_for_the_join_within_its_time(lab, join_seconds
     assert loop.time() - began == pytest.approx(waited_seconds, abs=0.5)
 
 
-@pytest.mark.parametrize(
-    ("roles", "joined", "restarts"),
-    [
-        (["unknown"] * 4, False, 1),
-        (["unknown", "unknown", "proxy", "unknown"], False, 0),
-        (["unknown"] * 4, True, 0),
-    ],
-    ids=["cut-off", "unknown-for-moments", "adopted"],
-)
-async def test_a_holder_that_joins_in_vain_is_restarted_once(lab, roles, joined, restarts):
+@pytest.mark.parametrize(("broken_join", "restarts"), [(True, 1), (False, 0)])
+async def test_a_holder_that_joins_in_vain_is_restarted_once(lab, broken_join, restarts):
     lab.node.supervisor.change(HOLDER, state="starting", pid=os.getpid())
-    lab.pool.status = EndpointStatus(clients=[JOINER | {"joined": joined}])
+    lab.pool.status = EndpointStatus(clients=[JOINER | {"broken_join": broken_join}])
     watcher = ClientWatcher(lab.node, lab.pool, None)
     begun = []
-    for now, role in enumerate(roles):
-        await watcher.sample(lab.node.plan, MetaServiceState(0, True, True, {1: PoolRank(1, role)}), now)
+    for now in range(4):
+        await watcher.sample(lab.node.plan, MetaServiceState(0, True, True, {}), now)
         begun += lab.node.restarts.step(now)
     assert [restart.unit for restart in begun] == [HOLDER] * restarts
     assert len(lab.node.restarts.requests) == restarts
