@@ -2,7 +2,8 @@
 
 Clients reconnect within seconds or never (a connection that does not break, a file that was not read, a lost role
 report, memory that other ranks have released). A pool holder is expected at all times. An engine is expected after
-each change of MetaService until it has reconnected once; a later loss is left to the rule ``engine-unregistered``.
+each change of MetaService until it has reconnected once, and when it is fenced, since the pool then lacks its memory.
+Any other loss is left to the rule ``engine-unregistered``.
 """
 
 from __future__ import annotations
@@ -121,8 +122,15 @@ class ClientRecovery:
         has_registered_ranks = bool(client.ranks) and self.meta.ranks is not None
         return True if client.linked or has_registered_ranks else None
 
-    def step(self, meta: MetaServiceState, clients: Mapping[str, PoolClient], now_seconds: float) -> None:
-        """Updates the clients' records with a new sample."""
+    def step(
+        self,
+        meta: MetaServiceState,
+        clients: Mapping[str, PoolClient],
+        now_seconds: float,
+        *,
+        expects_fenced: bool = True,
+    ) -> None:
+        """Updates the clients' records with a new sample. ``expects_fenced``: a fenced engine may be restarted."""
         before = self.meta
         self.meta = meta
         self.clients = clients
@@ -143,6 +151,7 @@ class ClientRecovery:
             expected = (
                 client.holder
                 or run in self._missing_since
+                or (client.fenced and expects_fenced)
                 or (expect_engines and run not in self._already_unlinked)
             )
             # Behind an endpoint ranks are unknown until the pool opens, which can take longer than a holder's deadline.

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from kvtierd.base.wording import counted, listed
 from kvtierd.pool.endpoint_status import EndpointStatus
 
-LONG_DRAIN_SECONDS = 60.0  # beyond the wait for loads, a unit's usual stop and the wait for the MetaService
+LONG_DRAIN_SECONDS = 25.0  # beyond a usual action, and the expiry of a drain whose daemon has died
 SAVES_PAUSED = (
     "the pool takes no saves for some seconds, since a copy from before a broken link may still be open;"
     " lookups and loads go on"

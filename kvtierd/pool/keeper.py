@@ -111,7 +111,9 @@ class TierKeeper:
         self._patient_client = MetaClient(
             plan.meta.metrics_url, timeout_seconds=STALL_SECONDS, tls=tls_files(plan.tls)
         )
-        self.removal = KeyRemoval(self._patient_client, self._run_purge_client, self._is_closed)
+        self.removal = KeyRemoval(
+            self._patient_client, self._run_purge_client, self._is_closed, lambda: machine.instance
+        )
         self._endpoint = endpoint
         self._purge_argv = purge_argv
         self._purge_user = purge_user

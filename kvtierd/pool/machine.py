@@ -460,6 +460,11 @@ class TierMachine:
         return reasons
 
     @property
+    def instance(self) -> str | None:
+        """The id of the last MetaService that was seen running."""
+        return self._instance
+
+    @property
     def is_replaying(self) -> bool:
         """Whether providers are replaying their keys, with progress."""
         return self._replay.is_under_way

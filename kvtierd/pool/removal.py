@@ -30,6 +30,8 @@ class _Counts(NamedTuple):
 class KeyRemoval:
     """``remove_all`` makes one call of MemCache, and ``is_closed`` says whether all writes are held back.
 
+    ``instance`` returns the id of the MetaService that runs now.
+
     Attributes:
         keys_left: While a removal is under way that has taken more than a moment.
     """
@@ -39,7 +41,9 @@ class KeyRemoval:
         client: MetaClient,
         remove_all: Callable[[], Awaitable[None]],
         is_closed: Callable[[], Awaitable[bool]],
+        instance: Callable[[], str | None],
     ) -> None:
+        self._instance = instance
         self._client = client
         self._remove_all = remove_all
         self._is_closed = is_closed
@@ -84,6 +88,7 @@ class KeyRemoval:
         loop = asyncio.get_running_loop()
         removing = asyncio.ensure_future(self._remove_all())
         progress_at = loop.time()
+        instance = self._instance()
         try:
             while True:
                 await asyncio.wait([removing], timeout=POLL_SECONDS)
@@ -96,6 +101,9 @@ class KeyRemoval:
                     progress_at = loop.time()
                 elif loop.time() >= progress_at + STALL_SECONDS:
                     raise _failure(f"the purge has made no progress for {STALL_SECONDS:g} s")
+                # MemCache's client would wait a minute for the dead one's answer, and all lookups miss meanwhile.
+                if self._instance() != instance:
+                    raise _failure("the MetaService has restarted during the purge")
         finally:
             removing.cancel()
             await asyncio.gather(removing, return_exceptions=True)

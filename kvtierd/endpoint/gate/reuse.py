@@ -18,7 +18,7 @@ import dataclasses
 from collections.abc import Hashable
 from typing import Any
 
-from kvtierd.endpoint.gate.grants import MAX_CLAIMS, GateCounters, PendingGrant, Grants
+from kvtierd.endpoint.gate.grants import MAX_CLAIMS, GateCounters, Grants, PendingGrant
 from kvtierd.endpoint.gate.history import NOTICE, ListHistory, label_of, with_label
 from kvtierd.endpoint.gate.lost_leases import LostLeases
 from kvtierd.endpoint.gate.outbox import FrameOutbox, Side
@@ -27,9 +27,8 @@ from kvtierd.memcache import framing, key_lists
 from kvtierd.memcache.framing import COPY_OPCODES, WRITE_OPCODES, Frame, FramingError, Opcode
 from kvtierd.memcache.key_lists import PLACE, MemoryGrant
 
-UNMOUNT_SECONDS = (
-    0.3  # the MetaService grants loads from a provider's memory for so long after its link has ended
-)
+# The MetaService grants loads from a provider's memory for so long after its link has ended.
+UNMOUNT_SECONDS = 0.3
 
 
 @dataclasses.dataclass(slots=True)

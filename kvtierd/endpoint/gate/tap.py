@@ -152,7 +152,8 @@ class Tap:
         asks_for_confirmation, _ = _key_of(frame)
         if self._recorder is not None:
             self._recorder.record(label_of(frame))
-            if asks_for_confirmation:
+            # Saved at once in any case, or a kill of this endpoint would bring purged keys back.
+            if label_of(frame) is ListHistory.OUTDATED:
                 self._recorder.after_saving(lambda: self._confirm_notice(frame))
         elif asks_for_confirmation:
             self._link.receive_from_tap(frame)  # so that the link takes the confirmation for an answer
@@ -160,7 +161,8 @@ class Tap:
             self._link.write(frame)
 
     def _confirm_notice(self, frame: bytes) -> None:
-        if self._closed:
+        asks_for_confirmation, _ = _key_of(frame)
+        if self._closed or not asks_for_confirmation:
             return
         if self._gate is None:
             self._write_to_server(frame)

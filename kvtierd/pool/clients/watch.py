@@ -89,7 +89,9 @@ class ClientWatcher:
             self._error = text
             return
         generation = recovery.generation
-        recovery.step(meta, clients, now_seconds)
+        policy = node.settings.policy
+        restarts_unregistered = policy.unregistered == "restart" and "engine-unregistered" not in policy.off
+        recovery.step(meta, clients, now_seconds, expects_fenced=restarts_unregistered and not policy.dry_run)
         if recovery.generation != generation:
             node.restarts.forget(DISCONNECTED)
         cut_off_runs = {(view.id, view.instance) for view in cut_off}

@@ -101,6 +101,18 @@ def test_what_cannot_come_back_is_not_waited_for():
     assert step(ClientRecovery(), 0, replace(HOLDER, fenced=True), up=False) == {"pool"}
 
 
+@pytest.mark.parametrize("expects_fenced", [True, False])
+def test_a_fenced_engine_becomes_overdue_without_a_change_of_metaservice(expects_fenced):
+    recovery = ClientRecovery()
+    step(recovery, 0, ENGINE)
+    for now in (1, 1 + DEADLINE_SECONDS):
+        assert not recovery.overdue
+        recovery.step(
+            recovery.meta, {"engine": replace(LOST, fenced=True)}, now, expects_fenced=expects_fenced
+        )
+    assert bool(recovery.overdue) == expects_fenced
+
+
 def test_an_engine_that_is_lost_with_no_change_is_not_expected_after_the_next_either():
     recovery = ClientRecovery()
     step(recovery, 0, ENGINE)

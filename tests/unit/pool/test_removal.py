@@ -17,7 +17,10 @@ class SlowMetaService:
     def __init__(self, keys, *, closed=True):
         self.keys = keys
         self.mounts = 0
-        self.removal = KeyRemoval(self, lambda: self.remove_all(), AsyncMock(return_value=closed))
+        self.removal = KeyRemoval(
+            self, lambda: self.remove_all(), AsyncMock(return_value=closed), lambda: self.instance
+        )
+        self.instance = "first"
 
     async def metrics_text(self):
         return f"memcache_stored_keys {self.keys}\nmemcache_mount_requests_total {self.mounts}\n"
@@ -58,4 +61,15 @@ async def test_keys_that_are_replayed_after_a_purge_are_purged_too():
     meta.keys = 5
     meta.mounts += 1
     await purge
+    assert meta.keys == 0
+
+
+async def test_a_purge_does_not_wait_for_a_metaservice_that_has_died():
+    meta = SlowMetaService(100)
+    answering = meta.remove_all
+    meta.remove_all = lambda: asyncio.sleep(999)
+    purge = asyncio.create_task(meta.removal.run(replays_may_go_on=False))
+    await asyncio.sleep(3)
+    meta.instance, meta.keys, meta.remove_all = "second", 1, answering
+    await asyncio.wait_for(purge, 5)
     assert meta.keys == 0
