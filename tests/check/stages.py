@@ -108,7 +108,7 @@ STAGES = (
     Stage(
         "faults",
         Level.CHECK,
-        8,
+        11,
         ("pytest tests/faults", f"python -m tests.faults --seed {FAULT_SEEDS}"),
         ("faults",),
         NAMESPACES,

@@ -29,7 +29,6 @@ class Faults:
         self._slots = sorted(lab.slots, key=lambda slot: self._nodes.index(slot.node))
         self._threads: dict[threading.Thread, Step] = {}
         self.failed: list[Step] = []  # commands that were refused, or that a later fault has ended
-        self.purges = 0  # that are under way
 
     def aim(self, step: Step) -> Strike | None:
         """Returns a function that strikes at once and does not block; ``None`` while the victim does not run."""
@@ -129,11 +128,7 @@ class Faults:
             ask_endpoint(self._lab.master, "cut")
 
     def _purge(self, _: Step) -> None:
-        self.purges += 1
-        try:
-            self._lab.master.client.purge()
-        finally:
-            self.purges -= 1
+        self._lab.master.client.purge()
 
     def _switchover(self, _: Step) -> None:
         master = self._lab.master

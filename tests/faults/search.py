@@ -88,7 +88,7 @@ def _strike_all(lab: Lab, invariants: Invariants, episode: Episode, outcome: Out
 
 def _strike(lab: Lab, faults: Faults, step: Step) -> bool:
     """Strikes as soon as the victim runs and the window is open. Returns whether that time came."""
-    is_open = WATCHERS[step.window](lab, faults) if step.window else None
+    is_open = WATCHERS[step.window](lab) if step.window else None
     deadline = time.monotonic() + AIM_SECONDS
     while time.monotonic() < deadline:
         strike = faults.aim(step)  # first, so that no time passes between the probe and the fault

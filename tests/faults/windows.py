@@ -12,15 +12,14 @@ import psutil
 
 from kvtierd.emulator.delays import is_waiting, set_delays
 from kvtierd.errors import KvtierError
-from tests.faults.faults import Faults
 from tests.faults.lab import Lab, ask_endpoint, emulation_root, unit_process
+from tests.support.demo_node import was_started_with
 
 ALLOCATE_SECONDS = 6.0
-PURGED_SHARE = 0.25  # more than an eviction removes
 Probe = Callable[[], bool]
 
 
-def watch_replay(lab: Lab, _: Faults) -> Probe:
+def watch_replay(lab: Lab) -> Probe:
     """A provider has sent a part of its keys, and not yet the end."""
     # By the time of the endpoint's start, since a new endpoint counts from 0.
     earlier_keys = {
@@ -39,25 +38,35 @@ def watch_replay(lab: Lab, _: Faults) -> Probe:
     return is_open
 
 
-def watch_drain(lab: Lab, _: Faults) -> Probe:
+def watch_drain(lab: Lab) -> Probe:
     """An endpoint lets the loads end before a planned action."""
     return lambda: any(status["drains"] or status["mode"] == "drain" for status in _endpoint_statuses(lab))
 
 
-def watch_purge(lab: Lab, faults: Faults) -> Probe:
-    """A purge has removed a part of the keys."""
-    most_keys = 0.0
+def watch_purge(lab: Lab) -> Probe:
+    """A purge has removed a part of the keys. The first fall counts, since the metrics answer slowly meanwhile."""
+    keys_before = 0.0
 
     def is_open() -> bool:
-        nonlocal most_keys
+        nonlocal keys_before
         keys = lab.metrics().get("stored_keys", 0)
-        most_keys = max(most_keys, keys)
-        return faults.purges > 0 and 0 < keys < (1 - PURGED_SHARE) * most_keys
+        has_fallen = 0 < keys < keys_before
+        keys_before = keys
+        return has_fallen and _is_purging(lab)
 
     return is_open
 
 
-def watch_join(lab: Lab, _: Faults) -> Probe:
+def _is_purging(lab: Lab) -> bool:
+    """Whether the master's daemon runs the program that removes the keys."""
+    pid = lab.master.daemon_pid
+    with contextlib.suppress(psutil.Error):
+        children = psutil.Process(pid).children(recursive=True) if pid else []
+        return any(was_started_with(child, "run_purge.py") for child in children)
+    return False
+
+
+def watch_join(lab: Lab) -> Probe:
     """A provider is connected, and waits for its memory. From now on, allocations are slow."""
     set_allocation_delay(lab, ALLOCATE_SECONDS)
 
@@ -68,7 +77,7 @@ def watch_join(lab: Lab, _: Faults) -> Probe:
     return lambda: any(is_allocating(node, unit) for node in lab.nodes for unit in lab.provider_units())
 
 
-def watch_copy(lab: Lab, _: Faults) -> Probe:
+def watch_copy(lab: Lab) -> Probe:
     """A client has an address in the pool, and the driver has not moved the bytes yet."""
 
     def is_copying(slot) -> bool:
