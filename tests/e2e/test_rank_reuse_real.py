@@ -87,7 +87,7 @@ def start_endpoint(
 def check_shared_memory(survivor: RawClient, newcomer: RawClient) -> None:
     assert newcomer.put("new", size=SIZE) == 0
     read_until_right(survivor, "new")
-    assert survivor.put("old", size=SIZE) == 0
+    wait_until(lambda: survivor.put("old", size=SIZE) == 0, 20, "the pause after a killed endpoint has ended")
     assert newcomer.get_into("old", size=SIZE) == "ok"
 
 
