@@ -24,6 +24,7 @@ MAX_JUMP = 4096  # a bigger step in the numbers is not a gap but a new count
 GUESS_AHEAD = 8
 MAX_RANKS = 1024  # MemCache's limit
 RESUME_AHEAD = 512  # a killed endpoint had not accounted for its last batch of frames
+RESUME_BEHIND = 64  # it had accounted for requests that it then held, or carried to the next link
 
 ClientKind = Literal["P", "F", "S", "?"]
 
@@ -91,8 +92,8 @@ class SequenceTracker:
 
     def resume(self, unanswered: int) -> None:
         """Continues after a killed endpoint, which may have lost the requests from this number on; 0 is unknown."""
-        self._highest = max(0, unanswered - 1)
-        self._ahead = RESUME_AHEAD
+        self._highest = max(0, unanswered - 1 - RESUME_BEHIND)
+        self._ahead = RESUME_BEHIND + RESUME_AHEAD
 
     def note(self, number: int, now: float) -> None:
         """A request with this number arrived."""

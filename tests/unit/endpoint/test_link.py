@@ -532,3 +532,15 @@ def test_every_request_is_answered_exactly_once_within_a_second(events: list[tup
     run(link.server_lost(now))
     got += [f.sequence for f in FrameDecoder().feed(client.take_carried())]
     assert sorted(got) == sorted(asked)
+
+
+def test_the_next_endpoint_wakes_a_caller_whose_request_a_killed_one_held() -> None:
+    recorded = {}
+    client = process()
+    client.record_unanswered = recorded.__setitem__
+    make(Mode.QUIESCE, client).client_data(request(Opcode.IS_EXIST, 1000), 1.0)
+
+    numbers = process().numbers
+    numbers.resume(recorded[client.identity.pid])
+
+    assert 1000 in numbers.next_ones()
