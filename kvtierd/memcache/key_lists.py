@@ -29,6 +29,7 @@ _LENGTH = struct.Struct("<I")
 _WRITE_OK = 1  # among the actions of BATCH_UPDATE
 _WRITE_FAILED = 2
 _NO_SUCH_RANK = 0xFFFF_FFFE  # one more stands for any rank
+_NO_OPERATION = 0xFFFF_FFFF_FFFF_FFFF  # a client reports the end of a key of which it has no save open
 _RESPONSE = 2  # the message id of a plain answer
 
 
@@ -198,7 +199,7 @@ def ended_writes(update: bytes) -> list[tuple[int, bytes, int, bool]]:
     return [
         (rank, key, operation, action == _WRITE_OK)
         for action, rank, medium, key, operation in reports
-        if action in (_WRITE_OK, _WRITE_FAILED) and medium != SSD
+        if action in (_WRITE_OK, _WRITE_FAILED) and medium != SSD and operation != _NO_OPERATION
     ]
 
 

@@ -53,17 +53,6 @@ def paused(pid):
         os.kill(pid, signal.SIGCONT)
 
 
-@contextlib.contextmanager
-def unwritable(path):
-    """A directory in the file's place, which keeps root from replacing it too."""
-    path.unlink()
-    path.mkdir()
-    try:
-        yield
-    finally:
-        path.rmdir()
-
-
 @pytest.mark.cluster
 def test_a_paused_provider_costs_no_save_and_a_silent_endpoint_only_that_providers():
     with pool_node({"pool": {"dram": "128MiB", "holders": HOLDERS}}) as node, client_of(node) as client:
@@ -79,8 +68,8 @@ def test_a_paused_provider_costs_no_save_and_a_silent_endpoint_only_that_provide
         save_for(client, 2)
         assert full_pool.metric(node, "stored_keys") >= 0.75 * POOL_BLOCKS  # an eviction goes down to 80 %
 
-        # The control: an endpoint that cannot save the list as outdated confirms nothing.
-        with unwritable(node.directory / "run" / "endpoint-state.json"), paused(holder):
+        # The control.
+        with full_pool.unconfirmed_notices(node), paused(holder):
             failed_share = save_for(client, PAUSE_SECONDS)
         assert endpoint_status(node)["gate"]["refused_saves"] > 0
         assert 0 < failed_share < 2 / HOLDERS
@@ -102,6 +91,28 @@ def test_blocks_that_were_saved_twice_outlive_a_restart():
 
         full_pool.wait_until_usable(first)
         assert set(first.get_many(twice + at_once, size=LARGE_BYTES)) == {"ok"}
+
+
+@pytest.mark.parametrize(
+    ("reuse_gate", "too_early"), [(True, "miss"), (False, "wrong")], ids=["gate", "control"]
+)
+def test_the_end_of_a_removed_save_does_not_complete_the_keys_next_save(
+    real_tier, endpoint, reuse_gate, too_early
+):
+    endpoint(reuse_gate=reuse_gate)
+    real_tier.start_meta()
+    real_tier.start_pool()
+    first, second = real_tier.client(), real_tier.client()
+    block = {"keys": ["key"], "size": LARGE_BYTES}
+    assert first.begin_layerwise_save(**block) == [True]
+    assert second.remove("key") == 0
+    assert second.begin_layerwise_save(**block) == [True]
+
+    assert first.end_layerwise_save(**block) == [0, 0]
+
+    assert first.get_many(**block) == [too_early]
+    assert second.end_layerwise_save(**block) == [0, 0]
+    assert first.get_many(**block) == ["ok"]
 
 
 @pytest.mark.cluster

@@ -161,8 +161,8 @@ def test_a_meta_service_that_accepts_nobody_is_named_and_replaced():
 
 
 @pytest.mark.cluster
-def test_a_save_that_a_slow_owner_has_cost_can_be_made_again():
-    with pool_node() as node, client_of(node) as client:
+def test_a_refused_save_can_be_made_again():
+    with pool_node() as node, client_of(node) as client, full_pool.unconfirmed_notices(node):
         assert client.put("old", size=4096) == 0
         node.client.control_unit(
             "meta-main", "ACTION_RESTART", 60
@@ -190,8 +190,9 @@ def test_the_pool_evicts_again_after_it_has_lost_an_owner_whose_saves_were_refus
         full_pool.start_churn(client, 128 << 20)
         holder = units(node)["pool-1"].pid
         full_pool.wait_for_eviction(node)
-        os.kill(holder, signal.SIGSTOP)
-        wait_until(lambda: endpoint_status(node)["gate"]["refused_saves"])
+        with full_pool.unconfirmed_notices(node):
+            os.kill(holder, signal.SIGSTOP)
+            wait_until(lambda: endpoint_status(node)["gate"]["refused_saves"])
         node.client.control_unit("pool-1", "ACTION_STOP", 0)
         os.kill(holder, signal.SIGKILL)
 

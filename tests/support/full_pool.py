@@ -121,6 +121,18 @@ def evictions(node, master):
         yield
 
 
+@contextlib.contextmanager
+def unconfirmed_notices(node):
+    """Keeps the endpoint from saving a list as outdated, so that the gate refuses saves into a slow provider's memory."""
+    state_file = node.directory / "run" / "endpoint-state.json"
+    state_file.unlink()
+    state_file.mkdir()  # which keeps root from replacing the file too
+    try:
+        yield
+    finally:
+        state_file.rmdir()
+
+
 def read_back(master):
     """Reads every key with a new client, and counts the results."""
     with client_of(master) as client:

@@ -207,6 +207,13 @@ def test_a_save_that_ends_after_the_pause_puts_the_pool_in_doubt(driver, seconds
     assert (ListHistory.OUTDATED in driver.notices()) == is_late
 
 
+def test_an_end_that_is_reported_twice_is_not_taken_for_a_late_one(driver):
+    report = frames.write_ended(1, OLD)[:-8] + b"\xff" * 8  # the client names no operation then
+    driver.receive("writer", Side.CLIENT, report)
+    assert driver.take("writer", Side.SERVER, Opcode.BATCH_UPDATE) == [report]
+    assert not driver.gate.in_doubt
+
+
 def test_a_save_whose_memory_was_granted_again_puts_the_pool_in_doubt(driver):
     driver.allocate(1, ELSEWHERE)
     driver.allocate(2, frames.entry(b"next", 5))
