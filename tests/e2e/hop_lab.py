@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 from kvtierd.emulator.build import EmulatedDriver
 from kvtierd.endpoint.control import EndpointControl
+from kvtierd.endpoint.gate.lost_leases import LEASE_SECONDS
 from kvtierd.errors import MemcacheError
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.workload.demo import free_ports
@@ -95,6 +96,10 @@ class HopNode:
                 await control.close()
 
         return asyncio.run(call())
+
+    def wait_for_saves(self) -> None:
+        """Waits for the end of the pause that follows a broken link."""
+        self.until(lambda status: not status["saves_paused_seconds"], limit_seconds=LEASE_SECONDS + 2)
 
     def until(
         self, condition: Callable[[dict[str, Any]], bool], limit_seconds: float | None = None

@@ -169,6 +169,7 @@ def test_the_metaservice_is_killed(make: Make, attempt: int) -> None:
     for node in cluster.nodes:
         status = node.do("status")
         assert (status["backend"]["deaths"], status["admission"], status["stranded"]) == (1, "survivors", 0)
+    cluster.a.wait_for_saves()
     assert far.full.put("after", size=SIZE) == 0
     assert near.full.get_into("after", size=SIZE) == "ok"
 
@@ -210,6 +211,7 @@ def test_the_masters_endpoint_is_killed(make: Make, attempt: int, relay_processe
     far.end()
     status = cluster.b.do("status")
     assert (status["mode"], status["backend"]["deaths"], status["stranded"]) == ("serve", 0, 0)
+    cluster.a.wait_for_saves()
     assert far.full.put("after", size=SIZE) == 0
     assert near.get_into("after", size=SIZE) == "ok"
     check_values(near, far.keys, ok_at_least=1.0)
@@ -251,6 +253,7 @@ def test_a_failed_relay_process_costs_no_memory(make: Make, number: int) -> None
     time.sleep(1.5)
     far.end()
     assert cluster.b.do("status")["stranded"] == 0
+    cluster.a.wait_for_saves()
     assert near.put("after", size=SIZE) == 0
     assert far.full.get_into("after", size=SIZE) == "ok"
     check_values(near, far.keys, ok_at_least=1.0)
