@@ -2,6 +2,7 @@
 
 The control is a pool without gate and purge, which must show a wrong key. A lost host has no control: killing a host's
 processes did not show that harm. The partition's control covers the change of master.
+Below the level of a release, tests/faults has these faults.
 """
 
 import contextlib
@@ -28,7 +29,7 @@ ROUNDS_OF_A_NODE = 5  # the pause before a unit's next start doubles with each c
 NODE_BYTES = 32 << 20
 NO_GROWTH = {"policy": {"grow_holders": 0}}
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(3600)]
 needs_namespaces = pytest.mark.skipif(why_not() is not None, reason=why_not() or "")
 
 
@@ -77,16 +78,16 @@ def partition(node):
     node.hosts.heal(node.number)
 
 
-release = pytest.mark.release
-clustered = [release, needs_namespaces]
-# tests/e2e/test_warm_pool_real.py has the first two faults in CI.
 FAULTS_WITH_CONTROL = [
-    pytest.param(on_one_node, full_pool.kill_metaservice, id="kill_metaservice", marks=release),
-    pytest.param(on_one_node, full_pool.cut, id="cut", marks=release),
+    pytest.param(on_one_node, full_pool.kill_metaservice, id="kill_metaservice"),
+    pytest.param(on_one_node, full_pool.cut, id="cut"),
     pytest.param(on_one_node, full_pool.kill_endpoint, id="kill_endpoint"),
-    pytest.param(on_three_nodes, partition, id="partition", marks=clustered),
+    pytest.param(on_three_nodes, partition, id="partition", marks=needs_namespaces),
 ]
-FAULTS = [*FAULTS_WITH_CONTROL, pytest.param(on_three_nodes, lost_host, id="lost_host", marks=clustered)]
+FAULTS = [
+    *FAULTS_WITH_CONTROL,
+    pytest.param(on_three_nodes, lost_host, id="lost_host", marks=needs_namespaces),
+]
 ROUNDS_OF_FAULT = {full_pool.kill_metaservice: 5 * ROUNDS, lost_host: ROUNDS_OF_A_LOST_HOST}
 
 
@@ -124,7 +125,6 @@ def test_control_a_key_has_wrong_bytes_without_gate_and_purge(run_rounds, lab, f
     assert wrong > 0
 
 
-@release
 def test_a_switchover_carries_a_large_pool_whose_removals_are_queued(record_property):
     """Its blocks stay although the gate is off, because both the quiesce and the replay are waited for."""
     large_pool = {"pool": {"dram": "512MiB", "reuse_gate": False}}

@@ -128,7 +128,7 @@ def test_a_save_that_a_purge_has_overtaken_ends_as_a_miss(real_tier, front, meta
 
 
 def test_the_next_metaservice_waits_for_a_save_that_outlives_its_own(real_tier, front, meta):
-    """It would give the memory to others while the save still writes to it."""
+    """The end of the save would fail while its client has no link."""
     worker = real_tier.client()
     assert worker.call("begin_layerwise_save", keys=["open"], size=SIZE) == [True]
     meta.kill()
