@@ -14,6 +14,7 @@ from kvtierd.pool.endpoint_status import EndpointStatus, GateStatus
 REFUSAL_EVENT_SECONDS = 60.0  # between two events
 REFUSAL_GAP_SECONDS = 10.0  # without a refused save, after which refusals count as over
 LASTING_REFUSAL_SECONDS = 15.0
+UNLINKED_SECONDS = 15.0  # a client that reconnects at all does so within seconds
 
 
 class EndpointEvents:
@@ -28,6 +29,13 @@ class EndpointEvents:
         self._next_refusal_event_seconds = -math.inf
         # Of the latest run of refusals without a gap.
         self._first_refusal_seconds = self._last_refusal_seconds = -math.inf
+        self._unlinked_since_seconds: dict[int, float] = {}  # by pid
+
+    @property
+    def unlinked_pids(self) -> list[int]:
+        """The members of the pool that have had no link to the MetaService for a while, although they could."""
+        before = time.monotonic() - UNLINKED_SECONDS
+        return sorted(pid for pid, since in self._unlinked_since_seconds.items() if since <= before)
 
     @property
     def refuses_saves(self) -> bool:
@@ -40,6 +48,7 @@ class EndpointEvents:
     def report(self, status: EndpointStatus) -> None:
         before = self._last
         self._last = status
+        self._time_unlinked_clients(status)
         if before is None and status.started_unix_seconds < self._since_unix_seconds:
             return
         if before is None or before.started_unix_seconds != status.started_unix_seconds:
@@ -65,6 +74,13 @@ class EndpointEvents:
                 "a relay process has ended or frozen, and is replaced; kvtierctl logs endpoint says why",
             )
         self._report_gate(before.gate or GateStatus(), status.gate or GateStatus())
+
+    def _time_unlinked_clients(self, status: EndpointStatus) -> None:
+        """MemCache's client never dials again if its link breaks while it registers."""
+        clients = status.clients if status.reachable and status.is_open else ()
+        pids = [c.pid for c in clients if c.pid and c.joined and c.connected and not c.back and not c.fenced]
+        now = time.monotonic()
+        self._unlinked_since_seconds = {pid: self._unlinked_since_seconds.get(pid, now) for pid in pids}
 
     def _report_gate(self, before: GateStatus, gate: GateStatus) -> None:
         self._discarded_keys += gate.discarded_keys - before.discarded_keys

@@ -253,6 +253,12 @@ class PoolLink:
     def problems(self, views: Sequence[UnitView]) -> list[str]:
         """Says why the pool does not work in full, and what only an operator can do about it."""
         problems = self._readiness_problems(views) + self.endpoint_problems()
+        units = {pid: client.unit for client in self.recovery.clients.values() for pid in client.pids}
+        for pid in self._endpoint_events.unlinked_pids if self.status is not None else ():
+            remedy = f"kvtierctl restart {units[pid]}" if pid in units else "restart that process"
+            problems.append(
+                f"process {pid} has lost its link to the MetaService, and gets nothing from the pool; {remedy}"
+            )
         if (view := self._other_masters_view) is not None:
             problems += [f"on the master {view.master}, {problem}" for problem in view.endpoint_problems]
         return problems

@@ -134,12 +134,17 @@ class ClientSlot:
         self._journal.note(f"{self.name} has joined as process {client.unit.pid}")
 
     def _end_if_stranded(self, client: RawClient) -> None:
-        """kvtierd restarts an engine whose rank was given away, but does not run these clients."""
+        """kvtierd restarts an engine that is fenced or does not reconnect, but does not run these clients."""
+        is_stranded = False
         with contextlib.suppress(KvtierError):
             rows = ask_endpoint(self.node, "status")["clients"]
-            if any(row["pid"] == client.unit.pid and row["stranded"] for row in rows):
-                self._journal.note(f"{self.name} is stranded, and is replaced as an engine would be")
-                client.unit.kill()
+            is_stranded = any(row["pid"] == client.unit.pid and row["stranded"] for row in rows)
+            is_stranded |= any(
+                f"process {client.unit.pid} has lost" in text for text in self.node.status().problems
+            )
+        if is_stranded:
+            self._journal.note(f"{self.name} is stranded, and is replaced as an engine would be")
+            client.unit.kill()
 
 
 class Lab:

@@ -88,3 +88,19 @@ async def test_a_follower_shows_what_the_master_publishes(lab):
     cache = SimpleNamespace(newest=received, age_seconds=lambda: 0.5)
     join_cluster(lab.node, LeadershipState("follower", 4, "b"), leader_cache=cache)
     assert await lab.sample() == (["on the master b, it fails"], [SAVES_PAUSED])
+
+
+@pytest.mark.parametrize(
+    ("changes", "admission", "is_named"),
+    [
+        ({}, "all", True),
+        ({"back": True}, "all", False),
+        ({"connected": False}, "all", False),
+        ({}, "survivors", False),
+    ],
+)
+async def test_a_client_that_does_not_reconnect_is_named(lab, changes, admission, is_named):
+    answer = {"clients": [{"pid": 77, "joined": True, "connected": True} | changes], "admission": admission}
+    assert await lab.sample(**answer) == ([], [])
+    problems, _notes = await lab.sample(endpoint_events.UNLINKED_SECONDS, **answer)
+    assert problems == [InOrder("process 77", "restart that process")] * is_named
