@@ -10,13 +10,13 @@ import collections
 import contextlib
 import dataclasses
 import json
-import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Literal
 
 import structlog
 
+from kvtierd.base.clock import unix_seconds
 from kvtierd.base.state_file import from_stored
 
 log = structlog.get_logger(__name__)
@@ -43,7 +43,7 @@ class Event:
 class EventLog:
     """The node's events, newest last. Two files at most: ``events.jsonl`` and ``events.jsonl.1``."""
 
-    def __init__(self, directory: Path, *, now: Callable[[], float] = time.time) -> None:
+    def __init__(self, directory: Path, *, now: Callable[[], float] = unix_seconds) -> None:
         self._path = directory / "events.jsonl"
         self._now = now
         self._events: collections.deque[Event] = collections.deque(maxlen=MAX_EVENTS)

@@ -17,8 +17,8 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import time
 
+from kvtierd.base.clock import unix_seconds
 from kvtierd.base.files import aside_name, write_atomic
 from kvtierd.errors import KvtierError, StateError
 
@@ -190,7 +190,7 @@ class StateFile:
             from pathlib import Path  # lazy, to keep the shims small
 
             with contextlib.suppress(OSError):
-                os.rename(self.path, aside_name(Path(self.path), "damaged", time.time()))
+                os.rename(self.path, aside_name(Path(self.path), "damaged", unix_seconds()))
             self._is_damaged = False
 
 

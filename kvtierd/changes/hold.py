@@ -8,8 +8,8 @@ at least one sees the other.
 from __future__ import annotations
 
 import dataclasses
-import time
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
 from kvtierd.base.wording import unit_name
 from kvtierd.changes import rules
@@ -133,7 +133,7 @@ class ChangeHold:
         request.wants_turn = True
         if self._attempts.is_first(spec):
             return None
-        if time.monotonic() >= request.ask_at_seconds:
+        if monotonic_seconds() >= request.ask_at_seconds:
             request.job.start(self._ask_for_turn, request, spec, request.change)
         return ASKING
 
@@ -154,7 +154,7 @@ class ChangeHold:
     def _keep_reading(self, restart: Restart, spec: UnitSpec, plan: NodePlan) -> None:
         request = self._requests.setdefault(restart, _Request())
         request.wants_turn = False  # the queue's next step sets it again
-        if request.digest != spec.digest or time.monotonic() >= request.read_at_seconds:
+        if request.digest != spec.digest or monotonic_seconds() >= request.read_at_seconds:
             request.job.start(self._read, restart, spec, plan)
 
     async def _read(self, restart: Restart, spec: UnitSpec, plan: NodePlan) -> None:
@@ -165,7 +165,7 @@ class ChangeHold:
             await self._attempts.ask_peers()
         request.digest = spec.digest
         request.change = change
-        request.read_at_seconds = time.monotonic() + READ_AGAIN_SECONDS
+        request.read_at_seconds = monotonic_seconds() + READ_AGAIN_SECONDS
         if request.halted is not None and restart.state == "waiting":
             self._drop_if_outdated(restart, request.halted, change)
         self._node.supervisor.wake()
@@ -194,7 +194,7 @@ class ChangeHold:
         # While it gives way it announces nothing, or the one that goes first would see it for ever.
         engine.attempt = attempt if rules.goes_first(attempt, attempts.rivals(spec, change)) else None
         await attempts.ask_peers()
-        request.ask_at_seconds = time.monotonic() + ASK_AGAIN_SECONDS
+        request.ask_at_seconds = monotonic_seconds() + ASK_AGAIN_SECONDS
         if engine.attempt is not attempt:
             return
         rivals = attempts.rivals(spec, change)

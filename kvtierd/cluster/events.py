@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 
+from kvtierd.base.clock import unix_seconds
 from kvtierd.base.events import Event, EventLog
 from kvtierd.cluster.peers.events import MAX_EVENTS
 from kvtierd.cluster.peers.network import PeerNetwork
@@ -66,7 +66,7 @@ class ClusterEvents:
                 return []
             self._missing.add(name)
             text = f"what happened on {name} is not known: {error.message}"
-            return [(name, Event(0, time.time(), "warning", MISSING, "", text))]
+            return [(name, Event(0, unix_seconds(), "warning", MISSING, "", text))]
         self._missing.discard(name)
         return self._advance(name, events)
 

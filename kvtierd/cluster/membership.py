@@ -6,10 +6,9 @@ Every node begins as a cluster of one, in which it is the master. A standalone n
 from __future__ import annotations
 
 import dataclasses
-import time
 from collections.abc import Callable
 
-from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds, monotonic_seconds
 from kvtierd.base.events import EventLog
 from kvtierd.base.tasks import Job
 from kvtierd.cluster.coordination import Coordination, cluster_of_one
@@ -167,7 +166,7 @@ class Membership:
 
     def send_heartbeats(self) -> bool:
         """Exchanges facts with all peers in the background, unless that has just been done. Returns whether it does."""
-        now = time.monotonic()
+        now = monotonic_seconds()
         names = list(self.network.links)
         if now < self._next_heartbeat_seconds:
             return False

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 
+from kvtierd.base.clock import unix_seconds
 from kvtierd.checks import COMMAND_SECONDS, CannotTellError, CheckContext
 from kvtierd.doctor.registry import blocking_checks
 from kvtierd.doctor.starting import StartChecks
@@ -168,5 +168,5 @@ def check_context(node: Node) -> CheckContext:
         settings=node.settings,
         settings_file=node.settings_file,
         plan=plan,
-        now_unix=time.time(),
+        now_unix=unix_seconds(),
     )

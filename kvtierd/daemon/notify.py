@@ -6,13 +6,13 @@ import logging
 import math
 import os
 import sys
-import time
 from collections.abc import Callable
 from typing import Literal
 
 import sdnotify
 import structlog
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.readable import readable, readable_lines
 from kvtierd.base.secrets.redact import redact
 
@@ -88,7 +88,7 @@ class ServiceManager:
     The variables are taken out of the environment, so that no child process can notify on our behalf.
     """
 
-    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, now: Callable[[], float] = monotonic_seconds) -> None:
         self._now = now
         self._pinged_at = -math.inf
         self._status = ""

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 import structlog
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import wait_until
 from kvtierd.emulator.memory import cleanup as cleanup_emulation
 from kvtierd.engines.drain import Drained, drain
@@ -102,7 +102,7 @@ class UnitOperations:
     async def stop_all(self, wait_seconds: float, *, persist: bool = True) -> None:
         """Stops every unit: engines first, the endpoint last, each kind within the time that is left."""
         node = self._node
-        deadline = time.monotonic() + wait_seconds
+        deadline = monotonic_seconds() + wait_seconds
         for kind in STOP_ORDER:
             await self._stop_together(
                 [v.id for v in node.supervisor.views() if v.kind == kind], deadline, persist
@@ -117,4 +117,4 @@ class UnitOperations:
         def stopped() -> bool:
             return all(v.state is UnitState.STOPPED for v in self._node.supervisor.views() if v.id in ids)
 
-        await wait_until(stopped, deadline - time.monotonic(), POLL_SECONDS)
+        await wait_until(stopped, deadline - monotonic_seconds(), POLL_SECONDS)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 
 import structlog
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Background
 from kvtierd.base.wording import state_sentence
 from kvtierd.daemon.operations import UnitOperations
@@ -80,7 +80,7 @@ class Restarter:
         pending = [r for r in node.restarts.requests if r.pending]
         # ``step`` is a generator, and must not be made a list: ``restart_began`` has to charge each restart
         # to the budget before the queue decides on the next.
-        for restart in node.restarts.step(time.monotonic()):
+        for restart in node.restarts.step(monotonic_seconds()):
             self._queue_log.update(node.restarts.requests)  # its turn is logged before its beginning
             if controller is not None:
                 controller.restart_began(restart)

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import time
 from collections.abc import Awaitable, Callable
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.wording import counted
 from kvtierd.plan.engine import EngineObservation
 
@@ -45,7 +45,7 @@ async def drain(
     observe: Observe,
     *,
     deadline_seconds: float,
-    clock: Callable[[], float] = time.monotonic,
+    clock: Callable[[], float] = monotonic_seconds,
     ended: Callable[[], bool] = lambda: False,
 ) -> Drained:
     """Waits until the engine has been without requests for a moment, and nothing has moved in it.

@@ -11,9 +11,9 @@ node has that release, its keys are also of version 1.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Iterator
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
 from kvtierd.cluster.peers.facts import OLD_KEYS, EngineKeys, key_notes
 from kvtierd.engines.load_check import LoadCheck
@@ -110,9 +110,9 @@ class KeyKeeper:
         engines = [unit for unit in plan.units if unit.kind == "engine"]
         previous_keys = self.own
         self.own = tuple(self._keys_of(spec) for spec in engines)
-        if previous_keys == self.own and time.monotonic() < self._check_at_seconds:
+        if previous_keys == self.own and monotonic_seconds() < self._check_at_seconds:
             return
-        self._check_at_seconds = time.monotonic() + POLL_SECONDS
+        self._check_at_seconds = monotonic_seconds() + POLL_SECONDS
         self.notes = key_notes(self._keys_in_cluster())
         self._problems = sorted({problem for spec in engines for problem in self._different_weights(spec)})
         for spec, keys in zip(engines, self.own, strict=True):

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import time
 from collections.abc import Awaitable, Callable
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.wording import counted
 from kvtierd.engines.drain import Observe, drain
 from kvtierd.engines.talk import EngineRefusedError
@@ -66,7 +66,7 @@ async def switch(
     observe: Observe,
     *,
     deadline_seconds: float,
-    clock: Callable[[], float] = time.monotonic,
+    clock: Callable[[], float] = monotonic_seconds,
 ) -> Switched:
     """Makes the calls, each when the engine is ready for it.
 

@@ -12,11 +12,11 @@ from __future__ import annotations
 import asyncio
 import collections
 import dataclasses
-import time
 from collections.abc import Callable
 from pathlib import PurePosixPath
 from urllib.parse import urlsplit
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
 from kvtierd.engines.part_runs import Others
 from kvtierd.errors import UnitError
@@ -78,7 +78,7 @@ class LoadCheck:
         """Watches the run that starts next. ``url`` is the only way to make it compute, if there is such."""
         self._identities.unproven[unit] = load
         self._starts[unit] = start = _WatchedStart(
-            read_at_seconds=time.monotonic() + LOADING_SECONDS,
+            read_at_seconds=monotonic_seconds() + LOADING_SECONDS,
             previous_instance=self._node.supervisor.instance(unit),
             reachable=url is None,
         )
@@ -107,7 +107,7 @@ class LoadCheck:
         for unit, load in self._identities.unproven.items():
             start = self._starts[unit]
             view = self._node.view(unit)
-            due = time.monotonic() >= start.read_at_seconds
+            due = monotonic_seconds() >= start.read_at_seconds
             if view is not None and view.pid is not None:
                 if load.changed:
                     self._restart(unit, load.changed)
@@ -174,7 +174,7 @@ class LoadCheck:
         """A file that differs from before the start, "" if none does, or ``None`` if they cannot be read."""
         load = self._identities.unproven[unit]
         sampled = await self._identities.read(load.keys, load.user)
-        self._starts[unit].read_at_seconds = time.monotonic() + LOADING_SECONDS
+        self._starts[unit].read_at_seconds = monotonic_seconds() + LOADING_SECONDS
         return _first_difference(load.files, sampled.files) if sampled.weights else None
 
     def _forget(self, unit: str) -> None:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import functools
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.http import fetch_text
 from kvtierd.base.tasks import Job, next_tick
 from kvtierd.cluster.peers.facts import Incident
@@ -60,13 +60,13 @@ class EngineMonitor:
         node = self._node
         self.hangs.round(plan)
         units = [node.supervisor.running_spec(unit) for unit in plan.units if unit.plugin]
-        self._evidence.observe_pool(plan, time.monotonic())
+        self._evidence.observe_pool(plan, monotonic_seconds())
         for unit in units:
             self._confirm_failed_loads(unit.id)
         watch_output(self.lines, node.supervisor, units, node.plugins.drivers.get)
-        if time.monotonic() < self._next_seconds or self._scraping.busy:
+        if monotonic_seconds() < self._next_seconds or self._scraping.busy:
             return
-        self._next_seconds = next_tick(time.monotonic(), node.settings.observe.interval)
+        self._next_seconds = next_tick(monotonic_seconds(), node.settings.observe.interval)
         targets = {}
         for unit in units:
             view = node.view(unit.id)
@@ -80,13 +80,13 @@ class EngineMonitor:
         sources = (
             self.scraper.problems,
             self.lines.problems,
-            self.lines.unconfirmed_crashes(time.monotonic()),
+            self.lines.unconfirmed_crashes(monotonic_seconds()),
         )
         return [f"{unit}: {text}" for problems in sources for unit, text in sorted(problems.items())]
 
     def _record_sample(self, unit_id: str, sample: TimedObservation) -> None:
         self.benefits.take(unit_id, sample)
-        self._evidence.record_metrics(unit_id, sample.observation.l3_failed_tokens, time.monotonic())
+        self._evidence.record_metrics(unit_id, sample.observation.l3_failed_tokens, monotonic_seconds())
         self._confirm_failed_loads(unit_id)
 
     def _confirm_failed_loads(self, unit_id: str) -> None:

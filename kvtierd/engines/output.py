@@ -9,10 +9,10 @@ import asyncio
 import contextlib
 import dataclasses
 import functools
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.base.tasks import spawn, suppressed, wait_until
 from kvtierd.base.wording import unit_name
@@ -60,7 +60,7 @@ class _FollowedRun:
     instance: str
     parser: OutputParser
     task: asyncio.Task[None]
-    since_seconds: float = dataclasses.field(default_factory=time.monotonic)
+    since_seconds: float = dataclasses.field(default_factory=monotonic_seconds)
     serves_despite_crash_seconds: float | None = None
     survived_line: str | None = None
 
@@ -139,7 +139,7 @@ class LineObserver:
         run = self._find_run(unit_id, instance)
         # The reader starts a moment after the run or the daemon, with the last LINES_BEFORE lines. If the crash came
         # first, its first error is further back, behind a traceback for every open request.
-        in_time = run is not None and time.monotonic() - run.since_seconds > CRASH_SECONDS
+        in_time = run is not None and monotonic_seconds() - run.since_seconds > CRASH_SECONDS
         caught_up = False
         if run is not None and in_time and run.parser.fault is None and last_lines:
             # The reader may lag behind the end of the run. ``run`` stays usable if ``watch`` drops it meanwhile.
@@ -211,7 +211,7 @@ class LineObserver:
             return
         earlier = self.readings.get(unit_id, EngineObservation())
         self.readings[unit_id] = merged(earlier, batch.values.model_copy(update={"failed_loads": None}))
-        now = time.monotonic()
+        now = monotonic_seconds()
         for line, report, origin in batch.load_reports:
             if origin is ReportOrigin.ENGINE:
                 self._add_failed_loads(unit_id, self.failed_loads.count(unit_id, instance, line, report, now))
@@ -249,7 +249,7 @@ def watch_output(
             is_serving[unit.id] = view.serving
     lines.watch(followed)
     for unit_id, (instance, _) in followed.items():
-        lines.forget_survived_crash(unit_id, is_serving=is_serving[unit_id], now_seconds=time.monotonic())
+        lines.forget_survived_crash(unit_id, is_serving=is_serving[unit_id], now_seconds=monotonic_seconds())
         crash = lines.crash(unit_id, instance)
         supervisor.report_output(unit_id, instance, crash.cause if crash else None)
 

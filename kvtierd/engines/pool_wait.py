@@ -8,9 +8,9 @@ from __future__ import annotations
 import collections
 import dataclasses
 import enum
-import time
 from collections.abc import Callable, Mapping, Sequence
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.cluster.peers.facts import EnginePart
 from kvtierd.engines.parts import EngineParts, PartState
 from kvtierd.node.restart_queue import Restart
@@ -96,7 +96,7 @@ class PoolWait:
     """
 
     def __init__(
-        self, node: Node, pool: PoolLink, why_no_pool: Gate, now: Callable[[], float] = time.monotonic
+        self, node: Node, pool: PoolLink, why_no_pool: Gate, now: Callable[[], float] = monotonic_seconds
     ) -> None:
         self._node = node
         self._pool = pool

@@ -10,10 +10,9 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-import time
 from typing import Any
 
-from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds, unix_seconds
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import ENGINE_PARTS
 from kvtierd.base.tasks import Background, suppressed, wait_until
@@ -111,7 +110,7 @@ class MultiHostEngines:
             pairing = self._pairings[unit]
             # The highest number wins. It follows the clock, so that the later of two orders wins even if
             # their nodes have not heard from each other in between.
-            pairing.order_number = max(pairing.order_number + 1, int(time.time() * 1000))
+            pairing.order_number = max(pairing.order_number + 1, int(unix_seconds() * 1000))
             pairing.order = order
 
     def why_not_start(self, unit: str) -> str | None:
@@ -215,7 +214,7 @@ class MultiHostEngines:
     def _end_broken_run(self, view: UnitView, reason: str) -> None:
         """Restarts a run that has lost a partner, and kills it if it does not stop soon."""
         if view.state is UnitState.STOPPING:
-            if time.time() - view.since_unix_seconds >= STOP_SECONDS:
+            if unix_seconds() - view.since_unix_seconds >= STOP_SECONDS:
                 self._tasks.start(f"end {view.id}", self._kill(view.id))
             return
         pending = self._pending_restart(view)

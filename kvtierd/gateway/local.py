@@ -8,11 +8,11 @@ import dataclasses
 import functools
 import itertools
 import math
-import time
 from collections.abc import Iterable
 
 from pydantic import TypeAdapter
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.files import holds, write_even_if_full
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
 from kvtierd.base.readable import readable
@@ -57,7 +57,7 @@ class LocalGateway:
         self._file = StateFile(node.state / GATEWAY_WORKERS.name, GATEWAY_WORKERS, node.events.damaged)
         self._saved: dict[str, WorkerReport] | None = None
         self.save_problem = ""
-        self._started_seconds = time.monotonic()
+        self._started_seconds = monotonic_seconds()
         self._heard_seconds: dict[str, float] = {}
         self._turn = ""
         self._excluded: dict[str, str] = {}
@@ -135,7 +135,7 @@ class LocalGateway:
         if any(peer.witness and peer.name == sender for peer in self._node.settings.cluster.peers):
             report = WorkerReport()  # it has no engine to list or to restart
         self.reports[sender] = report
-        self._heard_seconds[sender] = time.monotonic()
+        self._heard_seconds[sender] = monotonic_seconds()
         peers = {peer.name for peer in self._node.settings.cluster.peers} if plan is not None else set()
         for gone in self.reports.keys() - peers - {self.name, sender}:
             del self.reports[gone]
@@ -143,7 +143,7 @@ class LocalGateway:
         claims = {
             name: last_report.restart
             for name, last_report in self.reports.items()
-            if time.monotonic() - self._heard_seconds.get(name, self._started_seconds) < CLAIM_SECONDS
+            if monotonic_seconds() - self._heard_seconds.get(name, self._started_seconds) < CLAIM_SECONDS
         }
         self._turn = restart_turn(claims, self._turn)
         if sender != self.name and self._is_confirmed(sender, report):
@@ -244,7 +244,7 @@ class LocalGateway:
 
     def _note_listed(self, names: Iterable[str]) -> None:
         """Records the ids and addresses in the list, and remembers those that have left it for ``UNLISTED_SECONDS``."""
-        now = time.monotonic()
+        now = monotonic_seconds()
         # ``min`` turns "still in" (infinite) into "left now"; the next line undoes that for those that remain.
         left = {name: min(at, now) for name, at in self._left_seconds.items() if now - at < UNLISTED_SECONDS}
         self._left_seconds = left | dict.fromkeys(names, math.inf)
@@ -278,7 +278,7 @@ class LocalGateway:
 
         Whoever has the admin key can add one, and it would get prompts and the clients' key.
         """
-        if self._write_problem or time.monotonic() - self._started_seconds < UNLISTED_SECONDS:
+        if self._write_problem or monotonic_seconds() - self._started_seconds < UNLISTED_SECONDS:
             return  # the gateway may still have an earlier list
         # By address where the driver gives one, since whoever adds a worker can choose its id.
         by_name = {state.url or name: state for name, state in states.items()}

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import time
 from collections.abc import Callable, Iterator, Mapping
 
+from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.foreign import describe_exception
 from kvtierd.base.http import fetch_text
 from kvtierd.base.tasks import spawn, suppressed, surviving
@@ -46,7 +46,7 @@ class _Recipient:
 
     answer: Confirmation = dataclasses.field(default_factory=lambda: Confirmation(problem="no answer yet"))
     asked_seconds: float = float("-inf")
-    answered_seconds: float = dataclasses.field(default_factory=time.monotonic)
+    answered_seconds: float = dataclasses.field(default_factory=monotonic_seconds)
     wake: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
     task: asyncio.Task[None] | None = None
 
@@ -96,7 +96,7 @@ class GatewayMembership:
     def round(self) -> None:
         """Updates this node's report; a change is sent at once, in the background."""
         plan = self._plan
-        now = time.monotonic()
+        now = monotonic_seconds()
         if self._closed or (plan is None and not self._recipients):
             return
         before = self._entries
@@ -136,7 +136,7 @@ class GatewayMembership:
                 view,
                 self._planned_worker(plan, view),
                 before.get(view.id),
-                now_unix_seconds=time.time(),
+                now_unix_seconds=unix_seconds(),
                 draining=(view.id, view.instance) in self._withdrawn,
                 unfit=self._unfit(view.id),
                 suspect=self._suspect(view.id),
@@ -168,14 +168,14 @@ class GatewayMembership:
             # Both before the report is built: a change during the call must cause another report, and the
             # answer to this one must not count as confirming it.
             recipient.wake.clear()
-            asked_seconds = time.monotonic()
+            asked_seconds = monotonic_seconds()
             answer = await self._send(name, WorkerReport(tuple(self._entries.values()), self._claim))
             if (answer.turn, answer.routed.keys()) != (recipient.answer.turn, recipient.answer.routed.keys()):
                 self._node.supervisor.wake()
             recipient.answer = answer
             recipient.asked_seconds = asked_seconds
             if not answer.problem:
-                recipient.answered_seconds = time.monotonic()
+                recipient.answered_seconds = monotonic_seconds()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._pause_seconds(answer)):
                     await recipient.wake.wait()
@@ -241,7 +241,7 @@ class GatewayMembership:
 
     def _is_recent(self, unit: str) -> bool:
         # ``round`` records a time for every unit in ``_entries``, and callers pass no other.
-        return time.monotonic() - self._changed_seconds[unit] < CONFIRM_SECONDS
+        return monotonic_seconds() - self._changed_seconds[unit] < CONFIRM_SECONDS
 
     def _unconfirmed(self, unit: str) -> list[str]:
         """The gateways' nodes that have not confirmed the engine's last change."""
@@ -396,11 +396,11 @@ class GatewayMembership:
 
     async def refresh(self) -> None:
         """Asks the gateways now, since at rest their answers are seconds old. It waits only briefly for a silent one."""
-        began_seconds = time.monotonic()
+        began_seconds = monotonic_seconds()
         gateways = self._gateways().values()
         for gateway in gateways:
             gateway.wake.set()
-        while time.monotonic() - began_seconds < REFRESH_SECONDS:
+        while monotonic_seconds() - began_seconds < REFRESH_SECONDS:
             if all(gateway.asked_seconds >= began_seconds for gateway in gateways):
                 return
             await asyncio.sleep(POLL_SECONDS / 4)
@@ -446,7 +446,7 @@ class GatewayMembership:
         problems = [
             f"the gateway on {name} does not confirm its workers: {gateway.answer.problem}"
             for name, gateway in self._gateways().items()
-            if gateway.answer.problem and time.monotonic() - gateway.answered_seconds > 3 * CONFIRM_SECONDS
+            if gateway.answer.problem and monotonic_seconds() - gateway.answered_seconds > 3 * CONFIRM_SECONDS
         ]
         return [*problems, self.local.save_problem] if self.local.save_problem else problems
 

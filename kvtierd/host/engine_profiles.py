@@ -7,11 +7,11 @@ import dataclasses
 import hashlib
 import json
 import os
-import time
 from importlib import resources
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.state_formats import ENGINE_PROFILES
 from kvtierd.base.tasks import suppressed
 from kvtierd.errors import KvtierError
@@ -69,7 +69,7 @@ async def ask_engines(
     for key, installation in zip(keys, installations, strict=True):
         if key in cached and not installation.image and await asyncio.to_thread(_was_edited, cached[key]):
             del cached[key]
-    now = time.monotonic()
+    now = monotonic_seconds()
     # failed maps a key to (monotonic time, answer), and |= below updates the caller's dictionary in place. uncached has
     # the answers that are not in the file: recent failures, and then those of this call.
     uncached = {key: answer for key, (at, answer) in failed.items() if now - at < ASK_AGAIN_SECONDS}
@@ -80,7 +80,7 @@ async def ask_engines(
     }
     answers = await asyncio.gather(*(_ask(installation, seconds) for installation in to_ask.values()))
     uncached |= dict(zip(to_ask, answers, strict=True))
-    failed |= {key: (time.monotonic(), uncached[key]) for key in to_ask if "problem" in uncached[key]}
+    failed |= {key: (monotonic_seconds(), uncached[key]) for key in to_ask if "problem" in uncached[key]}
     if new := {key: answer for key, answer in uncached.items() if "problem" not in answer}:
         latest = [*cached.items(), *new.items()][-MAX_CACHED:]
         with suppressed("caching the engines' options", KvtierError):  # they are asked again next time

@@ -9,11 +9,11 @@ import asyncio
 import contextlib
 import dataclasses
 import sys
-import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from kvtierd import __version__
 from kvtierd.base.accounts import file_owner
+from kvtierd.base.clock import unix_seconds
 from kvtierd.base.events import Severity
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.tasks import write_in_thread
@@ -496,7 +496,7 @@ class SettingsApplier:
         }
         running = node.supervisor.running_digests()
         stale = {unit: running[unit] for unit in (*stale_units, *unresized) if unit in running}
-        node.applied.put_in_force(new.revision, stale, changed | unresized, time.time())
+        node.applied.put_in_force(new.revision, stale, changed | unresized, unix_seconds())
 
     def _report_problems(self, plan: NodePlan, programs: list[str]) -> None:
         """Adds an event for each new problem with a plugin or program, not again with every reload."""

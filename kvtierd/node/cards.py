@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import time
 from collections.abc import Callable, Iterable, Sequence
 
+from kvtierd.base.clock import unix_seconds
 from kvtierd.base.tasks import Job
 from kvtierd.host.card_owners import has_ended
 from kvtierd.host.inventory import read_npus
@@ -56,7 +56,7 @@ class Cards:
     """The start gate for cards. All units share one reading at a time."""
 
     def __init__(
-        self, node: Node, view: HostView | None = None, now: Callable[[], float] = time.time
+        self, node: Node, view: HostView | None = None, now: Callable[[], float] = unix_seconds
     ) -> None:
         self._node = node
         self._view = view or HostView()

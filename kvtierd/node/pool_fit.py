@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import time
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import KvtierError
@@ -59,7 +59,7 @@ class PoolFit:
         self._pages_to_release |= oversized
         pages_are_free = self._pages_to_release and not oversized
         due = pages_are_free or not _has_ceilings(plan.pool, running_ceilings(node))
-        if due and node.plan_state.accepted and time.monotonic() >= self._retry_at:
+        if due and node.plan_state.accepted and monotonic_seconds() >= self._retry_at:
             self.job.start(self._plan_again, plan.pool.ceilings)
 
     def why_wait(self, spec: UnitSpec, view: UnitView | None) -> str | None:
@@ -104,7 +104,7 @@ class PoolFit:
                     "error", "pool.ceilings", f"the plan cannot follow the pool: {error.one_line()}"
                 )
             self._error = f" ({error.message})"
-            self._retry_at = time.monotonic() + RETRY_SECONDS
+            self._retry_at = monotonic_seconds() + RETRY_SECONDS
             return
         self._error = ""
         self._pages_to_release = False

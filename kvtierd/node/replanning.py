@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import os
 import re
-import time
 from collections.abc import Callable
 
 import structlog
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.events import NO_PLAN_EVENT
 from kvtierd.base.tasks import sleep_to_tick, surviving
 from kvtierd.errors import KvtierError
@@ -47,7 +47,7 @@ class Replanner:
         on_plan: Callable[[], None],
         *,
         devices: Callable[[], frozenset[str]] = card_devices,
-        now: Callable[[], float] = time.monotonic,
+        now: Callable[[], float] = monotonic_seconds,
     ) -> None:
         self._node = node
         self._applier = applier

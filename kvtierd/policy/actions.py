@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import time
 from collections.abc import Callable
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import run_shielded
 from kvtierd.engines.l3 import L3Control
 from kvtierd.errors import ActionError, ClusterError, UnitError
@@ -105,9 +105,9 @@ class NodeActions:
             UnitError: it has not ended in time.
         """
         self._node.supervisor.request_stop(unit, persist=False)
-        deadline = time.monotonic() + STOP_SECONDS
+        deadline = monotonic_seconds() + STOP_SECONDS
         while (view := self._node.view(unit)) is not None and (view.pid or view.state is UnitState.STOPPING):
-            if time.monotonic() >= deadline:
+            if monotonic_seconds() >= deadline:
                 raise UnitError(f"{unit} did not stop within {STOP_SECONDS:.0f} s", code="unit.stop-late")
             await asyncio.sleep(POLL_SECONDS)
 

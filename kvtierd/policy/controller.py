@@ -11,14 +11,13 @@ import collections
 import contextlib
 import dataclasses
 import functools
-import time
 import zlib
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 import structlog
 
-from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds, monotonic_seconds
 from kvtierd.base.events import Severity
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import DECIDER
@@ -148,7 +147,7 @@ class PolicyController:
 
     def round(self) -> None:
         """Starts a step in the background if one is due and none is under way."""
-        now = time.monotonic()
+        now = monotonic_seconds()
         if now < self._next_seconds or self._stepping.busy:
             return
         self._next_seconds = next_tick(now, max(STEP_SECONDS, self._node.settings.observe.interval))
@@ -191,7 +190,7 @@ class PolicyController:
         proposals = self.decider.step(snapshot, circumstances)
         for proposal in proposals:
             await self._handle(proposal)
-        if proposals or time.monotonic() >= self._next_save_seconds:
+        if proposals or monotonic_seconds() >= self._next_save_seconds:
             await self._save()
 
     async def _handle(self, proposal: Proposal) -> None:
@@ -330,7 +329,7 @@ class PolicyController:
                 await write_in_thread(self._write, saved)
 
     def _state_to_save(self) -> dict[str, Any]:
-        self._next_save_seconds = time.monotonic() + SAVE_SECONDS
+        self._next_save_seconds = monotonic_seconds() + SAVE_SECONDS
         return self.decider.save(self._boot)
 
     def _write(self, saved: dict[str, Any]) -> None:

@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import time
 from collections.abc import Callable, Iterator
 from typing import Protocol
 
 import structlog
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.node.restart_queue import RESTART_SECONDS
 from kvtierd.observe.snapshot import PoolSnapshot, Snapshot
@@ -349,13 +349,13 @@ class Executor:
         self, condition: Callable[[PoolSnapshot], bool], seconds: float, *, after: PoolSnapshot | None
     ) -> PoolSnapshot | None:
         """Waits for a pool snapshot newer than ``after`` that meets the condition; ``None`` on timeout."""
-        deadline = time.monotonic() + seconds
+        deadline = monotonic_seconds() + seconds
         since = after.at_seconds if after is not None else float("-inf")
         while True:
             pool = self._pool()
             if pool is not None and pool.at_seconds > since and condition(pool):
                 return pool
-            if time.monotonic() >= deadline:
+            if monotonic_seconds() >= deadline:
                 return None
             await asyncio.sleep(POLL_SECONDS)
 

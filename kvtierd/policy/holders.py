@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import run_shielded
 from kvtierd.base.wording import state_sentence
 from kvtierd.cluster.peers.server import HolderChange
@@ -186,11 +186,11 @@ class PoolSizer:
         await self._actions.adjust(lambda before: before.without_holder(name))
 
     async def _until_ready(self, unit: str) -> None:
-        deadline = time.monotonic() + self._join_seconds
+        deadline = monotonic_seconds() + self._join_seconds
         while (condition := self._actions.unit(unit)) is None or condition.state != UnitState.READY:
             if condition is not None and condition.state == "failed":
                 raise ActionError(f"{unit} has failed", why=condition.reason, code="act.holder-failed")
-            if time.monotonic() >= deadline:
+            if monotonic_seconds() >= deadline:
                 why = (
                     state_sentence("it", condition.state, condition.reason)
                     if condition is not None

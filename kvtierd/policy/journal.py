@@ -15,7 +15,6 @@ import dataclasses
 import json
 import sqlite3
 import threading
-import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import MappingProxyType
@@ -23,6 +22,7 @@ from typing import Any
 
 import structlog
 
+from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.files import aside_name
 from kvtierd.policy.proposals import ActionState, Proposal, proposal_to_json
 
@@ -118,7 +118,7 @@ class ActionJournal:
         node: str,
         *,
         kept_rows: int = KEPT_ROWS,
-        now: Callable[[], float] = time.time,
+        now: Callable[[], float] = unix_seconds,
         told: Callable[[str], None] | None = None,
     ) -> None:
         self.path = directory / FILE_NAME
@@ -320,7 +320,7 @@ class ActionJournal:
         )
 
     def _reopen(self) -> None:
-        now = time.monotonic()
+        now = monotonic_seconds()
         if now >= self._next_try:
             self._next_try = now + _REOPEN_SECONDS
             self._open()

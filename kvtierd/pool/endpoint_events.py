@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-import time
 
+from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.events import EventLog
 from kvtierd.base.wording import counted
 from kvtierd.endpoint.control import DRAIN_SECONDS
@@ -22,7 +22,7 @@ class EndpointEvents:
 
     def __init__(self, events: EventLog) -> None:
         self._events = events
-        self._since_unix_seconds = time.time()
+        self._since_unix_seconds = unix_seconds()
         self._last: EndpointStatus | None = None
         self._discarded_keys = 0  # not reported yet
         self._refused_saves = 0  # likewise
@@ -34,13 +34,13 @@ class EndpointEvents:
     @property
     def unlinked_pids(self) -> list[int]:
         """The members of the pool that have had no link to the MetaService for a while, although they could."""
-        before = time.monotonic() - UNLINKED_SECONDS
+        before = monotonic_seconds() - UNLINKED_SECONDS
         return sorted(pid for pid, since in self._unlinked_since_seconds.items() if since <= before)
 
     @property
     def refuses_saves(self) -> bool:
         """Whether the gate has been refusing saves for a while, and still does."""
-        is_recent = time.monotonic() <= self._last_refusal_seconds + REFUSAL_GAP_SECONDS
+        is_recent = monotonic_seconds() <= self._last_refusal_seconds + REFUSAL_GAP_SECONDS
         return (
             is_recent and self._last_refusal_seconds >= self._first_refusal_seconds + LASTING_REFUSAL_SECONDS
         )
@@ -79,7 +79,7 @@ class EndpointEvents:
         """MemCache's client never dials again if its link breaks while it registers."""
         clients = status.clients if status.reachable and status.is_open else ()
         pids = [c.pid for c in clients if c.pid and c.joined and c.connected and not c.back and not c.fenced]
-        now = time.monotonic()
+        now = monotonic_seconds()
         self._unlinked_since_seconds = {pid: self._unlinked_since_seconds.get(pid, now) for pid in pids}
 
     def _report_gate(self, before: GateStatus, gate: GateStatus) -> None:
@@ -107,7 +107,7 @@ class EndpointEvents:
             )
 
     def _report_refusals(self, new_refusals: int) -> None:
-        now = time.monotonic()
+        now = monotonic_seconds()
         if new_refusals > 0:
             if now > self._last_refusal_seconds + REFUSAL_GAP_SECONDS:
                 self._first_refusal_seconds = now

@@ -7,9 +7,9 @@ even when they are idle. So one that gets no processor time at all is frozen, an
 from __future__ import annotations
 
 import dataclasses
-import time
 from collections.abc import Collection
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.pool.link import PoolLink
@@ -45,10 +45,10 @@ class FreezeWatch:
         self._node = node
         self._pool = pool
         self._runs: dict[tuple[str, str | None], _Run] = {}
-        self._round_seconds = time.monotonic()
+        self._round_seconds = monotonic_seconds()
 
     def round(self) -> None:
-        now = time.monotonic()
+        now = monotonic_seconds()
         step_seconds = min(now - self._round_seconds, MAX_STEP_SECONDS)
         self._round_seconds = now
         runs = {}

@@ -11,9 +11,9 @@ older endpoint it reconnects, and erases the role of rank 0; one cut mends that 
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Mapping
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import wait_until
 from kvtierd.base.wording import listed
 from kvtierd.cluster.leadership import PoolRank
@@ -48,7 +48,7 @@ class JoinWait:
         why = self._why_wait(is_endpoint=restart.unit == ENDPOINT_ID)
         if why is None:
             return None
-        now = time.monotonic()
+        now = monotonic_seconds()
         if restart not in self._held_since_seconds:
             self._held_since_seconds = {r: at for r, at in self._held_since_seconds.items() if r.pending}
             self._held_since_seconds[restart] = now

@@ -6,11 +6,11 @@ import asyncio
 import contextlib
 import functools
 import re
-import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.events import EventLog, Severity
 from kvtierd.base.state_file import StateFile, as_stored
 from kvtierd.base.state_formats import TIER
@@ -334,13 +334,13 @@ class TierKeeper:
         return True
 
     async def _remove_all(self, *, keys_can_return: bool) -> float:
-        started = time.monotonic()
+        started = monotonic_seconds()
         is_recovering = self.view.phase == "recovering"
         keys_are_forgotten = await self._forget_keys(keys_can_return=keys_can_return)
         replays_may_go_on = is_recovering and not keys_are_forgotten
         await self.removal.run(replays_may_go_on=replays_may_go_on)
         self.purge_began_seconds = started
-        self.purged_seconds = time.monotonic()
+        self.purged_seconds = monotonic_seconds()
         return self.purged_seconds - started
 
     async def _is_closed(self) -> bool:
@@ -409,10 +409,10 @@ class TierKeeper:
         try:
             seconds = await self.purge()
         except (KvtierError, OSError) as error:
-            self._machine.purge_ended(ok=False, now_seconds=time.monotonic())
+            self._machine.purge_ended(ok=False, now_seconds=monotonic_seconds())
             self._events.add("error", "tier.purge-failed", str(error))
         else:
-            self._machine.purge_ended(ok=True, now_seconds=time.monotonic())
+            self._machine.purge_ended(ok=True, now_seconds=monotonic_seconds())
             occasion = "of possibly wrong blocks" if doubt else "after an unclean end of the MetaService"
             self._events.add(
                 "warning" if doubt else "info",

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Sequence
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import suppressed
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.endpoint.control import EndpointControl
@@ -125,7 +125,7 @@ class PoolLink:
     def _time_reachability(self) -> None:
         """Measures for how long the endpoint has said the same about reaching one MetaService."""
         status = self.status
-        now = time.monotonic()
+        now = monotonic_seconds()
         reachability = None
         # During a replay or a purge the MetaService may be slow to answer, and its progress is watched instead.
         is_busy = self.keeper is not None and self.keeper.is_busy

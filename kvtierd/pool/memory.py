@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Mapping
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
 from kvtierd.host.hugepage_files import HugepageFiles
 from kvtierd.node.state import Node
@@ -54,9 +54,9 @@ class PoolMemory:
             if run in self._compacted_for:
                 return None
             self._compacted_for = {run, *((v.id, v.instance) for v in views.values() if not v.pid)}
-            self._wait_until = time.monotonic() + COMPACT_SECONDS
+            self._wait_until = monotonic_seconds() + COMPACT_SECONDS
             self._compaction.start(self._compact)
-        return "waits until memory is compacted" if time.monotonic() < self._wait_until else None
+        return "waits until memory is compacted" if monotonic_seconds() < self._wait_until else None
 
     async def _compact(self) -> None:
         if missed := await asyncio.to_thread(self._files.compact_memory, SYNC_SECONDS):

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import next_tick
 from kvtierd.base.wording import state_sentence
 from kvtierd.memcache.health import PoolState, ranks_with_orphaned_keys
@@ -45,9 +45,9 @@ class TierMonitor:
 
     async def round(self, *, steady: bool) -> None:
         """Takes a sample: in every round, or less often in steady state."""
-        if steady and time.monotonic() < self._next_seconds:
+        if steady and monotonic_seconds() < self._next_seconds:
             return
-        self._next_seconds = next_tick(time.monotonic(), STEADY_SECONDS)
+        self._next_seconds = next_tick(monotonic_seconds(), STEADY_SECONDS)
         await self._sample()
 
     def _clients_may_be_alive(self) -> bool:
@@ -107,7 +107,7 @@ class TierMonitor:
             meta_problem = state_sentence("the MetaService", meta.state, meta.reason)
         await keeper.step(
             TierInputs(
-                now_seconds=time.monotonic(),
+                now_seconds=monotonic_seconds(),
                 instance=instance,
                 meta_up=meta is not None and meta.state is UnitState.READY,
                 meta_problem=meta_problem,

@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 
+from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.tasks import Job, next_tick, spawn, suppressed, surviving
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitKind, UnitSpec
@@ -77,7 +77,7 @@ class Supervisor:
         self,
         backend: UnitBackend,
         *,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = monotonic_seconds,
         rng: random.Random | None = None,
         gate: Gate = after_units_ready,
         extra_checks: Mapping[UnitKind, ExtraCheck] | None = None,
@@ -90,7 +90,7 @@ class Supervisor:
         logs_client_text: Callable[[UnitSpec], bool] = lambda _spec: False,
         on_event: Callable[[UnitEvent], None] | None = None,
         state_dir: Path | None = None,
-        wall_clock: Callable[[], float] = time.time,
+        wall_clock: Callable[[], float] = unix_seconds,
     ) -> None:
         self._backend = backend
         self._clock = clock

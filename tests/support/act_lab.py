@@ -6,7 +6,7 @@ import asyncio
 import dataclasses
 import itertools
 from collections.abc import Callable
-from types import ModuleType, SimpleNamespace
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -34,9 +34,8 @@ def proposal(action: Action, **changes: Any) -> Proposal:
 
 def use_loop_clock(monkeypatch: pytest.MonkeyPatch, *more: ModuleType) -> None:
     """The deadlines of actions follow the loop's clock, so that they pass in virtual time."""
-    clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
     for module in (executor, holders, *more):
-        monkeypatch.setattr(module, "time", clock)
+        monkeypatch.setattr(module, "monotonic_seconds", lambda: asyncio.get_running_loop().time())
 
 
 class FakeActions:

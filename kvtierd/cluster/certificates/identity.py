@@ -18,6 +18,7 @@ from typing import Any
 
 import psutil
 
+from kvtierd.base.clock import unix_seconds
 from kvtierd.endpoint.peers.names import certificate_names, dns_names, matches_node
 from kvtierd.errors import ClusterError, EndpointError
 from kvtierd.settings import Settings
@@ -105,7 +106,7 @@ def check_identity(
     problems = [p for p in (_unreadable(tls.ca), _unreadable(tls.cert), _unreadable(tls.key)) if p]
     if problems:
         return problems
-    now = time.time() if now_unix_seconds is None else now_unix_seconds
+    now = unix_seconds() if now_unix_seconds is None else now_unix_seconds
     problems = _exposed(tls.key)
     try:
         certificate = read_identity(tls)

@@ -8,7 +8,6 @@ name is trusted.
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
@@ -18,6 +17,7 @@ import grpc
 import structlog
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.cluster.certificates.identity import (
     IdentityProblem,
     OwnCertificate,
@@ -71,7 +71,7 @@ class PeerTls:
     def validity_problems(self) -> list[IdentityProblem]:
         """Says whether the certificate in use or its CA is not valid now, or expires soon."""
         identity = self.own
-        return [] if identity is None else validity_problems(self.cluster.tls, identity, time.time())
+        return [] if identity is None else validity_problems(self.cluster.tls, identity, unix_seconds())
 
     def add_port(self, server: grpc.aio.Server, address: str) -> int:
         """Lets the server listen at ``host:port``; the port, when that was 0.
@@ -211,7 +211,7 @@ class PeerTls:
 
     def _poll(self) -> None:
         with self._lock:
-            now = time.monotonic()
+            now = monotonic_seconds()
             if now - self._checked_at < RELOAD_INTERVAL_SECONDS:
                 return
             self._checked_at = now

@@ -12,13 +12,12 @@ import concurrent.futures
 import contextlib
 import dataclasses
 import random
-import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
 import structlog
 
-from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds, unix_seconds
 from kvtierd.base.tasks import Background
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.observer import cannot_promote_error
@@ -471,7 +470,7 @@ class LeaseCoordinator:
         network = self._network
         # Both callers have just set the term, with no await since.
         assert term is not None
-        view = ClusterView(term.epoch, self._config.node, since_unix_seconds=time.time(), why=why)
+        view = ClusterView(term.epoch, self._config.node, since_unix_seconds=unix_seconds(), why=why)
         current = network.leader_cache.newest
         if current is not None and network.leader_cache.mine:
             view = dataclasses.replace(current, epoch=term.epoch)

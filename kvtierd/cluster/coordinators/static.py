@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Callable
 
 import structlog
 
-from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds, unix_seconds
 from kvtierd.base.tasks import Job, spawn, write_in_thread
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState, NodeRole, PeerContact
@@ -317,7 +316,7 @@ class StaticCoordinator:
     def _serve(self, wait_seconds: float) -> None:
         record = self._record
         assert record is not None
-        view = ClusterView(record.epoch, self._node, since_unix_seconds=time.time(), why=self._why)
+        view = ClusterView(record.epoch, self._node, since_unix_seconds=unix_seconds(), why=self._why)
         self._serve_after_seconds = self._now() + wait_seconds if wait_seconds else 0.0
         self._serving = self._network.leader_cache.publish(view)
         self._notify()

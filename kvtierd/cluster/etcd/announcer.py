@@ -6,10 +6,9 @@ the expiry of a lease in a process that was frozen.
 
 from __future__ import annotations
 
-import time
-
 import structlog
 
+from kvtierd.base.clock import unix_seconds
 from kvtierd.base.tasks import Background
 from kvtierd.cluster.leadership import ClusterView, LeadershipState, NodeRole
 from kvtierd.cluster.peers.network import PeerNetwork
@@ -39,7 +38,9 @@ class Announcer:
         if leadership.epoch == self._announced_epoch:
             return
         self._announced_epoch = leadership.epoch
-        view = ClusterView(leadership.epoch, network.node, since_unix_seconds=time.time(), why=leadership.why)
+        view = ClusterView(
+            leadership.epoch, network.node, since_unix_seconds=unix_seconds(), why=leadership.why
+        )
         if not network.leader_cache.publish(view):
             _log.error("etcd.later-epoch-known", view=network.leader_cache.newest)
         self._heartbeats.start("announcing the new master", network.send_heartbeats(network.links))

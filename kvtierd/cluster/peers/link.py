@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Any, TypeVar, cast
@@ -12,7 +11,7 @@ from typing import Any, TypeVar, cast
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds, monotonic_seconds, unix_seconds
 from kvtierd.base.events import Event
 from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import ClusterView
@@ -101,7 +100,7 @@ class PeerLink:
         max_backoff_seconds: float = 5.0,
         keepalive_seconds: float = KEEPALIVE_SECONDS,
         now: Callable[[], float] = boottime_seconds,
-        wall: Callable[[], float] = time.time,
+        wall: Callable[[], float] = unix_seconds,
     ) -> None:
         self.name = name
         self.problem = ""
@@ -154,9 +153,9 @@ class PeerLink:
     async def hello(self, request: pb.HelloRequest, timeout_seconds: float) -> HeartbeatReply:
         """Tells the peer about this node and learns about it, its clock included."""
         asked_unix_seconds = self._wall()
-        started = time.monotonic()
+        started = monotonic_seconds()
         reply = await self._call("Hello", request, pb.HelloReply, timeout_seconds)
-        elapsed = time.monotonic() - started
+        elapsed = monotonic_seconds() - started
         heartbeat = self._read(_heartbeat_reply, reply)
         if heartbeat.facts.node != self.name:
             raise self._bad(malformed(f"it says it is {heartbeat.facts.node}"))

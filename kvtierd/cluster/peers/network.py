@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import functools
-import time
 from collections.abc import Callable, Iterable
 
 import structlog
 
-from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds, monotonic_seconds
 from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import LeadershipState, NodeRole, PeerContact
 from kvtierd.cluster.peers.facts import Farewell, NodeFacts, differences
@@ -69,7 +68,7 @@ class PeerNetwork:
         self.refusals = Refusals(now)
         self._listening = False
         self._farewell = ""
-        self._started_seconds = time.monotonic()
+        self._started_seconds = monotonic_seconds()
         self._facts = facts or (lambda: NodeFacts(node))
         self._now = now
         voters = settings.voters if settings.mode == "lease" else ()
@@ -186,9 +185,9 @@ class PeerNetwork:
 
     async def reach(self, name: str, seconds: float) -> bool:
         """Whether this peer answers within that time; one that has just come up may need a second attempt."""
-        end = time.monotonic() + seconds
+        end = monotonic_seconds() + seconds
         while name not in await self.send_heartbeats([name], seconds):
-            if time.monotonic() >= end:
+            if monotonic_seconds() >= end:
                 return False
             await asyncio.sleep(REACH_AGAIN_SECONDS)
         return True
@@ -272,7 +271,7 @@ class PeerNetwork:
             epoch=leadership.epoch,
             master=leadership.master,
             farewell=self._farewell,
-            uptime_seconds=time.monotonic() - self._started_seconds,
+            uptime_seconds=monotonic_seconds() - self._started_seconds,
         )
 
     def differences(self) -> dict[str, tuple[str, ...]]:

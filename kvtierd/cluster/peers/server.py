@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import dataclasses
 import random
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, NoReturn, TypeVar
 
@@ -19,7 +18,7 @@ import structlog
 from grpc_health.v1 import _async as health_async
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds, unix_seconds
 from kvtierd.base.events import Event
 from kvtierd.base.tasks import run_shielded
 from kvtierd.cluster.election.messages import AnyMessage, LeaseRefusal, Reason
@@ -193,7 +192,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         return pb.ElectionReply(answers=[election_to_wire(answer) for answer in answers])
 
     async def Hello(self, request: pb.HelloRequest, context: Context) -> pb.HelloReply:  # noqa: N802
-        received = time.time()
+        received = unix_seconds()
         peer = await self._admit(context, request.facts.node, request.cluster)
         try:
             facts = facts_from_wire(request.facts)
@@ -208,7 +207,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
             view=self._view(),
             summary=self._handlers.summary() if request.wants_summary else None,
             received_unix_seconds=received,
-            sent_unix_seconds=time.time(),
+            sent_unix_seconds=unix_seconds(),
         )
 
     async def TakeOver(self, request: pb.TakeOverRequest, context: Context) -> pb.TakeOverReply:  # noqa: N802

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import ipaddress
-import time
 from collections.abc import Callable
 from typing import Final, NamedTuple, Self
 
 from aiohttp import web
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import surviving
 from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.families import encode, metric_families
@@ -88,7 +88,7 @@ class Exporter:
         *,
         surroundings: Callable[[], Surroundings] = Surroundings,
         tls: ServerFiles | None = None,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = monotonic_seconds,
     ) -> None:
         self.history = History()
         self._get_state = get_state

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import structlog
 
 from kvtierd import __version__
-from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds, monotonic_seconds, unix_seconds
 from kvtierd.base.tasks import Job, next_tick
 from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
@@ -64,18 +63,18 @@ class MetricsServer:
 
     def round(self) -> None:
         """Applies changed settings in the background and records a history point when one is due."""
-        if self._exporter is not None and time.monotonic() >= self._next_history_seconds:
-            self._next_history_seconds = next_tick(time.monotonic(), HISTORY_SECONDS)
+        if self._exporter is not None and monotonic_seconds() >= self._next_history_seconds:
+            self._next_history_seconds = next_tick(monotonic_seconds(), HISTORY_SECONDS)
             self._exporter.note(self._snapshot())
             self.problem = self._exporter.tls_problem
         observe = self._node.settings.observe
         wanted = (observe.exporter, observe.tls)
-        retry_due = self._exporter is None and time.monotonic() >= self._next_try_seconds
+        retry_due = self._exporter is None and monotonic_seconds() >= self._next_try_seconds
         if (wanted != self._wanted or retry_due) and not self._changing.busy:
             # A retry with the same settings adds no second event if it fails.
             again = wanted == self._wanted
             self._wanted = wanted
-            self._next_try_seconds = time.monotonic() + RETRY_SECONDS
+            self._next_try_seconds = monotonic_seconds() + RETRY_SECONDS
             self._changing.start(self._rebind, again=again)
 
     async def _rebind(self, *, again: bool) -> None:
@@ -118,7 +117,7 @@ class MetricsServer:
         state = self._status()
         return ExporterState(
             now_seconds=boottime_seconds(),
-            now_unix_seconds=time.time(),
+            now_unix_seconds=unix_seconds(),
             version=__version__,
             snapshot=self._snapshot(),
             units=state.views,

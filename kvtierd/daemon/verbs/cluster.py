@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
-from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds, monotonic_seconds
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator
 from kvtierd.cluster.events import ClusterEvents
 from kvtierd.cluster.leadership import ClusterView
@@ -146,7 +145,7 @@ class ClusterVerbs:
         """
         membership = self._taking_part()
         await self._check_target(to)
-        began = time.monotonic()
+        began = monotonic_seconds()
         node = self._node
         # The other half of the time is for the switchover itself.
         if await JoinWait(node, self._pool).before_switchover(wait_seconds / 2):
@@ -158,9 +157,9 @@ class ClusterVerbs:
             # A target of an older release does not wait until it is electable. Wait while the MetaService here still runs.
             await membership.coordinator.wait_for_successor(to)
         await Switchover(node, self._pool, self._mastership, self._steps, to).run()
-        ends_at = max(began + wait_seconds, time.monotonic() + MIN_WAIT_SECONDS)
+        ends_at = max(began + wait_seconds, monotonic_seconds() + MIN_WAIT_SECONDS)
         view = await self._wait_until_served(old_epoch, ends_at, max(stall_seconds, MIN_WAIT_SECONDS))
-        seconds = time.monotonic() - began
+        seconds = monotonic_seconds() - began
         note = await self._note_on_lost_blocks(view.master) if view is not None else ""
         if view is None or view.master != to or not view.served_life:
             error = _switchover_error(to, view, note)
@@ -175,9 +174,9 @@ class ClusterVerbs:
     ) -> ClusterView | None:
         """Waits until the master of a later epoch serves, whoever it is. Returns its last view, if there is one."""
         progress = ""
-        progress_at = time.monotonic()
+        progress_at = monotonic_seconds()
         while True:
-            now = time.monotonic()
+            now = monotonic_seconds()
             view = self._node.membership.view
             if view is not None and view.epoch <= old_epoch:
                 view = None

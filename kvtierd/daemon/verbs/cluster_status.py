@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from kvtierd import __version__
+from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.tasks import Job
 from kvtierd.changes.history import ChangeHistory
 from kvtierd.changes.revision import Contents
@@ -55,7 +55,7 @@ class ClusterStatusVerbs:
 
     def recent(self) -> pb.ClusterStatusReply | None:
         """Returns the last answers unless they are outdated, and renews them in the background when that is due."""
-        age_seconds = time.monotonic() - self._answered_seconds
+        age_seconds = monotonic_seconds() - self._answered_seconds
         due_seconds = self._node.membership.network.heartbeat.round_seconds / 2
         if age_seconds >= due_seconds:
             self.job.start(self._ask)
@@ -77,8 +77,8 @@ class ClusterStatusVerbs:
             peers.peers.add(name=membership.name, this_node=True, voter=True, version=__version__)
             local_summary.problems.extend(peers.problems)
         self._reply = cluster_message(peers, summaries | {membership.name: local_summary})
-        self._reply.at = time.time()
-        self._answered_seconds = time.monotonic()
+        self._reply.at = unix_seconds()
+        self._answered_seconds = monotonic_seconds()
 
     def summary(self) -> NodeSummary:
         """The short form of this node's status."""

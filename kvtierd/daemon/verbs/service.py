@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 import enum
 import json
-import time
 from collections.abc import Awaitable, Callable
 
 from kvtierd import __version__
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.operations import UnitOperations
@@ -172,7 +172,7 @@ class NodeVerbs:
             await self._operations.stop(unit_id)
         else:
             restart = self._operations.restart(unit_id, force=force)
-        deadline = time.monotonic() + wait_seconds
+        deadline = monotonic_seconds() + wait_seconds
         while True:
             view = node.view(unit_id)
             if view is None:
@@ -190,7 +190,7 @@ class NodeVerbs:
             is_old_process = view.state is UnitState.READY and not _is_outcome(action, before, view)
             was_given_up = restart is not None and restart.state == "failed" and is_old_process
             waits_in_vain = port_is_taken or standby or was_given_up or is_halted
-            if settled or waits_in_vain or time.monotonic() >= deadline:
+            if settled or waits_in_vain or monotonic_seconds() >= deadline:
                 if restart is not None and is_queued and restart.detail:
                     raise UnitError(
                         f"{unit_id} has not been restarted yet",

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from kvtierd.base.accounts import runs_as
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.extras import LOCAL_PLUGINS, install_hint, is_packaged
 from kvtierd.base.files import write_atomic
 from kvtierd.base.readable import readable, readable_lines
@@ -53,7 +54,7 @@ class EngineProcesses:
         locking = _lock_holders()
         holders = [pid for engine in engines for pid in unit_processes(*engine, table) if pid in locking]
         awaited = [process for pid in holders for process in procfs.process_tree(pid, table)]
-        now = time.monotonic()
+        now = monotonic_seconds()
         used = sum(p.cpu_ticks for p in processes) / os.sysconf("SC_CLK_TCK")
         then, used_then = self._usage
         self._usage = (now, used)
@@ -71,11 +72,11 @@ class EngineProcesses:
         Raises:
             StateError, OSError: The file cannot be written.
         """
-        deadline = time.monotonic() + DUMP_SECONDS
+        deadline = monotonic_seconds() + DUMP_SECONDS
         lines = [f"{self._spec.id}: {reason}"]
         for process in self._processes(procfs.process_table()):
             lines += ["", f"== {_name(process)}, state {process.state}"]
-            lines.append(self._python_stacks(process.pid, deadline - time.monotonic()))
+            lines.append(self._python_stacks(process.pid, deadline - monotonic_seconds()))
             lines += [f"thread {t.pid} {t.comm}: {t.state} {wchan}" for t, wchan in _threads(process.pid)]
         redact = Redactor(secrets_in((self._spec.argv, self._spec.env)))
         directory = logs / "stacks" / self._spec.id

@@ -5,9 +5,9 @@ The rule ``wrong-blocks`` or an operator empties the caches. This only observes 
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import HEALING
 from kvtierd.base.tasks import suppressed
@@ -183,7 +183,7 @@ class Healer:
         for incident in self.incidents.open:
             if keeper is None or self._why_not_purge(incident) is not None:
                 continue
-            since = earlier.get(incident.id, time.monotonic())
+            since = earlier.get(incident.id, monotonic_seconds())
             if keeper.purge_began_seconds > since:
                 self.incidents.purged(incident)
             else:
@@ -241,7 +241,7 @@ class Healer:
 
     def _tell_peers(self) -> None:
         membership = self._node.membership
-        now = time.monotonic()
+        now = monotonic_seconds()
         poll_is_due = membership.is_master and bool(self.incidents.open) and now >= self._next_poll_seconds
         if not membership.clustered or (self.incidents.all == self._announced and not poll_is_due):
             return

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
+from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.tasks import Job, suppressed
 from kvtierd.base.wording import unit_name
 from kvtierd.cluster.peers.facts import Incident
@@ -79,7 +79,7 @@ class UnconfirmedLoads:
         open_incidents: Sequence[Incident],
     ) -> None:
         """``ignoring_runs`` has the runs that ignore failed loads, also those that have just ended, by unit and instance."""
-        now = time.monotonic()
+        now = monotonic_seconds()
         self._take_reports(runs, ignoring_runs, now)
         for load in self.lasting:
             covering_keys = {(load.plugin, load.weights), (load.plugin, "")}
@@ -127,8 +127,8 @@ class UnconfirmedLoads:
             events = await link.events(last=0, after_id=0, timeout_seconds=MASTER_POLL_SECONDS)
             purges = [event for event in events if event.kind == "tier.purged"]
             if purges and link.clock.seconds is not None:
-                age_seconds = time.time() + link.clock.seconds - purges[-1].at_unix_seconds
-                self._masters_purge_seconds = time.monotonic() - age_seconds
+                age_seconds = unix_seconds() + link.clock.seconds - purges[-1].at_unix_seconds
+                self._masters_purge_seconds = monotonic_seconds() - age_seconds
 
     def _update_problems(
         self, runs: Sequence[EngineRun], ignoring_runs: Mapping[tuple[str, str], EngineRun], now: float

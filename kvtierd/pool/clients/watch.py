@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Iterable
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import RETURNED
 from kvtierd.base.tasks import Job, suppressed
@@ -47,7 +47,7 @@ class ClientWatcher:
         if self._sampling.busy:
             return
         recovery = self._pool.recovery
-        now = time.monotonic()
+        now = monotonic_seconds()
         meta = self.meta_service_state()
         pause_seconds = SAMPLE_SECONDS if recovery.awaited else IDLE_SAMPLE_SECONDS
         if meta != recovery.meta or now - self._sampled_seconds >= pause_seconds:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 import structlog
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job, surviving
 from kvtierd.cluster.peers.wire import malformed, seconds
 from kvtierd.cluster.v1 import peers_pb2 as pb
@@ -50,7 +50,7 @@ class CurveFeed:
         self._curve = PoolCurve("little-traffic")
         self._started = False
         self._model: CurveModel | None = None
-        self._since_seconds = time.monotonic()  # an earlier daemon has sampled what is older
+        self._since_seconds = monotonic_seconds()  # an earlier daemon has sampled what is older
         self._reader: AccessLogReader | None = None
         self._endpoint_start: object = None
         self._pool: PoolSnapshot | None = None
@@ -83,7 +83,7 @@ class CurveFeed:
         self._started = True
         if request.level > MAX_LEVEL:
             raise malformed(f"a sampling level of {request.level}")
-        now = time.monotonic()
+        now = monotonic_seconds()
         accesses = [
             KeyAccess(now - seconds("age", a.age_seconds), a.kind, a.key, a.amount) for a in request.accesses
         ]
@@ -110,7 +110,7 @@ class CurveFeed:
         if status.started_unix_seconds != self._endpoint_start:
             self._reader = None
             self._endpoint_start = status.started_unix_seconds
-        due = pool is not None or time.monotonic() - self._taken_seconds >= FOLLOWER_SECONDS
+        due = pool is not None or monotonic_seconds() - self._taken_seconds >= FOLLOWER_SECONDS
         take = self._reader is None or self._reader.unread_bytes >= (1 if due else BUSY_BYTES)
         if take or self._prediction_is_due():
             self.job.start(self._work, take=take)
@@ -135,7 +135,7 @@ class CurveFeed:
     async def _take(self) -> int:
         """Samples the log and delivers the sample; returns the bytes read. The model notices what gets lost."""
         node = self._node
-        self._taken_seconds = time.monotonic()
+        self._taken_seconds = monotonic_seconds()
         if self._link.endpoint is None:
             return 0
         try:
@@ -145,7 +145,7 @@ class CurveFeed:
             unread_bytes = self._reader.unread_bytes
             oldest = max(self._since_seconds, self._taken_seconds - HALF_LIFE_SECONDS)
             # ``entry[0]`` is the request's monotonic time. The generator is lazy, so the log is read in the thread.
-            recent = (entry for entry in self._reader.read() if oldest <= entry[0] <= time.monotonic())
+            recent = (entry for entry in self._reader.read() if oldest <= entry[0] <= monotonic_seconds())
             accesses, level = await asyncio.to_thread(sample_requests, recent, self._level)
             if node.membership.is_master:
                 self._receive(accesses, level)
@@ -169,7 +169,7 @@ class CurveFeed:
         if (link := membership.network.links.get(membership.master)) is None:
             return
         accesses.sort(key=lambda access: access.at_seconds)
-        now = time.monotonic()  # ages, since the nodes' clocks differ
+        now = monotonic_seconds()  # ages, since the nodes' clocks differ
         for start in range(0, len(accesses), REPORT_ACCESSES):
             request = pb.ReportAccessesRequest(level=level, asked_level=asked_level)
             for at, kind, key, amount in accesses[start : start + REPORT_ACCESSES]:
@@ -181,12 +181,12 @@ class CurveFeed:
             return False
         waiting = self._received or (self._model is not None and self._model.queued)
         changed = waiting or _inputs(self._pool) != self._predicted_for
-        return time.monotonic() - self._predicted_seconds >= (PREDICT_SECONDS if changed else IDLE_SECONDS)
+        return monotonic_seconds() - self._predicted_seconds >= (PREDICT_SECONDS if changed else IDLE_SECONDS)
 
     async def _predict(self) -> None:
         if self._pool is None or not self._prediction_is_due():
             return
-        self._predicted_seconds = time.monotonic()
+        self._predicted_seconds = monotonic_seconds()
         self._predicted_for = _inputs(self._pool)
         self._model = model = self._model or CurveModel(self._predicted_seconds)
         if (keeper := self._link.keeper) is not None and keeper.purged_seconds > self._purged_seconds:

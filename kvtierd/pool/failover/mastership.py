@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import time
 from pathlib import Path
 
-from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds, unix_seconds
 from kvtierd.base.files import write_atomic
 from kvtierd.base.wording import state_sentence
 from kvtierd.cluster.coordination import (
@@ -371,7 +370,7 @@ class Mastership:
         node = self._node
         if leadership.role == "master":
             self.handover.end_permit()
-            self._since_unix_seconds = time.time()
+            self._since_unix_seconds = unix_seconds()
             node.events.add(
                 "info",
                 "cluster.master",

@@ -21,12 +21,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
-import time
 from collections.abc import Sequence
 
 import psutil
 
-from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds, monotonic_seconds
 from kvtierd.base.sockets import ALL_PORTS, listeners_on, socket_inodes
 from kvtierd.base.tasks import suppressed, wait_until
 from kvtierd.endpoint.control import EndpointControl
@@ -269,7 +268,7 @@ class SwitchoverSteps:
 
     async def delay_round(self) -> None:
         """Keeps the daemon's loop from competing with the steps, but not so long that a lease could lapse."""
-        if time.monotonic() < self._hold_until_seconds:
+        if monotonic_seconds() < self._hold_until_seconds:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(MAX_ROUND_DELAY_SECONDS):
                     await self._hold_ended.wait()
@@ -290,7 +289,7 @@ class SwitchoverSteps:
                 await endpoint.preconnect(to)
             case Step.HOLD:
                 self._leader = (sender, epoch)
-                self._hold_until_seconds = time.monotonic() + HOLD_SECONDS
+                self._hold_until_seconds = monotonic_seconds() + HOLD_SECONDS
                 self._hold_ended.clear()
                 await endpoint.hold(HOLD_SECONDS, meta_pid)
             case Step.FOLLOW:
@@ -310,7 +309,7 @@ class SwitchoverSteps:
             return self._node.membership.knows_as_master(sender, epoch)
         # The later steps run alongside the hand-over, so this node may know the successor as the master
         # already. They are accepted from the node that began the hold, for as long as the hold lasts.
-        return self._leader == (sender, epoch) and time.monotonic() < self._hold_until_seconds
+        return self._leader == (sender, epoch) and monotonic_seconds() < self._hold_until_seconds
 
     async def _check(self, endpoint: EndpointControl, *, runs_meta: bool) -> None:
         """Raises ``KvtierError`` unless this node's calls can be held."""
@@ -335,9 +334,9 @@ class SwitchoverSteps:
         membership = self._node.membership
 
         cache = membership.network.leader_cache
-        deadline = time.monotonic() + HOLD_SECONDS
+        deadline = monotonic_seconds() + HOLD_SECONDS
         while not self._has_new_master(old_epoch):
-            if time.monotonic() >= deadline:
+            if monotonic_seconds() >= deadline:
                 raise ClusterError("no new master is known yet", code="cluster.not-master")
             await cache.changed(cache.entry, FOLLOW_POLL_SECONDS)
         if membership.is_master:

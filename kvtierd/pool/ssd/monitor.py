@@ -6,11 +6,11 @@ MemCache survives the loss of a disk, so a running holder keeps its DRAM; its ne
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 
 import structlog
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
 from kvtierd.errors import KvtierError
 from kvtierd.host.disks import inspect_disk, is_same_disk
@@ -43,7 +43,7 @@ class SsdMonitor:
         pool: PoolLink,
         snapshot: Callable[[], Snapshot],
         *,
-        now: Callable[[], float] = time.monotonic,
+        now: Callable[[], float] = monotonic_seconds,
     ) -> None:
         self._node = node
         self._applier = applier

@@ -126,7 +126,7 @@ async def make_world(tmp_path, monkeypatch):
         """``first`` is applied on a."""
         world = World(tmp_path, **options)
         worlds.append(world)
-        monkeypatch.setattr(hold, "time", SimpleNamespace(monotonic=lambda: world.now))
+        monkeypatch.setattr(hold, "monotonic_seconds", lambda: world.now)
         await world.settle()
         if first:
             world.hosts["a"].apply(first)

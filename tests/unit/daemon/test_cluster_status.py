@@ -49,13 +49,14 @@ def test_any_problems_make_a_summary_that_peers_accept(tmp_path, count, last):
 
 
 async def test_the_page_asks_only_when_it_is_due_and_gets_nothing_outdated(tmp_path, monkeypatch):
-    clock = SimpleNamespace(monotonic=lambda: 100.0, time=lambda: 0.0)
-    monkeypatch.setattr(cluster_status, "time", clock)
+    clock = mock.Mock(return_value=100.0)
+    monkeypatch.setattr(cluster_status, "monotonic_seconds", clock)
+    monkeypatch.setattr(cluster_status, "unix_seconds", lambda: 0.0)
     verbs = verbs_of(make_node(tmp_path))
     assert verbs.recent() is None
     await verbs.job.wait()
     assert (verbs.recent().nodes[0].name, verbs.job.busy) == ("a", False)
-    clock.monotonic = lambda: 160.0
+    clock.return_value = 160.0
     assert (verbs.recent(), verbs.job.busy) == (None, True)
     await verbs.job.wait()
 

@@ -51,7 +51,7 @@ async def test_a_switchover_waits_for_as_long_as_the_replay_advances(
         cluster.newest = ClusterView(5, "b", served_life=life, tier_progress=f"{keys_a_poll * clock()} keys")
 
     cluster.node.membership.coordinator.hand_over = replay_for_a_second
-    monkeypatch.setattr("kvtierd.daemon.verbs.cluster.time", mock.Mock(monotonic=clock))
+    monkeypatch.setattr("kvtierd.daemon.verbs.cluster.monotonic_seconds", clock)
     monkeypatch.setattr("kvtierd.daemon.verbs.cluster.asyncio", mock.Mock(sleep=replay_for_a_second))
     with contextlib.nullcontext() if serves else raises_code(ClusterError, "cluster.not-serving"):
         await cluster.verbs.switchover("b", 60, max_wait_seconds)

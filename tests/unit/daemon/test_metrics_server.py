@@ -50,9 +50,8 @@ class ServerDriver:
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.clock = 100.0
-        monkeypatch.setattr(
-            server_module, "time", SimpleNamespace(monotonic=lambda: self.clock, time=lambda: 1e9)
-        )
+        monkeypatch.setattr(server_module, "monotonic_seconds", lambda: self.clock)
+        monkeypatch.setattr(server_module, "unix_seconds", lambda: 1e9)
         self.node = make_node(directory, plan_problem="a problem")
         quiet = mock.Mock(
             problems=list,

@@ -19,7 +19,8 @@ class HealthLab:
 
     def __init__(self, directory, monkeypatch):
         self.now = 0.0
-        monkeypatch.setattr(endpoint_events, "time", SimpleNamespace(monotonic=lambda: self.now, time=float))
+        monkeypatch.setattr(endpoint_events, "monotonic_seconds", lambda: self.now)
+        monkeypatch.setattr(endpoint_events, "unix_seconds", float)
         self.node = make_node(directory)
         keeper = SimpleNamespace(is_busy=False, view=TierView("joinable"), doubt="")
         self.pool = make_pool(self.node, keeper, endpoint=self)

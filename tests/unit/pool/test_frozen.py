@@ -20,7 +20,7 @@ class FreezeLab:
     def __init__(self, directory, monkeypatch):
         self.now = 0.0
         self.used = dict.fromkeys([*PIDS.values(), 1], 1)
-        monkeypatch.setattr(frozen, "time", SimpleNamespace(monotonic=lambda: self.now))
+        monkeypatch.setattr(frozen, "monotonic_seconds", lambda: self.now)
         monkeypatch.setattr(frozen, "processor_nanoseconds", self.used.get)
         self.node = make_node(directory)
         self.node.supervisor.show(ENDPOINT, pid=PIDS[ENDPOINT])

@@ -64,7 +64,7 @@ def test_the_wait_of_a_restart_is_bounded_and_reported_once(lab, monkeypatch):
     restart = Restart(META_ID, "operator", "why")
     reasons = []
     for now in (5, 4 + MAX_JOIN_SECONDS, 5 + MAX_JOIN_SECONDS):
-        monkeypatch.setattr(joining, "time", SimpleNamespace(monotonic=lambda now=now: now))
+        monkeypatch.setattr(joining, "monotonic_seconds", lambda now=now: now)
         reasons.append(lab.wait.why_not_restart(restart))
     assert ["rank 1" in (reason or "") for reason in reasons] == [True, True, False]
     assert event_kinds(lab.node) == ["tier.waits-for-join"]

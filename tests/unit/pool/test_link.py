@@ -16,7 +16,7 @@ IGNORED = "127.0.0.1:5001 does not answer a handshake"
 class LinkLab:
     def __init__(self, directory, monkeypatch):
         self.now = 0.0
-        monkeypatch.setattr(link, "time", SimpleNamespace(monotonic=lambda: self.now))
+        monkeypatch.setattr(link, "monotonic_seconds", lambda: self.now)
         self.node = make_node(directory, META_ID)
         keeper = SimpleNamespace(is_busy=False, view=TierView("joinable"))
         self.pool = make_pool(self.node, keeper, endpoint=self)
