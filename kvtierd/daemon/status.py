@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-import time
 from collections.abc import Callable, Container, Sequence
 
+from kvtierd.base.clock import unix_seconds
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.tasks import TaskFailure, repeated_failures
 from kvtierd.base.wording import counted
-from kvtierd.daemon.gates import Gates
+from kvtierd.daemon.component_table import ComponentTable
 from kvtierd.daemon.report import (
     Decisions,
     NodeState,
@@ -18,9 +18,7 @@ from kvtierd.daemon.report import (
     tier_messages,
     unit_problems,
 )
-from kvtierd.daemon.storage import StorageWatch
 from kvtierd.engines.keys import KeyKeeper
-from kvtierd.engines.monitor import EngineMonitor
 from kvtierd.engines.whole import MultiHostEngines
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.ceilings import has_older_peers
@@ -28,12 +26,11 @@ from kvtierd.node.restart_record import RestartRecord
 from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Observer
+from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.resize import pending_notes
-from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.plan.upgrade import upgrade_notes
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.ssd.report import ssd_problems
-from kvtierd.units.views import UnitView
 
 MAX_FAILING_TASKS = 5
 MAX_ERROR_CHARS = 200
@@ -41,32 +38,19 @@ MAX_ERROR_CHARS = 200
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StatusCollector:
-    """Asks each component for its problems and notes, whenever the status is read.
-
-    Attributes:
-        backend_note: Why the units' backend is not the one that the settings ask for, or "".
-        exporter_problem: Returns why the metrics server does not listen, or "".
-        wrong_blocks: Returns the problems about caches that may hold wrong blocks.
-        start_notes: Returns which engines had to start with a change that was held back.
-    """
+    """Reads the node's state whenever the status is asked for. The problems and notes come from ``table``."""
 
     node: Node
+    table: ComponentTable
     pool: PoolLink
-    gates: Gates
-    engines: EngineMonitor
     keys: KeyKeeper
     gateway: GatewayMembership
     observer: Observer
     restart_record: RestartRecord
-    storage: StorageWatch
     settings_watch: SettingsWatch
-    backend_note: str
-    exporter_problem: Callable[[], str]
     multi_host: MultiHostEngines
     decisions: Callable[[], Decisions]
-    wrong_blocks: Callable[[], list[str]]
-    start_notes: Callable[[], list[str]] = list
-    started_unix_seconds: float = dataclasses.field(default_factory=time.time)
+    started_unix_seconds: float = dataclasses.field(default_factory=unix_seconds)
 
     def read(self) -> NodeState:
         """Everything the status is made of, at this moment."""
@@ -90,8 +74,8 @@ class StatusCollector:
             tiers=tiers if node.plan else (),
             endpoint=endpoint,
             hugepages=node.hugepages,
-            problems=self._problems(views) + (ssd_problems(observed) if observed.has_ssd else []),
-            notes=self._notes(),
+            problems=self.table.problems(),
+            notes=self.table.notes(),
             automatic_restarts=self.restart_record.automatic_restarts(),
             snapshot=observed,
             suspended_units={view.id for view in views if node.supervisor.is_suspended(view.id)},
@@ -111,73 +95,82 @@ class StatusCollector:
                 relay_failures=endpoint.relay_failures if endpoint else 0,
             ),
             started_unix_seconds=self.started_unix_seconds,
-            now_unix_seconds=time.time(),
+            now_unix_seconds=unix_seconds(),
         )
 
     def change_notes(self) -> list[str]:
         """What is unfinished of a change on this node, for the status of the cluster."""
-        return [*filter(None, [self.settings_watch.note]), *self.restart_record.notes(), *self._waits()]
-
-    def _waits(self, units: Container[str] | None = None) -> list[str]:
-        """Why restarts wait, unless that is among the problems; with ``units``, only theirs."""
-        restarts = self.node.restarts
-        among_problems = {restart.unit for restart in restarts.held_up()}
-        waiting = [r for r in restarts.requests if r.state == "waiting" and r.unit not in among_problems]
-        shown = [r for r in waiting if r.detail and (units is None or r.unit in units)]
-        return [f"the restart of {r.unit} waits: {r.detail}" for r in shown]
-
-    def _problems(self, views: Sequence[UnitView]) -> list[str]:
-        """All problems of the node, worst first."""
-        node = self.node
-        plan = self.node.plan
-        problems = [*self.wrong_blocks(), node.plan_problem]
-        if plan is None and not node.plan_problem and not node.witness:
-            problems.append("no plan is in force yet: the first one is being made")
-        problems.append(self.backend_note)
-        if plan is not None:
-            problems += plan.left_out.values()
-            problems += plan.ssd.problems() if plan.ssd else ()
-        problems += unit_problems(views)
-        problems += partly_stopped([v for v in views if not node.supervisor.is_suspended(v.id)])
-        problems += [f"the restart of {r.unit} waits: {r.detail}" for r in node.restarts.held_up()]
-        problems += self.gates.problems()
-        problems += node.hugepages.problem.splitlines()[:1]
-        problems += node.membership.problems()
-        problems += self.gateway.problems()
-        problems.append(self.exporter_problem())
-        # ``paused`` is the operator's reason, and "" is a pause without one.
-        if node.paused is not None:
-            problems.append(
-                f"paused by an operator{': ' if node.paused else ''}{node.paused}; kvtierctl resume"
-            )
-        problems += self.pool.problems(views)
-        problems += self.keys.problems()
-        problems += self.engines.problems()
-        problems += self.storage.problems()
-        problems += _task_problems(repeated_failures(), log="kvtierd's log")
-        if (endpoint := self.pool.status) is not None:
-            problems += _task_problems(endpoint.failing_tasks, log="kvtierctl logs endpoint")
-        return [text for text in problems if text]
-
-    def _notes(self) -> list[str]:
-        """What an operator should know although nothing is wrong."""
-        notes = [
-            *filter(None, [self.settings_watch.note]),
-            *self.restart_record.notes(),
-            *self._waits({META_ID, ENDPOINT_ID}),
-            *self.start_notes(),
-            *self.node.membership.notes(),
-        ]
-        if (plan := self.node.plan) is None:
-            return notes
-        notes += pending_notes(plan.pool, older_peers=has_older_peers(self.node))
-        notes += upgrade_notes(plan, self.node.supervisor.running_digests())
-        notes += self.pool.notes()
-        notes += self.gateway.notes
-        return [*notes, *self.keys.notes, *filter(None, [self.gates.pool_memory.note])]
+        return self.table.change_notes()
 
 
-def _task_problems(failures: Sequence[TaskFailure], *, log: str) -> list[str]:
+# -- problems and notes that no component words itself
+
+
+def plan_problems(node: Node, backend_note: str) -> list[str]:
+    """Describes why there is no plan, or what the plan and the backend lack of the settings."""
+    plan = node.plan
+    problems = [node.plan_problem]
+    if plan is None and not node.plan_problem and not node.witness:
+        problems.append("no plan is in force yet: the first one is being made")
+    problems.append(backend_note)
+    if plan is not None:
+        problems += plan.left_out.values()
+        problems += plan.ssd.problems() if plan.ssd else ()
+    return problems
+
+
+def supervision_problems(node: Node) -> list[str]:
+    """Describes the units that do not run as planned."""
+    views = node.supervisor.views()
+    unsuspended = [view for view in views if not node.supervisor.is_suspended(view.id)]
+    return [*unit_problems(views), *partly_stopped(unsuspended)]
+
+
+def held_up_restarts(node: Node) -> list[str]:
+    """Says why restarts wait that will not get their turn by themselves."""
+    return [f"the restart of {r.unit} waits: {r.detail}" for r in node.restarts.held_up()]
+
+
+def waiting_restarts(node: Node, units: Container[str] | None = None) -> list[str]:
+    """Says why restarts wait, unless that is among the problems; with ``units``, only theirs."""
+    restarts = node.restarts
+    among_problems = {restart.unit for restart in restarts.held_up()}
+    waiting = [r for r in restarts.requests if r.state == "waiting" and r.unit not in among_problems]
+    shown = [r for r in waiting if r.detail and (units is None or r.unit in units)]
+    return [f"the restart of {r.unit} waits: {r.detail}" for r in shown]
+
+
+def pause_problems(node: Node) -> list[str]:
+    # ``paused`` is the operator's reason, and "" is a pause without one.
+    if node.paused is None:
+        return []
+    return [f"paused by an operator{': ' if node.paused else ''}{node.paused}; kvtierctl resume"]
+
+
+def pool_notes(node: Node, pool: PoolLink) -> list[str]:
+    """Describes what is pending of a resize or an upgrade, and adds the pool's own notes."""
+    if (plan := node.plan) is None:
+        return []
+    return [
+        *pending_notes(plan.pool, older_peers=has_older_peers(node)),
+        *upgrade_notes(plan, node.supervisor.running_digests()),
+        *pool.notes(),
+    ]
+
+
+def disk_problems(observed: Snapshot) -> list[str]:
+    return ssd_problems(observed) if observed.has_ssd else []
+
+
+def task_problems(pool: PoolLink) -> list[str]:
+    """Describes the steps and the background work that keep failing, in the daemon and in the endpoint."""
+    problems = _describe_failures(repeated_failures(), log="kvtierd's log")
+    if (endpoint := pool.status) is not None:
+        problems += _describe_failures(endpoint.failing_tasks, log="kvtierctl logs endpoint")
+    return problems
+
+
+def _describe_failures(failures: Sequence[TaskFailure], *, log: str) -> list[str]:
     """Describes background work that keeps failing. ``log`` says where its tracebacks are."""
     problems = []
     for failure in failures[:MAX_FAILING_TASKS]:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 from xml.etree import ElementTree as ET
 
-from tests.round_steps.steps import LOOP, TEST_OF_STEP, without_step
+from tests.round_steps.steps import TABLE, TEST_OF_STEP, without_step
 from tests.support.releases import CHECKOUT, install
 
 # The package is imported first, since pytest puts the checkout at the front of the path.
@@ -44,7 +44,7 @@ def run_test(test: str, missing_step: str | None = None) -> Run:
         shutil.copytree(CHECKOUT / "kvtierd", directory / "kvtierd")
         (directory / "plugins").symlink_to(CHECKOUT / "plugins")
         if missing_step is not None:
-            (directory / LOOP).write_text(without_step((directory / LOOP).read_text(), missing_step))
+            (directory / TABLE).write_text(without_step((directory / TABLE).read_text(), missing_step))
         python = install(directory, directory / "environment")
         report = directory / "report.xml"
         options = ["-p", "no:cacheprovider", "--tb=short", f"--junitxml={report}", f"--basetemp={name}/tmp"]

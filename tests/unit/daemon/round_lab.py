@@ -1,11 +1,16 @@
 """A real daemon whose rounds a test runs one by one, over units that are entries in a dictionary."""
 
 import asyncio
+import contextlib
 import dataclasses
 import itertools
 import time
+from unittest import mock
 
+from kvtierd.base import tasks
 from kvtierd.base.clock import boottime_seconds
+from kvtierd.cluster.coordination import Coordination
+from kvtierd.cluster.membership import Membership
 from kvtierd.daemon.loop import NodeDaemon
 from kvtierd.node.state import PlanState
 from kvtierd.plan.model import NodePlan
@@ -87,6 +92,7 @@ class RoundLab:
         usual = {"pool": {"dram": 1 << 30}, "paths": paths, "observe": {"exporter": "off"}}
         settings = Settings(**usual | sections)
         self.backend = backend
+        self.broken_steps = set()  # any other step that raises fails the test
         self.daemon = NodeDaemon(directory / "kvtierd.toml", settings, Choice(backend, ""), witness=witness)
         self.node = self.daemon.node
 
@@ -101,7 +107,7 @@ class RoundLab:
         usual = {"node": "a", "master": "a", "series": "emulated", "emulated": True, "units": specs}
         self.node.put_plan(NodePlan(**usual | fields))
         self.node.plan_state = PlanState.COMPLETE
-        self.daemon._join_cluster()
+        self.daemon.parts.join_cluster()
 
     def hear(self, facts):
         """Takes a peer's heartbeat."""
@@ -111,7 +117,9 @@ class RoundLab:
 
     async def round(self):
         self.node.supervisor.wake()
-        await self.daemon._round()
+        await self.daemon.round()
+        failed = {f"{name} step" for name in self.daemon.parts.table._causes.values()}
+        assert failed <= self.broken_steps, [tasks._failures[name] for name in failed]
 
     async def run_until(self, condition):
         """Runs rounds until the condition holds after one."""
@@ -131,9 +139,31 @@ class RoundLab:
         return view and view.state
 
     async def status(self):
-        return await self.daemon._handlers["Status"]()
+        return await self.daemon.parts.handlers["Status"]()
 
     def describe(self):
         units = [f"{view.id} {view.state}: {view.reason}" for view in self.node.supervisor.views()]
         restarts = [restart.describe() for restart in self.node.restarts.requests]
         return "\n".join([*units, *restarts, *event_kinds(self.node)])
+
+
+@contextlib.asynccontextmanager
+async def open_labs(directory, monkeypatch):
+    """Yields a maker of daemons that share their files and units, and have no network, cards or checks of the host."""
+    monkeypatch.setattr(tasks, "_failures", {})
+    monkeypatch.setattr(Coordination, "start", lambda *_: None)
+    monkeypatch.setattr(Membership, "send_heartbeats", lambda _: True)
+    monkeypatch.setattr("kvtierd.daemon.gates.blocking_checks", lambda _: [])
+    monkeypatch.setattr(
+        "kvtierd.observe.host.read_npus", mock.AsyncMock(return_value=((), [], (), "missing"))
+    )
+    backend = MemoryBackend()
+    labs = []
+
+    def make(**sections):
+        labs.append(RoundLab(directory, backend, **sections))
+        return labs[-1]
+
+    yield make
+    for lab in labs:
+        await lab.daemon._shut_down()

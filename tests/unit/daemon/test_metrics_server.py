@@ -17,10 +17,11 @@ from kvtierd.base.http import http_request
 from kvtierd.base.wording import with_unit_names
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.control.messages import message_dict
+from kvtierd.daemon.component_table import Component, ComponentTable
 from kvtierd.daemon.export import server as server_module
 from kvtierd.daemon.export.server import MetricsServer
 from kvtierd.daemon.report import Decisions
-from kvtierd.daemon.status import StatusCollector
+from kvtierd.daemon.status import StatusCollector, plan_problems
 from kvtierd.daemon.verbs.service import NodeVerbs
 from kvtierd.node.restart_record import RestartRecord
 from kvtierd.node.settings_watch import SettingsWatch
@@ -53,26 +54,21 @@ class ServerDriver:
         monkeypatch.setattr(server_module, "monotonic_seconds", lambda: self.clock)
         monkeypatch.setattr(server_module, "unix_seconds", lambda: 1e9)
         self.node = make_node(directory, plan_problem="a problem")
-        quiet = mock.Mock(
-            problems=list,
-            status=lambda: None,
-            others=lambda _: {},
-            notes=(),
-            pool_memory=SimpleNamespace(note=""),
-        )
-        observer = SimpleNamespace(current=lambda: Snapshot(0.0, ""))
-        parts = (
-            quiet,
-            quiet,
-            quiet,
-            quiet,
-            observer,
-            RestartRecord(self.node, print),
-            quiet,
-            SettingsWatch(self.node),
+        table = ComponentTable()
+        table.fill(
+            [Component(name="plan", problems=lambda: plan_problems(self.node, ""), notes=lambda: ["a note"])]
         )
         self.status = StatusCollector(
-            self.node, make_pool(self.node), *parts, "", str, quiet, Decisions, list
+            node=self.node,
+            table=table,
+            pool=make_pool(self.node),
+            keys=mock.Mock(),
+            gateway=SimpleNamespace(status=lambda: None),
+            observer=SimpleNamespace(current=lambda: Snapshot(0.0, "")),
+            restart_record=RestartRecord(self.node, print),
+            settings_watch=SettingsWatch(self.node),
+            multi_host=SimpleNamespace(others=lambda _: {}),
+            decisions=Decisions,
         )
         self.metrics_server = MetricsServer(
             self.node, self.status.read, lambda: None, lambda: {("pool-small", "done"): 2}

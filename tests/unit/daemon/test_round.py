@@ -12,7 +12,6 @@ import pytest
 from kvtierd.base.http import fetch_text
 from kvtierd.base.sockets import listeners_on
 from kvtierd.base.state_formats import GOOD_SETTINGS
-from kvtierd.cluster.coordination import Coordination
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.cluster.membership import Membership
 from kvtierd.cluster.peers.facts import Incident, NodeFacts
@@ -28,9 +27,10 @@ from kvtierd.pool.failover import switchover
 from kvtierd.settings.copies import load_and_copy
 from kvtierd.workload.demo import free_ports
 from tests.support.fake_kernel import MIB2, FakeKernel
+from tests.support.mentions import InOrder
 from tests.support.node_lab import event_kinds, unit_spec
 from tests.support.waiting import until
-from tests.unit.daemon.round_lab import FOLLOWER, IDLE_SECONDS, MemoryBackend, RoundLab
+from tests.unit.daemon.round_lab import FOLLOWER, IDLE_SECONDS, open_labs
 
 pytestmark = pytest.mark.slow
 
@@ -44,23 +44,8 @@ INCIDENT = Incident(plugin="", weights="", cause="a failed load on b", number=1,
 
 @pytest.fixture
 async def make_lab(tmp_path, monkeypatch):
-    """Makes daemons that share their files and units, and have no network, no cards and no checks of the host."""
-    monkeypatch.setattr(Coordination, "start", lambda *_: None)
-    monkeypatch.setattr(Membership, "send_heartbeats", lambda _: True)
-    monkeypatch.setattr("kvtierd.daemon.gates.blocking_checks", lambda _: [])
-    monkeypatch.setattr(
-        "kvtierd.observe.host.read_npus", mock.AsyncMock(return_value=((), [], (), "missing"))
-    )
-    backend = MemoryBackend()
-    labs = []
-
-    def make(**sections):
-        labs.append(RoundLab(tmp_path, backend, **sections))
-        return labs[-1]
-
-    yield make
-    for lab in labs:
-        await lab.daemon._shut_down(mock.AsyncMock())
+    async with open_labs(tmp_path, monkeypatch) as make:
+        yield make
 
 
 # -- without a plan
@@ -90,7 +75,7 @@ def stored_good_settings(lab):
     """Returns the entries that ``kvtierctl rollback`` can return to."""
     if not (lab.node.state / GOOD_SETTINGS.name).exists():
         return ()
-    return HistoryKeeper(lab.node, lab.daemon._attempts.history).history.entries
+    return HistoryKeeper(lab.node, lab.daemon.parts.attempts.history).history.entries
 
 
 async def test_a_witness_keeps_its_settings_for_a_rollback(make_lab):
@@ -106,6 +91,15 @@ async def test_a_planned_unit_starts(make_lab):
     lab = make_lab()
     lab.plan(ENGINE)
     await lab.run_until(lambda: lab.backend.pid(ENGINE.id))
+
+
+async def test_an_engine_that_has_started_without_the_pool_is_a_problem(make_lab, monkeypatch):
+    monkeypatch.setattr("kvtierd.engines.pool_wait.wait_seconds", lambda *_: 0.0)
+    monkeypatch.setattr("kvtierd.engines.pool_wait.after_wait", lambda *_, **__: "join")
+    lab = make_lab()
+    lab.plan(unit_spec(ENGINE.id, uses_pool=True, after=(HOLDER.id,)))
+    await lab.run_until(lambda: lab.state(ENGINE.id) == "degraded")
+    assert InOrder(ENGINE.id, "without the pool") in (await lab.status()).problems
 
 
 async def test_settings_are_kept_for_a_rollback_once_their_units_are_ready(make_lab):
@@ -188,7 +182,7 @@ async def test_a_pool_outside_its_hugepages_is_named(make_lab, monkeypatch, tmp_
     joined = {
         HOLDER.id: PoolClient(HOLDER.id, lab.backend.units[HOLDER.id].instance, holder=True, linked=True)
     }
-    lab.daemon._pool.recovery.clients = joined
+    lab.daemon.parts.pool.recovery.clients = joined
     monkeypatch.setattr("kvtierd.pool.clients.watch.find_clients", mock.AsyncMock(return_value=joined))
     hugepages = HugepagePlan(page_size_bytes=MIB2, pages=512)
     lab.plan(HOLDER, pool=PoolPlan(capacity_bytes=512 * MIB2), hugepages=hugepages)
@@ -224,8 +218,8 @@ async def test_no_unit_starts_while_a_switchover_holds_the_calls(make_lab, monke
     lab.plan(HOLDER, ENGINE, master="b")
 
     async def take(step):
-        with mock.patch.object(lab.daemon._pool, "endpoint", mock.AsyncMock()):
-            await lab.daemon._switchover.take("b", 1, step, "a")
+        with mock.patch.object(lab.daemon.parts.pool, "endpoint", mock.AsyncMock()):
+            await lab.daemon.parts.switchover.take("b", 1, step, "a")
 
     await take(switchover.Step.HOLD)
     looping = asyncio.create_task(lab.run_until(lambda: lab.backend.starting))
@@ -238,7 +232,7 @@ async def test_no_unit_starts_while_a_switchover_holds_the_calls(make_lab, monke
 
 def open_incidents(lab):
     """Returns the open incidents that the node's next heartbeat reports."""
-    return [incident for incident in lab.daemon._facts().incidents if not incident.healed]
+    return [incident for incident in lab.daemon.parts.facts().incidents if not incident.healed]
 
 
 @pytest.mark.parametrize("starts", ["after", "before"])
@@ -285,7 +279,7 @@ class FakeGateway:
             for spec in (ENGINE, SECOND_ENGINE)
         }
         self.plan = GatewayPlan(driver="smg", nodes=(host,), workers=workers)
-        lab.daemon._gateway._deliver = self._deliver
+        lab.daemon.parts.gateway._deliver = self._deliver
 
     async def _deliver(self, name, report):
         if name != self._host:

@@ -1,16 +1,17 @@
 """The table of ``tests.round_steps`` covers the round with tests that CI runs, and the tool judges them strictly."""
 
 import ast
+from unittest import mock
 
 import pytest
 
 from tests.check.suites import find_suite
 from tests.round_steps.__main__ import Run, read_outcome, verdict
-from tests.round_steps.steps import LOOP, TEST_OF_STEP, find_steps, without_step
+from tests.round_steps.steps import NO_PLAN, TABLE, TEST_OF_STEP, without_step
 from tests.support.releases import CHECKOUT
 
 SUITES_OF_CI = {"unit", "main_path", "slow", "e2e"}
-SOURCE = (CHECKOUT / LOOP).read_text()
+SOURCE = (CHECKOUT / TABLE).read_text()
 
 
 def markers_in(nodes):
@@ -18,8 +19,16 @@ def markers_in(nodes):
     return [each.attr for each in attributes if ast.unparse(each.value) == "pytest.mark"]
 
 
+def steps_in(source):
+    module = {}
+    exec(source, module)
+    components = module["list_components"](mock.Mock())
+    without_plan = {NO_PLAN + each.name for each in components if each.step_without_plan}
+    return without_plan | {each.name for each in components if each.step}
+
+
 def test_the_table_names_every_step():
-    assert find_steps(ast.parse(SOURCE)).keys() == TEST_OF_STEP.keys()
+    assert steps_in(SOURCE) == TEST_OF_STEP.keys()
 
 
 def test_the_table_names_only_tests_that_ci_runs():
@@ -36,9 +45,9 @@ def test_the_table_names_only_tests_that_ci_runs():
         assert {"release", "root", "skip", "skipif", "xfail"}.isdisjoint(markers), test
 
 
-def test_only_the_named_call_is_taken_out():
-    remaining = list(find_steps(ast.parse(without_step(SOURCE, "healer.round:2"))))
-    assert remaining == [step for step in find_steps(ast.parse(SOURCE)) if step != "healer.round:2"]
+@pytest.mark.parametrize("step", ["history", "no-plan:history"])
+def test_only_the_named_step_is_taken_out(step):
+    assert steps_in(without_step(SOURCE, step)) == steps_in(SOURCE) - {step}
 
 
 @pytest.mark.parametrize(

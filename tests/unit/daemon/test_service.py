@@ -60,7 +60,7 @@ def test_without_systemd_nothing_happens(monkeypatch):
     assert service.watchdog_seconds is None
 
 
-async def test_a_reload_by_signal_is_told_from_begin_to_end_even_when_it_fails(manager_socket, monkeypatch):
+async def test_a_reload_by_signal_is_told_from_begin_to_end_even_when_it_fails(manager_socket):
     daemon = object.__new__(NodeDaemon)  # only the reload; nothing of a node is needed
 
     async def reload(restart_changed):
@@ -68,7 +68,7 @@ async def test_a_reload_by_signal_is_told_from_begin_to_end_even_when_it_fails(m
         assert manager_socket.recv(200).startswith(b"RELOADING=1\nMONOTONIC_USEC=")  # before anything is done
         raise SettingsError("broken settings")
 
-    monkeypatch.setattr(daemon, "_reload", reload, raising=False)
+    daemon.parts = mock.Mock(reload=reload)
     await daemon._reload_by_signal(ServiceManager())
     assert manager_socket.recv(200) == b"READY=1"
 
@@ -94,17 +94,15 @@ def test_pings_follow_the_watchdog_and_not_the_rounds(manager_socket, monkeypatc
     assert sorted(messages) == [b"STATUS=starting"] + [b"WATCHDOG=1"] * pings
 
 
-@pytest.mark.parametrize("error", [None, RuntimeError()])
-async def test_only_a_round_that_succeeds_pings(manager_socket, monkeypatch, error):
+@pytest.mark.parametrize("is_supervised", [True, False])
+async def test_only_a_round_whose_supervision_works_pings(manager_socket, monkeypatch, is_supervised):
     monkeypatch.setattr("kvtierd.daemon.loop.BUSY_ROUND_SECONDS", 0)
-    daemon = mock.Mock(
-        _stopping=asyncio.Event(), _round=mock.AsyncMock(side_effect=error), _pause_seconds=lambda: 60
-    )
-    daemon.node.supervisor.wait = mock.AsyncMock(side_effect=lambda _: daemon._stopping.set())
+    daemon = mock.Mock(round=mock.AsyncMock(return_value=is_supervised), _pause_seconds=lambda: 60)
+    daemon.parts.stopping = asyncio.Event()
+    daemon.node.supervisor.wait = mock.AsyncMock(side_effect=lambda _: daemon.parts.stopping.set())
     service = ServiceManager()
-    daemon._try_round = lambda: NodeDaemon._try_round(daemon)
     await NodeDaemon._loop(daemon, service)
-    assert (b"WATCHDOG=1" in heard(manager_socket, service)) == (error is None)
+    assert (b"WATCHDOG=1" in heard(manager_socket, service)) == is_supervised
     daemon.node.supervisor.wait.assert_called_once_with(7.5)
 
 

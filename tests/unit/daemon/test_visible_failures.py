@@ -46,15 +46,18 @@ async def daemon(tmp_path, monkeypatch):
     settings = Settings(pool={"dram": 1 << 30}, paths=paths)
     daemon = loop.NodeDaemon(tmp_path / "kvtierd.toml", settings, Choice(backend, ""))
     yield daemon
-    await daemon._tasks.close()
+    await daemon.parts.tasks.close()
 
 
 async def task_problems(daemon):
-    reply = await daemon._handlers["Status"]()
+    reply = await daemon.parts.handlers["Status"]()
     return [problem for problem in reply.problems if " task" in problem]
 
 
-@pytest.mark.parametrize("work", ["StorageWatch.check", "NodeDaemon._prune_traces", "NodeDaemon._trim_logs"])
+@pytest.mark.parametrize(
+    "work",
+    ["storage.StorageWatch.check", "loop.NodeDaemon._prune_traces", "loop.NodeDaemon._trim_logs"],
+)
 async def test_a_loop_goes_on_and_is_a_problem_while_it_fails(daemon, log_lines, monkeypatch, work):
     rounds = asyncio.Queue()
 
@@ -63,7 +66,7 @@ async def test_a_loop_goes_on_and_is_a_problem_while_it_fails(daemon, log_lines,
         rounds.put_nowait(outcome)
         await outcome
 
-    monkeypatch.setattr(f"kvtierd.daemon.loop.{work}", wait_for_outcome)
+    monkeypatch.setattr(f"kvtierd.daemon.{work}", wait_for_outcome)
     monkeypatch.setattr(loop, "FILES_SECONDS", 0.01)
     monkeypatch.setattr(loop.traces, "PRUNE_SECONDS", 0.01)
     daemon._watch_files()
@@ -85,14 +88,6 @@ async def test_a_loop_goes_on_and_is_a_problem_while_it_fails(daemon, log_lines,
     third.set_result(None)
     await rounds.get()
     assert await task_problems(daemon) == []
-
-
-async def test_a_failed_round_of_supervision_is_survived(daemon):
-    daemon._round = mock.AsyncMock(side_effect=[ValueError(), ValueError(), None])
-    assert not await daemon._try_round()
-    assert not await daemon._try_round()
-    assert await task_problems(daemon) == [InOrder("supervise", "ValueError")]
-    assert await daemon._try_round()
 
 
 @pytest.mark.usefixtures("virtual_time")

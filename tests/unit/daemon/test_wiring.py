@@ -37,24 +37,24 @@ def started(monkeypatch):
 
 
 def test_it_implements_every_rpc(tmp_path):
-    assert set(make_daemon(tmp_path)._handlers) == set(SERVICE.methods_by_name)
+    assert set(make_daemon(tmp_path).parts.handlers) == set(SERVICE.methods_by_name)
 
 
 def test_a_standalone_node_joins_nothing(tmp_path, started):
     daemon = make_daemon(tmp_path)
     daemon.node.put_plan(PLAN)
-    daemon._join_cluster()
+    daemon.parts.join_cluster()
     assert (started, daemon.node.membership.master, daemon.node.membership.state().role) == ([], "a", "")
 
 
 async def test_a_node_joins_once_when_it_knows_its_name(tmp_path, started):
     daemon = make_daemon(tmp_path, cluster=CLUSTER)
     membership = daemon.node.membership
-    daemon._join_cluster()
+    daemon.parts.join_cluster()
     assert (started, membership.master, membership.is_master) == ([], "", False)
     daemon.node.put_plan(PLAN)
-    daemon._join_cluster()
-    daemon._join_cluster()
+    daemon.parts.join_cluster()
+    daemon.parts.join_cluster()
     assert (started, list(membership.network.links), membership.outdated) == (["a"], ["b", "c"], "")
     assert membership.network.facts().node == "a"
     with raises_code(ActionError, "act.not-yet"):
@@ -64,13 +64,13 @@ async def test_a_node_joins_once_when_it_knows_its_name(tmp_path, started):
 async def test_the_facts_for_peers_include_the_memory_once_the_policy_runs(tmp_path):
     daemon = make_daemon(tmp_path, observe={"exporter": "off"})
     daemon.node.put_plan(PLAN)
-    await daemon._observe()
-    assert daemon._facts().memory is None
-    daemon._controller = mock.Mock(add_facts=lambda facts: facts)
-    while daemon._facts().memory is None:  # the host's files are read in a thread
-        await daemon._observe()
-    assert daemon._facts().memory.available_bytes > 0
-    await daemon._observer.close()
+    await daemon.parts.observe()
+    assert daemon.parts.facts().memory is None
+    daemon.parts.controller = mock.Mock(add_facts=lambda facts: facts)
+    while daemon.parts.facts().memory is None:  # the host's files are read in a thread
+        await daemon.parts.observe()
+    assert daemon.parts.facts().memory.available_bytes > 0
+    await daemon.parts.observer.close()
 
 
 @pytest.mark.parametrize(
@@ -88,9 +88,9 @@ def test_l3_is_ready_only_while_the_master_confirms_it(tmp_path, master, age_sec
     cache = mock.Mock(newest=ClusterView(1, master, tier_state="joinable"), age_seconds=lambda: age_seconds)
     links = {"b": mock.Mock(problem=problem, facts=None)}
     join_cluster(daemon.node, LeadershipState("follower", 1, master), leader_cache=cache, links=links)
-    tiers = daemon._cluster_status._status.read().tiers
+    tiers = daemon.parts.status.read().tiers
     assert [tier.state for tier in tiers if tier.name == "L3"] == [state]
-    assert not daemon._pool.is_unready, "no engine waits because of it"
+    assert not daemon.parts.pool.is_unready, "no engine waits because of it"
 
 
 async def test_only_a_daemon_that_was_told_to_stop_says_farewell(tmp_path):
@@ -107,11 +107,11 @@ async def test_only_a_daemon_that_was_told_to_stop_says_farewell(tmp_path):
 
 async def test_the_summary_notes_an_edit_and_a_restart_that_waits_for_its_turn(tmp_path):
     daemon = make_daemon(tmp_path)
-    assert daemon._cluster_status.summary().notes == []
+    assert daemon.parts.cluster_status.summary().notes == []
     daemon.node.settings_file.write_text('[pool]\ndram = "2GiB"\n')
-    await daemon._settings_watch._read()
+    await daemon.parts.settings_watch._read()
     restart = Restart("kvtier-engine-e", "settings", "changed", detail="b restarts one", needs_turn=True)
     daemon.node.restarts.requests.append(restart)
-    notes = daemon._cluster_status.summary().notes
+    notes = daemon.parts.cluster_status.summary().notes
     assert "the changes are not in force" in notes[0]
     assert notes[-1] == "the restart of kvtier-engine-e waits: b restarts one"

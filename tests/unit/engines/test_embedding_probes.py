@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from kvtierd.daemon.loop import NodeDaemon
+from kvtierd.daemon.wiring import Wiring
 from kvtierd.engines.hangs import watch
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.proof import GenerationProof
@@ -117,7 +117,7 @@ async def test_an_sglang_that_generates_is_asked_for_no_embedding(server, planne
 @pytest.mark.parametrize(("uses_pool", "events"), [(True, ["engine.embeds"]), (False, [])])
 def test_one_that_embeds_with_the_pool_gets_a_warning(tmp_path, uses_pool, events):
     node = make_node(tmp_path)
-    NodeDaemon._warn_of_embedding_with_pool(mock.Mock(node=node), unit_spec("engine-e", uses_pool=uses_pool))
+    Wiring._warn_of_embedding_with_pool(mock.Mock(node=node), unit_spec("engine-e", uses_pool=uses_pool))
     assert event_kinds(node) == events
 
 

@@ -1,0 +1,184 @@
+"""Runs the round, collects the problems and notes, and shuts down, all from one ordered table of components.
+
+The table's entries are in ``kvtierd.daemon.components``. Each call into a component fails alone and by name.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+
+from kvtierd.base.tasks import surviving
+from kvtierd.plan.model import NodePlan
+
+Lines = Callable[[], Iterable[str]]  # empty lines are left out
+
+
+class Topic(enum.IntEnum):
+    """The order of the status's problems and notes, worst first. Within a topic, the table's order applies."""
+
+    WRONG_BLOCKS = enum.auto()
+    PLAN = enum.auto()
+    UNITS = enum.auto()
+    RESTARTS = enum.auto()
+    HOST = enum.auto()
+    CLUSTER = enum.auto()
+    GATEWAY = enum.auto()
+    EXPORTER = enum.auto()
+    PAUSE = enum.auto()
+    POOL = enum.auto()
+    ENGINES = enum.auto()
+    DAEMON = enum.auto()
+    SSD = enum.auto()
+
+
+class CloseStage(enum.IntEnum):
+    """The order of the shutdown: a component is closed before the components that it calls."""
+
+    CALLERS = enum.auto()  # no other component calls them
+    OBSERVER = enum.auto()
+    GATEWAY = enum.auto()  # its last report travels over the cluster's links
+    CLUSTER = enum.auto()
+    WATCHES = enum.auto()
+    POOL = enum.auto()
+    CONTROL_SOCKET = enum.auto()
+    SUPERVISOR = enum.auto()
+    BACKEND = enum.auto()
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Component:
+    """One entry of the table.
+
+    Attributes:
+        name: Names the component to an operator when a call into it fails.
+        step: The component's part of a round.
+        step_without_plan: Its part of a round while no plan is in force, as always on a witness.
+        needs: Earlier components. While the step of one fails, this component's step is left out.
+        is_safeguard: While the step fails or is left out, planned stops wait.
+        is_supervision: While the step fails, the service manager's watchdog gets no ping.
+        topic: Where the problems and notes stand in the status.
+        problems: Returns what is wrong.
+        notes: Returns what an operator should know although nothing is wrong.
+        change_notes: Returns what is unfinished of a change, for the status of the cluster.
+        cancel: Cancels the background work. All components are cancelled before the first is closed.
+        close: Releases what the component holds, in ``close_stage``.
+    """
+
+    name: str
+    step: Callable[[NodePlan], Awaitable[None] | None] | None = None
+    step_without_plan: Callable[[], Awaitable[None] | None] | None = None
+    needs: tuple[str, ...] = ()
+    is_safeguard: bool = False
+    is_supervision: bool = False
+    topic: Topic = Topic.DAEMON
+    problems: Lines | None = None
+    notes: Lines | None = None
+    change_notes: Lines | None = None
+    cancel: Callable[[], object] | None = None
+    close: Callable[[], Awaitable[None]] | None = None
+    close_stage: CloseStage = CloseStage.CALLERS
+
+
+class ComponentTable:
+    """The components in the order of the round, and which of their steps fail.
+
+    The table starts empty, so that the restart queue and the status can be given it before the components exist.
+    """
+
+    def __init__(self) -> None:
+        self.components: Sequence[Component] = ()
+        # For each step that failed or was left out at its last turn: the name of the step that raised.
+        self._causes: dict[str, str] = {}
+
+    def fill(self, components: Sequence[Component]) -> None:
+        """Sets the entries. Raises ``ValueError`` if a name repeats, or an entry needs one that is not before it."""
+        earlier: set[str] = set()
+        for component in components:
+            if component.name in earlier:
+                raise ValueError(f"two components are named {component.name}")
+            if not earlier.issuperset(component.needs):
+                raise ValueError(f"{component.name} needs a component that does not come before it")
+            earlier.add(component.name)
+        self.components = components
+
+    # -- the round
+
+    async def round(self, plan: NodePlan | None) -> bool:
+        """Runs each step once, and returns whether supervision worked."""
+        is_supervised = True
+        for component in self.components:
+            cause = self._failed_need(component) or await self._run_step(component, plan)
+            if cause is None:
+                self._causes.pop(component.name, None)
+                continue
+            self._causes[component.name] = cause
+            if component.is_supervision:
+                is_supervised = False
+        return is_supervised
+
+    def _failed_need(self, component: Component) -> str | None:
+        for name in component.needs:
+            if name in self._causes:
+                return self._causes[name]
+        return None
+
+    async def _run_step(self, component: Component, plan: NodePlan | None) -> str | None:
+        """Runs the component's step, if it has one. Returns the component's name if the step raises."""
+        if component.step is None and component.step_without_plan is None:
+            return None
+        cause: str | None = component.name
+        with surviving(f"{component.name} step"):
+            work = None
+            if plan is not None and component.step is not None:
+                work = component.step(plan)
+            elif plan is None and component.step_without_plan is not None:
+                work = component.step_without_plan()
+            if work is not None:
+                await work
+            cause = None
+        return cause  # noqa: RET504 - also reached when the step has failed
+
+    def why_planned_stops_wait(self) -> str | None:
+        """Names the failed step that leaves a safeguard out of action, or returns ``None`` if all safeguards work."""
+        if not self._causes:
+            return None
+        for component in self.components:
+            if component.is_safeguard and component.name in self._causes:
+                cause = self._causes[component.name]
+                return f"kvtierd's {cause} step has failed, and planned stops wait until that safeguard works again"
+        return None
+
+    # -- the status
+
+    def problems(self) -> list[str]:
+        """Returns all problems of the node, worst first."""
+        return self._collect("problems", lambda component: component.problems)
+
+    def notes(self) -> list[str]:
+        return self._collect("notes", lambda component: component.notes)
+
+    def change_notes(self) -> list[str]:
+        return self._collect("change notes", lambda component: component.change_notes)
+
+    def _collect(self, what: str, source_of: Callable[[Component], Lines | None]) -> list[str]:
+        lines: list[str] = []
+        for component in sorted(self.components, key=lambda component: component.topic):
+            if source := source_of(component):
+                with surviving(f"list the {what} of {component.name}"):
+                    lines += filter(None, source())
+        return lines
+
+    # -- the shutdown
+
+    async def close(self) -> None:
+        """Cancels all background work, and then closes the components stage by stage."""
+        for component in self.components:
+            if component.cancel is not None:
+                with surviving(f"cancel {component.name}"):
+                    component.cancel()
+        for component in sorted(self.components, key=lambda component: component.close_stage):
+            if component.close is not None:
+                with surviving(f"close {component.name}"):
+                    await component.close()

@@ -1,0 +1,234 @@
+"""The table of the daemon's components: the order of the round, and what each adds to the status and the shutdown.
+
+A safeguard is a step without which a planned stop could do harm, or the stopped unit might not come back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvtierd.daemon import status
+from kvtierd.daemon.component_table import CloseStage, Component, Topic
+from kvtierd.daemon.wiring import Wiring
+from kvtierd.plan.model import NodePlan, UnitSpec
+from kvtierd.plan.units import ENDPOINT_ID, META_ID
+
+
+def list_components(parts: Wiring) -> list[Component]:
+    """Returns the table. The steps run in this order."""
+    return [*_components_with_steps(parts), *_components_without_steps(parts)]
+
+
+def _components_with_steps(parts: Wiring) -> list[Component]:
+    node = parts.node
+    wanted = _WantedUnits(parts)
+    return [
+        Component(name="switchover", step=lambda _: parts.switchover.delay_round()),
+        # Suspends or resumes the MetaService, and the supervisor's step acts on that.
+        Component(name="mastership", step=lambda _: parts.mastership.round(), is_safeguard=True),
+        # Before the supervisor: an engine that starts after a healing must not count as having missed it.
+        # No safeguard, since restarts are what removes wrong blocks.
+        Component(
+            name="healer",
+            step=lambda _: parts.healer.round(),
+            topic=Topic.WRONG_BLOCKS,
+            problems=parts.healer.problems,
+        ),
+        # Limits how long an engine that starts waits for the pool.
+        Component(name="pool-wait", step=wanted.update, is_safeguard=True),
+        # Needs no other step, so that a crashed unit always starts. Later steps see the units as it leaves them.
+        Component(
+            name="supervisor",
+            step=lambda plan: node.supervisor.step_if_needed(wanted.units(plan)),
+            step_without_plan=lambda: node.supervisor.step(None),
+            is_safeguard=True,
+            is_supervision=True,
+            topic=Topic.UNITS,
+            problems=lambda: status.supervision_problems(node),
+            close=node.supervisor.close,
+            close_stage=CloseStage.SUPERVISOR,
+        ),
+        Component(
+            name="attempts",
+            step=parts.attempts.round,
+            is_safeguard=True,
+            cancel=parts.attempts.cancel,
+        ),
+        Component(name="pool-fit", step=lambda _: parts.fit.round(), cancel=parts.fit.job.cancel),
+        Component(
+            name="cards",
+            step=lambda _: parts.gates.cards.observe(parts.observer.npus),
+            topic=Topic.HOST,
+            problems=parts.gates.problems,
+            close=parts.gates.close,
+            close_stage=CloseStage.WATCHES,
+        ),
+        # Restarts an engine whose weights changed while it loaded them, which would never become ready.
+        Component(
+            name="load-check",
+            step=lambda _: parts.loads.round(),
+            is_safeguard=True,
+            cancel=parts.loads.cancel,
+        ),
+        # No safeguard: a start gets its keys in ``KeyKeeper.prepare``, whether or not this step works.
+        Component(
+            name="keys",
+            step=parts.keys.round,
+            topic=Topic.ENGINES,
+            problems=parts.keys.problems,
+            notes=lambda: parts.keys.notes,
+        ),
+        # The healer again, so that peers hear in the same round that a suspect has ended.
+        Component(name="healer-report", step=lambda _: parts.healer.round(), needs=("healer",)),
+        Component(
+            name="multi-host",
+            step=parts.multi_host.round,
+            is_safeguard=True,
+            cancel=parts.multi_host.cancel,
+        ),
+        Component(
+            name="ssd",
+            step=lambda _: parts.ssd.round(),
+            topic=Topic.SSD,
+            problems=lambda: status.disk_problems(parts.observer.current()),
+            cancel=parts.ssd.job.cancel,
+        ),
+        Component(
+            name="history",
+            step=lambda _: parts.history.round(),
+            step_without_plan=parts.history.round,
+            close=parts.history.job.close,
+        ),
+        Component(
+            name="gateway",
+            step=lambda _: parts.gateway.round(),
+            is_safeguard=True,
+            topic=Topic.GATEWAY,
+            problems=parts.gateway.problems,
+            notes=lambda: parts.gateway.notes,
+            close=parts.gateway.close,
+            close_stage=CloseStage.GATEWAY,
+        ),
+        # Opens the pool again after a restart of the MetaService.
+        Component(
+            name="tier",
+            step=lambda _: parts.tier.round(steady=parts.is_steady()),
+            is_safeguard=True,
+            topic=Topic.POOL,
+            problems=lambda: parts.pool.problems(node.supervisor.views()),
+            notes=lambda: status.pool_notes(node, parts.pool),
+            cancel=parts.pool.drains.cancel,
+            close=parts.pool.close,
+            close_stage=CloseStage.POOL,
+        ),
+        Component(
+            name="engines",
+            step=parts.engines.round,
+            topic=Topic.ENGINES,
+            problems=parts.engines.problems,
+            close=parts.engines.close,
+            close_stage=CloseStage.WATCHES,
+        ),
+        Component(name="pool-clients", step=parts.clients.round),
+        Component(name="freeze-watch", step=lambda _: parts.freezes.round()),
+        Component(
+            name="pool-memory",
+            step=parts.gates.pool_memory.round,
+            topic=Topic.POOL,
+            notes=lambda: [parts.gates.pool_memory.note],
+        ),
+        Component(name="policy", step=lambda _: parts.run_policy(), close=parts.close_policy),
+        Component(
+            name="exporter",
+            step=lambda _: parts.run_exporter(),
+            topic=Topic.EXPORTER,
+            problems=lambda: [parts.metrics_server.problem],
+            close=parts.metrics_server.close,
+        ),
+        Component(
+            name="restart-record",
+            step=parts.restart_record.round,
+            topic=Topic.RESTARTS,
+            notes=parts.restart_record.notes,
+            change_notes=parts.restart_record.notes,
+        ),
+        # From here on after the components that queue restarts, so that these can begin in the same round.
+        Component(
+            name="hold",
+            step=parts.hold.round,
+            needs=("attempts",),
+            is_safeguard=True,
+            topic=Topic.RESTARTS,
+            notes=parts.starts.notes,
+            cancel=parts.hold.cancel,
+        ),
+        # Needs no other step, so that a forced restart always begins.
+        Component(
+            name="restarter",
+            step=lambda _: parts.restarter.round(parts.controller),
+            step_without_plan=lambda: parts.restarter.round(None),
+            topic=Topic.RESTARTS,
+            problems=lambda: status.held_up_restarts(node),
+            notes=lambda: status.waiting_restarts(node, {META_ID, ENDPOINT_ID}),
+            change_notes=lambda: status.waiting_restarts(node),
+            cancel=parts.restarter.cancel,
+        ),
+        # The gateway again, since a restart may have asked for its turn.
+        Component(
+            name="gateway-turn", step=lambda _: parts.gateway.round(), needs=("gateway",), is_safeguard=True
+        ),
+    ]
+
+
+def _components_without_steps(parts: Wiring) -> list[Component]:
+    node = parts.node
+    return [
+        Component(
+            name="plan",
+            topic=Topic.PLAN,
+            problems=lambda: status.plan_problems(node, parts.backend_note),
+            notes=lambda: [parts.settings_watch.note],
+            change_notes=lambda: [parts.settings_watch.note],
+        ),
+        Component(
+            name="hugepages", topic=Topic.HOST, problems=lambda: node.hugepages.problem.splitlines()[:1]
+        ),
+        Component(
+            name="membership",
+            topic=Topic.CLUSTER,
+            problems=node.membership.problems,
+            notes=node.membership.notes,
+            close=node.membership.close,
+            close_stage=CloseStage.CLUSTER,
+        ),
+        Component(name="pause", topic=Topic.PAUSE, problems=lambda: status.pause_problems(node)),
+        Component(name="storage", problems=parts.storage.problems),
+        Component(name="tasks", problems=lambda: status.task_problems(parts.pool), cancel=parts.tasks.cancel),
+        Component(name="quarantine", cancel=parts.healer.quarantine.job.cancel),
+        Component(name="unconfirmed-loads", cancel=parts.healer.unconfirmed.job.cancel),
+        Component(name="cluster-status", cancel=parts.cluster_status.job.cancel),
+        Component(name="observer", close=parts.observer.close, close_stage=CloseStage.OBSERVER),
+        Component(name="curve", close=parts.curve.job.close, close_stage=CloseStage.OBSERVER),
+        Component(name="generation-proof", close=parts.proof.close, close_stage=CloseStage.WATCHES),
+        Component(
+            name="control-socket", close=parts.close_control_socket, close_stage=CloseStage.CONTROL_SOCKET
+        ),
+        Component(name="backend", close=node.backend.close, close_stage=CloseStage.BACKEND),
+    ]
+
+
+class _WantedUnits:
+    """Hands the units from the pool wait's step to the supervisor's, which must also run when the first fails."""
+
+    def __init__(self, parts: Wiring) -> None:
+        self._pool_wait = parts.gates.pool_wait
+        self._plan: NodePlan | None = None
+        self._units: Sequence[UnitSpec] = ()
+
+    def update(self, plan: NodePlan) -> None:
+        self._units = self._pool_wait.units(plan)
+        self._plan = plan
+
+    def units(self, plan: NodePlan) -> Sequence[UnitSpec]:
+        """Returns the last result for this plan, or the units as planned if there is none."""
+        return self._units if plan is self._plan else plan.units
