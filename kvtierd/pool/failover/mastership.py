@@ -81,6 +81,7 @@ class Mastership:
         self._reported: LeadershipState | None = None
         self._since_unix_seconds = 0.0
         self._problem = ""
+        self._meta_crash: str | None = None  # why the MetaService last crashed, until it is ready or stopped
 
     @property
     def may_run_meta(self) -> bool:
@@ -92,6 +93,7 @@ class Mastership:
         if not self._membership.clustered:
             return  # no lease to enforce, and the plan gives the endpoint its target
         self._follow_leadership()
+        self._follow_meta_crashes()
         self.update_fitness()
         # A failure ends the round, since later actions rely on earlier ones: the guard is armed before a start.
         for action in reconcile(self._reconcile_input()):
@@ -315,6 +317,14 @@ class Mastership:
 
     # -- reconcile inputs
 
+    def _follow_meta_crashes(self) -> None:
+        """Keeps the reason of a crash through the next start, during which the unit's view no longer has it."""
+        meta = self._node.view(META_ID)
+        if meta is None or meta.state in {UnitState.READY, UnitState.STOPPED}:
+            self._meta_crash = None
+        elif meta.state in {UnitState.BACKOFF, UnitState.FAILED}:
+            self._meta_crash = meta.reason
+
     def _meta_sample(self) -> MetaSample:
         meta = self._node.view(META_ID)
         if (
@@ -323,9 +333,11 @@ class Mastership:
             and meta.instance == self.handover.ended_instance
         ):
             return MetaSample()
+        is_reached = self._pool.status is not None and self._pool.status.reachable
         return MetaSample(
             running=meta is not None and meta.pid is not None,
             ready=meta is not None and meta.state is UnitState.READY,
+            down_after_crash=self._meta_crash is not None and not is_reached,
         )
 
     @property
@@ -502,6 +514,9 @@ class Mastership:
         keeper = self._pool.keeper
         if keeper is None or published_state == "joinable":
             return ""
+        if self._meta_crash is not None and keeper.view.state == "down":
+            what = "has crashed" if published_state == "down" else "has only just started after a crash"
+            return one_line(f"the MetaService {what}: {self._meta_crash}")
         if keeper.view.state != published_state:
             return "the MetaService has only just started"  # the keeper's reasons are from before that
         return one_line("; ".join(keeper.view.reasons))

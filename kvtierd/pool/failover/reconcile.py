@@ -27,6 +27,7 @@ class MetaSample:
 
     running: bool = False
     ready: bool = False
+    down_after_crash: bool = False  # it has crashed, and the endpoint has reached none since
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -214,7 +215,9 @@ def _tier_state(inputs: ReconcileInput) -> str:
         meta_answers = False
     else:
         points_here = endpoint.epoch == inputs.leadership.epoch and endpoint.target == inputs.node
-        meta_answers = points_here and (bool(endpoint.instance_id) or inputs.meta.ready)
+        # The endpoint keeps the id of a MetaService that has died until it reaches the next one.
+        is_reached = bool(endpoint.instance_id) and not inputs.meta.down_after_crash
+        meta_answers = points_here and (is_reached or inputs.meta.ready)
     if meta_answers and inputs.tier_state == "down" and not inputs.handing_over:
         return "meta_up"
     return inputs.tier_state

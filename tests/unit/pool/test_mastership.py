@@ -362,3 +362,30 @@ async def test_a_follower_learns_why_the_masters_pool_is_not_ready(tmp_path: Pat
     assert follower.pool.tier.reasons == ("on the master a, the pool has\\nno DRAM",)
     follower.told.newest = dataclasses.replace(view, tier_reason="")  # as 0.3 sends it
     assert "kvtierctl status there" in follower.pool.tier.describe()
+
+
+async def test_a_follower_learns_why_the_masters_meta_service_keeps_crashing(tmp_path: Path) -> None:
+    master = FakeCluster(tmp_path)
+    master.pool.keeper = SimpleNamespace(view=TierView("down", ("it does not answer",)), pool=None)
+    follower = FakeCluster(tmp_path, LeadershipState("follower", 4, "a"))
+
+    async def tier_at_follower(state, *, reachable=False, **unit):
+        # The endpoint still has the id of the last MetaService that it reached.
+        backend = {"life": "2f", "reachable": reachable}
+        master.pool.status = endpoint_status(epoch=4, target={"meta": "127.0.0.1:5001"}, backend=backend)
+        master.node.supervisor.show(META_ID, state=state, **unit)
+        await master.mastership.round()
+        _, follower.told.newest = master.told.calls[-1]
+        return follower.pool.tier.state, *follower.pool.tier.reasons
+
+    # Without a crash, followers turn to a new master while its MetaService starts.
+    assert await tier_at_follower("starting", reason="") == ("meta_up", InOrder("only just started"))
+    crashing = ("down", InOrder("on the master a", "has crashed", "no module memcache"))
+    assert await tier_at_follower("backoff", pid=None, reason="no module memcache") == crashing
+    assert await tier_at_follower("starting", reason="") == crashing
+    assert await tier_at_follower("starting", reason="", reachable=True) == (
+        "meta_up",
+        InOrder("after a crash"),
+    )
+    state, reason = await tier_at_follower("ready", reason="", reachable=True)
+    assert (state, "crash" in reason) == ("meta_up", False)
