@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar, cast
 
+from kvtierd.base.system_calls import system_call
 from kvtierd.errors import KvtierError, PluginError
 
 if TYPE_CHECKING:
@@ -47,6 +48,14 @@ class _Worker(threading.Thread):
                 with contextlib.suppress(ValueError):  # a caller has just taken it
                     self._idle.remove(self)
                     return
+
+
+@system_call
+def run_in_worker(worker: _Worker, job: Callable[[], None]) -> None:
+    """Hands the job to the worker, whose thread starts with its first job."""
+    if worker.ident is None:
+        worker.start()
+    worker.jobs.put(job)
 
 
 class DeadlineCalls:
@@ -129,9 +138,8 @@ class DeadlineCalls:
             thread = self._idle.pop()
         except IndexError:
             thread = _Worker(self._idle)
-            thread.start()
         thread.name = key
-        thread.jobs.put(run)
+        run_in_worker(thread, run)
         return thread
 
     def _give_up(self, key: str, thread: _Worker, seconds: float) -> PluginError:

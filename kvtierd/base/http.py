@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 import aiohttp
 import yarl
 
+from kvtierd.base.system_calls import system_call
 from kvtierd.errors import KvtierError
 
 MAX_BODY_BYTES = 8 * 1024**2
@@ -68,6 +69,7 @@ async def kept_connections() -> AsyncIterator[None]:
             _kept.reset(token)
 
 
+@system_call
 async def http_request(
     url: str,
     *,

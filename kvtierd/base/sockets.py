@@ -15,6 +15,8 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from kvtierd.base.system_calls import system_call
+
 ALL_PORTS = range(65536)
 TIMEOUT_SECONDS = 2.0
 _NETLINK_SOCK_DIAG = 4
@@ -38,6 +40,7 @@ class Listener(NamedTuple):
     inode: int
 
 
+@system_call
 def listeners_on(ports: Collection[int]) -> list[Listener]:
     """The sockets that listen on these ports in this network namespace, whoever has them."""
     with contextlib.suppress(OSError):
@@ -55,6 +58,7 @@ def listeners_on(ports: Collection[int]) -> list[Listener]:
     return sorted(listeners)
 
 
+@system_call
 def socket_inodes(pid: int) -> frozenset[int] | None:
     """The sockets that a process has open, none when it has ended; ``None`` when access is denied."""
     inodes = set()

@@ -15,11 +15,13 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import grpc
+
 from kvtierd import __version__
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.events import EventLog
 from kvtierd.base.tasks import Background, sleep_to_tick, surviving_endless
-from kvtierd.cluster.certificates.tls import PeerTls
+from kvtierd.cluster.certificates.tls import GrpcApi, PeerTls
 from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
 from kvtierd.cluster.coordinators.master_store import MasterStore
@@ -126,6 +128,7 @@ def make_coordination(
     *,
     witness: bool = False,
     meta_runs: bool = False,
+    grpc_api: GrpcApi = grpc.aio,
 ) -> Coordination:
     """Builds the coordination of a cluster member; nothing connects before ``start``.
 
@@ -136,14 +139,15 @@ def make_coordination(
         handlers: What answers the calls of peers.
         witness: It only votes.
         meta_runs: A MetaService was adopted, and runs under the lease in its guard file.
+        grpc_api: Makes the server and the channels.
 
     Raises:
         ClusterError: the settings are not safe.
     """
     cluster = settings.cluster
     directory = Path(settings.paths.state) / "cluster"
-    security = PeerTls(cluster)
-    network = PeerNetwork(cluster, node, security, facts=facts, handlers=handlers)
+    security = PeerTls(cluster, grpc_api)
+    network = PeerNetwork(cluster, node, security, facts=facts, handlers=handlers, new_server=grpc_api.server)
     if cluster.mode == "static":
         static = StaticCoordinator(network, MasterStore(directory / "master.json", cluster.name))
         return Coordination(network, static, security, None)

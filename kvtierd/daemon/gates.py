@@ -10,7 +10,6 @@ from kvtierd.doctor.registry import blocking_checks
 from kvtierd.doctor.starting import StartChecks
 from kvtierd.engines.pool_wait import PoolWait
 from kvtierd.gateway.local import LocalGateway
-from kvtierd.host.view import HostView
 from kvtierd.node.assembly import inventory_of_this_host
 from kvtierd.node.cards import Cards
 from kvtierd.node.pool_fit import PoolFit
@@ -149,7 +148,8 @@ class Gates:
 
 def make_start_checks(node: Node) -> StartChecks:
     """Doctor's checks before a start."""
-    return StartChecks(blocking_checks(node.plugins), lambda: check_context(node), node.events.add)
+    checks = blocking_checks(node.plugins) if node.access.checks_before_starts else ()
+    return StartChecks(checks, lambda: check_context(node), node.events.add)
 
 
 def check_context(node: Node) -> CheckContext:
@@ -161,7 +161,7 @@ def check_context(node: Node) -> CheckContext:
         return node.plan
 
     return CheckContext(
-        HostView(),
+        node.access.view,
         inventory=lambda: inventory_of_this_host(
             node.settings, node.plugins, command_seconds=COMMAND_SECONDS
         ),

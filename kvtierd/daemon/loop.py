@@ -24,6 +24,7 @@ from kvtierd.daemon.wiring import Wiring
 from kvtierd.errors import KvtierError
 from kvtierd.memcache import traces
 from kvtierd.node import homes
+from kvtierd.node.access import HostAccess
 from kvtierd.node.carry_out import last_plan
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.settings import Settings
@@ -42,9 +43,15 @@ class NodeDaemon:
     """Runs the components of one node, which are the attributes of ``parts``."""
 
     def __init__(
-        self, settings_file: Path, settings: Settings, choice: Choice, *, witness: bool = False
+        self,
+        settings_file: Path,
+        settings: Settings,
+        choice: Choice,
+        *,
+        witness: bool = False,
+        access: HostAccess | None = None,
     ) -> None:
-        self.parts = Wiring(settings_file, settings, choice, witness=witness)
+        self.parts = Wiring(settings_file, settings, choice, access or HostAccess(), witness=witness)
         self.parts.table.fill(list_components(self.parts))
         self.node = self.parts.node
 
@@ -105,7 +112,8 @@ class NodeDaemon:
         )
         self.parts.gates.start_checks.begin()
         await self.parts.record_validated()
-        self.parts.tasks.start("trim the heap", keep_heap_trimmed())
+        if self.node.access.owns_process:
+            self.parts.tasks.start("trim the heap", keep_heap_trimmed())
         self._keep_logs_pruned()
         await self.parts.replanner.run()
 

@@ -15,7 +15,6 @@ from kvtierd.engines.output_parser import merged
 from kvtierd.gateway.local import LocalGateway
 from kvtierd.gateway.scraper import GatewayScraper, GatewayTarget
 from kvtierd.host.memory import SHM
-from kvtierd.host.view import HostView
 from kvtierd.node.assembly import emulation_root
 from kvtierd.node.state import Node
 from kvtierd.observe.derive import EngineSample, PoolSample
@@ -48,7 +47,7 @@ class NodeSources:
         self._monitor = engines
         self._curve = curve
         self._gateway_scraper = GatewayScraper()
-        self._disk_watch = DiskWatch(HostView())
+        self._disk_watch = DiskWatch(node.access.view)
 
     def sources(self) -> Sources:
         return Sources(

@@ -48,6 +48,7 @@ from kvtierd.engines.whole import MultiHostEngines
 from kvtierd.errors import ActionError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node import homes
+from kvtierd.node.access import HostAccess
 from kvtierd.node.adjusted import adjustments_file, read_adjustments
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.assembly import SOCKET_NAME
@@ -63,7 +64,6 @@ from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.units import META_ID
-from kvtierd.plugins import load_plugins
 from kvtierd.policy.actions import NodeActions
 from kvtierd.policy.controller import PolicyController
 from kvtierd.policy.healing.healer import Healer
@@ -102,14 +102,20 @@ class Wiring:
     """
 
     def __init__(
-        self, settings_file: Path, settings: Settings, choice: Choice, *, witness: bool = False
+        self,
+        settings_file: Path,
+        settings: Settings,
+        choice: Choice,
+        access: HostAccess,
+        *,
+        witness: bool = False,
     ) -> None:
         self.table = ComponentTable()
         self.tasks = Background()
         self.stopping = asyncio.Event()
         self.backend_note = choice.note
         self.controller: PolicyController | None = None
-        self.node = node = self._make_node(settings_file, settings, choice, witness=witness)
+        self.node = node = self._make_node(settings_file, settings, choice, access, witness=witness)
 
         self.pool = pool = PoolLink(node)
         self.mastership = mastership = Mastership(node, pool)
@@ -152,7 +158,7 @@ class Wiring:
 
         self.sources = NodeSources(node, pool, engines, self.curve, gateway.local)
         sources = dataclasses.replace(self.sources.sources(), healing=self.healer.snapshot)
-        self.observer = observer = Observer(sources, state_dir=node.state)
+        self.observer = observer = Observer(sources, view=access.view, state_dir=node.state)
         self.ssd = SsdMonitor(node, applier, pool, observer.current)
         self.actions = NodeActions(node, applier, pool, self.l3, lambda: observer.snapshot)
         self.operations = UnitOperations(node, pool, gateway, engines.scraper, self.multi_host)
@@ -179,10 +185,13 @@ class Wiring:
         self.handlers = handlers_of(*self._make_verbs(cluster, policy), self.cluster_status)
         self._control_server: ControlServer | None = None
 
-    def _make_node(self, settings_file: Path, settings: Settings, choice: Choice, *, witness: bool) -> Node:
+    def _make_node(
+        self, settings_file: Path, settings: Settings, choice: Choice, access: HostAccess, *, witness: bool
+    ) -> Node:
         state = Path(settings.paths.state)
         supervisor = Supervisor(
             choice.backend,
+            rng=access.rng,
             gate=self._why_not_start,
             stop_gate=self._why_not_stop,
             choose=self._choose,
@@ -206,13 +215,14 @@ class Wiring:
         return Node(
             settings_file=settings_file,
             settings=settings,
-            plugins=load_plugins(),
+            plugins=access.load_plugins(),
             events=EventLog(state),
             backend=choice.backend,
             supervisor=supervisor,
             restarts=restarts,
             adjusted=read_adjustments(adjustments_file(state)),
             witness=witness,
+            access=access,
         )
 
     def _make_verbs(self, cluster: ClusterVerbs, policy: PolicyVerbs) -> tuple[object, ...]:
@@ -233,7 +243,7 @@ class Wiring:
 
     async def open_control_socket(self) -> None:
         """Serves the verbs. Raises ``StateError``."""
-        self._control_server = ControlServer(self.handlers, self.node.runtime / SOCKET_NAME)
+        self._control_server = self.node.access.control_server(self.handlers, self.node.runtime / SOCKET_NAME)
         await self._control_server.start()
 
     async def close_control_socket(self) -> None:
@@ -328,7 +338,13 @@ class Wiring:
         meta_runs = meta is not None and meta.pid is not None
         node.membership.join(
             make_coordination(
-                node.settings, name, self.facts, handlers, witness=node.witness, meta_runs=meta_runs
+                node.settings,
+                name,
+                self.facts,
+                handlers,
+                witness=node.witness,
+                meta_runs=meta_runs,
+                grpc_api=node.access.grpc_api,
             )
         )
         self.mastership.update_fitness()  # before an election can begin

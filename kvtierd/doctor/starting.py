@@ -6,10 +6,10 @@ a MetaService has to be back in a second or two. An inconclusive or slow check d
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable
 from typing import Final, Literal
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
 from kvtierd.checks import Check, CheckContext, units_at_fault
 from kvtierd.doctor.run import CheckResult, examine
@@ -39,7 +39,7 @@ class StartChecks:
         make_context: Callable[[], CheckContext],
         emit: EmitEvent,
         *,
-        now: Callable[[], float] = time.monotonic,
+        now: Callable[[], float] = monotonic_seconds,
     ) -> None:
         self._checks = tuple(check for check in checks if check.blocks)
         self._kinds = frozenset(kind for check in self._checks for kind in check.blocks)

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvtierd.base.accounts import file_owner
+from kvtierd.base.system_calls import system_call
 from kvtierd.errors import HostError
 from kvtierd.host import read_path
 from kvtierd.host.view import SystemRunner
@@ -40,6 +41,7 @@ def reader_ids(user: str | None) -> list[int]:
     return account.ids if account else []
 
 
+@system_call
 async def look_at(
     path: str,
     *,

@@ -8,9 +8,11 @@ from __future__ import annotations
 import psutil
 
 from kvtierd.base.sockets import ALL_PORTS, listeners_on, socket_inodes
+from kvtierd.base.system_calls import system_call
 from kvtierd.errors import MemcacheError
 
 
+@system_call
 def listening_addresses(pid: int) -> frozenset[tuple[str, int]]:
     """(address, port) of every listening TCP socket of a process and its children.
 

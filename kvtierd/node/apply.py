@@ -47,7 +47,7 @@ from kvtierd.plan.model import NodePlan, PoolPlan
 from kvtierd.plan.pool_wait import without_pool
 from kvtierd.plan.units import META_ID, engine_id
 from kvtierd.plan.upgrade import accept_earlier_forms
-from kvtierd.plugins import PluginSet, load_plugins
+from kvtierd.plugins import PluginSet
 from kvtierd.quantities import format_size
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy, load_and_copy, load_copies
@@ -166,7 +166,8 @@ class SettingsApplier:
         async with self._reload_lock:
             node = self.node
             with self._shown_in_status():
-                node.plugins = await asyncio.to_thread(load_plugins)  # one may have been installed meanwhile
+                # One may have been installed meanwhile.
+                node.plugins = await asyncio.to_thread(node.access.load_plugins)
                 self._requested, self._requested_copies = await self._read_settings()
                 if node.witness and await asyncio.to_thread(is_witness, self._requested):
                     changed = differences(node.settings, self._requested)
@@ -187,7 +188,7 @@ class SettingsApplier:
         ``copies`` are read in place of the settings files.
         """
         async with self._reload_lock:
-            plugins = await asyncio.to_thread(load_plugins)
+            plugins = await asyncio.to_thread(self.node.access.load_plugins)
             settings, _ = await self._read_settings(copies)
             new = await self._new_plan(settings, plugins, None, restart_changed=True)
             await self._check(new, restart_changed=True)
@@ -225,7 +226,7 @@ class SettingsApplier:
         async with self._reload_lock:
             node = self.node
             adjusted = change(node.adjusted)
-            node.plugins = await asyncio.to_thread(load_plugins)
+            node.plugins = await asyncio.to_thread(node.access.load_plugins)
             new = await self._new_plan(node.settings, node.plugins, adjusted, restart_changed=False)
             await self._check(new, restart_changed=False)
             await write_in_thread(write_adjustments, self._adjustments, adjusted)

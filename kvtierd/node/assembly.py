@@ -16,6 +16,7 @@ import platformdirs
 
 from kvtierd.base.accounts import find_account
 from kvtierd.base.extras import is_packaged
+from kvtierd.base.system_calls import system_call
 from kvtierd.base.text_files import TextFileError, read_json
 from kvtierd.emulator.build import ensure_driver, locate_driver
 from kvtierd.emulator.launch import prepare
@@ -129,6 +130,7 @@ def purge_script() -> str:
     return str(resources.files("kvtierd.memcache").joinpath("run_purge.py"))
 
 
+@system_call
 def prepare_emulation(settings: Settings) -> None:
     """Builds the emulated driver if this machine does not have it yet, and what the units of one emulated host share.
 
@@ -148,6 +150,7 @@ def interpreter_users(settings: Settings) -> dict[str, str]:
     return {u.python: u.user for u in units if u.python and u.user and u.runner == "host"}
 
 
+@system_call
 async def inventory_of_this_host(
     settings: Settings,
     plugins: PluginSet,

@@ -59,7 +59,7 @@ class Cards:
         self, node: Node, view: HostView | None = None, now: Callable[[], float] = unix_seconds
     ) -> None:
         self._node = node
-        self._view = view or HostView()
+        self._view = view or node.access.view
         self._now = now
         self._reading: _Reading | None = None
         self._job = Job("cards before starts")

@@ -16,6 +16,7 @@ from pathlib import Path
 from kvtierd.base.openat import open_directory
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import IDENTITIES
+from kvtierd.base.system_calls import system_call
 from kvtierd.base.tasks import suppressed
 from kvtierd.errors import HostError, StateError, UnitError
 from kvtierd.host import weight_samples
@@ -143,7 +144,7 @@ class Identities:
         if keys.stated or not weights:
             return SampledWeights(weights=short_hash(keys.stated) if keys.stated else "")
         files: Fingerprints = {path: {} for path in weights if path.startswith("/")}
-        await self._sample(files, user, version)
+        await sample_weights(files, self._stored.files, user, version)
         # What is hashed here goes into the keys. Any change of its form makes the stored blocks unreachable.
         parts: list[object] = []
         for path in weights:
@@ -159,30 +160,6 @@ class Identities:
         if absent:
             sampled.problem = f"has only a name in its keys, since {absent[0]!a} is not found; set weights_id"
         return sampled
-
-    async def _sample(self, files: Fingerprints, user: str | None, version: int) -> None:
-        """Fills ``files``, for each of its paths, with the fingerprint of each file by name."""
-        cache = self._stored.files
-        pipe = asyncio.subprocess.PIPE
-        ids = reader_ids(user)
-        command = (sys.executable, "-I", "-S", weight_samples.__file__)
-        child = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=pipe)
-        assert child.stdin and child.stdout and child.stderr  # noqa: PT018 - they are pipes
-        try:
-            # ``host.weight_samples`` unpacks this list, and writes the lines read below, by position.
-            child.stdin.write(json.dumps([list(files), cache, ids, version]).encode())
-            child.stdin.close()
-            # Each fingerprint is cached as it comes, so that a try after a timeout goes on where this one ends.
-            async for line in child.stdout:
-                path, name, stamp, fingerprint = json.loads(line)
-                files[path][name] = fingerprint
-                cache[stamp] = cache.pop(stamp, fingerprint)  # moves it to the end, which is pruned last
-            error_lines = (await child.stderr.read()).decode(errors="replace").splitlines()
-            if await child.wait():
-                raise HostError(error_lines[-1] if error_lines else "their reader was killed")
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                child.kill()
 
     def fill(self, spec: UnitSpec, keys: KeyPlan, started: WeightsIdentity, options: str) -> UnitSpec:
         """Records a start and returns the specification with the identity filled in.
@@ -212,6 +189,31 @@ class Identities:
             hint = f"kvtierctl restart {spec.id} starts it with its L3"
             raise UnitError(f"the keys of {spec.id} are not known", hint=hint, code="engine.keys-unknown")
         return call.model_copy(update={"body": json.loads(body.replace(IDENTITY_MARK, identity))})
+
+
+@system_call
+async def sample_weights(files: Fingerprints, cache: dict[str, str], user: str | None, version: int) -> None:
+    """Fills ``files``, for each of its paths, with the fingerprint of each file by name. ``cache`` has them by stamp."""
+    pipe = asyncio.subprocess.PIPE
+    ids = reader_ids(user)
+    command = (sys.executable, "-I", "-S", weight_samples.__file__)
+    child = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=pipe)
+    assert child.stdin and child.stdout and child.stderr  # noqa: PT018 - they are pipes
+    try:
+        # ``host.weight_samples`` unpacks this list, and writes the lines read below, by position.
+        child.stdin.write(json.dumps([list(files), cache, ids, version]).encode())
+        child.stdin.close()
+        # Each fingerprint is cached as it comes, so that a try after a timeout goes on where this one ends.
+        async for line in child.stdout:
+            path, name, stamp, fingerprint = json.loads(line)
+            files[path][name] = fingerprint
+            cache[stamp] = cache.pop(stamp, fingerprint)  # moves it to the end, which is pruned last
+        error_lines = (await child.stderr.read()).decode(errors="replace").splitlines()
+        if await child.wait():
+            raise HostError(error_lines[-1] if error_lines else "their reader was killed")
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            child.kill()
 
 
 def paths_of(keys: KeyPlan) -> str:

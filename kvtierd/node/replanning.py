@@ -13,6 +13,7 @@ import structlog
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.events import NO_PLAN_EVENT
+from kvtierd.base.system_calls import system_call
 from kvtierd.base.tasks import sleep_to_tick, surviving
 from kvtierd.errors import KvtierError
 from kvtierd.node.apply import SettingsApplier
@@ -28,6 +29,7 @@ CARD_WAIT_SECONDS = 600.0  # the driver's init script gives up after about 510 s
 _CARD = re.compile(r"davinci[0-9]")
 
 
+@system_call
 def card_devices() -> frozenset[str]:
     """Lists the cards' device files, which is much cheaper than asking npu-smi."""
     return frozenset(filter(_CARD.match, os.listdir("/dev")))  # noqa: PTH208 (a Path for each costs more)

@@ -12,6 +12,7 @@ from kvtierd.base.state_formats import L3_DETACHED
 from kvtierd.base.wording import unit_name
 from kvtierd.cluster.membership import Membership
 from kvtierd.errors import StateError
+from kvtierd.node.access import HostAccess
 from kvtierd.node.applied_settings import AppliedSettings
 from kvtierd.node.carry_out import HugepageState
 from kvtierd.node.detached import DetachedEngines
@@ -54,6 +55,7 @@ class Node:
         settings_copies: The files that ``settings`` were made from; none until this daemon has accepted any.
         restarts: The queue of restart requests.
         witness: It only votes for a master; it has no plan and runs nothing.
+        access: How it reaches its host and its peers.
         plan: The plan in force, ``None`` until there is one.
         plan_problem: Why the last attempt to plan failed, or "".
         adjusted: The policy's adjustments to the settings, as in the plan in force.
@@ -73,6 +75,7 @@ class Node:
     supervisor: Supervisor
     restarts: RestartQueue
     witness: bool = False
+    access: HostAccess = dataclasses.field(default_factory=HostAccess)
     settings_copies: tuple[FileCopy, ...] = ()
     plan: NodePlan | None = None
     plan_state: PlanState = PlanState.NOT_TRIED

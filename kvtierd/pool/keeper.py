@@ -17,7 +17,7 @@ from kvtierd.base.state_formats import TIER
 from kvtierd.base.tasks import Job, spawn, suppressed
 from kvtierd.errors import KvtierError, MemcacheError
 from kvtierd.host.outside import run_outside
-from kvtierd.host.view import HostView, SystemRunner
+from kvtierd.host.view import HostView
 from kvtierd.memcache.health import ExpectedPool, PoolState, orphaned_segments
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.memcache.run_purge import EXIT_CONFIG
@@ -99,6 +99,7 @@ class TierKeeper:
         purge_env: dict[str, str],
         events: EventLog,
         purge_ended: Callable[[], None] = lambda: None,
+        host: HostView | None = None,
     ) -> None:
         if plan.meta is None:
             raise MemcacheError("the plan has no MetaService address")
@@ -115,6 +116,7 @@ class TierKeeper:
             self._patient_client, self._run_purge_client, self._is_closed, lambda: machine.instance
         )
         self._endpoint = endpoint
+        self._host = host or HostView()
         self._purge_argv = purge_argv
         self._purge_user = purge_user
         self._in_container = any(unit.kind == "meta" and container_of(unit.argv) for unit in plan.units)
@@ -348,7 +350,7 @@ class TierKeeper:
 
     async def _run_purge_client(self) -> None:
         # podman cannot work in the daemon's sandbox.
-        run = functools.partial(run_outside, HostView()) if self._in_container else SystemRunner().run
+        run = functools.partial(run_outside, self._host) if self._in_container else self._host.runner.run
         argv = (*self._purge_argv, "--deadline", f"{PURGE_CALL_SECONDS:g}")
         result = await run(
             argv, timeout_seconds=2 * PURGE_CALL_SECONDS, env=self._purge_env, user=self._purge_user

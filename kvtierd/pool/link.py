@@ -99,6 +99,7 @@ class PoolLink:
             purge_env={**meta.env, "MMC_LOCAL_CONFIG_PATH": admin_conf},
             events=node.events,
             purge_ended=node.supervisor.wake,
+            host=node.access.view,
         )
         self.keeper.restore()
 

@@ -16,6 +16,7 @@ import struct
 from pathlib import Path
 
 from kvtierd.base.readable import readable
+from kvtierd.base.system_calls import system_call
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitSpec
 
@@ -47,6 +48,7 @@ async def restart_in_place(spec: UnitSpec, pid: int) -> bool:
     return bool(answer)
 
 
+@system_call
 async def ask_main_process(pid: int, purpose: str, request: object, max_answer_bytes: int) -> bytes:
     """Sends JSON to the process's socket ``kvtierd-PURPOSE-PID``, and returns the answer. The caller sets the deadline.
 

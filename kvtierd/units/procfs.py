@@ -14,6 +14,7 @@ import time
 from collections import namedtuple
 
 from kvtierd.base.clock import kernel_boot_id
+from kvtierd.base.system_calls import system_call
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -79,6 +80,7 @@ def parse_stat(text: bytes) -> Stat:
     )
 
 
+@system_call
 def read_stat(pid: int) -> Stat | None:
     """The process with this id, or ``None`` when there is none."""
     try:
@@ -119,6 +121,7 @@ def namespace(pid: int) -> str:
         return ""
 
 
+@system_call
 def process_table() -> ProcessTable:
     """All processes that can be seen, by id."""
     stats = (read_stat(int(name)) for name in os.listdir("/proc") if name.isdigit())  # noqa: PTH208
@@ -221,6 +224,7 @@ def send_signal(target: Stat, signum: int) -> bool:
     return True
 
 
+@system_call
 def processor_nanoseconds(pid: int) -> int | None:
     """How long all threads of a process have run; ``None`` if it is gone. /proc rounds that to ticks of 10 ms."""
     clock_id = (~pid << 3) | 2  # what clock_getcpuclockid(3) returns on Linux

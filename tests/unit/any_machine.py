@@ -1,5 +1,7 @@
 """Makes the unit tests independent of this machine's memory, listeners and speed. conftest.py applies it to all."""
 
+import inspect
+
 import psutil
 
 from kvtierd.base.http import fetch_text, http_request
@@ -60,7 +62,8 @@ def lengthen_deadlines(patch):
     """A test that is about one of these deadlines sets it itself."""
     for name in DEADLINE_CONSTANTS:
         patch.setattr(name, PATIENCE_SECONDS)
-    for function, argument in DEADLINE_ARGUMENTS:
+    for marked, argument in DEADLINE_ARGUMENTS:
+        function = inspect.unwrap(marked)  # a system call's defaults are those of the wrapped function
         assert argument in function.__kwdefaults__, f"{function.__qualname__} has no {argument}"
         patch.setattr(function, "__kwdefaults__", function.__kwdefaults__ | {argument: PATIENCE_SECONDS})
 

@@ -9,7 +9,6 @@ import structlog
 from hypothesis import HealthCheck, settings
 
 from kvtierd.host import weight_samples
-from kvtierd.node.identities import Identities
 from tests.support.virtual_time import virtual_clocks
 from tests.unit import any_machine, caches
 
@@ -74,9 +73,9 @@ def weights_read_in_process(monkeypatch):
         files = files_by_version[version](Path(path))
         return {name: weight_samples.read(file, {})[1] for name, file in files.items()}
 
-    async def sample(_identities, files, user, version):
+    async def sample(files, _cache, user, version):
         assert user is None, "only the reader's program can read as another user"
         for path in files:
             files[path] = await asyncio.to_thread(fingerprints, path, version)
 
-    monkeypatch.setattr(Identities, "_sample", sample)
+    monkeypatch.setattr("kvtierd.node.identities.sample_weights", sample)

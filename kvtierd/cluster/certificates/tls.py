@@ -8,10 +8,9 @@ name is trusted.
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from types import ModuleType
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 import grpc
 import structlog
@@ -34,6 +33,16 @@ RELOAD_INTERVAL_SECONDS = 1.0
 NAME_SUFFIX = ".kvtierd"
 
 
+class GrpcApi(Protocol):
+    """The part of ``grpc.aio`` that a peer network without TLS uses."""
+
+    @property
+    def server(self) -> Callable[..., grpc.aio.Server]: ...
+
+    @property
+    def insecure_channel(self) -> Callable[..., grpc.aio.Channel]: ...
+
+
 class PeerTls:
     """This node's TLS credentials, and the authentication of peers.
 
@@ -41,13 +50,15 @@ class PeerTls:
     recreate it. ``problem`` is the last reload error, or ""; after an error the previous files stay in use.
     """
 
-    def __init__(self, cluster: ClusterSettings) -> None:
+    def __init__(self, cluster: ClusterSettings, grpc_api: GrpcApi = grpc.aio) -> None:
         """Reads nothing yet.
 
         Args:
             cluster: May be replaced (``self.cluster``) when the settings are read again.
+            grpc_api: Opens the channels.
         """
         self.cluster = cluster
+        self._grpc_api = grpc_api
         self.problem = ""
         self._generation = 0
         self.handshakes = 0
@@ -103,7 +114,7 @@ class PeerTls:
         Raises:
             ClusterError: ``cluster.no-such-node``; a certificate cannot be used (``certs.*``).
         """
-        return cast("grpc.aio.Channel", self._open_channel(grpc.aio, peer, port, options))
+        return cast("grpc.aio.Channel", self._open_channel(self._grpc_api, peer, port, options))
 
     def answers(self, peer: str, timeout_seconds: float) -> bool:
         """Whether the peer's daemon answers a health check, so that each trusts the other. It blocks.
@@ -120,9 +131,7 @@ class PeerTls:
             return False
         return True
 
-    def _open_channel(
-        self, api: ModuleType, peer: str, port: int | None, options: Sequence[tuple[str, Any]]
-    ) -> Any:
+    def _open_channel(self, api: Any, peer: str, port: int | None, options: Sequence[tuple[str, Any]]) -> Any:
         """``api`` is ``grpc.aio``, or ``grpc`` for a channel whose calls block."""
         listed = next((p for p in self.cluster.peers if p.name == peer), None)
         if listed is None:

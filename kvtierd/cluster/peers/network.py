@@ -7,6 +7,7 @@ import dataclasses
 import functools
 from collections.abc import Callable, Iterable
 
+import grpc
 import structlog
 
 from kvtierd.base.clock import boottime_seconds, monotonic_seconds
@@ -60,6 +61,7 @@ class PeerNetwork:
         host: str | None = None,
         heartbeat_seconds: float | None = None,
         now: Callable[[], float] = boottime_seconds,
+        new_server: Callable[..., grpc.aio.Server] = grpc.aio.server,
     ) -> None:
         self.settings = settings
         self.node = node
@@ -105,6 +107,7 @@ class PeerNetwork:
             security=security,
             refusals=self.refusals,
             now=now,
+            new_server=new_server,
         )
 
     def _make_link(self, name: str) -> PeerLink:
@@ -166,7 +169,8 @@ class PeerNetwork:
 
     async def close(self) -> None:
         """Stops listening and disconnects. ``run`` has been cancelled before."""
-        await self.server.close()
+        if "server" in vars(self):  # or closing would make one
+            await self.server.close()
         await close_all([*self.links.values(), *self._retired])
 
     # -- what coordinators use

@@ -447,6 +447,7 @@ class PeerServer:
         security: PeerSecurity,
         refusals: Refusals,
         now: Callable[[], float] = boottime_seconds,
+        new_server: Callable[..., grpc.aio.Server] = grpc.aio.server,
     ) -> None:
         self._address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self._security = security
@@ -454,7 +455,7 @@ class PeerServer:
         self._servicer = _Servicer(
             cluster, handlers, leader_cache, links, security, refusals, self.handshakes, now
         )
-        self._server = grpc.aio.server(
+        self._server = new_server(
             options=SERVER_OPTIONS,
             interceptors=(_UnreadCallDetector(refusals),),
             # Room for each peer's streams and two other calls, and 64 to spare. It cannot be raised later, so

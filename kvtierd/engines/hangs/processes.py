@@ -19,6 +19,7 @@ from kvtierd.base.extras import LOCAL_PLUGINS, install_hint, is_packaged
 from kvtierd.base.files import write_atomic
 from kvtierd.base.readable import readable, readable_lines
 from kvtierd.base.secrets.redact import Redactor, secrets_in
+from kvtierd.base.system_calls import system_call
 from kvtierd.engines.hangs.detector import Activity
 from kvtierd.errors import KvtierError
 from kvtierd.plan.model import UnitSpec
@@ -76,7 +77,7 @@ class EngineProcesses:
         lines = [f"{self._spec.id}: {reason}"]
         for process in self._processes(procfs.process_table()):
             lines += ["", f"== {_name(process)}, state {process.state}"]
-            lines.append(self._python_stacks(process.pid, deadline - monotonic_seconds()))
+            lines.append(python_stacks(process.pid, self._spec.user, deadline - monotonic_seconds()))
             lines += [f"thread {t.pid} {t.comm}: {t.state} {wchan}" for t, wchan in _threads(process.pid)]
         redact = Redactor(secrets_in((self._spec.argv, self._spec.env)))
         directory = logs / "stacks" / self._spec.id
@@ -92,35 +93,37 @@ class EngineProcesses:
         self._root = self._root or root_pid(self._spec.argv, self._main_pid)
         return list(unit_processes(self._spec.id, self._root, table).values())
 
-    def _python_stacks(self, pid: int, left_seconds: float) -> str:
-        beside = f"{LOCAL_PLUGINS}/bin" if is_packaged() else sysconfig.get_path("scripts")
-        program = shutil.which("py-spy", path=beside) or shutil.which("py-spy")
-        if program is None:
-            return f"no Python stacks: py-spy is not installed; to add it: {install_hint('stacks')}"
-        if left_seconds <= 0:
-            return "no Python stacks: the time for the dump is up"
-        try:
-            account = runs_as(program, self._spec.user)
-            # --nonblocking only reads memory: it does not attach, so it works on a stopped process and stops none.
-            done = subprocess.run(
-                [program, "dump", "--nonblocking", "--pid", str(pid)],
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                text=True,
-                errors="replace",
-                env={},
-                cwd="/",
-                timeout=min(left_seconds, PY_SPY_SECONDS),
-                check=False,
-                **(account.process if account else {}),
-            )
-        except (OSError, KvtierError, subprocess.TimeoutExpired) as error:
-            return f"no Python stacks: {error}"
-        if done.returncode:
-            return f"no Python stacks: py-spy says: {done.stderr.strip()[:500]}"
-        # It begins with the command line, which may hold a secret of settings that have changed since.
-        stacks_at = max(done.stdout.find("\nPython v"), 0)
-        return str(done.stdout[stacks_at : stacks_at + MAX_STACK_CHARS].strip())
+
+@system_call
+def python_stacks(pid: int, user: str | None, left_seconds: float) -> str:
+    beside = f"{LOCAL_PLUGINS}/bin" if is_packaged() else sysconfig.get_path("scripts")
+    program = shutil.which("py-spy", path=beside) or shutil.which("py-spy")
+    if program is None:
+        return f"no Python stacks: py-spy is not installed; to add it: {install_hint('stacks')}"
+    if left_seconds <= 0:
+        return "no Python stacks: the time for the dump is up"
+    try:
+        account = runs_as(program, user)
+        # --nonblocking only reads memory: it does not attach, so it works on a stopped process and stops none.
+        done = subprocess.run(
+            [program, "dump", "--nonblocking", "--pid", str(pid)],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            env={},
+            cwd="/",
+            timeout=min(left_seconds, PY_SPY_SECONDS),
+            check=False,
+            **(account.process if account else {}),
+        )
+    except (OSError, KvtierError, subprocess.TimeoutExpired) as error:
+        return f"no Python stacks: {error}"
+    if done.returncode:
+        return f"no Python stacks: py-spy says: {done.stderr.strip()[:500]}"
+    # It begins with the command line, which may hold a secret of settings that have changed since.
+    stacks_at = max(done.stdout.find("\nPython v"), 0)
+    return str(done.stdout[stacks_at : stacks_at + MAX_STACK_CHARS].strip())
 
 
 def _name(process: procfs.Stat) -> str:

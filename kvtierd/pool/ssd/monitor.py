@@ -14,7 +14,6 @@ from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
 from kvtierd.errors import KvtierError
 from kvtierd.host.disks import inspect_disk, is_same_disk
-from kvtierd.host.view import HostView
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import Snapshot
@@ -132,13 +131,13 @@ class SsdMonitor:
             self._starting.discard(unit)
             self._node.supervisor.wake()
         for disk in self._disks():
-            if not await asyncio.to_thread(is_same_disk, HostView(), disk.path, disk.identity):
+            if not await asyncio.to_thread(is_same_disk, self._node.access.view, disk.path, disk.identity):
                 self._failed.setdefault(disk.name, "it vanished while it was in use")
         if self._failed:
             await self._turn_off(dict(self._failed))
 
     async def _why_not_overwrite(self, disk: SsdDisk) -> str | None:
-        inspected = await inspect_disk(HostView(), disk.path, self._node.settings.paths.state)
+        inspected = await inspect_disk(self._node.access.view, disk.path, self._node.settings.paths.state)
         if error := refusal(inspected):
             return error.message
         return None if inspected.identity == disk.identity else f"{disk.path} is another disk now"

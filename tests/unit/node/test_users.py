@@ -349,7 +349,7 @@ async def test_the_purge_is_the_meta_service_s_user_s(place: Path, monkeypatch: 
         seen.append(user)
         return SimpleNamespace(timed_out=False, ok=True)
 
-    monkeypatch.setattr("kvtierd.pool.keeper.SystemRunner", lambda: SimpleNamespace(run=run))
+    node.access.view.runner = SimpleNamespace(run=run)
     keeper = applier._on_plan.__self__.keeper
     keeper._endpoint = keeper.removal._client = mock.AsyncMock(**{"metrics_text.return_value": ""})
     await keeper.purge()
