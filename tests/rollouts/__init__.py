@@ -1,0 +1,1 @@
+"""A seeded simulation of whole daemons. See README.md."""

@@ -1,0 +1,75 @@
+"""The simulation's command line. It exits with 1 if a run has broken an invariant."""
+
+from __future__ import annotations
+
+import argparse
+import collections
+import itertools
+import os
+import random
+import sys
+import textwrap
+import time
+from pathlib import Path
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(prog="python -m tests.rollouts", description=__doc__)
+    parser.add_argument("--seed", type=int, help="the first seed; default: a random one")
+    amount = parser.add_mutually_exclusive_group()
+    amount.add_argument("--count", type=int, default=1, help="how many seeds to run")
+    amount.add_argument("--minutes", type=float, help="run further seeds for so long")
+    amount.add_argument("--script", type=Path, nargs="+", metavar="FILE", help="run these scripts instead")
+    parser.add_argument("--processes", type=int, default=1)
+    parser.add_argument("--verbose", action="store_true", help="print each trace")
+    parser.add_argument(
+        "--shrink", action="store_true", help="print the shortest script found for each failure"
+    )
+    return parser.parse_args()
+
+
+def choose_seeds(arguments):
+    first_seed = random.randrange(10**9) if arguments.seed is None else arguments.seed
+    if arguments.minutes is None:
+        return range(first_seed, first_seed + arguments.count)
+    deadline_seconds = time.monotonic() + arguments.minutes * 60
+    return itertools.takewhile(lambda _: time.monotonic() < deadline_seconds, itertools.count(first_seed))
+
+
+def main():
+    arguments = parse_arguments()
+    if os.environ.get("PYTHONHASHSEED") != "0":  # the order of sets must be the same in every run
+        command = [sys.executable, "-m", "tests.rollouts", *sys.argv[1:]]
+        os.execve(sys.executable, command, os.environ | {"PYTHONHASHSEED": "0"})
+    from tests.rollouts.runner import run_scripts, shrink
+    from tests.rollouts.scripts import Script, draw_script
+
+    if arguments.script:
+        scripts = [Script.parse(file.read_text()) for file in arguments.script]
+    else:
+        scripts = map(draw_script, choose_seeds(arguments))
+    seeds_by_violation = collections.defaultdict(list)
+    cpu_seconds = []
+    for outcome in run_scripts(scripts, arguments.processes):
+        cpu_seconds.append(outcome.cpu_seconds)
+        for name in outcome.violations:
+            seeds_by_violation[name].append(outcome.script.seed)
+        report(
+            shrink(outcome) if arguments.shrink and outcome.violations else outcome, verbose=arguments.verbose
+        )
+    print(f"{len(cpu_seconds)} runs, {sum(cpu_seconds) / len(cpu_seconds):.1f} s of CPU each")
+    for name, seeds in sorted(seeds_by_violation.items()):
+        print(f"{name}: broken in {len(seeds)}, with the seeds {' '.join(map(str, seeds))}")
+    sys.exit(1 if seeds_by_violation else 0)
+
+
+def report(outcome, *, verbose):
+    if verbose:
+        print("\n".join(outcome.trace_lines))
+    for name, text in outcome.violations.items():
+        print(f"seed {outcome.script.seed} breaks {name}: {text}")
+    if outcome.violations:
+        print(textwrap.indent(str(outcome.script), "    "), flush=True)
+
+
+main()

@@ -1,0 +1,142 @@
+"""The changes that have failed, and which nodes know of them."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from tests.rollouts.judge.wishes import NOTICE_SECONDS
+from tests.rollouts.world.runs import is_bad
+
+STORE_SECONDS = 2.0  # until a daemon has acted on news and has stored them
+
+
+@dataclasses.dataclass(eq=False)
+class Failure:
+    """A run with changed values that ended before its daemon is sure to have seen it serve.
+
+    Attributes:
+        values: The values that differ from the unit's last good ones. If the daemon may have missed that a run served,
+            they are all that differ from any run which it may take for the last good one.
+        known_seconds: By host, since when it is sure to know. Only the failures of bad values must become known.
+    """
+
+    run: object
+    values: dict[str, str]
+    possible_values: list[dict[str, str]]
+    known_seconds: dict[str, float] = dataclasses.field(default_factory=dict)
+
+    def __str__(self):
+        return (
+            f"{' '.join(f'{key}={value}' for key, value in self.values.items())}, which failed for {self.run}"
+        )
+
+
+class Failures:
+    def __init__(self, world):
+        self._world = world
+        self._failures = []
+        self._noticed_runs = set()
+        self._served_runs = []
+
+    def unit_serves(self, run):
+        self._served_runs.append(run)
+        self._after_daemon_has_run(run.host, NOTICE_SECONDS, lambda: self._notice_serving(run))
+
+    def _notice_serving(self, run):
+        if run.serves:
+            self._noticed_runs.add(run)
+
+    def is_noticed(self, run):
+        """Whether the run's daemon is sure to have seen it serve."""
+        return run in self._noticed_runs
+
+    def unit_ended(self, run):
+        good_runs = self._last_good_runs(run)
+        differences = [dict(run.values.items() - good.values.items()) for good in good_runs]
+        if self.is_noticed(run) or not any(differences):
+            return
+        values = {key: value for key, value in run.values.items() if any(key in d for d in differences)}
+        failure = Failure(run, values, list(filter(None, differences)))
+        self._failures.append(failure)
+        has_good_record = self.is_noticed(good_runs[-1]) and good_runs[-1].spec.id == run.spec.id
+        if run.ended_by == "exit" and any(map(is_bad, values.values())) and has_good_record:
+            self._after_daemon_has_run(run.host, STORE_SECONDS, lambda: self._learn(run.host, failure))
+
+    def _last_good_runs(self, run):
+        """Returns the earlier runs that have served, back to the first that was surely noticed."""
+        runs = []
+        while (run := run.previous) is not None and not (runs and self.is_noticed(runs[-1])):
+            if run.loaded_seconds is not None:
+                runs.append(run)
+        return runs
+
+    def tries_change(self, run):
+        """Whether the run has other values than its unit's last good ones, and has not been seen to serve."""
+        good_runs = self._last_good_runs(run)
+        return not self.is_noticed(run) and any(good.values != run.values for good in good_runs)
+
+    def heartbeat_arrived(self, sender, receiver, sent_seconds):
+        daemon = receiver.daemon_loop
+        for failure in self._failures:
+            is_carried = (
+                failure.run.host is sender and failure.known_seconds.get(sender.name, 1e9) <= sent_seconds
+            )
+            if is_carried and receiver.name not in failure.known_seconds:
+                self._world.loop.call_later(STORE_SECONDS, self._learn_if_alive, daemon, failure)
+
+    def _learn_if_alive(self, daemon, failure):
+        if daemon.is_alive and failure in self._failures:
+            self._learn(daemon.host, failure)
+
+    def _learn(self, host, failure):
+        failure.known_seconds.setdefault(host.name, self._world.now_seconds)
+
+    def forget_on(self, host):
+        """Lets a host forget, since an older release has rewritten its files."""
+        for failure in self._failures:
+            failure.known_seconds.pop(host.name, None)
+
+    def _after_daemon_has_run(self, host, seconds, action):
+        """Calls ``action`` once a daemon of the host's present boot has run for so long without a break."""
+        clock = host.clock
+        daemon = host.daemon_loop
+
+        def check():
+            if host.clock is not clock:
+                return
+            if (
+                daemon.is_alive
+                and self._world.now_seconds - host.daemon_started_seconds >= seconds + NOTICE_SECONDS
+            ):
+                action()
+            else:
+                self._after_daemon_has_run(host, seconds, action)
+
+        self._world.loop.call_later(seconds, check, context=self._world.loop.context)
+
+    def known_halt(self, run, at_seconds):
+        """Returns another unit's failure that the run's host knew at that time, and whose values the run has."""
+        for failure in self._failures:
+            is_rival = failure.run.service == run.service and failure.run.identity != run.identity
+            is_known = failure.known_seconds.get(run.host.name, 1e9) <= at_seconds
+            if is_rival and is_known and failure.values.items() <= run.values.items():
+                return failure
+        return None
+
+    def may_halt(self, service, values):
+        """Whether these values include those of a failure, and nothing has served with those since."""
+        return any(
+            failed.items() <= values.items()
+            and not self.has_served(service, failed, failure.run.ended_seconds)
+            for failure in self._failures
+            if failure.run.service == service
+            for failed in failure.possible_values
+        )
+
+    def has_served(self, service, values, since_seconds=0.0):
+        return any(
+            run.service == service
+            and values.items() <= run.values.items()
+            and run.loaded_seconds >= since_seconds
+            for run in self._served_runs
+        )

@@ -1,0 +1,172 @@
+"""Takes all that happens in a run, and checks the invariants at each stop and start of a unit."""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+
+from tests.rollouts.judge.contact import DECISION_SECONDS, Contact
+from tests.rollouts.judge.failures import Failures
+from tests.rollouts.judge.turns import Turns
+from tests.rollouts.judge.wishes import NOTICE_SECONDS, Wish
+
+POOL_RECOVERY_SECONDS = 120.0  # for so long after a unit of the pool has ended, its clients may be restarted
+
+
+@dataclasses.dataclass(frozen=True)
+class PlannedStop:
+    """The circumstances in which a daemon has stopped a unit that served or loaded."""
+
+    at_seconds: float
+    was_asked_for: bool
+    was_repair: bool
+
+
+class Judge:
+    """Attributes:
+    edited_seconds: By host, when the operator last wrote anything there.
+    linked_seconds: By host, when its links to the weights last changed.
+    least_serving: By model, the fewest engines that have served at one time since the script began.
+    """
+
+    def __init__(self, world):
+        self.contact = Contact(world)
+        self.failures = Failures(world)
+        self.turns = Turns(world, self.contact)
+        self.edited_seconds = collections.defaultdict(lambda: -1e9)
+        self.linked_seconds = collections.defaultdict(lambda: -1e9)
+        self.least_serving = {}
+        self.event_counts = collections.Counter()
+        self._world = world
+        self._wishes = collections.defaultdict(Wish)
+        self._planned_stops = {}  # by run
+        self._free_runs = set()
+        self._pool_loss_seconds = -1e9
+        world.network.on_message = self._message_arrived
+
+    def wish(self, host, slot):
+        return self._wishes[self._world.layout.hosts_of(host.name, slot)[0], slot]
+
+    def count_serving(self, model):
+        return sum(
+            run.serves and run.is_head and run.service == model for run in self._world.running("engine")
+        )
+
+    # -- daemons
+
+    def daemon_started(self, host):
+        self.contact.end_outage(("daemon", host.name))
+
+    def daemon_ended(self, host):
+        self.contact.begin_outage(("daemon", host.name), host.name, self._world.hosts.keys() - {host.name})
+
+    def event_logged(self, host, kind):
+        self.event_counts[kind] += 1
+
+    def _message_arrived(self, sender, receiver, method, sent_seconds):
+        hosts = self._world.hosts
+        if method.endswith("/Hello") and sender in hosts[receiver].settings.peers:
+            self.failures.heartbeat_arrived(hosts[sender], hosts[receiver], sent_seconds)
+
+    # -- units
+
+    def unit_stopping(self, run):
+        """Is called just before the daemon's stop signal takes effect."""
+        wish = self.wish(run.host, run.slot)
+        if not run.values or wish.is_stopped or self._is_lost_anyway(run):
+            return
+        is_healing = self._world.pool.is_quarantined(run.host)
+        lost_pool = self._world.now_seconds - self._pool_loss_seconds < POOL_RECOVERY_SECONDS
+        lacks_pool = run.kind == "engine" and "pool" in self._world.layout.features and not run.uses_pool
+        is_repair = is_healing or lost_pool or lacks_pool
+        self._planned_stops[run] = PlannedStop(
+            self._world.now_seconds, wish.asked_seconds is not None, is_repair
+        )
+        if run.kind == "engine" and not wish.skips_turn:
+            self.turns.begin(run, is_healing=is_healing)
+
+    def _is_lost_anyway(self, run):
+        """Whether stopping the run takes nothing away, or must not wait."""
+        previous = run.previous
+        is_loading = run.loaded_seconds is None
+        is_retry = is_loading and previous is not None and previous.ended_by == "exit"
+        parts = [self._world.hosts[name].backend.last_runs.get(run.slot) for name in run.hosts]
+        lacks_part = not all(part is not None and part.is_active for part in parts)
+        # Such a run may store blocks under the keys of other weights.
+        linked_seconds = max(self.linked_seconds[name] for name in run.hosts)
+        may_mix_weights = run.started_seconds - DECISION_SECONDS <= linked_seconds and run.kind == "engine"
+        if not is_loading:
+            may_mix_weights &= (
+                linked_seconds <= run.loaded_seconds + NOTICE_SECONDS or not self.failures.is_noticed(run)
+            )
+        parts_differ = not lacks_part and len({part.values.get("W") for part in parts}) > 1
+        return run.is_stuck or is_retry or lacks_part or may_mix_weights or parts_differ
+
+    def unit_ended(self, run):
+        self.failures.unit_ended(run)
+        if run.kind in {"meta", "pool", "endpoint"}:
+            self._pool_loss_seconds = self._world.now_seconds
+        if run.ended_by not in {"stop", "kill"}:
+            self.turns.end(run.identity)
+        if run.service in self.least_serving:
+            self.least_serving[run.service] = min(
+                self.least_serving[run.service], self.count_serving(run.service)
+            )
+
+    def unit_serves(self, run):
+        self.failures.unit_serves(run)
+        self.turns.end(run.identity)
+        self._world.loop.call_later(NOTICE_SECONDS, self._close_wish, run)
+
+    def _close_wish(self, run):
+        wish = self.wish(run.host, run.slot)
+        if not run.serves or wish.asked_seconds is None or run.started_seconds < wish.asked_seconds:
+            return
+        wish.end_permissions()
+        if all(part.values.items() <= part.host.settings.values.items() for part in (run, *run.partners)):
+            wish.asked_seconds = None
+
+    def unit_started(self, run):
+        wish = self.wish(run.host, run.slot)
+        if wish.starts_freely or (wish.ignores_halt and not wish.is_advised):
+            self._free_runs.add(run)
+        elif run.previous in self._planned_stops:
+            self._check_planned_restart(run, self._planned_stops[run.previous], wish)
+        elif run.previous is not None and run.previous.values != run.values:
+            self._check_change_after_fault(run, wish)
+
+    def _check_planned_restart(self, run, stop, wish):
+        violate = self._world.violate
+        changed_keys = {key for key, _ in run.values.items() - run.previous.values.items()}
+        if changed_keys and (failure := self.failures.known_halt(run, stop.at_seconds)):
+            violate("6" if wish.is_advised else "2", f"{run} was stopped to get {failure}")
+        if stop.was_asked_for or wish.asked_seconds is not None:
+            return
+        if not stop.was_repair:
+            violate("7", f"{run} was restarted, although nobody had asked for that")
+        elif changed_keys:
+            violate("3", f"an automatic restart has brought {run} another {', '.join(sorted(changed_keys))}")
+
+    def _check_change_after_fault(self, run, wish):
+        if self.failures.tries_change(run.previous):
+            return  # it is down by a change, so it has nothing to lose
+        name = "6" if wish.is_advised else "3"
+        decided_seconds = max(
+            run.previous.ended_seconds, run.started_seconds - run.host.weights_read_seconds * 4 - 1
+        )
+        if failure := self.failures.known_halt(run, decided_seconds):
+            self._world.violate(name, f"{run} was down, and has got {failure}")
+        new_values = run.values.items() - run.previous.values.items()
+        untried = {item for item in new_values if not self.failures.has_served(run.service, dict([item]))}
+        for rival in self._world.running(run.kind):
+            is_rival = rival.service == run.service and rival.identity != run.identity
+            is_trying = rival.is_active and rival not in self._free_runs and self._is_first_try(rival)
+            if not (is_rival and is_trying and untried & rival.values.items()):
+                continue
+            if not self.contact.may_have_missed(run.host, rival.host, rival.started_seconds):
+                self._world.violate(
+                    name, f"{run} was down, and has got the untried change that {rival} tries"
+                )
+
+    def _is_first_try(self, run):
+        return self.failures.tries_change(run) and run.previous.values != run.values

@@ -1,0 +1,120 @@
+"""Which hosts and engines a run has, and the settings file of each host."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from tests.rollouts.world.driver import PLUGIN
+
+OPTION_FILE = "/etc/engine.yaml"
+FIRST_PORT = 8100
+FEATURES = frozenset({"group", "pool", "gateway", "config", "flush", "retries"})
+
+
+@dataclasses.dataclass(frozen=True)
+class Layout:
+    """Written as ``a=m1,m2 b=m1,n1 pool gateway``.
+
+    An engine's first letter is its model. An engine of model ``w`` spans all the hosts that name the engine.
+    The first host is the master and runs the gateway. A cluster always has a pool, as its settings must.
+    """
+
+    engines_by_host: dict[str, tuple[str, ...]]
+    features: frozenset[str] = frozenset()
+
+    def __post_init__(self):
+        if len(self.engines_by_host) > 1:
+            object.__setattr__(self, "features", self.features | {"pool"})
+
+    @classmethod
+    def parse(cls, words):
+        hosts = [word.split("=") for word in words if "=" in word]
+        features = frozenset(word for word in words if "=" not in word)
+        if not hosts or not features <= FEATURES:
+            raise ValueError(f"a layout has HOST=ENGINE,... and any of {', '.join(sorted(FEATURES))}")
+        return cls({host: tuple(engines.split(",")) for host, engines in hosts}, features)
+
+    def __str__(self):
+        hosts = [f"{host}={','.join(engines)}" for host, engines in self.engines_by_host.items()]
+        return " ".join([*hosts, *sorted(self.features)])
+
+    @property
+    def master(self):
+        return next(iter(self.engines_by_host))
+
+    def address_of(self, host):
+        return f"192.0.2.{list(self.engines_by_host).index(host) + 1}"
+
+    def hosts_of(self, host, engine):
+        """Returns the hosts on which this engine has a part, the head's first."""
+        if not engine.startswith("w"):
+            return (host,)
+        return tuple(name for name, engines in self.engines_by_host.items() if engine in engines)
+
+
+def model_path(model):
+    """Returns the link through which the settings name a model's weights."""
+    return f"/models/{model}"
+
+
+def python_path(value):
+    return f"/opt/python-{value}/bin/python"
+
+
+@dataclasses.dataclass
+class HostSettings:
+    """What the operator has written for one host.
+
+    Attributes:
+        names: The name in the settings of each engine of the layout; a rename changes that name.
+        values: ``X`` and ``Y`` are the engines' variables, ``P`` is the interpreter of MetaService and holder, ``C`` is
+            in the engines' ``config`` file, and ``W`` is where the links to the weights lead.
+    """
+
+    layout: Layout
+    host: str
+    peers: list[str]
+    names: dict[str, str]
+    values: dict[str, str] = dataclasses.field(default_factory=lambda: dict.fromkeys("XYPCW", "0"))
+    gateway_model: str = ""
+
+    def as_toml(self, directory):
+        lines = ["[node]", 'series = "emulated"', f'name = "{self.host}"', "[observe]", 'exporter = "off"']
+        lines += ["[paths]", *(f'{key} = "{directory / key}"' for key in ("state", "runtime", "logs"))]
+        if len(self.layout.engines_by_host) > 1:
+            lines += self._cluster_lines()
+        if "pool" in self.layout.features:
+            lines += ["[pool]", 'dram = "64MiB"', "[meta]", f'python = "{python_path(self.values["P"])}"']
+        if "gateway" in self.layout.features:
+            lines.append("[gateway]")
+            lines += [f'nodes = ["{self.layout.master}"]'] if len(self.layout.engines_by_host) > 1 else []
+            lines += [f'model = "{self.gateway_model}"'] if self.gateway_model else []
+        for engine in self.names:
+            lines += self._engine_lines(engine)
+        return "\n".join(lines) + "\n"
+
+    def _cluster_lines(self):
+        peers = ", ".join(
+            f'{{name = "{name}", address = "{self.layout.address_of(name)}"}}' for name in self.peers
+        )
+        master = f'master = "{self.layout.master}"'
+        return ["[cluster]", 'mode = "static"', "insecure = true", master, f"peers = [{peers}]"]
+
+    def _engine_lines(self, engine):
+        features = self.layout.features
+        hosts = self.layout.hosts_of(self.host, engine)
+        lines = [
+            "[[engine]]",
+            f'name = "{self.names[engine]}"',
+            f'plugin = "{PLUGIN}"',
+            f'python = "{python_path("engine")}"',
+            f'model = "{model_path(engine[0])}"',
+            'host = "0.0.0.0"',
+            f"port = {FIRST_PORT + self.layout.engines_by_host[self.host].index(engine)}",
+            *(f'env.{key} = "{self.values[key]}"' for key in "XY"),
+        ]
+        lines += [f"nodes = {list(hosts)}", "args.spans-hosts = true"] if len(hosts) > 1 else []
+        lines += [f'group = "{engine[0]}"'] if "group" in features else []
+        lines += [f'args.config = "{OPTION_FILE}"'] if "config" in features else []
+        lines += ["args.flush = true"] if "flush" in features else []
+        return lines

@@ -1,0 +1,92 @@
+"""Runs each script in a process of its own, and shrinks one that fails."""
+
+from __future__ import annotations
+
+import dataclasses
+import gc
+import multiprocessing
+import os
+import shutil
+import tempfile
+import time
+import traceback
+from pathlib import Path
+
+from tests.rollouts.judge.judge import Judge
+from tests.rollouts.layout import Layout
+from tests.rollouts.scenario import play
+from tests.rollouts.scripts import Script
+from tests.rollouts.world.world import INTERNAL_ERROR, World
+
+# The daemons sync each file that they write, which is slow on a disk.
+MEMORY_DIRECTORY = "/dev/shm"
+
+
+@dataclasses.dataclass(frozen=True)
+class Outcome:
+    script: Script
+    violations: dict[str, str]
+    trace_lines: list[str]
+    cpu_seconds: float
+
+
+def run_scripts(scripts, processes=1):
+    """Yields the outcomes in order. ``scripts`` is read only as far as there are free processes."""
+    gc.freeze()
+    children = []
+    for script in scripts:
+        children.append(_Child(script))
+        if len(children) == processes:
+            yield children.pop(0).outcome()
+    for child in children:
+        yield child.outcome()
+
+
+class _Child:
+    def __init__(self, script):
+        parent = MEMORY_DIRECTORY if os.access(MEMORY_DIRECTORY, os.W_OK) else None
+        self._directory = Path(tempfile.mkdtemp(prefix="rollouts-", dir=parent))
+        context = multiprocessing.get_context("fork")
+        self._receiver, sender = context.Pipe(duplex=False)
+        self._process = context.Process(target=_run, args=(script, self._directory, sender), daemon=True)
+        self._process.start()
+        sender.close()
+
+    def outcome(self):
+        try:
+            return self._receiver.recv()
+        finally:
+            self._process.kill()
+            self._process.join()
+            shutil.rmtree(self._directory)
+
+
+def _run(script, directory, sender):
+    gc.set_threshold(200_000)
+    world = World(script.layout, script.seed, directory)
+    world.judge = Judge(world)
+    try:
+        world.run(play(world, script))
+    except Exception:
+        world.violate(INTERNAL_ERROR, traceback.format_exc(-5))
+    sender.send(Outcome(script, world.violations, world.trace_lines, time.process_time()))
+    os._exit(0)  # without finalizing the daemons' coroutines
+
+
+def shrink(outcome):
+    """Leaves out each step and feature without which the first violation still happens."""
+    violation = next(iter(outcome.violations))
+    for feature in sorted(outcome.script.layout.features):
+        layout = outcome.script.layout
+        smaller = Layout(layout.engines_by_host, layout.features - {feature})
+        outcome = _if_it_fails(dataclasses.replace(outcome.script, layout=smaller), violation) or outcome
+    for index in reversed(range(len(outcome.script.steps))):
+        steps = outcome.script.steps
+        shorter = dataclasses.replace(outcome.script, steps=steps[:index] + steps[index + 1 :])
+        outcome = _if_it_fails(shorter, violation) or outcome
+    return outcome
+
+
+def _if_it_fails(script, violation):
+    (outcome,) = run_scripts([script])
+    return outcome if violation in outcome.violations else None

@@ -1,0 +1,244 @@
+"""The steps of a script. Each public method is one, and gets the step's words."""
+
+from __future__ import annotations
+
+import asyncio
+
+from google.protobuf import text_format
+
+from kvtierd.control.v1 import control_pb2 as pb
+from tests.rollouts.judge.progress import members_of, unfinished_work
+from tests.rollouts.operator import Operator
+from tests.rollouts.world.driver import FAILED_LOAD_LINE
+from tests.rollouts.world.old_release import strip_newer_fields
+
+EXPECTATION = "expectation"
+
+
+class Steps:
+    """``hosts`` has a letter for each host, as in ``ab``. A step leaves out removed hosts and removed engines."""
+
+    def __init__(self, world):
+        self.operator = Operator(world)
+        self._world = world
+        self._judge = world.judge
+
+    async def run(self, line):
+        self._world.trace(f"> {line}")
+        name, *words = line.split()
+        result = getattr(self, name.replace("-", "_"))(*words)
+        if asyncio.iscoroutine(result):
+            await result
+
+    def _hosts(self, hosts, slot=None):
+        members = [self._world.hosts[name] for name in hosts if name in self._world.master.settings.peers]
+        return [host for host in members if slot is None or slot in self.operator.slots_on(host)]
+
+    def _runs(self, hosts, slot):
+        return [run for host in self._hosts(hosts) for run in host.backend.running() if run.slot == slot]
+
+    async def wait(self, seconds):
+        await asyncio.sleep(float(seconds))
+
+    # -- the operator
+
+    def edit(self, hosts, *assignments):
+        """Writes values such as ``X=1``, and does not tell the daemon."""
+        for host in self._hosts(hosts):
+            self.operator.write(host, **dict(assignment.split("=") for assignment in assignments))
+
+    async def apply(self, hosts, *assignments):
+        for host in self._hosts(hosts):
+            self.edit(host.name, *assignments)
+            await self.operator.apply(host)
+
+    async def reload(self, hosts, *assignments):
+        for host in self._hosts(hosts):
+            self.edit(host.name, *assignments)
+            await self.operator.reload(host)
+
+    async def link(self, hosts, weights):
+        """Points the links at other weights, and restarts the engines that the operator has not stopped."""
+        self.edit(hosts, f"W={weights}")
+        for host in self._hosts(hosts):
+            for slot in host.settings.names:
+                if not self._judge.wish(host, slot).is_stopped:
+                    await self.operator.control(host, "restart", slot)
+
+    async def rename(self, hosts, slot):
+        for host in self._hosts(hosts, slot):
+            host.settings.names[slot] += "-new"
+            wish = self._judge.wish(host, slot)
+            wish.starts_freely |= wish.is_stopped
+            wish.is_stopped = False  # the stop was of the old name
+            await self.apply(host.name)
+
+    async def drop(self, hosts, slot):
+        """Takes an engine out of the settings."""
+        for host in self._hosts(hosts, slot):
+            self._judge.wish(host, slot).is_stopped = True
+            self._judge.turns.end((host.name, slot))
+            del host.settings.names[slot]
+            await self.apply(host.name)
+
+    async def gateway_model(self, hosts, model):
+        for host in self._hosts(hosts):
+            host.settings.gateway_model = model
+            await self.apply(host.name)
+
+    async def start(self, hosts, slot):
+        for host in self._hosts(hosts, slot):
+            await self.operator.control(host, "start", slot)
+
+    async def stop(self, hosts, slot):
+        for host in self._hosts(hosts, slot):
+            await self.operator.control(host, "stop", slot)
+
+    async def restart(self, hosts, slot, *flags):
+        for host in self._hosts(hosts, slot):
+            await self.operator.control(host, "restart", slot, flags)
+
+    async def pause(self, hosts):
+        for host in self._hosts(hosts):
+            await self.operator.call(host, "Pause", pb.PauseRequest(on=True))
+
+    async def resume(self, hosts):
+        for host in self._hosts(hosts):
+            await self.operator.call(host, "Pause", pb.PauseRequest(on=False))
+
+    async def ask(self, hosts):
+        """Asks questions, which must change nothing."""
+        for host in self._hosts(hosts):
+            await self.operator.call(host, "Why", pb.WhyRequest())
+            await self.operator.call(host, "PreviewApply", pb.PreviewApplyRequest())
+
+    async def follow_advice(self, hosts):
+        for host in self._hosts(hosts):
+            await self.operator.follow_advice(host)
+
+    async def remove_host(self, name):
+        """Switches a host off for good, and takes it out of the others' peers by a reload."""
+        for removed in self._hosts(name):
+            removed.power_off(None)
+            for host in members_of(self._world):
+                host.settings.peers.remove(name)
+            await self.reload("".join(self._world.hosts))
+
+    async def restart_daemon(self, hosts):
+        for host in self._hosts(hosts):
+            await host.stop_daemon()
+            host.start_daemon()
+
+    async def upgrade(self, hosts):
+        """Starts the daemon on the files of release 0.4.0, and with a plugin that starts engines differently."""
+        for host in self._hosts(hosts):
+            await host.stop_daemon()
+            strip_newer_fields(host.directory)
+            host.plugin_release += 1
+            self._judge.failures.forget_on(host)
+            for slot in self.operator.slots_on(host):
+                self._judge.wish(host, slot).owe_nothing()
+            host.start_daemon()
+            await self.operator.apply(host)
+
+    # -- faults
+
+    def crash(self, hosts, slot):
+        for run in self._runs(hosts, slot):
+            run.host.backend.end(run, "crash")
+
+    def hang(self, hosts, slot):
+        for run in self._runs(hosts, slot):
+            run.is_hung |= self._judge.failures.is_noticed(run)
+
+    def fail_load(self, hosts, slot):
+        for run in self._runs(hosts, slot):
+            if run.serves and run.uses_pool and not self._world.pool.is_quarantined(run.host):
+                run.has_wrong_blocks = True
+                run.host.backend.log(run, f"{FAILED_LOAD_LINE} at {self._world.now_seconds}")
+
+    def break_card(self, hosts, slot):
+        """Makes every start of the engine fail, also the one under way."""
+        for host in self._hosts(hosts):
+            host.backend.broken_slots.add(slot)
+
+    def slow_weights(self, hosts, seconds):
+        for host in self._hosts(hosts):
+            host.weights_read_seconds = float(seconds)
+
+    def kill_daemon(self, hosts, down_seconds):
+        for host in self._hosts(hosts):
+            host.kill_daemon(f"for {down_seconds} s", float(down_seconds))
+
+    def kill_after_writes(self, hosts, writes):
+        for host in self._hosts(hosts):
+            host.writes_until_kill = int(writes)
+
+    def reboot(self, hosts):
+        for host in self._hosts(hosts):
+            host.power_off()
+            for slot in self.operator.slots_on(host):
+                wish = self._judge.wish(host, slot)
+                wish.owe_nothing()
+                wish.asked_seconds = self._world.now_seconds
+                wish.starts_freely = True
+                # The other parts of a multi-host engine remember a stop.
+                wish.is_stopped &= len(self._world.layout.hosts_of(host.name, slot)) > 1
+
+    def partition(self, side, other_side, seconds):
+        """Cuts the daemons of two groups of hosts off from each other."""
+        for first in side:
+            for second in other_side:
+                self._cut(first, second, float(seconds))
+
+    def _cut(self, first, second, seconds):
+        world = self._world
+        pair = frozenset({first, second})
+
+        def mend():
+            world.network.cuts.discard(pair)
+            self._judge.contact.end_outage((first, second))
+            self._judge.contact.end_outage((second, first))
+
+        world.network.cuts.add(pair)
+        self._judge.contact.begin_outage((first, second), first, [second])
+        self._judge.contact.begin_outage((second, first), second, [first])
+        world.loop.call_later(seconds, mend)
+
+    # -- expectations
+
+    def _expect(self, is_met, text):
+        if not is_met:
+            self._world.violate(EXPECTATION, text)
+
+    def expect_never_below(self, model, count):
+        least = self._judge.least_serving[model]
+        self._expect(least >= int(count), f"only {least} engines of {model} have served at one time")
+
+    def expect_serves(self, hosts, slot, *assignments):
+        values = dict(assignment.split("=") for assignment in assignments)
+        for name in hosts:
+            run = self._world.hosts[name].backend.last_runs[slot]
+            is_met = run.serves and values.items() <= run.values.items()
+            self._expect(is_met, f"{run} does not serve with {' '.join(assignments) or 'any values'}")
+
+    def expect_starts(self, hosts, slot, count):
+        """Expects so many starts of the unit, with the first one."""
+        for name in hosts:
+            run = self._world.hosts[name].backend.last_runs[slot]
+            starts = 1
+            while (run := run.previous) is not None:
+                starts += 1
+            self._expect(starts == int(count), f"{slot} on {name} has been started {starts} times")
+
+    def expect_done(self):
+        work = unfinished_work(self._world)
+        self._expect(not work, "; ".join(work))
+
+    def expect_event(self, kind):
+        self._expect(self._judge.event_counts[kind], f"there was no event {kind}")
+
+    async def expect_status(self, hosts, *words):
+        for host in self._hosts(hosts):
+            status = text_format.MessageToString(await self.operator.status(host))
+            self._expect(" ".join(words) in status, f"the status of {host.name} lacks {' '.join(words)!r}")

@@ -1,0 +1,1 @@
+"""Everything that surrounds the simulated daemons: hosts, processes, network, pool and gateway."""

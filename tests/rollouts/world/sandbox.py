@@ -1,0 +1,50 @@
+"""An audit hook that keeps a run away from the real host, and that kills a daemon after a write of a file.
+
+A hook cannot be removed, so each run has a process of its own.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+FORBIDDEN_EVENTS = frozenset(
+    {
+        "socket.__new__",
+        "socket.getaddrinfo",
+        "socket.gethostbyname",
+        "subprocess.Popen",
+        "os.system",
+        "os.exec",
+        "os.fork",
+        "os.posix_spawn",
+        "os.kill",
+        "os.killpg",
+        "signal.pthread_kill",
+        "_thread.start_new_thread",
+    }
+)
+_WRITING_EVENTS = frozenset({"open", "os.rename", "os.remove", "os.mkdir", "os.symlink"})
+
+
+class ProcessKilled(BaseException):
+    """Unwinds the callback in which a daemon was killed, before that callback writes anything else."""
+
+
+def install_sandbox(scheduler, report_escape):
+    """Makes each forbidden call fail, and reports the call."""
+
+    def audit(event, arguments):
+        loop = scheduler.current
+        if event in FORBIDDEN_EVENTS and loop is not None:
+            report_escape(event)
+            raise PermissionError(f"a simulation must not use {event}")
+        if event not in _WRITING_EVENTS or not hasattr(loop, "before_replacing_file"):
+            return
+        is_reading = event == "open" and not arguments[2] & (os.O_WRONLY | os.O_RDWR)
+        if not loop.is_alive and not is_reading:
+            raise ProcessKilled
+        if event == "os.rename":
+            loop.before_replacing_file(os.path.basename(arguments[1]))
+
+    sys.addaudithook(audit)
