@@ -116,7 +116,7 @@ IDENTITIES = StateFormat(
 )
 GOOD_SETTINGS = StateFormat(
     "good-settings.json",
-    holds="the last settings that proved good, with their drop-ins",
+    holds="the last settings that were applied or proved good, with their drop-ins",
     when_lost="a rollback can return only to settings that prove good from then on",
 )
 

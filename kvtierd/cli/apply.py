@@ -16,6 +16,7 @@ from kvtierd.control.messages import message_dict
 from kvtierd.errors import DaemonUnreachableError, KvtierError, UsageError
 
 if TYPE_CHECKING:
+    from kvtierd.cli.rollback.own_change import OwnChange
     from kvtierd.cli.rollback.steps import Rollback
     from kvtierd.cli.rollout.verdict import Thresholds
     from kvtierd.control.client import ControlClient
@@ -69,7 +70,7 @@ def apply(
 
     With --wait it measures the traffic, applies, waits for the units and compares failed requests, TTFT and hit rate with
     before. Exit 1 when the verdict is "bad" or "unproven"; the new settings stay in force, unless --rollback takes
-    bad ones back.
+    bad ones back. --rollback takes back only this command's change, and nothing once other settings were applied.
 
     JSON: changed_files, new_units, removed_units, stale_units (restarted now), changed_down_units, cached_blocks ("kept",
     "partly_lost", "lost"), cached_blocks_why, pool_before_bytes, pool_after_bytes, failing_requests,
@@ -80,8 +81,7 @@ def apply(
     """
     _check_usage(context)
     with connect(settings, socket, needs_settings=True) as client:
-        if take_back:
-            _check_way_back(settings, socket)
+        own_change = _prepare_way_back(settings, socket) if take_back else None
         announced_lines: list[str] = []
         if not dry_run and not as_json:
             announced_lines = _announce(client, may_ask=not yes and _on_terminal())
@@ -92,9 +92,11 @@ def apply(
             limits = Thresholds(
                 timeout, window, warmup, min_requests, max_failure_increase, max_ttft_ratio, max_hit_rate_drop
             )
-            report = _apply_and_wait(client, limits, announced_lines, as_json=as_json, record=True)
-            if take_back and report["verdict"] == "bad":
-                report["rollback"] = _take_back_bad(settings, socket, timeout, as_json=as_json)
+            report = _apply_and_wait(
+                client, limits, announced_lines, as_json=as_json, record=True, own_change=own_change
+            )
+            if own_change is not None and report["verdict"] == "bad":
+                report["rollback"] = _take_back_bad(own_change, settings, socket, timeout, as_json=as_json)
             elif report["why"] and not as_json:
                 print_text("the settings stay in force; kvtierctl rollback takes the last change back")
             if as_json:
@@ -157,7 +159,7 @@ def rollback(
     ] = 1800,
     as_json: JsonOption = False,
 ) -> None:
-    """Take back the last change of the settings: restore the files that proved good before it, and apply them.
+    """Take back the last change of the settings: restore the files from before it, and apply them.
 
     First shows the difference and the cost. The files that it replaces are kept beside them. A second rollback goes no
     further back; --to does. On a terminal it asks before it empties the pool or leaves settings that proved good.
@@ -223,7 +225,13 @@ def _check_usage(context: typer.Context) -> None:
 
 
 def _apply_and_wait(
-    client: ControlClient, limits: Thresholds, announced_lines: list[str], *, as_json: bool, record: bool
+    client: ControlClient,
+    limits: Thresholds,
+    announced_lines: list[str],
+    *,
+    as_json: bool,
+    record: bool,
+    own_change: OwnChange | None = None,
 ) -> dict[str, Any]:
     """Returns the fields for --json. With ``record``, the verdict counts for the history of good settings."""
     from kvtierd.cli.progress import progress
@@ -233,14 +241,19 @@ def _apply_and_wait(
 
     with progress(quiet=as_json) as say:
         watch = RolloutWatch(client, limits, say)
+        watch.measure_baseline()
+        if own_change is not None:
+            own_change.begin()  # after the measurement, during which somebody may have applied other settings
         reply = watch.apply()
-        change = change_number(client) if record and watch.has_changed else None
+        change = change_number(client) if record else None
+        if own_change is not None:
+            own_change.applied(change)
         if not as_json:
             # An empty message removes the progress line before other text is printed.
             say("")
             _print_applied(reply, announced_lines)
         verdict, checks = watch.wait()
-    if change is not None:
+    if change is not None and watch.has_changed:
         record_verdict(client, change, verdict)
     decisive = RolloutResult.FAIL if verdict == RolloutVerdict.BAD else RolloutResult.UNKNOWN
     why = "; ".join(f"{check.name}: {check.detail}" for check in checks if check.result == decisive)
@@ -251,26 +264,28 @@ def _apply_and_wait(
     return message_dict(reply) | report | {"thresholds": dataclasses.asdict(limits)}
 
 
-def _check_way_back(settings: Path | None, socket: Path | None) -> None:
+def _prepare_way_back(settings: Path | None, socket: Path | None) -> OwnChange:
     """Raises before anything is applied if this user, or this daemon, could not roll back."""
+    from kvtierd.cli.rollback.own_change import OwnChange
     from kvtierd.cli.rollback.store import open_history
 
     with open_history(settings, socket) as store:
-        if store.client is not None and not store.history.entries:
+        if store.client is not None and store.history.last_applied is None:
             warn("no settings have proved good on this node yet, so --rollback has none to return to")
+    return OwnChange(settings, socket)
 
 
 def _take_back_bad(
-    settings: Path | None, socket: Path | None, wait_seconds: float, *, as_json: bool
+    own_change: OwnChange, settings: Path | None, socket: Path | None, wait_seconds: float, *, as_json: bool
 ) -> dict[str, Any]:
-    from kvtierd.cli.rollback.steps import Rollback
     from kvtierd.cli.rollback.store import open_history
 
     try:
         with open_history(settings, socket) as store:
-            way_back = Rollback(store, last_good=True)
+            way_back = own_change.way_back(store)
             if not as_json:
                 print_text("", *way_back.announcement(cost_lines(way_back.preview)))
+            own_change.check_still_in_force(store)  # again, since planning the way back takes seconds
             return _roll_back(way_back, store.client, wait_seconds, as_json=as_json)
     except KvtierError as error:
         if not as_json:

@@ -1,23 +1,31 @@
-"""Notices when the settings in force have proved good, and keeps their history in the state directory."""
+"""Notices when the settings in force have been applied and when they have proved good, and stores their history."""
 
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
+from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import GOOD_SETTINGS
-from kvtierd.base.tasks import Job, suppressed, surviving, write_in_thread
+from kvtierd.base.tasks import Job, suppressed, write_in_thread
 from kvtierd.changes.history import ChangeHistory
 from kvtierd.changes.revision import UNREADABLE
 from kvtierd.errors import StateError
-from kvtierd.node.good_settings import GoodSettings, Loaded, SettingsHistory, digest_of, voters_of
+from kvtierd.node.good_settings import (
+    GoodSettings,
+    Loaded,
+    RecentSettings,
+    SettingsHistory,
+    digest_of,
+    voters_of,
+)
 from kvtierd.node.state import Node
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.unit_state import UnitState
 
 RETRY_SECONDS = 10.0  # after a write has failed
+DOWN_STATES = frozenset({UnitState.FAILED, UnitState.BACKOFF, UnitState.DEGRADED})
 
 
 class HistoryKeeper:
@@ -43,12 +51,12 @@ class HistoryKeeper:
         node = self._node
         units = [(view.id, view.state, view.instance, view.stale) for view in node.supervisor.views()]
         recorded_runs = [engine.good_instance for engine in self._changes.engines.values()]
-        seen = (node.settings_copies, node.plan, units, recorded_runs)
+        # All that ``_observe`` reads and that can change.
+        seen = (node.settings_copies, node.only_reloaded, node.plan, units, recorded_runs)
         if seen != self._seen:
+            self._observe()
             self._seen = seen
-            with surviving("keep the settings that proved good"):  # the rest of the round must go on
-                self._observe()
-        if self.history is not self._saved and time.monotonic() >= self._retry_at_seconds:
+        if self.history is not self._saved and monotonic_seconds() >= self._retry_at_seconds:
             self.job.start(self._try_to_save)
 
     async def update(
@@ -61,7 +69,7 @@ class HistoryKeeper:
         await self._save()
 
     async def _try_to_save(self) -> None:
-        self._retry_at_seconds = time.monotonic() + RETRY_SECONDS
+        self._retry_at_seconds = monotonic_seconds() + RETRY_SECONDS
         with suppressed("save the good settings", StateError):  # the status reports a full directory
             await self._save()
             self._retry_at_seconds = 0.0
@@ -85,17 +93,60 @@ class HistoryKeeper:
             "weights_ids": {unit: loaded.weights_id for unit, loaded in engines.items()},
         }
         self.history = self.history.with_in_force(digest_of(node.settings)).model_copy(update=facts)
-        pool_waits = node.plan is not None and node.plan.pool.pending_bytes
-        if pool_waits or node.membership.outdated or not all(map(self._has_proved, units)):
-            return
-        good = GoodSettings(
-            at_unix_seconds=time.time(),
+        self._follow_down_units()
+        settings = GoodSettings(
+            at_unix_seconds=unix_seconds(),
             digest=self.history.in_force,
             files=node.settings_copies,
             units={unit.id: unit.digest for unit in units},
             engines=engines,
         )
-        self.history = self.history.with_good(good)
+        resize_waits = node.plan is not None and node.plan.pool.pending_bytes > 0
+        is_complete = not resize_waits and not node.membership.outdated
+        unproved = [unit for unit in units if not self._has_proved(unit)]
+        awaits_apply = node.only_reloaded and (resize_waits or self._has_stale_unit(units))
+        if not awaits_apply:
+            took_effect = is_complete and not any(map(self._is_part_of_change, unproved))
+            self.history = self.history.with_applied(
+                RecentSettings(**dict(settings), took_effect=took_effect)
+            )
+        if is_complete and all(map(self._was_down_before, unproved)):
+            self.history = self.history.with_good(settings)
+
+    def _follow_down_units(self) -> None:
+        """Updates ``already_down``. A unit that goes down under unproved settings may be their victim, and is not added."""
+        views = self._node.supervisor.views()
+        down = set(self.history.already_down)
+        if self.history.entry_in_force is not None:
+            down |= {view.id for view in views if view.state in DOWN_STATES}
+        down -= {view.id for view in views if view.state is UnitState.READY}
+        if (plan := self._node.plan) is not None:
+            down &= {unit.id for unit in plan.units}
+        self.history = self.history.model_copy(update={"already_down": tuple(sorted(down))})
+
+    def _was_down_before(self, unit: UnitSpec) -> bool:
+        """Whether the unit is down for a reason of its own: it failed under good settings, and has not changed since."""
+        entries = self.history.entries
+        view = self._node.view(unit.id)
+        if unit.id not in self.history.already_down or not entries or view is None:
+            return False
+        # While it starts, its weights may not have been read yet.
+        return view.state is not UnitState.STARTING and self._ran_before(unit, entries[-1])
+
+    def _has_stale_unit(self, units: Sequence[UnitSpec]) -> bool:
+        """Whether a unit that has changed since the last applied settings still runs as it did."""
+        last_applied = self.history.last_applied
+        if last_applied is None:
+            return False
+        running = self._node.supervisor.running_digests()
+        changed = [unit for unit in units if not unit.accepts(last_applied.units.get(unit.id, ""))]
+        return any(unit.id in running and not unit.accepts(running[unit.id]) for unit in changed)
+
+    def _is_part_of_change(self, unit: UnitSpec) -> bool:
+        """Whether the unit is new or planned differently than under the settings before those in force."""
+        history = self.history
+        earlier = [each for each in (*history.entries, *history.recent) if each.digest != history.in_force]
+        return not earlier or not unit.accepts(earlier[-1].units.get(unit.id, ""))
 
     def _has_proved(self, unit: UnitSpec) -> bool:
         supervisor = self._node.supervisor
@@ -111,7 +162,7 @@ class HistoryKeeper:
         return view.ready and unit.accepts(supervisor.running_digests().get(unit.id, ""))
 
     def _loaded(self, unit: UnitSpec) -> Loaded:
-        """Of the engine's last start, even if that has failed."""
+        """Returns the weights and image of the engine's last start, even a failed one."""
         engine = self._changes.of(unit.id)
         revision = engine.starting or engine.good
         if revision is None:

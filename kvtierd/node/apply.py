@@ -35,6 +35,7 @@ from kvtierd.node.carry_out import (
 from kvtierd.node.ceilings import running_ceilings
 from kvtierd.node.container_check import despite_docker
 from kvtierd.node.early_hugepages import fitting_last_plan, page_refusals
+from kvtierd.node.gateway_model import refuse_gateway_without_engines
 from kvtierd.node.host_plan import plan_this_host
 from kvtierd.node.open_programs import OPEN_PROGRAM, writable_program_warnings
 from kvtierd.node.preview import describe_change, revision_of, setting_messages
@@ -453,6 +454,7 @@ class SettingsApplier:
                 code="plan.refused",
             )
         self._refuse_breakage(new.settings, plan, restart_changed=restart_changed)
+        refuse_gateway_without_engines(self.node, new.settings)
 
     def _running_pool(self) -> PoolPlan | None:
         """The pool in force, while any member of it runs."""
@@ -537,6 +539,8 @@ class SettingsApplier:
         node.joined = node.pool_members()
         self._handle_ssd_changes(new)
         self._remember_settings(new, reply.stale_units)
+        if restart_changed or settings != node.settings:
+            node.only_reloaded = not restart_changed
         node.settings = settings
         if settings is self._requested:  # an adjustment keeps the settings, also after a refused reload
             node.settings_copies = self._requested_copies

@@ -1,4 +1,4 @@
-"""The history of the settings that proved good on this node, and which of them a rollback returns to. Pure."""
+"""The settings that proved good or were lately applied on this node, and which of them a rollback returns to. Pure."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy, contents_of
 
 MAX_ENTRIES: Final = 10
+MAX_RECENT: Final = 5
 MAX_BAD: Final = 50
 MAX_CONTENT_BYTES: Final = 8 * 1024 * 1024  # in base64, it must stay below ``state_file.MAX_BYTES``
 
@@ -34,10 +35,10 @@ class Loaded(Record):
 
 
 class GoodSettings(Record):
-    """Settings with which every unit ran and was ready.
+    """Settings with which every unit was ready, except those that were down before and did not change.
 
     Attributes:
-        id: Counts the entries of this node. ``SettingsHistory.with_good`` sets it.
+        id: Unique on this node. ``SettingsHistory`` sets it.
         digest: See ``digest_of``.
         units: The digest of each unit's specification.
         engines: By unit.
@@ -58,6 +59,16 @@ class GoodSettings(Record):
         return files
 
 
+class RecentSettings(GoodSettings):
+    """Settings that were applied, whether or not they have proved good. Their entry, if any, has the same id.
+
+    Attributes:
+        took_effect: Every unit that they changed has been ready with them.
+    """
+
+    took_effect: bool = False
+
+
 class SettingsHistory(Record):
     """The content of ``good-settings.json``.
 
@@ -70,6 +81,9 @@ class SettingsHistory(Record):
         returned_to: The entry that the last change was taken back to, until the next change; else 0.
         voters: Those that the daemon goes by.
         weights_ids: By unit, ``Loaded.weights_id`` of its last start, even if that has failed.
+        recent: The last settings that were applied, the newest last. Settings that were only reloaded are not
+            among them while a unit waits for its restart. Empty from a daemon before 0.5.
+        already_down: The units that went down under good settings, and have not been ready since.
     """
 
     settings_file: str = ""
@@ -81,9 +95,30 @@ class SettingsHistory(Record):
     returned_to: int = 0
     voters: tuple[str, ...] = ()
     weights_ids: dict[str, str] = {}  # noqa: RUF012
+    recent: tuple[RecentSettings, ...] = ()
+    already_down: tuple[str, ...] = ()
 
     def entry(self, entry_id: int) -> GoodSettings | None:
-        return next((entry for entry in self.entries if entry.id == entry_id), None)
+        """Returns the settings with this id, which are ``RecentSettings`` if they have not proved good."""
+        return next((entry for entry in (*self.entries, *self.recent) if entry.id == entry_id), None)
+
+    @property
+    def last_applied(self) -> GoodSettings | None:
+        """The settings from which the next ``apply`` changes the units."""
+        candidates = self.recent or self.entries
+        return candidates[-1] if candidates else None
+
+    @property
+    def milestones(self) -> list[GoodSettings]:
+        """The settings that a plain rollback may return to, the newest last: all whose own change has worked."""
+        recent_digests = {settings.digest for settings in self.recent}
+        milestones = [entry for entry in self.entries if entry.digest not in recent_digests]
+        for settings in self.recent:
+            if entries := [entry for entry in self.entries if entry.digest == settings.digest]:
+                milestones += entries
+            elif settings.took_effect and settings.digest not in self.bad:
+                milestones.append(settings)
+        return milestones
 
     @property
     def entry_in_force(self) -> GoodSettings | None:
@@ -95,7 +130,7 @@ class SettingsHistory(Record):
         if digest == self.in_force:
             return self
         history = self.model_copy(update={"in_force": digest, "change": self.change + 1})
-        known = history.entry_in_force
+        known = next((each for each in reversed(self.milestones) if each.digest == digest), None)
         target = self.entry(self.returned_to)
         if target is not None and target.digest == digest:
             return history
@@ -107,23 +142,57 @@ class SettingsHistory(Record):
         """After a rollback has begun."""
         return self.model_copy(update={"returned_to": entry_id})
 
+    def with_applied(self, new: RecentSettings) -> Self:
+        """After the settings in force have been applied, or their units have changed state. Known ones keep their id."""
+        last = self.recent[-1] if self.recent else None
+        if last is not None and last.digest == new.digest:
+            new = new.model_copy(update={"at_unix_seconds": last.at_unix_seconds})
+        earlier = next((settings for settings in self.recent if settings.digest == new.digest), None)
+        known = self.entry_in_force or earlier
+        took_effect = new.took_effect or (earlier is not None and earlier.took_effect)
+        new_id = known.id if known else self.last_id + 1
+        new = new.model_copy(update={"id": new_id, "took_effect": took_effect})
+        recent = [*(settings for settings in self.recent if settings is not earlier), new][-MAX_RECENT:]
+        history = self.model_copy(update={"recent": tuple(recent), "last_id": max(self.last_id, new_id)})
+        return history.within_size_limit()
+
+    def within_size_limit(self) -> Self:
+        """Drops the oldest settings until the files' contents fit. The newest entry is the last to go."""
+        entries = list(self.entries)
+        recent = list(self.recent)
+        while (
+            sum(len(copy.content) for each in (*entries, *recent) for copy in each.files) > MAX_CONTENT_BYTES
+        ):
+            if len(recent) > max(0, len(entries) - 1):
+                del recent[0]
+            else:
+                del entries[0]
+        return self.model_copy(update={"entries": tuple(entries), "recent": tuple(recent)})
+
+    def _unused_id(self, digest: str) -> int:
+        """Returns the id for a new entry: the one under which these settings were applied, unless an entry has it."""
+        used_ids = {entry.id for entry in self.entries}
+        for settings in self.recent:
+            if settings.digest == digest and settings.id not in used_ids:
+                return settings.id
+        return self.last_id + 1
+
     def with_good(self, new: GoodSettings) -> Self:
         """After every unit was ready with these settings. Those that are already known keep their id."""
         if new.digest in self.bad:
             return self
         known = next((e for e in self.entries if (e.digest, e.engines) == (new.digest, new.engines)), None)
-        new = new.model_copy(update={"id": known.id if known else self.last_id + 1})
+        new = new.model_copy(update={"id": known.id if known else self._unused_id(new.digest)})
         is_newest = known is not None and known is self.entries[-1]
         if is_newest:
             new = new.model_copy(update={"at_unix_seconds": self.entries[-1].at_unix_seconds})
         entries = [*(entry for entry in self.entries if entry is not known), new][-MAX_ENTRIES:]
-        while sum(len(copy.content) for entry in entries for copy in entry.files) > MAX_CONTENT_BYTES:
-            del entries[0]
         returned_to = self.returned_to if is_newest or new.id == self.returned_to else 0
         last_id = max(self.last_id, new.id)
-        return self.model_copy(
+        history = self.model_copy(
             update={"entries": tuple(entries), "last_id": last_id, "returned_to": returned_to}
         )
+        return history.within_size_limit()
 
     def with_verdict(self, change: int, *, is_bad: bool) -> Self:
         """After ``apply --wait`` has judged a change."""
@@ -133,21 +202,22 @@ class SettingsHistory(Record):
         if not is_bad:
             return self.model_copy(update={"bad": bad})
         entries = tuple(entry for entry in self.entries if entry.digest != self.in_force)
-        return self.model_copy(update={"bad": (*bad, self.in_force)[-MAX_BAD:], "entries": entries})
+        bad = (*bad, self.in_force)[-MAX_BAD:]
+        # These settings may have counted as good when a unit went down by them.
+        return self.model_copy(update={"bad": bad, "entries": entries, "already_down": ()})
 
     def before_last_change(
         self, main_file: Path, present: Mapping[Path, bytes | None]
     ) -> GoodSettings | None:
         """The entry that takes the last change back, given the content that the settings files have now."""
-        if returned_to := self.entry(self.returned_to):
-            return returned_to  # so a second rollback finishes the first, and goes no further
-        if not self.entries:
+        milestones = self.milestones
+        if not milestones:
             return None
-        newest = self.entries[-1]
+        newest = milestones[-1]
         if newest.digest != self.in_force:
             return newest
-        previous = self.entries[-2] if len(self.entries) > 1 else None
-        versions = [contents_of(main_file, entry.files) for entry in self.entries[-2:]]
+        previous = milestones[-2] if len(milestones) > 1 else None
+        versions = [contents_of(main_file, entry.files) for entry in milestones[-2:]]
         # A file that is back at its previous version is no new edit: a node that shares it has restored it.
         for path in {*present, *versions[-1]}:
             if all(present.get(path, "absent") != version.get(path, "absent") for version in versions):

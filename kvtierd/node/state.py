@@ -53,6 +53,7 @@ class Node:
     Attributes:
         settings_file, settings: Where the settings are, and what was last accepted.
         settings_copies: The files that ``settings`` were made from; none until this daemon has accepted any.
+        only_reloaded: The settings in force came without the restarts that ``apply`` brings.
         restarts: The queue of restart requests.
         witness: It only votes for a master; it has no plan and runs nothing.
         access: How it reaches its host and its peers.
@@ -77,6 +78,7 @@ class Node:
     witness: bool = False
     access: HostAccess = dataclasses.field(default_factory=HostAccess)
     settings_copies: tuple[FileCopy, ...] = ()
+    only_reloaded: bool = True
     plan: NodePlan | None = None
     plan_state: PlanState = PlanState.NOT_TRIED
     plan_problem: str = ""

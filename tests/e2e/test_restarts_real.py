@@ -1,5 +1,6 @@
 """The queue of restarts over real processes: operators who wait for their turn, and a pool that mends itself."""
 
+import json
 import os
 import signal
 import time
@@ -61,3 +62,23 @@ def test_a_holder_that_lives_without_its_memory_is_replaced_and_a_stopped_one_is
     assert [name for name, pid in before.items() if node.unit(name).pid != pid] == ["pool-0"]
     node.client.control_unit("pool-0", "ACTION_STOP", 30.0)
     until(node, lambda: any("kvtierctl start kvtier-pool-0" in text for text in node.status().problems))
+
+
+def test_apply_takes_back_its_own_change_while_another_engine_is_down(node):
+    def apply(*options):
+        done = node.kvtierctl("apply", "--wait", "--window", "0", "--json", *options)
+        return json.loads(done.stdout)
+
+    broken = {"env": {"PYTHONHOME": "/nonexistent"}}
+    node.configure({"engine": {"down": broken | {"plugin": "refengine", "model": "other"}}})
+    assert apply()["verdict"] == "bad"
+    node.configure({"engine": {"added": {"plugin": "refengine"}}})
+    assert apply()["verdict"] == "ready"
+    accepted = node.settings.read_text()
+    added_pid = node.pid("engine-added")
+
+    node.configure({"engine": {"ref": broken}})
+    report = apply("--rollback")
+    assert report["verdict"] == "bad", report["why"]
+    assert report["rollback"].get("verdict") == "ready", report["rollback"]
+    assert (node.settings.read_text(), node.pid("engine-added")) == (accepted, added_pid)

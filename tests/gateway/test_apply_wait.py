@@ -66,3 +66,20 @@ def test_changes_of_the_engine_and_of_the_gateway(capsys):
         finally:
             stop.set()
             client.join()
+
+
+@pytest.mark.real
+@pytest.mark.timeout(300)
+def test_a_gateway_that_fails_to_restart_or_is_left_to_nobody_is_taken_back_before_the_timeout():
+    with GatewayNode(engine=ENGINE, count=1) as node:
+        good = node.settings.read_text()
+        missing_key = {"api_key_file": str(node.directory / "missing.key")}
+        for gateway, why in [(missing_key, "keeps its old settings"), ({"nodes": ["other"]}, "was removed")]:
+            node.configure({"gateway": gateway})
+            done = node.kvtierctl(
+                "apply", "--wait", "--rollback", "--window", "0", "--timeout", "90", "--json"
+            )
+            report = json.loads(done.stdout)
+            assert (report["verdict"], why in report["why"]) == ("bad", True), report
+            assert report["rollback"]["verdict"] in {"ready", "unchanged"}, report
+            assert node.settings.read_text() == good

@@ -16,7 +16,7 @@ from kvtierd.cli.rollback.restore import file_changes, restore
 from kvtierd.cli.rollback.store import BY_HAND, HistoryStore
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import DaemonUnreachableError, KvtierError, SettingsError
-from kvtierd.node.good_settings import GoodSettings
+from kvtierd.node.good_settings import GoodSettings, RecentSettings
 from kvtierd.settings import check_settings
 from kvtierd.settings.copies import load_copies, present_contents
 from kvtierd.settings.difference import difference_lines, differences
@@ -35,6 +35,7 @@ class Rollback:
 
     def __init__(self, store: HistoryStore, *, to: int | None = None, last_good: bool = False) -> None:
         self._store = store
+        self._is_chosen_by_id = to is not None
         self._entry = entry = _choose(store, to, last_good=last_good)
         self.leftovers = changed_engines(store.history, entry)
         try:
@@ -75,7 +76,8 @@ class Rollback:
 
     def announcement(self, cost: list[str]) -> list[str]:
         """What will change, followed by ``cost``. A difference that the latter names is not repeated."""
-        which = f"the settings {self._entry.id}, which proved good on {_date(self._entry)}"
+        when = "were applied" if isinstance(self._entry, RecentSettings) else "proved good"
+        which = f"the settings {self._entry.id}, which {when} on {_date(self._entry)}"
         leftovers = [f"not taken back: {sentence}" for sentence in self.leftovers]
         if not self.changes_settings:
             return [f"this node already has {which}", OTHERS, *cost, *leftovers]
@@ -88,7 +90,21 @@ class Rollback:
         for line in difference_lines(self._differences or ()):
             if not any(row.endswith(line) for row in cost):
                 lines.append(f"  {'in the files':<18}{line}")
+        if skipped := self._skipped_settings():
+            lines.append(
+                f"  this also takes back the change of {_date(skipped)}; to keep it: kvtierctl rollback --to {skipped.id}"
+            )
         return lines + cost + leftovers
+
+    def _skipped_settings(self) -> GoodSettings | None:
+        """The newest settings that came between the chosen ones and those in force, and whose own change has worked."""
+        history = self._store.history
+        for settings in reversed(history.milestones):
+            if settings.digest == self._entry.digest:
+                return None
+            if settings.digest != history.in_force and not self._is_chosen_by_id:
+                return settings
+        return None
 
     def restore_files(self) -> list[str]:
         """Returns lines that say where the replaced files are."""
@@ -147,12 +163,14 @@ def _choose(store: HistoryStore, to: int | None, *, last_good: bool) -> GoodSett
             return entry
         raise SettingsError(f"no settings with the id {to} are kept", hint=OTHERS, code="rollback.no-such-id")
     why = "settings are kept once every unit has been ready with them, unless their verdict was bad"
-    if history.entries:
-        newest = history.entries[-1]
-        if last_good:
-            return newest
+    if last_good and history.entries:
+        return history.entries[-1]
+    if not last_good and (returned_to := history.entry(history.returned_to)):
+        return returned_to  # so a second rollback finishes the first, and goes no further
+    if not last_good and (milestones := history.milestones):
+        newest = milestones[-1]
         entry = history.before_last_change(store.main_file, present_contents(store.main_file))
-        if entry is not None and (history.returned_to or is_moved_back(newest, entry)):
+        if entry is not None and is_moved_back(newest, entry):
             return entry
         # If the last change was to weights or an image, the change of settings before it is not the one to take back.
         if changed_engines(history, newest):

@@ -44,6 +44,10 @@ class HistoryStore:
                 code="rollback.other-file",
             )
 
+    def change_in_force(self) -> int:
+        """Returns the number of the change in force now, which may be newer than ``history``."""
+        return self.client.save_history().change if self.client is not None else self.history.change
+
     def begin_return(self, entry_id: int) -> None:
         """Records where a rollback goes, so that the next one goes there too if this one is interrupted."""
         if self.client is not None:

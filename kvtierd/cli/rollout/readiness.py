@@ -19,7 +19,8 @@ def changed_units(change: pb.ReloadReply) -> set[str]:
 def watched_units(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> list[pb.Unit]:
     """The units that must be ready: not stopped ones, nor those that were unhealthy before a change of others."""
     changed = changed_units(change)
-    unhealthy = {u.id for u in before.units if u.state != "ready"} - changed if changed else set()
+    is_about_others = bool(changed or change.removed_units)
+    unhealthy = {u.id for u in before.units if u.state != "ready"} - changed if is_about_others else set()
     return [u for u in now.units if u.state != "stopped" and u.id not in unhealthy]
 
 
@@ -41,6 +42,10 @@ def check_units(
         keeps_crashing = unit.state == "backoff" and unit.restarts - old.restarts >= MAX_STARTS
         if gave_up or keeps_crashing:
             return RolloutCheck("units", RolloutResult.FAIL, f"{unit.id} does not start: {unit.reason}")
+        if _has_failed_in_place(unit, now):
+            return RolloutCheck(
+                "units", RolloutResult.FAIL, f"{unit.id} keeps its old settings: {unit.reason}"
+            )
         # A gateway is replaced in place and keeps its pid.
         old_process = unit.id in change.stale_units and unit.pid == old.pid and unit.kind != "gateway"
         if unit.state != "ready":
@@ -52,6 +57,12 @@ def check_units(
     if waiting:
         return RolloutCheck("units", RolloutResult.UNKNOWN, "; ".join(waiting))
     return RolloutCheck("units", RolloutResult.PASS, f"{len(units)} ready")
+
+
+def _has_failed_in_place(unit: pb.Unit, now: pb.StatusReply) -> bool:
+    """Whether a gateway's restart has ended while its old server goes on. Nothing tries that restart again."""
+    is_old_server = unit.kind == "gateway" and unit.state == "degraded" and unit.stale
+    return is_old_server and unit.id not in now.pending_restarts
 
 
 def halted(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> RolloutCheck | None:
@@ -77,6 +88,14 @@ def check_routing(engines: set[str], now: pb.StatusReply) -> RolloutCheck:
     if missing:
         return RolloutCheck("gateway", RolloutResult.UNKNOWN, "; ".join(missing))
     return RolloutCheck("gateway", RolloutResult.PASS, f"routes to {', '.join(sorted(engines))}")
+
+
+def has_lost_gateway(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> bool:
+    """Whether the change has removed this node's gateway, and no other gateway lists one of this node's engines."""
+    was_removed = any(unit.kind == "gateway" and unit.id in change.removed_units for unit in before.units)
+    is_replaced = any(unit.kind == "gateway" and unit.id not in change.removed_units for unit in now.units)
+    is_listed = any(w.node == now.node and w.state in {"in", "joining"} for w in now.gateway.workers)
+    return was_removed and not is_replaced and not is_listed
 
 
 def crashed(ready: list[pb.Unit], now: pb.StatusReply) -> RolloutCheck | None:

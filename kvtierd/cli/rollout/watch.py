@@ -16,6 +16,7 @@ from kvtierd.cli.rollout.readiness import (
     check_units,
     crashed,
     halted,
+    has_lost_gateway,
     watched_units,
 )
 from kvtierd.cli.rollout.verdict import (
@@ -44,6 +45,7 @@ from kvtierd.plugins import load_plugins
 POLL_SECONDS = 0.5
 SCRAPE_SECONDS = 10.0
 DAEMON_RESTART_SECONDS = 30.0
+OTHER_GATEWAY_SECONDS = 20.0  # for a gateway that is being started on another node, in place of this node's
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -53,7 +55,7 @@ class _Scrape:
 
 
 class RolloutWatch:
-    """One change of one node: call ``apply``, then ``wait``. ``say`` receives progress messages."""
+    """One change of one node: call ``measure_baseline``, ``apply`` and ``wait``. ``say`` receives progress messages."""
 
     def __init__(self, client: ControlClient, limits: Thresholds, say: Callable[[str], None]) -> None:
         self._client = client
@@ -66,8 +68,8 @@ class RolloutWatch:
         self._baseline: dict[str, WindowTraffic] = {}
         self._gateway_baseline = WindowTraffic()
 
-    def apply(self) -> pb.ReloadReply:
-        """Measures the traffic, if there is something to compare later, and applies the settings."""
+    def measure_baseline(self) -> None:
+        """Measures the traffic before the change, if there is something to compare later."""
         serving = any(u.kind in {"engine", "gateway"} and u.pid for u in self._before.units)
         plan = self._plan_if_changing() if self._limits.window_seconds and serving else None
         if plan is not None:
@@ -79,6 +81,9 @@ class RolloutWatch:
             self._gateway_baseline = gateway_traffic(first.gateway, last.gateway)
             # Taken again, so that what happened to units during the measurement is not blamed on the change.
             self._before = self._status()
+
+    def apply(self) -> pb.ReloadReply:
+        """Applies the settings."""
         self._change = self._client.reload(restart_changed=True)
         return self._change
 
@@ -116,6 +121,7 @@ class RolloutWatch:
         """Polls until the checks are decided, or a restart is halted. Any other UNKNOWN becomes FAIL at the timeout."""
         deadline = time.monotonic() + self._limits.timeout_seconds
         workers = set(plan.gateway.workers if plan.gateway else ())
+        without_gateway_since: float | None = None
         while True:
             status = self._status()
             checks = [check_units(self._before, self._change, status, [u.id for u in plan.units])]
@@ -127,6 +133,13 @@ class RolloutWatch:
                 return status, checks
             if not_tried := halted(self._before, self._change, status):
                 return status, [not_tried]
+            if last.name != "gateway" or not has_lost_gateway(self._before, self._change, status):
+                without_gateway_since = None
+            elif without_gateway_since is None:
+                without_gateway_since = time.monotonic()
+            elif time.monotonic() - without_gateway_since >= OTHER_GATEWAY_SECONDS:
+                detail = f"this node's gateway was removed, and no other has taken over: {last.detail}"
+                return status, [*checks[:-1], RolloutCheck(last.name, RolloutResult.FAIL, detail)]
             if time.monotonic() >= deadline:
                 detail = f"after {self._limits.timeout_seconds:g} s, {last.detail}"
                 return status, [*checks[:-1], RolloutCheck(last.name, RolloutResult.FAIL, detail)]

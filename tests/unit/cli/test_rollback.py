@@ -7,6 +7,7 @@ import os
 import stat
 import tempfile
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from structlog.testing import capture_logs
@@ -16,13 +17,23 @@ from kvtierd.changes.history import ChangeHistory
 from kvtierd.changes.revision import Contents, EngineRevision
 from kvtierd.cli import main
 from kvtierd.cli.rollback import leftovers
+from kvtierd.cli.rollout.verdict import RolloutVerdict
+from kvtierd.cli.rollout.watch import RolloutWatch
 from kvtierd.control.handlers import handlers_of
 from kvtierd.control.server import ControlServer
+from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.history_keeper import HistoryKeeper
 from kvtierd.daemon.verbs.history import HistoryVerbs
 from kvtierd.errors import SettingsError
 from kvtierd.node import host_plan
-from kvtierd.node.good_settings import MAX_ENTRIES, GoodSettings, Loaded, SettingsHistory
+from kvtierd.node.good_settings import (
+    MAX_CONTENT_BYTES,
+    MAX_ENTRIES,
+    GoodSettings,
+    Loaded,
+    RecentSettings,
+    SettingsHistory,
+)
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy
 from tests.support.node_lab import change_plan, make_applier, unit_spec
@@ -30,6 +41,8 @@ from tests.unit.node.apply_lab import emulated_node, write_settings
 
 META = "kvtier-meta-main"
 RESTARTS_META = "[meta]\nmetrics_port = 18765\n"
+HOLDER = "kvtier-pool-0"
+RESTARTS_HOLDER = '[meta.local_conf]\n"ock.mmc.client.timeout.seconds" = "31"\n'
 ENGINE = "kvtier-engine-a"
 
 
@@ -48,7 +61,8 @@ class Lab:
         self.applier = make_applier(node)
         self.keeper = HistoryKeeper(node, self.changes)
         handlers = handlers_of(HistoryVerbs(node, self.keeper, self.applier)) | {
-            "Reload": self.applier.reload
+            "Reload": self.applier.reload,
+            "Status": pb.StatusReply,
         }
         self.server = ControlServer(handlers, node.runtime / "kvtierd.sock")
 
@@ -66,10 +80,10 @@ class Lab:
         self.keeper.round()
         await self.keeper.job.wait()
 
-    async def text(self, *options):
+    async def text(self, *options, verb="rollback"):
         def run():
             with pytest.raises(SystemExit) as ended:
-                main(["rollback", "--settings", str(self.file), *options])
+                main([verb, "--settings", str(self.file), *options])
             return ended.value.code
 
         self.capsys.readouterr()
@@ -80,6 +94,30 @@ class Lab:
         ended, output = await self.text("--json", *options)
         assert ended == code, output
         return json.loads(output)
+
+    async def apply_with_holder_down(self, high=None):
+        """The holder is down before and after, and the other units get ready."""
+        if high:
+            write_settings(self.file, high=high)
+        await self.applier.reload(True)
+        self.node.supervisor.run(self.node.plan.units)
+        self.node.supervisor.change(HOLDER, state="failed")
+        await self.round(restart=False)
+
+    async def apply_bad(self, meanwhile=None):
+        """Runs apply --wait --rollback to a bad verdict, and returns what it says of the rollback."""
+        loop = asyncio.get_running_loop()
+        verdicts = [RolloutVerdict.READY, RolloutVerdict.BAD]
+
+        def wait(_watch):
+            if meanwhile is not None and verdicts[-1] == RolloutVerdict.BAD:
+                asyncio.run_coroutine_threadsafe(meanwhile(), loop).result()
+            return verdicts.pop(), []
+
+        with mock.patch.object(RolloutWatch, "wait", wait):
+            code, output = await self.text("--wait", "--rollback", "--window", "0", "--json", verb="apply")
+        assert code == 1, output
+        return json.loads(output)["rollback"]
 
     async def refusal(self, *options, code=1):
         before = (self.files(), self.high)
@@ -227,10 +265,131 @@ async def test_a_bad_verdict_lasts_until_a_good_one(lab):
     await lab.apply()
     assert lab.ids == [1]
     await verbs.report_verdict(change, bad=False)
-    assert lab.ids == [1, 3]
+    assert lab.ids == [1, 2]
     await lab.apply(90)
     await verbs.report_verdict(change, bad=True)  # it comes late, and is not about these
-    assert lab.ids == [3, 1]
+    assert lab.ids == [2, 1]
+
+
+async def holder_fails_by_a_change(lab):
+    """After this no settings prove good, although later changes do not touch the holder."""
+    lab.drop_in.write_text(RESTARTS_HOLDER)
+    await lab.apply_with_holder_down()
+
+
+async def test_a_unit_that_was_down_before_keeps_no_settings_from_proving_good(lab):
+    await lab.apply_with_holder_down()
+    await lab.apply_with_holder_down(80)
+    await lab.apply(70, proves=False)
+    await lab.rollback("--last-good")
+    assert lab.high == 80
+
+
+async def test_a_unit_that_went_down_by_a_change_is_no_excuse_at_the_next_one(lab):
+    await lab.apply_with_holder_down(80)
+    await lab.apply_with_holder_down(70)
+    await lab.rollback("--last-good")
+    assert lab.high == 90
+
+
+async def test_a_unit_that_was_down_before_must_prove_its_own_change(lab):
+    await lab.apply_with_holder_down()
+    await holder_fails_by_a_change(lab)
+    assert lab.ids == [1]
+
+
+async def test_apply_takes_back_its_own_change_to_settings_that_never_proved_good(lab):
+    await holder_fails_by_a_change(lab)
+    before = lab.files()
+    write_settings(lab.file, high=70)
+    assert (await lab.apply_bad())["changed"]
+    assert (before.items() <= lab.files().items(), lab.high, lab.ids) == (True, 90, [1])
+    assert not (await lab.rollback())["changed"], "a second rollback goes no further"
+
+
+async def test_a_plain_rollback_keeps_an_earlier_change_that_worked_and_last_good_names_it(lab):
+    await holder_fails_by_a_change(lab)
+    await lab.apply_with_holder_down(80)
+    await lab.apply(70, proves=False)
+    lab.node.supervisor.change(HOLDER, state="failed")
+    kept_id = (await lab.rollback("--dry-run"))["to"]
+    assert f"to keep it: kvtierctl rollback --to {kept_id}" in (await lab.text("--last-good", "--dry-run"))[1]
+    await lab.rollback()
+    assert (lab.high, lab.drop_in.exists()) == (80, True)
+
+
+async def test_a_plain_rollback_passes_a_failed_attempt_to_mend_a_change(lab):
+    for drop_in in (RESTARTS_META, RESTARTS_META.replace("5", "6")):
+        lab.drop_in.write_text(drop_in)
+        await lab.apply(proves=False)
+    assert (await lab.rollback())["to"] == 1
+
+
+@pytest.mark.parametrize("edits_again", [False, True])
+async def test_apply_takes_back_a_reload_whose_restarts_it_brings(lab, edits_again):
+    await holder_fails_by_a_change(lab)
+    before = lab.files()
+    lab.drop_in.write_text(RESTARTS_HOLDER.replace("31", "32"))
+    await lab.applier.reload(False)
+    await lab.round(restart=False)
+    if edits_again:
+        write_settings(lab.file, high=70)
+    await lab.apply_bad()
+    assert before.items() <= lab.files().items()
+
+
+async def test_apply_keeps_a_reload_that_needed_no_restart(lab):
+    await holder_fails_by_a_change(lab)
+    lab.drop_in.write_text(RESTARTS_HOLDER + '[observe]\ninterval = "7s"\n')
+    await lab.applier.reload(False)
+    write_settings(lab.file, high=70)
+    await lab.apply_bad()
+    assert (lab.high, lab.node.settings.observe.interval) == (90, 7)
+
+
+async def test_apply_takes_nothing_back_once_somebody_has_applied_other_settings(lab):
+    write_settings(lab.file, high=80)
+    report = await lab.apply_bad(meanwhile=lambda: lab.apply(70, proves=False))
+    assert (report["error"]["code"], lab.high) == ("rollback.superseded", 70)
+    assert "evict_high = 70" in lab.file.read_text()
+
+
+async def test_apply_takes_nothing_back_if_other_settings_come_while_it_plans_the_way_back(lab, monkeypatch):
+    preview = lab.applier.preview
+
+    async def preview_and_apply(copies):
+        await lab.apply(70, proves=False)
+        return await preview(copies)
+
+    monkeypatch.setattr(lab.applier, "preview", preview_and_apply)
+    write_settings(lab.file, high=80)
+    assert ((await lab.apply_bad())["error"]["code"], lab.high) == ("rollback.superseded", 70)
+
+
+async def test_apply_does_not_take_the_next_change_for_its_own(lab, monkeypatch):
+    """The other apply comes before this one has asked for the number of its change."""
+    add_halted_restarts = lab.applier._add_halted_restarts
+
+    async def apply_other(*_):
+        monkeypatch.setattr(lab.applier, "_add_halted_restarts", add_halted_restarts)
+        await lab.apply(70, proves=False)
+
+    monkeypatch.setattr(lab.applier, "_add_halted_restarts", apply_other)
+    write_settings(lab.file, high=80)
+    assert ((await lab.apply_bad())["error"]["code"], lab.high) == ("rollback.superseded", 70)
+
+
+async def test_an_apply_that_changes_nothing_takes_nothing_back(lab):
+    await lab.apply(80, proves=False)
+    assert ((await lab.apply_bad())["error"]["code"], lab.high) == ("rollback.no-own-change", 80)
+
+
+async def test_under_an_older_daemon_apply_returns_to_the_last_good_settings(lab, monkeypatch):
+    monkeypatch.setattr(SettingsHistory, "with_applied", lambda history, _: history)
+    lab.keeper.history = lab.keeper.history.model_copy(update={"recent": ()})
+    await lab.apply(80, proves=False)
+    write_settings(lab.file, high=70)
+    assert ((await lab.apply_bad())["to"], lab.high) == (1, 90)
 
 
 async def test_no_earlier_settings(lab):
@@ -408,3 +567,13 @@ def test_only_the_last_entries_are_kept():
     for number in range(MAX_ENTRIES + 2):
         history = history.with_good(entry(str(number)))
     assert [kept.id for kept in history.entries] == list(range(3, MAX_ENTRIES + 3))
+
+
+def test_large_settings_displace_all_but_the_newest_good_ones():
+    copy = FileCopy.model_construct(
+        drop_in="", content=bytes(MAX_CONTENT_BYTES // 3), mode=0o600, uid=0, gid=0
+    )
+    history = SettingsHistory().with_good(GoodSettings(at_unix_seconds=0, digest="good", files=(copy,)))
+    for digest in "abc":
+        history = history.with_applied(RecentSettings(at_unix_seconds=0, digest=digest, files=(copy,)))
+    assert [kept.digest for kept in (*history.entries, *history.recent)] == ["good", "b", "c"]

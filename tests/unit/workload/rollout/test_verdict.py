@@ -21,7 +21,7 @@ from kvtierd.cli.rollout.verdict import (
 from kvtierd.cli.rollout.watch import RolloutWatch
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.engine import EngineObservation
-from kvtierd.plan.gateway import GatewayObservation
+from kvtierd.plan.gateway import GatewayObservation, GatewayPlan, Worker
 from kvtierd.plan.model import NodePlan
 from kvtierd.plugins import load_plugins
 
@@ -150,6 +150,14 @@ def status(**unit):
         (status(pid=2), "pass"),
         (status(kind="gateway"), "pass"),
         (pb.StatusReply(units=status(kind="gateway").units, pending_restarts=["e"]), "unknown"),
+        (status(kind="gateway", state="degraded", stale=True), "fail"),
+        (status(kind="gateway", state="degraded"), "unknown"),
+        (
+            pb.StatusReply(
+                units=status(kind="gateway", state="degraded", stale=True).units, pending_restarts=["e"]
+            ),
+            "unknown",
+        ),
         (status(pid=2, stale=True), "unknown"),
         (status(pid=2, state="degraded"), "unknown"),
         (status(state="backoff", restarts=2), "unknown"),
@@ -189,6 +197,31 @@ def test_a_unit_that_had_failed_before():
     assert check_units(failed, pb.ReloadReply(), failed).result == "fail"
     now = pb.StatusReply(units=[*failed.units, *status(id="new").units])
     assert check_units(failed, pb.ReloadReply(new_units=["new"]), now).result == "pass"
+    assert check_units(now, pb.ReloadReply(removed_units=["new"]), failed).result == "pass"
+
+
+@pytest.mark.parametrize(
+    ("removed", "state", "expected"),
+    [(["g"], "out", "bad"), (["g"], "joining", "ready"), ([], "out", "ready")],
+)
+def test_only_a_removed_gateway_that_nobody_replaces_ends_the_wait(monkeypatch, removed, state, expected):
+    monkeypatch.setattr("kvtierd.cli.rollout.watch.OTHER_GATEWAY_SECONDS", 0)
+    monkeypatch.setattr("kvtierd.cli.rollout.watch.POLL_SECONDS", 0)
+    before, waiting, routed = status(), status(), status()
+    before.units.add(id="g", kind="gateway", state="ready")
+    waiting.gateway.workers.add(node="a", unit="e", state=state, reason="no gateway runs on b")
+    routed.gateway.workers.add(node="a", unit="e", state="in")
+    gateway = GatewayPlan(driver="smg", nodes=("b",), workers={"e": Worker(id="a/e", url="http://e.invalid")})
+    client = mock.Mock()
+    client.status.side_effect = [before, *[waiting] * 5, routed]
+    client.reload.return_value = pb.ReloadReply(removed_units=removed, changed_files=["workers"])
+    client.get_plan().plan_json = NodePlan(
+        node="a", master="a", series="emulated", gateway=gateway
+    ).model_dump_json()
+    watch = RolloutWatch(client, dataclasses.replace(LIMITS, window_seconds=0), print)
+    watch.apply()
+    verdict, checks = watch.wait()
+    assert (verdict, "no gateway runs on b" in checks[-1].detail) == (expected, expected == "bad")
 
 
 @pytest.mark.parametrize(
