@@ -12,6 +12,7 @@ SUITE_OF_PATH = {
     "tests/endurance/": "unit",  # the tests of its verdicts; the long run itself is a program
     "plugins/": "unit",
     "tests/sim/": "slow",
+    "tests/rollouts/": "slow",
     "tests/e2e/": "e2e",
     "tests/cluster/": "cluster",
     "tests/etcd/": "cluster",

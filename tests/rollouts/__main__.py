@@ -7,6 +7,7 @@ import collections
 import itertools
 import os
 import random
+import signal
 import sys
 import textwrap
 import time
@@ -44,30 +45,31 @@ def main():
     from tests.rollouts.runner import run_scripts, shrink
     from tests.rollouts.scripts import Script, draw_script
 
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the runs' processes and files go too
     if arguments.script:
-        scripts = [Script.parse(file.read_text()) for file in arguments.script]
+        scripts = [Script.parse(file.read_text(), file.stem) for file in arguments.script]
     else:
         scripts = map(draw_script, choose_seeds(arguments))
-    seeds_by_violation = collections.defaultdict(list)
+    runs_by_violation = collections.defaultdict(list)
     cpu_seconds = []
     for outcome in run_scripts(scripts, arguments.processes):
         cpu_seconds.append(outcome.cpu_seconds)
         for name in outcome.violations:
-            seeds_by_violation[name].append(outcome.script.seed)
+            runs_by_violation[name].append(outcome.script.name)
         report(
             shrink(outcome) if arguments.shrink and outcome.violations else outcome, verbose=arguments.verbose
         )
     print(f"{len(cpu_seconds)} runs, {sum(cpu_seconds) / len(cpu_seconds):.1f} s of CPU each")
-    for name, seeds in sorted(seeds_by_violation.items()):
-        print(f"{name}: broken in {len(seeds)}, with the seeds {' '.join(map(str, seeds))}")
-    sys.exit(1 if seeds_by_violation else 0)
+    for name, runs in sorted(runs_by_violation.items()):
+        print(f"{name}: broken in {len(runs)}, namely {', '.join(runs)}")
+    sys.exit(1 if runs_by_violation else 0)
 
 
 def report(outcome, *, verbose):
     if verbose:
         print("\n".join(outcome.trace_lines))
     for name, text in outcome.violations.items():
-        print(f"seed {outcome.script.seed} breaks {name}: {text}")
+        print(f"{outcome.script.name} breaks {name}: {text}")
     if outcome.violations:
         print(textwrap.indent(str(outcome.script), "    "), flush=True)
 

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import gc
+import itertools
 import multiprocessing
+import multiprocessing.connection
 import os
 import shutil
+import signal
 import tempfile
 import time
 import traceback
@@ -31,15 +34,24 @@ class Outcome:
 
 
 def run_scripts(scripts, processes=1):
-    """Yields the outcomes in order. ``scripts`` is read only as far as there are free processes."""
+    """Yields each outcome as its run ends. ``scripts`` is read only as far as there are free processes."""
     gc.freeze()
-    children = []
-    for script in scripts:
-        children.append(_Child(script))
-        if len(children) == processes:
-            yield children.pop(0).outcome()
-    for child in children:
-        yield child.outcome()
+    scripts = iter(scripts)
+    children = {}
+    try:
+        while True:
+            for script in itertools.islice(scripts, processes - len(children)):
+                child = _Child(script)
+                children[child.receiver] = child
+            if not children:
+                return
+            receiver = multiprocessing.connection.wait(children)[0]
+            outcome = receiver.recv()
+            children.pop(receiver).close()
+            yield outcome
+    finally:
+        for child in children.values():
+            child.close()
 
 
 class _Child:
@@ -47,21 +59,19 @@ class _Child:
         parent = MEMORY_DIRECTORY if os.access(MEMORY_DIRECTORY, os.W_OK) else None
         self._directory = Path(tempfile.mkdtemp(prefix="rollouts-", dir=parent))
         context = multiprocessing.get_context("fork")
-        self._receiver, sender = context.Pipe(duplex=False)
-        self._process = context.Process(target=_run, args=(script, self._directory, sender), daemon=True)
+        self.receiver, sender = context.Pipe(duplex=False)
+        self._process = context.Process(target=_run, args=(script, self._directory, sender))
         self._process.start()
         sender.close()
 
-    def outcome(self):
-        try:
-            return self._receiver.recv()
-        finally:
-            self._process.kill()
-            self._process.join()
-            shutil.rmtree(self._directory)
+    def close(self):
+        self._process.kill()
+        self._process.join()
+        shutil.rmtree(self._directory)
 
 
 def _run(script, directory, sender):
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
     gc.set_threshold(200_000)
     world = World(script.layout, script.seed, directory)
     world.judge = Judge(world)

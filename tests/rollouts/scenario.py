@@ -11,6 +11,7 @@ from tests.rollouts.world.runs import is_bad
 
 BASE_LIMIT_SECONDS = 180.0
 LIMIT_SECONDS_PER_UNIT = 30.0
+STILL_SECONDS = 150.0  # without any start of a unit; longer than an engine waits for the pool
 LAST_VALUE = "last"
 
 
@@ -65,16 +66,20 @@ async def _make_good_change(world, steps):
 async def _finishes(world, steps, what):
     """Waits until the daemons have had nothing left to do for a moment. Reports invariant 4 if they do not get there."""
     limit_seconds = BASE_LIMIT_SECONDS + LIMIT_SECONDS_PER_UNIT * len(slots_of(world))
-    deadline_seconds = world.now_seconds + limit_seconds
-    busy_seconds = world.now_seconds
+    began_seconds = busy_seconds = world.now_seconds
     while world.now_seconds - busy_seconds < NOTICE_SECONDS:
         await asyncio.sleep(1)
         work = unfinished_work(world)
-        if work:
-            busy_seconds = world.now_seconds
-        if work and busy_seconds > deadline_seconds:
+        if not work:
+            continue
+        busy_seconds = world.now_seconds
+        starts_seconds = [
+            run.started_seconds for host in members_of(world) for run in host.backend.runs.values()
+        ]
+        is_stuck = busy_seconds - max([began_seconds, *starts_seconds]) > STILL_SECONDS
+        if is_stuck or busy_seconds - began_seconds > limit_seconds:
             await _trace_status(world, steps)
-            world.violate("4", f"{limit_seconds:g} s after {what}: {'; '.join(work)}")
+            world.violate("4", f"{busy_seconds - began_seconds:.0f} s after {what}: {'; '.join(work)}")
             return False
     return True
 

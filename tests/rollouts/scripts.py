@@ -24,15 +24,16 @@ class Script:
 
     layout: Layout
     steps: tuple[str, ...]
-    seed: int = 0
+    seed: int
+    name: str
 
     @classmethod
-    def parse(cls, text):
+    def parse(cls, text, name):
         """Reads one step a line. The lines ``layout ...`` and ``seed N`` may be anywhere, and ``#`` begins a comment."""
         lines = [line.partition("#")[0].split() for line in text.splitlines()]
         headers = {words[0]: words[1:] for words in lines if words and words[0] in {"layout", "seed"}}
         steps = tuple(" ".join(words) for words in lines if words and words[0] not in headers)
-        return cls(Layout.parse(headers.get("layout", ())), steps, int(headers.get("seed", "0")[0]))
+        return cls(Layout.parse(headers.get("layout", ())), steps, int(headers.get("seed", "0")[0]), name)
 
     def __str__(self):
         return "\n".join([f"layout {self.layout}", f"seed {self.seed}", *self.steps])
@@ -47,7 +48,7 @@ def draw_script(seed):
         steps += drawer.draw(number)
         if pause_seconds := rng.choice(PAUSES_SECONDS):
             steps.append(f"wait {pause_seconds}")
-    return Script(layout, tuple(steps), seed)
+    return Script(layout, tuple(steps), seed, f"seed {seed}")
 
 
 def _draw_layout(rng):

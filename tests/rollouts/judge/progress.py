@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from tests.rollouts.world.runs import is_bad
+from tests.rollouts.world.runs import is_bad, service_of
 
 
 def unfinished_work(world):
     """Returns a sentence for each thing that the daemons must still do by themselves."""
-    if _is_blocked(world, "pool", "P") or _is_blocked(world, "meta", "P"):
+    if _is_blocked(world, "pool", "P"):
         return []  # engines may wait for the pool
     work = []
     blocked_models = {model for model in "mnw" if _is_blocked(world, model, "XYWC")}
     for host, slot in slots_of(world):
-        if slot[0] not in blocked_models or slot not in host.settings.names:
+        if service_of(slot) not in blocked_models:
             work.append(_why_unfinished(world, host, slot))
     if not blocked_models:
         work += _unfinished_healing(world)
@@ -36,7 +36,7 @@ def members_of(world):
 def _is_blocked(world, service, keys):
     """Whether a halt, a dead card or the operator's stop may stand in the way of the service's restarts."""
     for host, slot in slots_of(world):
-        if service != (slot[0] if slot in host.settings.names else slot):
+        if service != service_of(slot):
             continue
         values = {key: host.settings.values[key] for key in keys}
         run = host.backend.last_runs.get(slot)

@@ -14,6 +14,13 @@ def is_bad(value):
     return value.startswith("bad")
 
 
+def service_of(slot):
+    """Returns an engine's model, "pool" for the MetaService and the holders, or the kind of any other unit."""
+    if slot in {"endpoint", "gateway"}:
+        return slot
+    return "pool" if slot in {"pool", "meta"} else slot[0]
+
+
 def option_of(spec, name):
     return spec.argv[spec.argv.index(name) + 1] if name in spec.argv else ""
 
@@ -57,8 +64,7 @@ class Run:
 
     @property
     def service(self):
-        """An engine's model, or the kind of any other unit."""
-        return self.slot[0] if self.kind == "engine" else self.kind
+        return service_of(self.slot)
 
     @property
     def hosts(self):
