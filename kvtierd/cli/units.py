@@ -76,19 +76,25 @@ def restart(
     settings: SettingsOption = None,
     socket: SocketOption = None,
     wait: WaitOption = 60.0,
-    force: Annotated[
-        bool, typer.Option("--force", help="Do not wait for the other engines of its group.")
+    now: Annotated[
+        bool, typer.Option("--now", help="Do not wait for other units. A halted change is left out.")
     ] = False,
+    ignore_halt: Annotated[
+        bool, typer.Option("--ignore-halt", help="Bring the unit's change even if that has failed before.")
+    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Both --now and --ignore-halt.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Restart units in the order given. An engine waits until its group can do without it.
+    """Restart units in the order given. An engine waits until no other of its model and role restarts.
 
     If a unit is not ready within --wait, the remaining ones are not restarted.
 
     JSON: as start.
     """
+    # A daemon before 0.5.0 knows only ``force``.
+    options = {"now": now, "ignore_halt": ignore_halt, "force": force or (now and ignore_halt)}
     if not more:
-        _control("restart", unit, settings, socket, wait, as_json, force=force)
+        _control("restart", unit, settings, socket, wait, as_json, **options)
         return
     units = []
     with connect(settings, socket) as client:
@@ -96,7 +102,7 @@ def restart(
         try:
             while remaining:
                 # Taken off before the call, so that the warning below names only units that were never tried.
-                reply = client.control_unit(remaining.pop(0), "ACTION_RESTART", wait, force=force)
+                reply = client.control_unit(remaining.pop(0), "ACTION_RESTART", wait, **options)
                 units.append(reply.unit)
                 final_warnings.update(filter(None, [reply.note]))
                 if wait > 0 and units[-1].state != "ready":
@@ -258,12 +264,11 @@ def _control(
     socket: Path | None,
     wait: float,
     as_json: bool,
-    *,
-    force: bool = False,
+    **options: bool,
 ) -> None:
     with connect(settings, socket) as client:
         _planned_status(client, wait)  # waits until the daemon knows its units
-        reply = client.control_unit(unit, f"ACTION_{action.upper()}", wait, force=force)
+        reply = client.control_unit(unit, f"ACTION_{action.upper()}", wait, **options)
     answer = reply.unit
     final_warnings.update(filter(None, [reply.note]))
     if as_json:

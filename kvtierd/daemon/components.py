@@ -34,8 +34,8 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             topic=Topic.WRONG_BLOCKS,
             problems=parts.healer.problems,
         ),
-        # Limits how long an engine that starts waits for the pool.
-        Component(name="pool-wait", step=wanted.update, is_safeguard=True),
+        # Limits how long an engine that starts waits for the pool, and keeps a renamed one until its turn.
+        Component(name="wanted-units", step=wanted.update, is_safeguard=True),
         # Needs no other step, so that a crashed unit always starts. Later steps see the units as it leaves them.
         Component(
             name="supervisor",
@@ -154,13 +154,13 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
         ),
         # From here on after the components that queue restarts, so that these can begin in the same round.
         Component(
-            name="hold",
-            step=parts.hold.round,
+            name="pending-changes",
+            step=parts.changes.round,
             needs=("attempts",),
             is_safeguard=True,
             topic=Topic.RESTARTS,
             notes=parts.starts.notes,
-            cancel=parts.hold.cancel,
+            cancel=parts.changes.cancel,
         ),
         # Needs no other step, so that a forced restart always begins.
         Component(
@@ -173,7 +173,7 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             change_notes=lambda: status.waiting_restarts(node),
             cancel=parts.restarter.cancel,
         ),
-        # The gateway again, since a restart may have asked for its turn.
+        # The gateway again, since a restart may have asked for the turn of nodes before 0.5.0.
         Component(
             name="gateway-turn", step=lambda _: parts.gateway.round(), needs=("gateway",), is_safeguard=True
         ),
@@ -218,15 +218,16 @@ def _components_without_steps(parts: Wiring) -> list[Component]:
 
 
 class _WantedUnits:
-    """Hands the units from the pool wait's step to the supervisor's, which must also run when the first fails."""
+    """Hands the units to the supervisor's step, which must also run when the step that chooses them fails."""
 
     def __init__(self, parts: Wiring) -> None:
         self._pool_wait = parts.gates.pool_wait
+        self._renames = parts.renames
         self._plan: NodePlan | None = None
         self._units: Sequence[UnitSpec] = ()
 
     def update(self, plan: NodePlan) -> None:
-        self._units = self._pool_wait.units(plan)
+        self._units = self._renames.units(self._pool_wait.units(plan))
         self._plan = plan
 
     def units(self, plan: NodePlan) -> Sequence[UnitSpec]:

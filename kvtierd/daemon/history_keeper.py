@@ -9,8 +9,6 @@ from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import GOOD_SETTINGS
 from kvtierd.base.tasks import Job, suppressed, write_in_thread
-from kvtierd.changes.history import ChangeHistory
-from kvtierd.changes.revision import UNREADABLE
 from kvtierd.errors import StateError
 from kvtierd.node.good_settings import (
     GoodSettings,
@@ -22,6 +20,8 @@ from kvtierd.node.good_settings import (
 )
 from kvtierd.node.state import Node
 from kvtierd.plan.model import UnitSpec
+from kvtierd.rollout.history import ChangeHistory
+from kvtierd.rollout.revision import UNREADABLE
 from kvtierd.units.unit_state import UnitState
 
 RETRY_SECONDS = 10.0  # after a write has failed

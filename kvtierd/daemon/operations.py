@@ -52,12 +52,14 @@ class UnitOperations:
         self._node.supervisor.request_start(unit_id)
         self._whole.order(unit_id, Order.START)
 
-    def restart(self, unit_id: str, *, force: bool) -> Restart:
+    def restart(self, unit_id: str, *, now: bool, ignore_halt: bool) -> Restart:
         """Queues an operator's restart. Parts on other nodes that are stopped or have failed start too."""
-        log.debug("restart.requested", unit=unit_id, requester="operator", force=force)
+        log.debug("restart.requested", unit=unit_id, requester="operator", now=now, ignore_halt=ignore_halt)
         self._whole.order(unit_id, Order.START)
         return self._node.queue_restart(
-            Restart(unit_id, "operator", "kvtierctl restart", drain=False, force=force)
+            Restart(
+                unit_id, "operator", "kvtierctl restart", drain=False, urgent=now, ignores_halt=ignore_halt
+            )
         )
 
     async def drain(self, unit_id: str, deadline_seconds: float) -> Drained:

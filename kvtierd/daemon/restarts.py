@@ -1,4 +1,4 @@
-"""Executes the restarts that the restart queue releases: leave the gateway, drain, quiesce, restart."""
+"""Executes the restarts that the scheduler begins: leave the gateway, drain, quiesce, restart."""
 
 from __future__ import annotations
 
@@ -7,17 +7,18 @@ import contextlib
 
 import structlog
 
-from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Background
 from kvtierd.base.wording import state_sentence
 from kvtierd.daemon.operations import UnitOperations
 from kvtierd.engines.drain import DRAIN_SECONDS
 from kvtierd.errors import KvtierError
 from kvtierd.gateway.membership import GatewayMembership
-from kvtierd.node.restart_queue import Restart, others_in_group
+from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.policy.controller import PolicyController
 from kvtierd.pool.link import PoolLink
+from kvtierd.rollout.decision import others_in_group
+from kvtierd.rollout.scheduler import RestartScheduler
 
 log = structlog.get_logger(__name__)
 
@@ -27,7 +28,7 @@ STOP_REASONS = {"recovery": "restart to join the pool again", "policy": "restart
 
 
 class _QueueLog:
-    """Logs each decision of the restart queue once. The queue is pure and cannot do that itself."""
+    """Logs each decision on a request once."""
 
     def __init__(self) -> None:
         self._logged: dict[Restart, tuple[str, str]] = {}  # each request's last state and detail
@@ -55,8 +56,14 @@ class Restarter:
     """The only caller of the supervisor's ``request_restart``."""
 
     def __init__(
-        self, node: Node, pool: PoolLink, gateway: GatewayMembership, operations: UnitOperations
+        self,
+        node: Node,
+        pool: PoolLink,
+        gateway: GatewayMembership,
+        operations: UnitOperations,
+        scheduler: RestartScheduler,
     ) -> None:
+        self._scheduler = scheduler
         self._node = node
         self._pool = pool
         self._gateway = gateway
@@ -69,6 +76,7 @@ class Restarter:
     def cancel(self) -> None:
         """Cancels the restarts in progress; engines that are being drained keep running."""
         self._tasks.cancel()
+        self._scheduler.cancel()
 
     def round(self, controller: PolicyController | None) -> None:
         """Starts the restarts that are due, in the background.
@@ -80,13 +88,13 @@ class Restarter:
         pending = [r for r in node.restarts.requests if r.pending]
         # ``step`` is a generator, and must not be made a list: ``restart_began`` has to charge each restart
         # to the budget before the queue decides on the next.
-        for restart in node.restarts.step(monotonic_seconds()):
+        for restart in self._scheduler.step():
             self._queue_log.update(node.restarts.requests)  # its turn is logged before its beginning
             if controller is not None:
                 controller.restart_began(restart)
             if kind := EVENT_KINDS.get(restart.requester):
                 cause = "" if restart.requester == "policy" else f": {restart.reason}"  # policy.acts has it
-                what = "flush or restart" if restart.flush_first else "restart"
+                what = "flush or restart" if restart.heals else "restart"
                 node.events.add("warning", kind, f"its {what} begins{cause}", unit=restart.unit)
             log.debug("restart.begins", unit=restart.unit, requester=restart.requester, reason=restart.reason)
             self._tasks.start(f"restart {restart.unit}", self._restart(restart))
@@ -110,13 +118,13 @@ class Restarter:
                 log.debug("restart.draining", unit=unit, deadline_seconds=DRAIN_SECONDS)
                 outcome = await self._operations.drain(unit, DRAIN_SECONDS)
                 node.events.add("info", "engine.drained", f"rolling restart: {outcome.describe()}", unit=unit)
-                if restart.flush_first:
+                if restart.heals:
                     await self._try_flush(restart)
                 if restart.flushed:
                     return
                 # The drain takes time, in which another engine of its group can fail.
                 # ``may_stop`` then also puts the request back to waiting.
-                may_stop = node.restarts.may_stop(restart)
+                may_stop = self._scheduler.may_stop(restart)
                 if not may_stop:
                     log.debug("restart.held-back", unit=unit, why=restart.detail)
                     return
@@ -161,7 +169,8 @@ class Restarter:
             node.events.add("info", "engine.not-flushed", error.message_with_reason(), unit=restart.unit)
             return
         if restart.state == "running":  # a stop during the flush has dropped it
-            node.restarts.end_by_flush(restart)
+            restart.flushed = True
+            restart.end("done", "it was flushed and needs no restart")
             node.supervisor.wake()
 
     def _warn_if_last(self, unit: str) -> None:

@@ -22,7 +22,6 @@ from kvtierd.engines.keys import KeyKeeper
 from kvtierd.engines.whole import MultiHostEngines
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.ceilings import has_older_peers
-from kvtierd.node.restart_record import RestartRecord
 from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Observer
@@ -31,6 +30,7 @@ from kvtierd.plan.resize import pending_notes
 from kvtierd.plan.upgrade import upgrade_notes
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.ssd.report import ssd_problems
+from kvtierd.rollout.restart_record import RestartRecord
 
 MAX_FAILING_TASKS = 5
 MAX_ERROR_CHARS = 200

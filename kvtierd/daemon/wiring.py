@@ -10,9 +10,6 @@ from pathlib import Path
 
 from kvtierd.base.events import EventLog
 from kvtierd.base.tasks import Background
-from kvtierd.changes.attempts import Attempts
-from kvtierd.changes.hold import ChangeHold
-from kvtierd.changes.starts import EngineStarts
 from kvtierd.cluster.certificates.identity import own_name
 from kvtierd.cluster.coordination import facts_of, make_coordination
 from kvtierd.cluster.peers.facts import NodeFacts
@@ -55,8 +52,7 @@ from kvtierd.node.assembly import SOCKET_NAME
 from kvtierd.node.identities import Identities, UnprovenLoad
 from kvtierd.node.pool_fit import PoolFit
 from kvtierd.node.replanning import Replanner
-from kvtierd.node.restart_queue import Constraints, Restart, RestartQueue
-from kvtierd.node.restart_record import RestartRecord
+from kvtierd.node.restart_queue import Restart, RestartQueue
 from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Observer
@@ -77,6 +73,13 @@ from kvtierd.pool.joining import JoinWait
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.monitor import TierMonitor
 from kvtierd.pool.ssd.monitor import SsdMonitor
+from kvtierd.rollout.attempts import Attempts
+from kvtierd.rollout.earlier_releases import EarlierReleases
+from kvtierd.rollout.pending_changes import PendingChanges
+from kvtierd.rollout.renames import Renames
+from kvtierd.rollout.restart_record import RestartRecord
+from kvtierd.rollout.scheduler import RestartScheduler
+from kvtierd.rollout.starts import UnitStarts
 from kvtierd.settings import Settings
 from kvtierd.settings.runtime_dir import record_validated
 from kvtierd.units.backend import UnitProcess
@@ -86,7 +89,6 @@ from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitEvent, UnitView
 
 STEADY_STATES = frozenset({UnitState.READY, UnitState.STOPPED, UnitState.FAILED})
-NO_BUDGET = Constraints(over_budget=lambda _: "the settings have not been planned yet")
 
 
 class Wiring:
@@ -127,9 +129,10 @@ class Wiring:
         self.curve = CurveFeed(node, pool)
 
         identities = Identities(node.state, node.events.damaged)
-        self.attempts = Attempts(node, identities)
-        self.hold = ChangeHold(node, self.attempts, identities)
-        self.starts = EngineStarts(node, self.attempts, identities)
+        self.attempts = Attempts(node, identities, self._is_suspect)
+        self.changes = PendingChanges(node, self.attempts, identities)
+        self.renames = Renames(node, self.attempts)
+        self.starts = UnitStarts(node, self.attempts, identities)
         self.history = HistoryKeeper(node, self.attempts.history)
 
         probes = EngineProbes(self._driver)
@@ -147,7 +150,7 @@ class Wiring:
         )
 
         self.applier = applier = SettingsApplier(
-            node, pool.follow_plan, gateway.all_workers, gateway.refresh, self.hold.preview
+            node, pool.follow_plan, gateway.all_workers, gateway.refresh, self.changes.preview
         )
         self.restart_record = RestartRecord(node, applier.restart_changed)
         self.storage = StorageWatch(node)
@@ -162,7 +165,17 @@ class Wiring:
         self.ssd = SsdMonitor(node, applier, pool, observer.current)
         self.actions = NodeActions(node, applier, pool, self.l3, lambda: observer.snapshot)
         self.operations = UnitOperations(node, pool, gateway, engines.scraper, self.multi_host)
-        self.restarter = Restarter(node, pool, gateway, self.operations)
+        self.scheduler = RestartScheduler(
+            node,
+            self.attempts,
+            self.changes,
+            gateway,
+            EarlierReleases(node, gateway),
+            is_connected=lambda view: pool.recovery.connected(view.id, view.instance),
+            over_budget=self._why_over_budget,
+            other_reason=self._why_not_restart,
+        )
+        self.restarter = Restarter(node, pool, gateway, self.operations, self.scheduler)
 
         policy = PolicyVerbs(node, gateway, lambda: self.controller)
         self.status = status = StatusCollector(
@@ -204,14 +217,6 @@ class Wiring:
             on_event=self._unit_event,
             state_dir=Path(settings.paths.runtime),
         )
-        restarts = RestartQueue(
-            units=lambda: {view.id: view for view in supervisor.views()},
-            connected=lambda view: self.pool.recovery.connected(view.id, view.instance),
-            routing=lambda: self.gateway,
-            constraints=lambda: self.controller.restart_constraints() if self.controller else NO_BUDGET,
-            other_parts=self._why_not_restart,
-            changes=lambda: self.hold,
-        )
         return Node(
             settings_file=settings_file,
             settings=settings,
@@ -219,7 +224,7 @@ class Wiring:
             events=EventLog(state),
             backend=choice.backend,
             supervisor=supervisor,
-            restarts=restarts,
+            restarts=RestartQueue(supervisor.view),
             adjusted=read_adjustments(adjustments_file(state)),
             witness=witness,
             access=access,
@@ -277,7 +282,7 @@ class Wiring:
         if not self.node.planned or self.stopping.is_set():  # units that are being stopped need no help
             return
         if self.controller is None:
-            self.controller = PolicyController(self.node, self.actions, self.observe)
+            self.controller = PolicyController(self.node, self.actions, self.observe, self.scheduler.why_wait)
         self.controller.round()
 
     async def close_policy(self) -> None:
@@ -296,6 +301,14 @@ class Wiring:
 
     def _why_healing_waits(self) -> str:
         return self.controller.decider.why_held_back(WRONG_BLOCKS) if self.controller is not None else ""
+
+    def _why_over_budget(self, restart: Restart) -> str:
+        if self.controller is None:
+            return "the settings have not been planned yet"
+        return self.controller.why_over_budget(restart)
+
+    def _is_suspect(self, node: str, unit: str) -> bool:
+        return self.healer.is_suspect(node, unit)
 
     def _action_counts(self) -> Mapping[tuple[str, str], int]:
         return self.controller.counts if self.controller is not None else {}
@@ -357,9 +370,9 @@ class Wiring:
             engine_parts=self.gates.pool_wait.parts.own,
             engine_keys=self.keys.own,
             part_runs=self.multi_host.own,
-            attempts=self.attempts.history.own,
             incidents=self.healer.incidents.all,
         )
+        facts = self.attempts.add_facts(facts)
         if self.controller is None:
             return facts
         return self.controller.add_facts(self.sources.add_facts(facts, self.observer.snapshot))

@@ -131,7 +131,7 @@ class LoadCheck:
         stops_anyway = self._node.units()[unit].state is UnitState.STOPPING
         if not stops_anyway and (start.restart is None or not start.restart.pending):
             # It may store KV under the keys of other weights, so no constraint holds this restart back.
-            restart = Restart(unit, "recovery", _because(changed), drain=False, force=True)
+            restart = Restart(unit, "recovery", _because(changed), drain=False, urgent=True)
             start.restart = self._node.queue_restart(restart)
 
     async def _compare(self, unit: str) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.cluster.peers.facts import EnginePart
 from kvtierd.engines.parts import EngineParts, PartState
-from kvtierd.node.restart_queue import Restart
+from kvtierd.node.restart_queue import Restart, Target
 from kvtierd.node.state import Node
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import NodePlan, UnitSpec
@@ -279,12 +279,16 @@ class PoolWait:
             return  # this run's restart is already queued
         if head:  # the head's restart was budgeted, and it cannot serve until this part follows
             reason = f"its head on {head} was started with L3 {'off' if off else 'on'}"
-            restart = Restart(view.id, "recovery", reason, drain=False, force=True)
+            restart = Restart(view.id, "recovery", reason, drain=False, urgent=True)
         elif off:
-            restart = Restart(view.id, "recovery", "another part has no pool", budgeted=True)
+            restart = Restart(
+                view.id, "recovery", "another part has no pool", target=Target.RUNNING, budgeted=True
+            )
         else:
             reason = f"it {WITHOUT_POOL}, which is ready now"
-            restart = Restart(view.id, "recovery", reason, cause="pool-ready", budgeted=True)
+            restart = Restart(
+                view.id, "recovery", reason, cause="pool-ready", target=Target.RUNNING, budgeted=True
+            )
         self._waits[view.id].restart = self._node.queue_restart(restart)
 
     def _wait_is_over(self, spec: UnitSpec, plan: NodePlan) -> bool:

@@ -20,7 +20,7 @@ from kvtierd.cluster.peers.facts import PartRun
 from kvtierd.engines.part_runs import Order, Others, Pairing, why_not_start
 from kvtierd.engines.parts import FRESH_SECONDS, POLL_SECONDS
 from kvtierd.errors import KvtierError
-from kvtierd.node.restart_queue import Restart
+from kvtierd.node.restart_queue import Restart, Target, Wait
 from kvtierd.node.state import Node
 from kvtierd.plan.keys import short_hash
 from kvtierd.plan.model import NodePlan, UnitSpec
@@ -198,7 +198,9 @@ class MultiHostEngines:
     def _waiting_requester(self, unit: str) -> str:
         """Who has asked for the unit's oldest waiting restart, or "". A follower passes that on to its head."""
         for restart in self._node.restarts.requests:
-            if restart.unit == unit and restart.state == "waiting" and not restart.held:
+            # A request that has not been judged yet may be halted.
+            may_be_halted = restart.waits_for in {None, Wait.READING, Wait.HALT}
+            if restart.unit == unit and restart.state == "waiting" and not may_be_halted:
                 return restart.requester
         return ""
 
@@ -218,9 +220,9 @@ class MultiHostEngines:
                 self._tasks.start(f"end {view.id}", self._kill(view.id))
             return
         pending = self._pending_restart(view)
-        # A restart that a follower has asked for is not forced, and may wait. A broken run must not wait for it.
-        if pending is None or not pending.force:
-            restart = Restart(view.id, "recovery", reason, drain=False, force=True)
+        # A restart that a follower has asked for is not urgent, and may wait. A broken run must not wait for it.
+        if pending is None or not pending.urgent:
+            restart = Restart(view.id, "recovery", reason, drain=False, urgent=True)
             self._restarts[view.id] = self._node.queue_restart(restart)
 
     async def _kill(self, unit: str) -> None:
@@ -250,7 +252,7 @@ class MultiHostEngines:
         elif requester == "settings":
             restart = Restart(view.id, "settings", reason)
         else:
-            restart = Restart(view.id, "recovery", reason)
+            restart = Restart(view.id, "recovery", reason, target=Target.RUNNING)
         self._restarts[view.id] = self._node.queue_restart(restart)
 
     def _content(self) -> dict[str, Any]:

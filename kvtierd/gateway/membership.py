@@ -61,6 +61,7 @@ class GatewayMembership:
 
     Attributes:
         local: The gateway's side on this node.
+        claim: To the turn of nodes before 0.5.0; see ``rollout.earlier_releases``. ``round`` sends it.
     """
 
     def __init__(
@@ -77,7 +78,8 @@ class GatewayMembership:
         self._suspect = suspect
         self._entries: dict[str, EngineEntry] = {}
         self._changed_seconds: dict[str, float] = {}  # by unit: when it last went in or out
-        self._claim: RestartClaim = ""
+        self.claim: RestartClaim = ""
+        self._claim: RestartClaim = ""  # as of the last round
         self._claimed_seconds = 0.0  # while there is a claim: the time of the round that made it
         # ``round`` adds each recipient with its task, and only that task removes it.
         self._recipients: dict[str, _Recipient] = {}
@@ -102,7 +104,7 @@ class GatewayMembership:
         before = self._entries
         claim = self._claim
         self._entries = self._next_entries(plan) if plan is not None else {}
-        self._claim = self._next_claim()
+        self._claim = self.claim
         for unit, entry in self._entries.items():
             old = before.get(unit)
             if old is None or (old.worker, old.listing) != (entry.worker, entry.listing):
@@ -155,12 +157,6 @@ class GatewayMembership:
         if old_worker is None and node.supervisor.running_spec(spec).ports != spec.ports:
             return "it runs at the address of older settings; kvtierctl apply restarts it"
         return template.model_copy(update={"id": f"{template.id}/{view.instance}"})
-
-    def _next_claim(self) -> RestartClaim:
-        restarts = [r for r in self._node.restarts.requests if r.pending and self.is_worker(r.unit)]
-        if any(r.state == "running" for r in restarts):
-            return "running"
-        return "waiting" if any(r.needs_turn for r in restarts) else ""
 
     async def _keep_reporting(self, name: str) -> None:
         recipient = self._recipients[name]
@@ -253,7 +249,7 @@ class GatewayMembership:
             and (gateway.asked_seconds < self._changed_seconds[unit] or not gateway.answer.confirms(entry))
         ]
 
-    # -- for the restart queue (``Routing``)
+    # -- for the decision on restarts
 
     def is_worker(self, unit: str) -> bool:
         return self._plan is not None and unit in self._plan.workers

@@ -288,7 +288,7 @@ def _why_not_from_peer(
 
 
 def restart_turn(claims: Mapping[str, RestartClaim], holder: str) -> str:
-    """The node that may restart an engine. The holder keeps the turn for as long as it claims it."""
+    """Returns the node that may restart an engine, among nodes before 0.5.0. It keeps the turn while it claims it."""
     if claims.get(holder):
         return holder
     restarting = [node for node, claim in claims.items() if claim == "running"]

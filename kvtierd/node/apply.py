@@ -580,27 +580,30 @@ class SettingsApplier:
                 inspected = new.inventory.disk(disk.name)
                 owner = owners.get(disk.name, "")
                 if (inspected.holds or inspected.used_by) and owner in node.supervisor.running_digests():
-                    node.queue_restart(Restart(owner, "settings", disk.off, force=True))
+                    node.queue_restart(Restart(owner, "settings", disk.off, urgent=True, ignores_halt=True))
 
     def restart_changed(self, plan: NodePlan) -> None:
-        """Queues a restart of each unit that runs with other settings than those of the plan."""
-        running = self._running_digests(plan)
-        # One cause for the whole plan: the queue then spares the other units of a kind if the first does not serve
-        # again.
+        """Queues a restart of each unit that runs, or was last started, with other settings than those of the plan."""
+        node = self.node
+        # A start may be under way with the old settings, or leave the new ones out while another engine tries them.
+        digests = node.supervisor.digests_of_down_units() | self._running_digests(plan)
+        # One cause for the whole plan: the other pool holders are then spared if the first does not serve again.
         cause = " ".join(u.digest for u in plan.units)
-        together = self.node.incompatible_members(plan)  # one at a time, the first could not join again
-        oversized = self.node.oversized_members(plan)
+        together = node.incompatible_members(plan)  # one at a time, the first could not join again
+        oversized = node.oversized_members(plan)
         # The MetaService is quiesced through the endpoint, so that goes last.
         for unit in sorted(plan.units, key=lambda u: STOP_ORDER.index(u.kind)):
             if unit.id in together:
-                self.node.queue_restart(Restart(unit.id, "settings", "the pool is set up anew", force=True))
-            elif running.get(unit.id, unit.digest) != unit.digest:
-                force = unit.id in oversized and self._group_waits_for(unit.id, plan)
-                self.node.queue_restart(
-                    Restart(unit.id, "settings", "its settings changed", cause, force=force)
+                reason = "the pool is set up anew"
+                node.queue_restart(Restart(unit.id, "settings", reason, urgent=True, ignores_halt=True))
+            elif not unit.accepts(digests.get(unit.id, unit.digest)):
+                must_go = unit.id in oversized and self._group_waits_for(unit.id, plan)
+                reason = "its settings changed"
+                node.queue_restart(
+                    Restart(unit.id, "settings", reason, cause, urgent=must_go, ignores_halt=must_go)
                 )
             else:
-                self.node.restarts.withdraw(unit.id, "settings", "the change was reverted")
+                node.restarts.withdraw(unit.id, "settings", "the change was reverted")
 
     def _group_waits_for(self, unit_id: str, plan: NodePlan) -> bool:
         """Whether the rest of the engine's group is new, and cannot start before the engine has given memory back."""

@@ -113,7 +113,7 @@ class SnapshotBuilder:
     """Turns successive samples into snapshots."""
 
     def __init__(self) -> None:
-        self._engines: dict[str, _EngineHistory] = {}
+        self._engines: dict[str, _UnitHistory] = {}
         self._pool = _PoolHistory()
         self._saved_tokens: int | None = None
 
@@ -126,7 +126,7 @@ class SnapshotBuilder:
         for engine_sample in sample.engines:
             engine = self._engines.get(engine_sample.engine.unit)
             if engine is None:
-                engine = self._engines[engine_sample.engine.unit] = _EngineHistory()
+                engine = self._engines[engine_sample.engine.unit] = _UnitHistory()
             saved = engine.take(engine_sample)
             if saved is not None:
                 self._saved_tokens = (self._saved_tokens or 0) + saved
@@ -156,7 +156,7 @@ class SnapshotBuilder:
         )
 
 
-class _EngineHistory:
+class _UnitHistory:
     def __init__(self) -> None:
         self._counters = Counters()
         self._hit_at_seconds: dict[Tier, float] = {}

@@ -351,11 +351,13 @@ class HealingSnapshot:
         cause: Says which engine on which node has made them, and how.
         suspects: This node's engines that may hold wrong blocks, each with why it cannot be emptied yet, or "".
         purge_waits: Why a purge would not remove the last of them now, or "".
+        incident: Names the oldest open incident.
     """
 
     cause: str
     suspects: Mapping[str, str] = dataclasses.field(default_factory=dict)
     purge_waits: str = ""
+    incident: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -12,11 +12,11 @@ from kvtierd.engines.l3 import L3Control
 from kvtierd.errors import ActionError, ClusterError, UnitError
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.detached import POLICY
-from kvtierd.node.restart_queue import Restart
+from kvtierd.node.restart_queue import Restart, Target
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.adjustments import Adjustments
-from kvtierd.policy.holders import RESIZE_SECONDS
+from kvtierd.policy.holders import RESIZE_RULE, RESIZE_SECONDS
 from kvtierd.policy.interface import PartiallyAppliedError, UnitCondition
 from kvtierd.policy.proposals import Proposal, RestartUnit
 from kvtierd.pool.link import PoolLink
@@ -35,7 +35,13 @@ def restart_of(proposal: Proposal) -> Restart:
     assert isinstance(proposal.action, RestartUnit)
     action = proposal.action
     return Restart(
-        action.unit, "policy", proposal.reason, proposal.rule, action.drained, flush_first=action.flush_first
+        action.unit,
+        "policy",
+        proposal.reason,
+        cause=proposal.rule,
+        drain=action.drained,
+        target=Target.PLANNED if proposal.rule == RESIZE_RULE else Target.RUNNING,
+        heals=action.flush_first,
     )
 
 

@@ -25,7 +25,7 @@ from kvtierd.base.tasks import Job, next_tick, spawn, suppressed, surviving, wri
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.errors import ActionError, KvtierError
-from kvtierd.node.restart_queue import DISCONNECTED, Constraints, Restart
+from kvtierd.node.restart_queue import DISCONNECTED, Restart
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.adjustments import Adjustments
@@ -36,9 +36,10 @@ from kvtierd.policy.executor import ActionOutcome, Executor
 from kvtierd.policy.holders import HolderRequests, PoolSizer
 from kvtierd.policy.journal import ActionJournal
 from kvtierd.policy.limits import DecisionContext
-from kvtierd.policy.proposals import ActionState, Proposal, RestartUnit
+from kvtierd.policy.proposals import FROZEN, ActionState, Proposal, RestartUnit
 from kvtierd.policy.recorded import snapshot_line
 from kvtierd.quantities import format_size
+from kvtierd.rollout.earlier_releases import busy_groups
 from kvtierd.units.procfs import boot_id
 
 log = structlog.get_logger(__name__)
@@ -55,6 +56,7 @@ class PolicyController:
 
     Args:
         observe: Takes a new snapshot.
+        why_restart_waits: Returns why a restart could not begin soon.
 
     Attributes:
         journal: The record of actions.
@@ -63,8 +65,15 @@ class PolicyController:
         counts: Proposals by rule and outcome since the daemon started.
     """
 
-    def __init__(self, node: Node, actions: NodeActions, observe: Callable[[], Awaitable[Snapshot]]) -> None:
+    def __init__(
+        self,
+        node: Node,
+        actions: NodeActions,
+        observe: Callable[[], Awaitable[Snapshot]],
+        why_restart_waits: Callable[[Restart], str | None] = lambda _: None,
+    ) -> None:
         self._node = node
+        self._why_restart_waits = why_restart_waits
         self._observe = observe
         self._actions = actions
         self._file = StateFile(
@@ -108,7 +117,7 @@ class PolicyController:
 
     def add_facts(self, facts: NodeFacts) -> NodeFacts:
         """Returns the heartbeat's facts with the groups added in which this node disturbs an engine."""
-        busy = set(self._node.restarts.busy_groups())
+        busy = busy_groups(self._node)
         for pending in self.decider.limits.pending.values():
             proposal = pending.proposal
             # A rolling restart counts only once the queue has begun it. If it counted while it waits, two nodes
@@ -124,23 +133,19 @@ class PolicyController:
 
     # -- for the queue of restarts
 
-    def restart_constraints(self) -> Constraints:
-        """Returns what limits a restart: the pause, the other nodes and the budgets, which are the same as for rules."""
-
-        def over_budget(unit: str) -> str:
-            blocked = self.decider.limits.over_budget(_recovery(unit), boottime_seconds())
-            if blocked is None:
-                return ""
-            return f"{blocked.why}; kvtierctl restart {unit} restarts it outside the budget"
-
-        return Constraints(self._node.paused is not None, self._busy_peer_groups(), over_budget)
+    def why_over_budget(self, restart: Restart) -> str:
+        """Returns why the budgets, which are the same as for rules, allow no such restart now; else ""."""
+        blocked = self.decider.limits.over_budget(_as_action(restart), boottime_seconds())
+        if blocked is None:
+            return ""
+        return f"{blocked.why}; kvtierctl restart {restart.unit} restarts it outside the budget"
 
     def restart_began(self, restart: Restart) -> None:
         """Charges a restart to the budgets and announces it to the peers."""
         if restart.budgeted:
-            self.decider.limits.charge(_recovery(restart.unit), boottime_seconds())
+            self.decider.limits.charge(_as_action(restart), boottime_seconds())
             self._next_save_seconds = 0.0
-        if self._node.restarts.busy_groups():
+        if busy_groups(self._node):
             self._node.membership.send_heartbeats()
 
     # -- steps
@@ -185,7 +190,7 @@ class PolicyController:
             no_master=not node.membership.master,
             busy_groups=self._busy_peer_groups(),
             under_way=frozenset(self._acting),
-            restart_waits=lambda proposal: node.restarts.why_wait(restart_of(proposal)),
+            restart_waits=lambda proposal: self._why_restart_waits(restart_of(proposal)),
         )
         proposals = self.decider.step(snapshot, circumstances)
         for proposal in proposals:
@@ -359,6 +364,7 @@ def _severity_of(outcome: ActionOutcome) -> Severity:
     return "error" if outcome.state == ActionState.HALF_DONE else "warning"
 
 
-def _recovery(unit: str) -> Proposal:
-    """A restart by client recovery, as the budgets count it."""
-    return Proposal(DISCONNECTED, unit, RestartUnit(unit, drained=True, rolling=True), "")
+def _as_action(restart: Restart) -> Proposal:
+    """Returns a restart that no rule has proposed, as the budgets count it."""
+    rule = FROZEN if restart.requester == "watchdog" else DISCONNECTED
+    return Proposal(rule, restart.unit, RestartUnit(restart.unit, drained=True, rolling=True), "")

@@ -22,6 +22,7 @@ from kvtierd.units.unit_state import UnitState
 JOIN_SECONDS = 360.0
 # How long a rollback waits for a plan that is still being applied: reserving hugepages can take minutes.
 ADJUST_SECONDS = 300.0
+RESIZE_RULE = "pool-size"  # the cause of a restart that brings an engine another share of the pool
 RESIZE_SECONDS = 2 * (RESTART_SECONDS + ADJUST_SECONDS)  # the restart of an engine, and its rollback
 POLL_SECONDS = 0.1
 
@@ -176,7 +177,7 @@ class PoolSizer:
     async def _restart_engine(self, unit: str, reason: str) -> None:
         async with asyncio.timeout(RESTART_SECONDS):
             await self._actions.restart_unit(
-                Proposal("pool-size", unit, RestartUnit(unit, drained=True, rolling=True), reason)
+                Proposal(RESIZE_RULE, unit, RestartUnit(unit, drained=True, rolling=True), reason)
             )
 
     async def _stop_and_remove(self, name: str) -> None:

@@ -7,7 +7,7 @@ saved actions then count as just done, because acting late is safer than acting 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Iterator, Mapping, Set
 from typing import Any
 
 from kvtierd.base.state_file import from_stored
@@ -16,6 +16,7 @@ from kvtierd.policy.finding import Rule
 from kvtierd.policy.proposals import (
     EVERYTHING,
     POOL,
+    REPAIRS,
     AttachL3,
     DetachL3,
     Proposal,
@@ -59,6 +60,7 @@ class ChargedAction:
     target: str
     disruptive: bool
     direction: str
+    incident: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -103,7 +105,14 @@ class Limits:
     def charge(self, proposal: Proposal, now: float) -> None:
         """Counts an action against the budgets and starts its cool-down."""
         self.done.append(
-            ChargedAction(now, proposal.rule, proposal.target, proposal.disruptive, proposal.direction)
+            ChargedAction(
+                now,
+                proposal.rule,
+                proposal.target,
+                proposal.disruptive,
+                proposal.direction,
+                proposal.incident,
+            )
         )
 
     def begun(self, proposal: Proposal, now: float) -> None:
@@ -186,16 +195,19 @@ class Limits:
     def _conflict(self, proposal: Proposal, rule: Rule, context: DecisionContext) -> Blocked | None:
         # A target is the one thing that an action changes; a group is the engines that take each other's load.
         disturbs = proposal.disruptive and not rule.target_is_down
+        # The turn decides how many engines of a group are healed at once, so only the whole pool's actions count.
+        heals_engine = isinstance(proposal.action, RestartUnit) and proposal.action.flush_first
+        own_group = proposal.target if heals_engine else proposal.group
         for pending in self.pending.values():
             other = pending.proposal
             until = pending.at_seconds + self._policy.deadline
             if other.target == proposal.target:
                 return Blocked(f"{other.action.text} is not done yet", until)
-            if other.disruptive and disturbs and _groups_overlap(other.group, proposal.group):
+            if other.disruptive and disturbs and _groups_overlap(other.group, own_group):
                 return Blocked(f"{other.action.text} is not done yet, and both are disruptive", until)
         if disturbs:
             for group in sorted(context.busy_groups):
-                if _groups_overlap(group, proposal.group):
+                if _groups_overlap(group, own_group):
                     return Blocked(f"another node does something disruptive in {group}")
         return None
 
@@ -223,19 +235,14 @@ class Limits:
 
     def over_budget(self, proposal: Proposal, now: float) -> Blocked | None:
         """The hourly budget that the proposal would exceed, if any."""
-        policy = self._policy
         hour = [d for d in self.done if now - d.at_seconds < HOUR_SECONDS]
-        budgets = [(hour, policy.actions_per_hour, "actions")]
-        if proposal.disruptive:
-            budgets.append(
-                ([d for d in hour if d.disruptive], policy.disruptive_per_hour, "disruptive actions")
-            )
-        if proposal.target != POOL:
-            of_engine = [d for d in hour if d.target == proposal.target]
-            budgets.append((of_engine, policy.engine_actions_per_hour, f"actions on {proposal.target}"))
         # L3 comes back only when the budget allows to take it away again.
         spare = 1 if isinstance(proposal.action, AttachL3) else 0
-        for spent, budget, what in budgets:
+        for setting, charged, what in self._budgets(proposal, hour):
+            budget = getattr(self._policy, setting)
+            spent = _once_per_incident(charged)
+            if proposal.incident and any(action.incident == proposal.incident for action in spent):
+                continue  # the healing has been charged
             allowed = max(0, budget - spare)
             if len(spent) < allowed:
                 continue
@@ -246,6 +253,31 @@ class Limits:
             start_times = sorted(action.at_seconds for action in spent)
             return Blocked(why, start_times[-allowed] + HOUR_SECONDS)
         return None
+
+    def _budgets(
+        self, proposal: Proposal, hour: list[ChargedAction]
+    ) -> Iterator[tuple[str, list[ChargedAction], str]]:
+        """Yields the budgets that apply: the setting, the actions that count, and their name.
+
+        Repairs and other actions do not use up each other's default budgets. One that the operator wrote limits both.
+        """
+        is_repair = proposal.rule in REPAIRS
+        of_same_sort = [action for action in hour if (action.rule in REPAIRS) == is_repair]
+        written = self._policy.model_fields_set
+
+        def counted_by(setting: str) -> list[ChargedAction]:
+            return hour if setting in written else of_same_sort
+
+        if is_repair:
+            yield "repairs_per_hour", of_same_sort, "repairs"
+        if not is_repair or "actions_per_hour" in written:
+            yield "actions_per_hour", counted_by("actions_per_hour"), "actions"
+        if proposal.disruptive and (not is_repair or "disruptive_per_hour" in written):
+            disruptive = [action for action in counted_by("disruptive_per_hour") if action.disruptive]
+            yield "disruptive_per_hour", disruptive, "disruptive actions"
+        if proposal.target != POOL:
+            on_target = [a for a in counted_by("engine_actions_per_hour") if a.target == proposal.target]
+            yield "engine_actions_per_hour", on_target, f"actions on {proposal.target}"
 
     # -- persistence
 
@@ -300,6 +332,14 @@ class Limits:
         self.advice = {
             n: dataclasses.replace(a, at_seconds=clamped(a.at_seconds)) for n, a in self.advice.items()
         }
+
+
+def _once_per_incident(actions: list[ChargedAction]) -> list[ChargedAction]:
+    """Returns the actions without the later steps of each healing."""
+    first: dict[object, ChargedAction] = {}
+    for number, action in enumerate(actions):
+        first.setdefault(action.incident or number, action)
+    return list(first.values())
 
 
 def _groups_overlap(one: str, other: str) -> bool:

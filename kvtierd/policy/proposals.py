@@ -22,6 +22,12 @@ POOL = "pool"
 WRONG_BLOCKS = "wrong-blocks"
 """The name of the rule that empties the caches after an ignored failed load."""
 
+FROZEN = "unit-frozen"
+"""Stands for a rule when the restart of a frozen unit is charged."""
+
+REPAIRS = frozenset({"meta-hung", "engine-hung", FROZEN})
+"""The rules that restart a unit which serves nobody."""
+
 EVERYTHING = "*"
 """The group of an action that touches every engine's tier: it excludes all other disruptive actions."""
 
@@ -214,6 +220,7 @@ class Proposal:
         expected: What is better afterwards.
         verified_by: How to see, from observation, that it worked.
         direction: A ``Direction`` or its stored value. It is used to detect reversals.
+        incident: The steps that heal one incident count as one action.
         id: Given by the decider; 0 before.
         dry_run: Report it without executing it.
     """
@@ -231,6 +238,7 @@ class Proposal:
     direction: str = Direction.NONE
     id: int = 0
     dry_run: bool = False
+    incident: str = ""
 
     @property
     def disruptive(self) -> bool:

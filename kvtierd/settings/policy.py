@@ -52,6 +52,13 @@ class PolicySettings(Section):
     engine_actions_per_hour: int = Field(
         3, ge=0, le=1000, description="maximum actions per hour on one engine"
     )
+    repairs_per_hour: int = Field(
+        32,
+        ge=0,
+        le=1000,
+        description="maximum restarts of hung or frozen units per hour; these count against the three budgets above"
+        " only where you set those",
+    )
     cooldown: Duration = Field(
         900.0, description="minimum time between two actions of one rule on one target"
     )

@@ -239,6 +239,15 @@ class Supervisor:
             if unit.process and unit.process.running
         }
 
+    def digests_of_down_units(self) -> dict[str, str]:
+        """Unit id -> the digest of its last start or of the one under way, for units that should run and do not."""
+        digests = {}
+        for unit_id, unit in self._units.items():
+            spec = unit.preparing or unit.started_spec
+            if spec is not None and not unit.running and self._wanted(unit):
+                digests[unit_id] = spec.digest
+        return digests
+
     def view(self, unit_id: str) -> UnitView | None:
         """One unit; ``None`` when there is none of this id."""
         managed = self._units.get(unit_id)

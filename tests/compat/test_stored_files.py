@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from kvtierd.base.events import EventLog
-from kvtierd.changes.attempts import Attempts
 from kvtierd.cluster import coordination
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.election.config import ElectorConfig
@@ -43,6 +42,7 @@ from kvtierd.pool.failover.direct import DirectClients
 from kvtierd.pool.failover.reconcile import ClientsTarget
 from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import TierMachine
+from kvtierd.rollout.attempts import Attempts
 from kvtierd.settings import load_settings
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.shim.backend import ShimBackend

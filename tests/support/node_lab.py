@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 from kvtierd.base.events import EventLog
 from kvtierd.node.apply import SettingsApplier
-from kvtierd.node.restart_queue import Constraints, RestartQueue
+from kvtierd.node.restart_queue import RestartQueue
 from kvtierd.node.state import Node, PlanState
 from kvtierd.plan.model import MetaAddress, NodePlan, UnitSpec
 from kvtierd.plugins import load_plugins
@@ -73,6 +73,9 @@ class FakeSupervisor:
     def running_digests(self):
         return self.digests
 
+    def digests_of_down_units(self):
+        return {}
+
     def running_spec(self, planned):
         return planned
 
@@ -116,7 +119,7 @@ class FakeBackend:
         return list(self.output[-lines:])
 
 
-def make_node(directory, *units, group=None, routing=lambda: None, **fields):
+def make_node(directory, *units, group=None, **fields):
     """Node ``a`` with these units (ids or specs) planned and ready; ``fields`` go to the constructor of ``Node``."""
     specs = tuple(unit_spec(u, group=group) if isinstance(u, str) else u for u in units)
     supervisor = FakeSupervisor(group)
@@ -130,9 +133,7 @@ def make_node(directory, *units, group=None, routing=lambda: None, **fields):
         "events": EventLog(directory),
         "backend": FakeBackend(),
         "supervisor": supervisor,
-        "restarts": RestartQueue(
-            lambda: supervisor.shown, lambda _: None, routing, Constraints, lambda _: None
-        ),
+        "restarts": RestartQueue(supervisor.view),
         "plan": NodePlan(node="a", master="a", series="emulated", units=specs),
         "plan_state": PlanState.COMPLETE,
     }

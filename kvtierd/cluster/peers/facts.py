@@ -16,6 +16,8 @@ DIGEST_MARK = "#"  # begins a shared setting that goes as a digest
 # The pool's limits, by the names that they have in the table of ``differences``.
 CEILINGS = ("world_size", "max_rank_bytes")
 MAX_INCIDENTS = 32
+MAX_FAILED_VALUES = 32  # of an attempt
+MAX_DISPROVED = 64  # attempts
 MAX_SAMPLES = 8
 STEP_SECONDS = 0.5  # two samples that differ by more indicate a clock step
 WRONG_CLOCK_SECONDS = 2.0  # harmless for leases, but confusing when comparing logs
@@ -147,7 +149,7 @@ class Incident:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Attempt:
-    """An engine's restart with a change, until it serves with it; peers.proto explains the fields, which are also stored."""
+    """A unit's claim to the turn, or its failed change; peers.proto explains the fields, which are also stored."""
 
     id: str
     node: str
@@ -158,6 +160,15 @@ class Attempt:
     change: str = ""
     cause: str = ""
     serves_with: str = ""
+    values: Mapping[str, str] = dataclasses.field(default_factory=dict)
+
+
+class Replica(NamedTuple):
+    """An engine that serves or loads. Engines that share one of ``services`` are of one model and role."""
+
+    unit: str
+    services: tuple[str, ...]
+    serving: bool
 
 
 class Farewell(enum.StrEnum):
@@ -207,6 +218,8 @@ class NodeFacts:
         engines: Its engines that use the pool.
         busy_groups: Groups of engines in which its policy does something disruptive now; "*": in the whole pool.
         why_crash_purges: "" if it lets the pool keep its blocks through a crash; ``None`` from a node before 0.4.
+        takes_turns: It announces each planned stop in ``attempts``; a node before 0.5 announces only changes.
+        disproved_attempts: The ids of failed attempts with whose values a unit has served.
     """
 
     node: str
@@ -238,6 +251,9 @@ class NodeFacts:
     incidents: tuple[Incident, ...] = ()
     attempts: tuple[Attempt, ...] = ()
     why_crash_purges: str | None = None
+    takes_turns: bool = False
+    disproved_attempts: tuple[str, ...] = ()
+    replicas: tuple[Replica, ...] = ()
 
 
 def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:

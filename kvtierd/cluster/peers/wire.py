@@ -23,6 +23,8 @@ from kvtierd.cluster.election.messages import (
 )
 from kvtierd.cluster.leadership import ClusterView, PoolRank
 from kvtierd.cluster.peers.facts import (
+    MAX_DISPROVED,
+    MAX_FAILED_VALUES,
     MAX_INCIDENTS,
     Attempt,
     EngineFacts,
@@ -33,6 +35,7 @@ from kvtierd.cluster.peers.facts import (
     NodeFacts,
     OwnRank,
     PartRun,
+    Replica,
 )
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
@@ -48,7 +51,7 @@ MAX_SETTINGS = 128
 MAX_RANKS = 1024  # the largest world_size
 MAX_HOLDERS = 64  # added ones, of a node
 MAX_ENGINES = 64  # of a node
-MAX_ATTEMPTS = 512  # of a node; above what ``changes.history`` keeps for that many engines
+MAX_ATTEMPTS = 512  # of a node; above what ``rollout.history`` keeps for that many engines
 MAX_SERVICES = 16
 MAX_PROBLEMS = 8  # in a node's summary, which has at most as many notes
 MAX_TIERS = 8
@@ -317,6 +320,12 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         farewell=facts.farewell,
         why_crash_purges=facts.why_crash_purges,
         attempts=[_attempt_to_wire(attempt) for attempt in facts.attempts],
+        takes_turns=facts.takes_turns,
+        disproved_attempts=facts.disproved_attempts,
+        replicas=[
+            pb.Replica(unit=replica.unit, services=replica.services, serving=replica.serving)
+            for replica in facts.replicas[:MAX_ENGINES]
+        ],
         incidents=[_incident_to_wire(incident) for incident in facts.incidents],
     )
 
@@ -330,6 +339,7 @@ def _attempt_to_wire(attempt: Attempt) -> pb.Attempt:
         change=attempt.change,
         cause=attempt.cause,
         serves_with=attempt.serves_with,
+        values=attempt.values,
     )
 
 
@@ -455,6 +465,14 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
             _attempt_from_wire(wire.node, attempt)
             for attempt in bounded("attempts", wire.attempts, MAX_ATTEMPTS)
         ),
+        takes_turns=wire.takes_turns,
+        disproved_attempts=tuple(
+            text("id", name) for name in bounded("disproved attempts", wire.disproved_attempts, MAX_DISPROVED)
+        ),
+        replicas=tuple(
+            Replica(text("unit", replica.unit), _services_from_wire(replica.services), replica.serving)
+            for replica in bounded("replicas", wire.replicas, MAX_ENGINES)
+        ),
         incidents=tuple(map(_incident_from_wire, bounded("incidents", wire.incidents, MAX_INCIDENTS))),
     )
 
@@ -465,11 +483,19 @@ def _attempt_from_wire(node: str, wire: pb.Attempt) -> Attempt:
         node=node,
         unit=text("unit", wire.unit),
         stage=text("stage", wire.stage),
-        services=tuple(text("service", name) for name in bounded("services", wire.services, MAX_SERVICES)),
+        services=_services_from_wire(wire.services),
         change=text("change", wire.change),
         cause=text("cause", wire.cause),
         serves_with=text("serves_with", wire.serves_with),
+        values={
+            text("key", key): text("value", value)
+            for key, value in bounded("values", list(wire.values.items()), MAX_FAILED_VALUES)
+        },
     )
+
+
+def _services_from_wire(services: Sequence[str]) -> tuple[str, ...]:
+    return tuple(text("service", name) for name in bounded("services", services, MAX_SERVICES))
 
 
 def _incident_from_wire(wire: pb.Incident) -> Incident:

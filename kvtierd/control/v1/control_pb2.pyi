@@ -803,7 +803,7 @@ class LogLine(_message.Message):
     def __init__(self, text: _Optional[str] = ...) -> None: ...
 
 class ControlUnitRequest(_message.Message):
-    __slots__ = ("unit", "action", "wait_seconds", "force")
+    __slots__ = ("unit", "action", "wait_seconds", "force", "now", "ignore_halt")
     class Action(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ACTION_UNSPECIFIED: _ClassVar[ControlUnitRequest.Action]
@@ -820,11 +820,15 @@ class ControlUnitRequest(_message.Message):
     ACTION_FIELD_NUMBER: _ClassVar[int]
     WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
+    NOW_FIELD_NUMBER: _ClassVar[int]
+    IGNORE_HALT_FIELD_NUMBER: _ClassVar[int]
     unit: str
     action: ControlUnitRequest.Action
     wait_seconds: float
     force: bool
-    def __init__(self, unit: _Optional[str] = ..., action: _Optional[_Union[ControlUnitRequest.Action, str]] = ..., wait_seconds: _Optional[float] = ..., force: _Optional[bool] = ...) -> None: ...
+    now: bool
+    ignore_halt: bool
+    def __init__(self, unit: _Optional[str] = ..., action: _Optional[_Union[ControlUnitRequest.Action, str]] = ..., wait_seconds: _Optional[float] = ..., force: _Optional[bool] = ..., now: _Optional[bool] = ..., ignore_halt: _Optional[bool] = ...) -> None: ...
 
 class ControlUnitReply(_message.Message):
     __slots__ = ("unit", "note")

@@ -7,8 +7,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from kvtierd import __version__
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.tasks import Job
-from kvtierd.changes.history import ChangeHistory
-from kvtierd.changes.revision import Contents
 from kvtierd.cluster.peers.events import one_line
 from kvtierd.cluster.peers.wire import MAX_ENGINES, MAX_MESSAGE_BYTES, MAX_PROBLEMS
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
@@ -19,6 +17,8 @@ from kvtierd.daemon.status import StatusCollector
 from kvtierd.observe.snapshot import TIERS, TierWindow, sum_engines
 from kvtierd.plan.pool import pool_holders
 from kvtierd.plan.units import pool_id
+from kvtierd.rollout.history import ChangeHistory
+from kvtierd.rollout.revision import Contents
 from kvtierd.units.views import UnitView
 
 ASK_SECONDS = 8.0  # for all nodes together

@@ -126,13 +126,22 @@ class NodeVerbs:
 
     @verb("ControlUnit")
     async def control_unit(
-        self, unit: str, action: pb.ControlUnitRequest.Action, wait_seconds: float, *, force: bool
+        self,
+        unit: str,
+        action: pb.ControlUnitRequest.Action,
+        wait_seconds: float,
+        *,
+        force: bool,
+        now: bool = False,
+        ignore_halt: bool = False,
     ) -> pb.ControlUnitReply:
         if action == pb.ControlUnitRequest.ACTION_DRAIN:
             return await self._drain(unit, wait_seconds)
         if action not in _ACTIONS:
             raise KvtierError("the request names no action", code="control.bad-request")
-        answer = await self._control(unit, _ACTIONS[action], wait_seconds, force=force)
+        answer = await self._control(
+            unit, _ACTIONS[action], wait_seconds, now=now or force, ignore_halt=ignore_halt or force
+        )
         if action == pb.ControlUnitRequest.ACTION_STOP:
             return pb.ControlUnitReply(unit=answer)
         await self._status.settings_watch.refresh()  # an operator may believe that a start reads them
@@ -151,7 +160,7 @@ class NodeVerbs:
         return f"the pool's cached blocks are lost: {why}" if why else ""
 
     async def _control(
-        self, unit: str, action: _Action, wait_seconds: float, *, force: bool = False
+        self, unit: str, action: _Action, wait_seconds: float, *, now: bool = False, ignore_halt: bool = False
     ) -> pb.Unit:
         """Starts, stops or restarts a unit, and waits until it has settled.
 
@@ -171,7 +180,7 @@ class NodeVerbs:
         elif action == _Action.STOP:
             await self._operations.stop(unit_id)
         else:
-            restart = self._operations.restart(unit_id, force=force)
+            restart = self._operations.restart(unit_id, now=now, ignore_halt=ignore_halt)
         deadline = monotonic_seconds() + wait_seconds
         while True:
             view = node.view(unit_id)
@@ -179,8 +188,7 @@ class NodeVerbs:
                 raise UnitError(f"{unit_id} is gone", code="unit.unknown")
             is_queued = restart is not None and restart.state == "waiting"
             # A crash may bring a new process that lacks the change for which this restart waits.
-            is_held = restart is not None and is_queued and restart.held
-            settled = self._has_settled(action, before, view) and not is_held
+            settled = self._has_settled(action, before, view) and not is_queued
             is_halted = restart in node.restarts.halted()
             # Waiting does not help a unit whose port is taken or that only the master runs, so both end the wait.
             port_is_taken = view.port_held and action != _Action.STOP and not is_queued
@@ -195,7 +203,9 @@ class NodeVerbs:
                     raise UnitError(
                         f"{unit_id} has not been restarted yet",
                         why=restart.detail,
-                        hint=f"the restart stays queued; kvtierctl restart --force {unit_id} does it now",
+                        hint="the restart stays queued"
+                        if is_halted
+                        else f"the restart stays queued; kvtierctl restart --now {unit_id} does it now",
                         code="unit.restart-waits",
                     )
                 # An engine stays ready while it is drained, and every caller would take that for success.

@@ -166,7 +166,7 @@ class Healer:
 
     def _take_flushes(self) -> None:
         for request in self._node.restarts.requests:
-            if request.pending and request.flush_first:
+            if request.pending and request.heals:
                 self._flushes.setdefault(request, False)
         for request in list(self._flushes):
             self._flushes[request] |= request.unit in self.incidents.exposed
@@ -259,7 +259,17 @@ class Healer:
             unit: self._why_not_empty(unit) or "" for incident in incidents for unit in incident.suspects
         }
         reasons = filter(None, map(self._why_not_purge, incidents))
-        return HealingSnapshot(listed([i.cause for i in incidents]), suspects, next(reasons, ""))
+        number, opened_by = min(incident.id for incident in incidents)
+        cause = listed([incident.cause for incident in incidents])
+        return HealingSnapshot(cause, suspects, next(reasons, ""), incident=f"{number} of {opened_by}")
+
+    def is_suspect(self, node: str, unit: str) -> bool:
+        """Whether an engine of any node may hold the blocks of an incident that is open here."""
+        incidents = self.incidents.open
+        if node == self._node.name:
+            return any(unit in incident.suspects for incident in incidents)
+        peers = [peer for peer in self._peers() if peer.node == node]
+        return any(unit in remaining_on(peer, incident) for peer in peers for incident in incidents)
 
     def _why_not_empty(self, unit: str) -> str | None:
         if not self.quarantine.in_force:
@@ -297,7 +307,7 @@ class Healer:
 
     def _commands(self, incident: Incident, *, must_stop: bool) -> list[str]:
         """The steps that heal the incident, in order."""
-        verb = "stop" if must_stop else "restart --force"
+        verb = "stop" if must_stop else "restart --now"
         units = sorted(incident.suspects, key=lambda unit: (unit in self.incidents.exposed, unit))
         commands = [f"kvtierctl {verb} {unit_name(unit)}" for unit in units]
         for peer in self._peers():

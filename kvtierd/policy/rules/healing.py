@@ -41,6 +41,7 @@ def wrong_blocks(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
                 severity="error",
                 group=unit_group(engine),
                 urgent=True,
+                incident=healing.incident,
                 expected="it holds no wrong blocks",
                 verified_by="a flush while it is idle, or its new run",
             )
@@ -52,6 +53,7 @@ def wrong_blocks(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
         text,
         severity="error",
         urgent=True,
+        incident=healing.incident,
         expected="no wrong block is left, and the pool gives hits again",
         verified_by="the event tier.healed",
     )

@@ -13,8 +13,6 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvtierd.base.files import DirectoryLock
-from kvtierd.changes.history import ChangeHistory
-from kvtierd.changes.revision import Contents, EngineRevision
 from kvtierd.cli import main
 from kvtierd.cli.rollback import leftovers
 from kvtierd.cli.rollout.verdict import RolloutVerdict
@@ -34,6 +32,8 @@ from kvtierd.node.good_settings import (
     RecentSettings,
     SettingsHistory,
 )
+from kvtierd.rollout.history import ChangeHistory
+from kvtierd.rollout.revision import Contents, Revision
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy
 from tests.support.node_lab import change_plan, make_applier, unit_spec
@@ -507,13 +507,13 @@ async def test_changed_weights_are_named_and_cost_no_earlier_change(lab, tmp_pat
     (tmp_path / "v1").mkdir()
     link = tmp_path / "model"
     contents = Contents(real_paths={str(link): str(tmp_path / "v1")}, weights="1")
-    lab.changes.of(ENGINE).serves(EngineRevision(spec=unit_spec(ENGINE), contents=contents), "1")
+    lab.changes.of(ENGINE).serves(Revision(spec=unit_spec(ENGINE), contents=contents), "1")
     await lab.apply(80, proves=False)
     change_plan(lab.node, units=(*lab.node.plan.units, unit_spec(ENGINE)))
     await lab.round()
     link.symlink_to("v1")
     assert (await lab.rollback("--dry-run"))["to"] == 1
-    lab.changes.of(ENGINE).starting = EngineRevision(spec=unit_spec(ENGINE), contents=Contents(weights="2"))
+    lab.changes.of(ENGINE).starting = Revision(spec=unit_spec(ENGINE), contents=Contents(weights="2"))
     lab.node.supervisor.change(ENGINE, state="failed")
     report = await lab.rollback("--dry-run")
     assert (report["to"], "other weights" in report["not_taken_back"][0]) == (2, True)

@@ -2,10 +2,10 @@
 
 from types import SimpleNamespace
 
-from kvtierd.changes.history import ChangeHistory
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.verbs import cluster_status
 from kvtierd.observe.snapshot import Snapshot
+from kvtierd.rollout.history import ChangeHistory
 
 
 def verbs_of(node, problems=(), engines=(), keys=(), history=None):

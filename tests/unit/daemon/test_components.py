@@ -16,7 +16,8 @@ from tests.unit.daemon.round_lab import open_labs
 ENGINE = unit_spec("kvtier-engine-one")
 COMPONENTS = list_components(mock.Mock())
 SAFEGUARDS = {
-    "mastership", "pool-wait", "attempts", "load-check", "multi-host", "gateway", "tier", "hold", "gateway-turn",
+    "mastership", "wanted-units", "attempts", "load-check", "multi-host", "gateway", "tier",
+    "pending-changes", "gateway-turn",
 }  # fmt: skip
 # These two steps are what starts and restarts a unit, so each has a test of its own.
 OTHER_STEPS = [each.name for each in COMPONENTS if each.step and each.name not in {"supervisor", "restarter"}]
@@ -70,7 +71,7 @@ async def test_a_failing_step_holds_back_at_most_the_planned_stops(lab, name):
     await crash_and_recover(lab)
 
     old_pid = lab.backend.pid(ENGINE.id)
-    forced = ask_for_restart(lab, force=True)
+    forced = ask_for_restart(lab, urgent=True, ignores_halt=True)
     await run_until_replaced(lab, old_pid)
     assert forced.state == "done"
 
@@ -107,7 +108,7 @@ async def test_a_crashed_engine_starts_while_the_restarter_fails(lab):
 
 async def test_a_failed_safeguard_keeps_no_frozen_or_crashed_unit_waiting(lab):
     await break_step(lab, "gateway")
-    why_wait = lab.node.restarts.why_wait
+    why_wait = lab.daemon.parts.scheduler.why_wait
     assert why_wait(Restart(ENGINE.id, "operator", "asked"))
     assert why_wait(Restart(ENGINE.id, "watchdog", "it is frozen")) is None
     lab.backend.may_start.clear()

@@ -23,9 +23,9 @@ from kvtierd.daemon.export.server import MetricsServer
 from kvtierd.daemon.report import Decisions
 from kvtierd.daemon.status import StatusCollector, plan_problems
 from kvtierd.daemon.verbs.service import NodeVerbs
-from kvtierd.node.restart_record import RestartRecord
 from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.observe.snapshot import Snapshot
+from kvtierd.rollout.restart_record import RestartRecord
 from tests.support.mentions import InOrder
 from tests.support.node_lab import (
     event_messages,

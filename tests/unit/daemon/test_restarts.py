@@ -14,6 +14,7 @@ from kvtierd.node.restart_queue import Restart
 from kvtierd.policy.actions import NodeActions
 from kvtierd.policy.proposals import Proposal, RestartUnit
 from tests.support.node_lab import event_kinds, make_node, make_pool
+from tests.support.scheduler_lab import SchedulerLab
 
 A, B = "engine-a", "engine-b"
 
@@ -23,15 +24,19 @@ def node(tmp_path):
     return make_node(tmp_path, A, B, group="g")
 
 
+def make_restarter(node, operations=None):
+    return Restarter(
+        node, make_pool(node), GatewayMembership(node, str), operations, SchedulerLab(node).scheduler
+    )
+
+
 async def one_round(node, during_drain=lambda: None):
     async def drain_only(*_):
         during_drain()
         return Drained(1.0, 0)
 
     await asyncio.sleep(0)
-    restarter = Restarter(
-        node, make_pool(node), GatewayMembership(node, str), SimpleNamespace(drain=drain_only)
-    )
+    restarter = make_restarter(node, SimpleNamespace(drain=drain_only))
     restarter.round(None)
     await asyncio.gather(*restarter._tasks._tasks)
     return node.supervisor.restarted
@@ -65,7 +70,7 @@ async def test_one_that_is_stopped_during_the_drain_is_not_started_again(node):
 @pytest.mark.parametrize(("run", "restarted"), [("1", [A]), ("2", [])], ids=["same process", "new process"])
 async def test_a_process_that_starts_after_the_turn_was_given_is_not_stopped(node, run, restarted):
     node.queue_restart(Restart(A, "settings", "why", drain=False))
-    restarter = Restarter(node, make_pool(node), GatewayMembership(node, str), None)
+    restarter = make_restarter(node)
     restarter.round(None)
 
     node.supervisor.show(A, "starting", run=run)
@@ -122,7 +127,7 @@ async def test_a_rule_that_gives_up_takes_its_request_back(node):
 async def test_the_debug_log_has_each_decision_of_the_queue_once(node, monkeypatch):
     log = mock.Mock()
     monkeypatch.setattr("kvtierd.daemon.restarts.log", log)
-    restarter = Restarter(node, make_pool(node), GatewayMembership(node, str), None)
+    restarter = make_restarter(node)
 
     def logged_in_two_rounds():
         log.reset_mock()

@@ -18,7 +18,7 @@ from kvtierd.cluster.peers.facts import Incident, NodeFacts
 from kvtierd.daemon.history_keeper import HistoryKeeper
 from kvtierd.engines.drain import Drained
 from kvtierd.gateway.workers import Confirmation
-from kvtierd.node.restart_queue import Restart
+from kvtierd.node.restart_queue import Restart, Wait
 from kvtierd.plan.gateway import GatewayPlan, Worker
 from kvtierd.plan.inventory import Disk, Npu
 from kvtierd.plan.model import HugepagePlan, KeyPlan, PoolPlan, SsdDisk, SsdPlan
@@ -309,12 +309,14 @@ async def test_the_last_routed_engine_stays_until_the_gateway_routes_to_its_rest
     await lab.run_until(lambda: second.state == "done")
 
 
-async def test_a_restart_asks_for_its_turn_without_waiting_for_another_round(make_lab):
+async def test_a_restart_asks_for_the_turn_of_an_earlier_release_without_waiting_for_another_round(make_lab):
     lab = make_lab(cluster=FOLLOWER)
     gateway = FakeGateway(lab, "b")
     await lab.adopt(ENGINE, SECOND_ENGINE)
     lab.plan(ENGINE, SECOND_ENGINE, master="b", gateway=gateway.plan)
     await lab.run_until(lambda: len(gateway.routed) == 2)
-    restart = lab.node.queue_restart(Restart(ENGINE.id, "watchdog", "it is frozen"))
-    await lab.run_until(lambda: restart.needs_turn)
+    lab.hear(NodeFacts("b", takes_turns=False))
+    lab.node.membership.network.heartbeat.ask_facts = mock.AsyncMock(return_value={})
+    restart = lab.node.queue_restart(Restart(ENGINE.id, "operator", "asked"))
+    await lab.run_until(lambda: restart.waits_for is Wait.EARLIER_RELEASE)
     await until(lambda: gateway.reports[-1].restart == "waiting", idle_seconds=IDLE_SECONDS)

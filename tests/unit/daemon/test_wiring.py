@@ -10,7 +10,7 @@ from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.control.handlers import SERVICE
 from kvtierd.daemon.loop import NodeDaemon
 from kvtierd.errors import ActionError
-from kvtierd.node.restart_queue import Restart
+from kvtierd.node.restart_queue import Restart, Wait
 from kvtierd.plan.model import NodePlan
 from kvtierd.settings import Settings
 from kvtierd.units.choice import Choice
@@ -110,7 +110,7 @@ async def test_the_summary_notes_an_edit_and_a_restart_that_waits_for_its_turn(t
     assert daemon.parts.cluster_status.summary().notes == []
     daemon.node.settings_file.write_text('[pool]\ndram = "2GiB"\n')
     await daemon.parts.settings_watch._read()
-    restart = Restart("kvtier-engine-e", "settings", "changed", detail="b restarts one", needs_turn=True)
+    restart = Restart("kvtier-engine-e", "settings", "changed", detail="b restarts one", waits_for=Wait.TURN)
     daemon.node.restarts.requests.append(restart)
     notes = daemon.parts.cluster_status.summary().notes
     assert "the changes are not in force" in notes[0]

@@ -69,7 +69,7 @@ class Partners:
         for _ in range(6):
             self.keeper.round(self.node.plan)
             await asyncio.gather(*(job.wait() for job in self.keeper._checks.values()))
-            urgent = [r for r in self.node.restarts.requests if r.pending and r.force]
+            urgent = [r for r in self.node.restarts.requests if r.pending and r.urgent]
             due = [restart.unit for restart in urgent]
             for restart in urgent:
                 restart.end("done", "")
@@ -184,7 +184,7 @@ async def test_after_an_upgrade_a_partner_with_old_keys_waits_for_its_turn(lab):
     old.remove(P)
     await lab.start(P)
     assert await lab.settle() == []
-    assert [(r.unit, r.drain, r.force) for r in lab.node.restarts.requests] == [(D, True, False)]
+    assert [(r.unit, r.drain, r.urgent) for r in lab.node.restarts.requests] == [(D, True, False)]
     (note,) = lab.keeper.notes
     assert note.endswith(f"at a restart: {D} on a, {OTHER} on a")
 

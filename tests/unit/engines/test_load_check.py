@@ -88,7 +88,7 @@ async def test_a_switch_restarts_the_engine_and_its_blocks_are_reported_once_it_
         lab.start_daemon()
     assert not await lab.becomes_ready()
     (restart,) = lab.node.restarts.requests
-    assert (restart.force, str(lab.file) in restart.reason, lab.reports) == (True, True, [])
+    assert (restart.urgent, str(lab.file) in restart.reason, lab.reports) == (True, True, [])
     lab.file.write_text("old")  # too late
     lab.start_daemon()
     await lab.end()

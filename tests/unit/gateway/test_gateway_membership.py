@@ -15,6 +15,7 @@ from kvtierd.gateway.workers import EngineEntry, WorkerReport
 from kvtierd.node.restart_queue import Restart
 from kvtierd.plan.gateway import GatewayPlan, Worker, WorkerState
 from tests.support.node_lab import change_plan, event_kinds, event_messages, make_node, set_settings
+from tests.support.scheduler_lab import SchedulerLab
 from tests.support.waiting import until
 
 A, B, GATEWAY = "kvtier-engine-a", "kvtier-engine-b", "kvtier-gateway-main"
@@ -35,8 +36,9 @@ class NodeBehindGateway:
 
     def new_daemon(self):
         plugins = types.SimpleNamespace(gateways={"smg": SmgDriver()}, drivers={})
-        self.node = make_node(self.file.parent, A, B, GATEWAY, plugins=plugins, routing=lambda: self.gateway)
+        self.node = make_node(self.file.parent, A, B, GATEWAY, plugins=plugins)
         self.gateway = gateway.GatewayMembership(self.node, lambda _: "")
+        self.scheduler = SchedulerLab(self.node, self.gateway).scheduler
         workers = {unit: Worker(id=unit[-1], url=f"http://{unit}:1") for unit in (A, B)}
         change_plan(
             self.node,
@@ -58,7 +60,7 @@ class NodeBehindGateway:
 
     def step(self):
         self.gateway.round()
-        return [restart.unit for restart in self.node.restarts.step(0)]
+        return [restart.unit for restart in self.scheduler.step()]
 
 
 @pytest.fixture
@@ -90,7 +92,7 @@ async def test_a_draining_engine_goes_back_in_when_the_other_one_crashes(lab):
     with lab.gateway.withdrawn(A):
         lab.node.supervisor.show(B, "backoff", pid=None)
         await lab.reach("out", "out")
-        assert not lab.node.restarts.may_stop(restart)
+        assert not lab.scheduler.may_stop(restart)
     await lab.reach("in", "out")
 
 

@@ -24,6 +24,7 @@ from kvtierd.policy.proposals import WRONG_BLOCKS, Purge
 from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.machine import TierView
 from tests.support.node_lab import event_kinds, make_node, make_pool, set_settings, unit_spec
+from tests.support.scheduler_lab import SchedulerLab
 
 A = "engine-a"
 B = "engine-b"
@@ -83,7 +84,7 @@ class HealingNode:
         snapshot = Snapshot(1000.0, "a", "a", True, engines=engines, healing=self.healer.snapshot())
         context = DecisionContext(
             paused=self.node.paused is not None,
-            restart_waits=lambda proposal: self.node.restarts.why_wait(restart_of(proposal)),
+            restart_waits=lambda proposal: SchedulerLab(self.node).scheduler.why_wait(restart_of(proposal)),
         )
         proposals = self.decider.step(snapshot, context)
         for proposal in proposals:
@@ -103,14 +104,15 @@ def lab(tmp_path, monkeypatch):
 async def test_quarantine_then_each_engine_then_the_pool(lab):
     await lab.fail()
     assert lab.status["quarantined"]
-    for unit in (A, B):
+    scheduling = SchedulerLab(lab.node, is_suspect=lab.healer.is_suspect)
+    requests = [lab.node.queue_restart(restart_of(proposal)) for proposal in lab.decide()]
+    assert [request.unit for request in requests] == [A, B]
+    for request in requests:
         await lab.purge()  # too early
-        (proposal,) = lab.decide()
-        assert proposal.target == unit
-        lab.node.queue_restart(restart_of(proposal))
-        await lab.rounds()
-        (request,) = lab.node.restarts.step(0.0)
-        lab.node.restarts.end_by_flush(request)
+        scheduling.step()
+        assert [other for other in requests if other.state == "running"] == [request]
+        request.flushed = True
+        request.end("done", "it was flushed")
     await lab.rounds()
     assert [proposal.action for proposal in lab.decide()] == [Purge()]
     await lab.purge()
@@ -232,21 +234,25 @@ async def test_an_engine_that_recomputes_needs_no_healing(lab):
     assert (lab.healer.snapshot(), event_kinds(lab.node)) == (None, [])
 
 
-@pytest.mark.parametrize("why", ["budget", "paused", "last ready engine"])
+async def test_the_last_engine_of_a_group_is_healed_too(lab):
+    lab.node.supervisor.show(B, "failed", pid=None)
+    await lab.fail()
+    assert [proposal.target for proposal in lab.decide()] == [A]
+
+
+@pytest.mark.parametrize("why", ["budget", "paused"])
 async def test_a_limit_leaves_the_problem_and_its_commands_to_the_next_daemon(lab, why):
     if why == "budget":
         set_settings(lab.node, policy={"disruptive_per_hour": 0})
-    elif why == "paused":
-        lab.node.set_paused("")
     else:
-        lab.node.supervisor.show(B, "stopped", pid=None)
+        lab.node.set_paused("")
     await lab.fail()
     lab.start_daemon()
     await lab.rounds()
     assert lab.decide() == ()
     (problem,) = lab.healer.problems()
     assert why in problem
-    assert "kvtierctl restart --force engine-a, then " in problem
+    assert "kvtierctl restart --now engine-a, then " in problem
     lab.restart_both()
     await lab.purge()
     assert lab.healer.problems() == []
@@ -288,11 +294,13 @@ async def test_no_purge_counts_during_a_recovery_or_while_a_silent_node_has_clie
 
 def test_a_restart_that_counted_on_the_stop_of_a_flushed_engine_still_happens(lab):
     queue = lab.node.restarts
-    flush = queue.ask(Restart(A, "policy", "", WRONG_BLOCKS, flush_first=True))
+    scheduling = SchedulerLab(lab.node)
+    flush = queue.ask(Restart(A, "policy", "", WRONG_BLOCKS, heals=True))
+    assert scheduling.step() == [flush]
     other = queue.ask(Restart(A, "settings", "", "settings"))
-    assert list(queue.step(0.0)) == [flush]
-    queue.end_by_flush(flush)
-    assert list(queue.step(1.0)) == [other]
+    assert scheduling.step() == []
+    flush.end("done", "it was flushed")
+    assert scheduling.step() == [other]
 
 
 def test_a_quarantine_outlasts_a_recovery_and_the_endpoint():

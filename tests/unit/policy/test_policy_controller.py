@@ -494,10 +494,13 @@ async def test_a_node_that_is_held_back_refuses(driver: ControllerDriver, asked:
 
 
 async def test_restarts_by_recovery_and_rules_have_one_budget(driver: ControllerDriver) -> None:
-    over_budget = driver.controller.restart_constraints().over_budget
+    def over_budget(unit):
+        return driver.controller.why_over_budget(Restart(unit, "recovery", "x"))
+
     for number in range(driver.node.settings.policy.disruptive_per_hour):
         assert not over_budget("kvtier-engine-e")
         driver.controller.restart_began(Restart("kvtier-engine-e", "operator", "x"))
         driver.controller.restart_began(Restart(f"kvtier-engine-{number}", "recovery", "x", budgeted=True))
     assert over_budget("kvtier-engine-e")
     assert driver.controller.decider.limits.over_budget(proposal(RestartUnit("kvtier-engine-e")), NOW)
+    assert not driver.controller.why_over_budget(Restart("kvtier-endpoint-main", "watchdog", "it is frozen"))

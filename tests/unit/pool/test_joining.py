@@ -17,6 +17,7 @@ from kvtierd.pool.client_recovery import MetaServiceState, PoolClient, why_disco
 from kvtierd.pool.clients.watch import ClientWatcher
 from kvtierd.pool.endpoint_status import EndpointStatus
 from tests.support.node_lab import event_kinds, join_cluster, make_node, make_pool
+from tests.support.scheduler_lab import SchedulerLab
 
 HOLDER = "kvtier-pool-0"
 JOINER = {"pid": os.getpid(), "connected": True}
@@ -88,7 +89,7 @@ async def test_a_holder_that_joins_in_vain_is_restarted_once(lab, broken_join, r
     begun = []
     for now in range(4):
         await watcher.sample(lab.node.plan, MetaServiceState(0, True, True, {}), now)
-        begun += lab.node.restarts.step(now)
+        begun += SchedulerLab(lab.node).step()
     assert [restart.unit for restart in begun] == [HOLDER] * restarts
     assert len(lab.node.restarts.requests) == restarts
 

@@ -19,6 +19,7 @@ from tests.support.node_lab import (
     make_node,
     make_pool,
 )
+from tests.support.scheduler_lab import SchedulerLab
 from tests.support.waiting import PATIENCE_SECONDS
 
 PARENT = """
@@ -75,11 +76,13 @@ async def test_an_overdue_engine_is_restarted_within_the_budget_and_no_help_is_s
     watcher = ClientWatcher(node, link, None)
     for at in (0, 30, 31):
         await watcher.sample(node.plan, META, at)
-    assert [(r.requester, r.budgeted, r.drain) for r in node.restarts.step(31)] == [("recovery", True, True)]
+    assert [(r.requester, r.budgeted, r.drain) for r in SchedulerLab(node).step()] == [
+        ("recovery", True, True)
+    ]
     assert "no link" in node.supervisor.problems["engine-e"]
     node.supervisor.show("engine-e", run="2", pid=family[0])
     for at in (40, 100, 200):
-        assert not list(node.restarts.step(at))
+        assert not SchedulerLab(node).step()
         await watcher.sample(node.plan, META, at)
     assert event_kinds(node) == ["cluster.roll-no-help"]
 
@@ -95,7 +98,7 @@ async def test_a_new_daemon_knows_that_all_were_back(tmp_path, family):
 async def test_a_fenced_holder_is_restarted_at_once_and_an_engine_says_so(tmp_path, family, unit, restarts):
     node, link = node_with(tmp_path, unit, family[0], row(family[0], rank=1, stranded=True))
     await ClientWatcher(node, link, None).sample(node.plan, META, 0)
-    assert len(list(node.restarts.step(0))) == restarts
+    assert len(SchedulerLab(node).step()) == restarts
     assert "new process" in node.supervisor.problems[unit]
 
 

@@ -1,4 +1,4 @@
-"""Nodes with the real queue, hold and files. Their heartbeats are delayed at random; no engine really runs."""
+"""Nodes with the real scheduler and files. Their heartbeats are delayed at random; no engine really runs."""
 
 import asyncio
 import itertools
@@ -7,15 +7,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvtierd.changes import attempts, hold
-from kvtierd.changes.starts import EngineStarts
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
-from kvtierd.node.identities import Identities
-from kvtierd.node.restart_queue import Constraints, Restart, RestartQueue
+from kvtierd.node.restart_queue import Restart, RestartQueue, Target, Wait
+from kvtierd.rollout import attempts, pending_changes, scheduler
+from kvtierd.rollout.turn import Stage
 from kvtierd.settings import EngineSettings
 from tests.support.mentions import Mentions
 from tests.support.node_lab import make_node, unit_spec
+from tests.support.scheduler_lab import SchedulerLab
 
 UNIT = "kvtier-engine-e"
 RUNS = itertools.count(2)
@@ -28,6 +28,7 @@ class Host:
         self.world, self.name = world, name
         self.engine = {"model": "m"} | engine
         self.answers = True
+        self.peers = "abc"
         self.heard = {}
         self.runs_with = "old"
         directory.mkdir()
@@ -36,39 +37,36 @@ class Host:
             clustered=True,
             peer_facts=lambda _: {n: facts for n, facts in self.heard.items() if world.hosts[n].answers},
             send_heartbeats=lambda: True,
-            network=SimpleNamespace(heartbeat=self),
+            network=SimpleNamespace(heartbeat=self, links=dict.fromkeys("abc")),
         )
         self.reload("old")
         self.start_daemon()
 
     def start_daemon(self):
         node = self.node
-        identities = Identities(node.state, print)
         self.heard = {}
-        self.attempts = attempts.Attempts(node, identities)
-        self.hold = hold.ChangeHold(node, self.attempts, identities)
-        self.starts = EngineStarts(node, self.attempts, identities)
-        node.restarts = RestartQueue(
-            node.units, lambda _: None, lambda: None, Constraints, lambda _: None, lambda: self.hold
-        )
+        node.restarts = RestartQueue(node.supervisor.view)
+        self.lab = SchedulerLab(node)
+        self.attempts = self.lab.attempts
+        self.starts = self.lab.starts
 
-    def reload(self, value):
+    def reload(self, value, **env):
         node = self.node
-        engine = EngineSettings(name="e", plugin="x", env={"VALUE": value}, **self.engine)
-        cluster = SimpleNamespace(peers=[SimpleNamespace(name=name) for name in "abc"])
+        engine = EngineSettings(name="e", plugin="x", env={"VALUE": value} | env, **self.engine)
+        cluster = SimpleNamespace(peers=[SimpleNamespace(name=name) for name in self.peers])
         node.settings = node.settings.model_copy(update={"engine": (engine,), "cluster": cluster})
-        spec = unit_spec(UNIT, argv=(value, self.name))
+        spec = unit_spec(UNIT, argv=(value, self.name), env=env)
         node.plan = node.plan.model_copy(update={"node": self.name, "units": (spec,)})
 
-    def apply(self, value):
-        self.reload(value)
+    def apply(self, value, **env):
+        self.reload(value, **env)
         return self.restart("settings")
 
     def restart(self, requester="operator", **fields):
         return self.node.queue_restart(Restart(UNIT, requester, "", **fields))
 
     def facts(self):
-        return facts_from_wire(facts_to_wire(NodeFacts(self.name, attempts=self.attempts.history.own)))
+        return facts_from_wire(facts_to_wire(self.attempts.add_facts(NodeFacts(self.name))))
 
     async def ask_facts(self):
         replies = {}
@@ -94,8 +92,8 @@ class Host:
     async def run(self):
         for _ in range(150):
             self.attempts.round(self.node.plan)
-            self.hold.round(self.node.plan)
-            for _ in self.node.restarts.step(0.0):
+            self.lab.changes.round(self.node.plan)
+            for _ in self.lab.step():
                 await self.start()
             self.world.now += 0.1
             await self.world.delay()
@@ -126,7 +124,10 @@ async def make_world(tmp_path, monkeypatch):
         """``first`` is applied on a."""
         world = World(tmp_path, **options)
         worlds.append(world)
-        monkeypatch.setattr(hold, "monotonic_seconds", lambda: world.now)
+        for module in (attempts, pending_changes, scheduler):
+            monkeypatch.setattr(module, "monotonic_seconds", lambda: world.now)
+        for host in world.hosts.values():
+            host.start_daemon()  # on the world's clock
         await world.settle()
         if first:
             world.hosts["a"].apply(first)
@@ -135,7 +136,7 @@ async def make_world(tmp_path, monkeypatch):
 
     yield make
     for host in worlds[0].hosts.values():
-        host.hold.cancel()
+        host.lab.cancel()
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -152,15 +153,17 @@ async def test_force_goes_ahead(make_world):
     waiting = b.apply("bad")
     assert await world.settle() == ["bad", "old", "old"]
     assert b.node.restarts.held_up() == [waiting]
-    assert waiting.detail == Mentions("engine-e on a", "(out of memory)", "rollback", "--force engine-e")
-    b.restart(force=True)
+    assert waiting.detail == Mentions(
+        "engine-e on a", "(out of memory)", "rollback", "--ignore-halt engine-e"
+    )
+    b.restart(urgent=True, ignores_halt=True)
     assert await world.settle() == ["bad", "bad", "old"]
 
 
 @pytest.mark.parametrize("value", ["bad", "slow"])
 async def test_taking_it_back_on_the_first_host_releases_nobody(make_world, value):
     world, a, b, c = await make_world(value)
-    b.apply("bad, with this host's own value")
+    b.apply("bad, with this host's own value" if value == "bad" else value)
     await world.settle()
     a.apply("old")
     await world.settle()
@@ -175,7 +178,7 @@ async def test_an_engine_that_has_failed_with_the_change_before_is_not_released_
     world, a, b, _ = await make_world("bad")
     b.apply("bad")
     await world.settle()
-    b.restart(force=True)
+    b.restart(urgent=True, ignores_halt=True)
     a.apply("old")
     await world.settle()
     a.apply("bad")
@@ -183,7 +186,8 @@ async def test_an_engine_that_has_failed_with_the_change_before_is_not_released_
     b.apply("old")
     assert await world.settle() == ["old", "old", "old"]
     world.mended = True
-    b.apply("bad")  # the two do not wait for each other
+    b.restart(ignores_halt=True)
+    b.apply("bad")
     assert await world.settle() == ["bad", "bad", "old"]
 
 
@@ -256,8 +260,9 @@ async def test_the_hold_outlasts_both_daemons(make_world, value):
     a.answers = False
     b.start_daemon()
     waiting = b.apply(value)
+    world.now += attempts.SILENT_SECONDS
     await world.settle()
-    assert waiting.halted
+    assert waiting.waits_for is Wait.HALT
     a.answers = True
     a.start_daemon()
     c.apply(value)
@@ -271,9 +276,102 @@ async def test_a_crash_or_an_automatic_restart_leaves_a_held_change_out(make_wor
     await world.settle()
     assert b.starts.expected(b.node.plan.unit(UNIT)).argv == ("old", "b")
     await b.start()
-    automatic = c.restart("recovery")
+    automatic = c.restart("recovery", target=Target.RUNNING)
     await world.settle()
     assert await world.settle() == [value, "old", "old"]
-    assert [restart.state for restart in (*waiting, automatic)] == ["waiting", "waiting", "done"]
+    assert [restart.state for restart in waiting] == ["waiting", "waiting"]
+    assert automatic.state == ("done" if value == "bad" else "waiting")  # an engine that loads has the turn
     a.node.supervisor.show(UNIT, run="at last")
     assert await world.settle() == [value, "good", "good"]
+
+
+async def test_an_automatic_restart_leaves_a_reloaded_change_out(make_world):
+    world, *hosts = await make_world()
+    restarts = []
+    for host in hosts:
+        host.reload("bad")
+        restarts.append(host.restart("recovery", target=Target.RUNNING))
+    assert await world.settle() == ["old"] * 3
+    assert {restart.state for restart in restarts} == {"done"}
+
+
+async def test_of_engines_that_crash_at_once_at_most_one_gets_a_reloaded_change(make_world):
+    world, *hosts = await make_world()
+    for host in hosts:
+        host.reload("slow")
+    await asyncio.gather(*(host.start() for host in hosts))
+    assert (await world.settle()).count("slow") <= 1
+
+
+async def test_an_engine_that_crashes_alone_gets_a_reloaded_change(make_world):
+    world, a, _, _ = await make_world()
+    a.reload("good")
+    await a.start()
+    assert await world.settle() == ["good", "old", "old"]
+
+
+async def test_a_further_edit_is_no_correction(make_world):
+    world, _, b, _ = await make_world("bad")
+    for env in ({}, {"LOG_LEVEL": "debug"}):
+        waiting = b.apply("bad", **env)
+        assert await world.settle() == ["bad", "old", "old"]
+        assert waiting.waits_for is Wait.HALT
+
+
+async def test_an_engine_that_loads_is_not_stopped_for_a_failed_change(make_world):
+    world, _, b, _ = await make_world("bad")
+    b.node.supervisor.show(UNIT, "starting", run="after a crash")
+    b.apply("bad")
+    assert await world.settle() == ["bad", "old", "old"]
+
+
+async def test_removing_the_failed_host_releases_nobody(make_world):
+    world, a, b, _ = await make_world("bad")
+    b.apply("bad")
+    await world.settle()
+    a.answers = False
+    b.peers = "bc"
+    b.heard = {}
+    b.reload("bad")
+    assert await world.settle() == ["bad", "old", "old"]
+
+
+async def test_any_engine_that_serves_with_the_change_ends_the_halt(make_world):
+    world, _, b, c = await make_world("bad")
+    b.apply("bad")
+    c.apply("bad")
+    await world.settle()
+    world.mended = True
+    b.restart(ignores_halt=True)
+    assert await world.settle() == ["bad"] * 3
+
+
+async def test_a_start_that_another_change_replaces_has_not_failed(make_world):
+    world, a, b, _ = await make_world("slow")
+    for host in (a, b):
+        host.apply("good")
+    assert await world.settle() == ["good", "good", "old"]
+    assert a.attempts.history.own == ()
+
+
+@pytest.mark.parametrize("is_hung", [False, True])
+async def test_a_restart_now_or_of_a_hung_engine_leaves_a_failed_change_out(make_world, is_hung):
+    world, _, b, _ = await make_world("bad")
+    b.reload("bad")
+    if is_hung:
+        b.node.supervisor.change(UNIT, state="degraded", serving=False)
+    restart = b.restart(urgent=not is_hung)
+    assert await world.settle() == ["bad", "old", "old"]
+    assert restart.state == "done"
+
+
+async def test_a_silent_node_loses_the_turn_of_a_plain_restart(make_world):
+    world, a, b, _ = await make_world()
+    a.attempts.history.of(UNIT).record_attempt(a.attempts.new(UNIT, Stage.RESTARTING, None))
+    a.node.supervisor.show(UNIT, "stopping")
+    restart = b.restart()
+    await world.settle()
+    assert restart.detail == Mentions("engine-e on a restarts")
+    a.answers = False
+    await world.settle()
+    assert restart.state == "done"

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
-from kvtierd.changes.revision import EngineRevision, pool_id
 from kvtierd.plan.model import FileSpec, KeyPlan, NodePlan, UnitSpec
+from kvtierd.rollout.revision import Revision, pool_id
 
 _SERVED_NAME = "--served-model-name"
 
@@ -25,7 +25,7 @@ class OldStart(NamedTuple):
         has_served_names: Its driver knows the option that names the model for clients.
     """
 
-    revision: EngineRevision
+    revision: Revision
     moved: Mapping[str, str]
     files: Mapping[str, FileSpec]
     has_served_names: bool = True
@@ -84,7 +84,7 @@ class OldStart(NamedTuple):
         return [*options, "--", self.revision.contents.image, *argv[image_at + 1 :]]
 
 
-def old_files(revision: EngineRevision, plan: NodePlan) -> dict[str, FileSpec]:
+def old_files(revision: Revision, plan: NodePlan) -> dict[str, FileSpec]:
     """The files of a revision that the plan lacks or has with another content. See ``OldStart.files``."""
     planned = {file.path: file for file in plan.files}
     # MemCache's file must fit the pool that runs. Without an endpoint, a failover also rewrites it.

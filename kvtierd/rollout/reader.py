@@ -7,20 +7,21 @@ from collections.abc import Iterable
 
 from kvtierd.base.secrets.files import read_secret
 from kvtierd.base.tasks import suppressed
-from kvtierd.changes.old_start import OldStart, old_files, redirected_keys
-from kvtierd.changes.revision import UNREADABLE, Contents, EngineRevision
-from kvtierd.errors import HostError
+from kvtierd.errors import HostError, KvtierError
 from kvtierd.host.containers import image_id
 from kvtierd.host.mounted_paths import look_at
 from kvtierd.node.carry_out import sync_files
 from kvtierd.node.identities import Identities
 from kvtierd.plan.docker import wrapper_options
+from kvtierd.plan.file_options import parse_option_file
 from kvtierd.plan.model import SECRET_MARK, FileSpec, NodePlan
+from kvtierd.rollout.old_start import OldStart, old_files, redirected_keys
+from kvtierd.rollout.revision import UNREADABLE, Contents, Revision, hashed_options
 
 GONE = "engine.old-revision-gone"
 
 
-async def with_contents(revision: EngineRevision, identities: Identities) -> EngineRevision:
+async def with_contents(revision: Revision, identities: Identities) -> Revision:
     """Reads what the revision's paths and tag stand for now."""
     real_paths: dict[str, str] = {}
     weights = UNREADABLE if revision.weights.weights else ""
@@ -30,17 +31,36 @@ async def with_contents(revision: EngineRevision, identities: Identities) -> Eng
             sampled = await identities.read(revision.weights, revision.spec.user)
             weights = sampled.weights or UNREADABLE
     image = await _image_id(revision, revision.image)
-    contents = Contents(real_paths=real_paths, weights=weights, image=image)
+    options = await _options(revision)
+    contents = Contents(real_paths=real_paths, weights=weights, image=image, options=options)
     return revision.model_copy(update={"contents": contents})
 
 
-async def prepare_old_start(revision: EngineRevision, plan: NodePlan, identities: Identities) -> OldStart:
+async def can_start_again(revision: Revision, plan: NodePlan, identities: Identities) -> bool:
+    """Whether all of an old revision is still there."""
+    start = None
+    with suppressed(f"find the old revision of {revision.spec.id}", KvtierError):
+        start = await _find_old_start(revision, plan, identities)
+    return start is not None
+
+
+async def prepare_old_start(revision: Revision, plan: NodePlan, identities: Identities) -> OldStart:
     """Checks that all of an old revision is still there, and writes its files.
 
     Raises:
         KvtierError: something is gone, or a file cannot be written.
     """
+    start = await _find_old_start(revision, plan, identities)
+    await asyncio.to_thread(_write_files, start)
+    return start
+
+
+async def _find_old_start(revision: Revision, plan: NodePlan, identities: Identities) -> OldStart:
     contents = revision.contents
+    if revision.spec.kind != "engine" or plan.unit(revision.spec.id) is None:
+        raise HostError("only an engine that keeps its name can start with what it ran with", code=GONE)
+    if contents.options is not None and await _options(revision) != contents.options:
+        raise HostError(f"its {revision.option_file} has been edited", code=GONE)
     if revision.files is None or not contents.readable:
         raise HostError("kvtierd has no complete record of what it ran with", code=GONE)
     if await _image_id(revision, contents.image) == UNREADABLE:
@@ -51,11 +71,28 @@ async def prepare_old_start(revision: EngineRevision, plan: NodePlan, identities
     start = OldStart(revision, moved, old_files(revision, plan))
     if unnamed := start.unnamed_weights():
         raise HostError(f"{unnamed[0]} leads to other weights, and its command does not name it", code=GONE)
-    await asyncio.to_thread(_write_files, start)
     return start
 
 
-async def _check_weights(revision: EngineRevision, moved: dict[str, str], identities: Identities) -> None:
+async def _options(revision: Revision) -> dict[str, str] | None:
+    """Returns ``Contents.options``, or ``None`` if the file cannot be read."""
+    if not revision.option_file.startswith("/"):
+        return None
+    with suppressed(f"read the options of {revision.spec.id}", HostError):
+        answer = await look_at(revision.option_file, with_text=True, user=revision.spec.user)
+        if not answer.error_number:
+            return hashed_options(await asyncio.to_thread(_parse_options, answer.text))
+    return None
+
+
+def _parse_options(text: str) -> dict[str, object]:
+    try:
+        return parse_option_file(text)
+    except ValueError:
+        return {"malformed": text}  # the engine may fail by that, and others must be spared the same text
+
+
+async def _check_weights(revision: Revision, moved: dict[str, str], identities: Identities) -> None:
     old_paths = set(revision.contents.real_paths.values())
     if not old_paths:
         return
@@ -72,7 +109,7 @@ async def _real_paths(paths: Iterable[str]) -> dict[str, str]:
     return {path: answer.real_path for path, answer in answers.items() if answer.real_path}
 
 
-async def _image_id(revision: EngineRevision, image: str) -> str:
+async def _image_id(revision: Revision, image: str) -> str:
     if not image:
         return ""
     docker = wrapper_options(revision.spec.argv).get("--docker", "docker")

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.changes.reader import prepare_old_start, with_contents
-from kvtierd.changes.revision import change_between, planned_revision
 from kvtierd.errors import HostError
 from kvtierd.node.identities import Identities
 from kvtierd.plan.model import SECRET_MARK, FileSpec
 from kvtierd.plugins import load_plugins
+from kvtierd.rollout.reader import prepare_old_start, with_contents
+from kvtierd.rollout.revision import change_between, planned_revision
 from tests.support import plan_lab
 from tests.support.stand_in_docker import StandInDocker
 

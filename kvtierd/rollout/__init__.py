@@ -1,0 +1,1 @@
+"""Decides every planned restart, and the revision of every start. Begin with ``decision``."""

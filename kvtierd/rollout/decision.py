@@ -1,0 +1,379 @@
+"""Decides what happens next with a restart, and which revision a start gets. Pure: no I/O, no clock, no state.
+
+Every reason for which a restart waits stands in this file, in the order of ``next_step``. The daemon asks anew in each
+round and after a drain; the policy asks before it proposes a restart; ``apply`` asks ``why_halted``.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, Protocol
+
+from kvtierd.base.wording import state_sentence, unit_name
+from kvtierd.cluster.peers.facts import Attempt
+from kvtierd.node.restart_queue import DISCONNECTED, Restart, Target, Units, Wait
+from kvtierd.rollout import halts, turn
+from kvtierd.rollout.history import UnitHistory
+from kvtierd.rollout.revision import Change
+from kvtierd.rollout.turn import ReplicaCount, Stage
+from kvtierd.units.unit_state import UnitState
+from kvtierd.units.views import UnitView
+
+READING = "kvtierd checks what the restart changes"
+ASKING = "the other nodes are being asked whether one of them restarts"
+
+
+class Routing(Protocol):
+    """What a decision needs to know of the gateways."""
+
+    def is_worker(self, unit: str) -> bool:
+        """Whether the engine belongs behind the gateway, listed or not."""
+
+    def are_alike(self, unit: str, other: str) -> bool:
+        """Whether two workers have the same model and role."""
+
+    def is_listed(self, unit: str) -> bool:
+        """Whether it may be serving requests of a gateway."""
+
+    def is_joining(self, unit: str) -> bool:
+        """Whether a gateway is still expected to begin routing to it."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Rollout:
+    """What one unit would get, what it ran with, and what the others of its model and role do.
+
+    Attributes:
+        change: From its last good revision to the planned one.
+        can_keep_revision: All of that good revision is still there.
+        has_parts: It is a part of a multi-host engine.
+        partner_changes: Another part has the turn for a change, or is down by one.
+        rivals: The attempts that concern it, without its own open one and without disproved failures.
+        silent_nodes: Those of the rivals' nodes that cannot be reached.
+    """
+
+    node: str
+    unit: str
+    history: UnitHistory
+    change: Change | None = None
+    can_keep_revision: bool = False
+    has_parts: bool = False
+    partner_changes: bool = False
+    rivals: Sequence[Attempt] = ()
+    silent_nodes: frozenset[str] = frozenset()
+    replicas: ReplicaCount = dataclasses.field(default_factory=ReplicaCount)
+
+    @property
+    def failures(self) -> list[Attempt]:
+        return [rival for rival in self.rivals if rival.stage in turn.HAS_FAILED]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class NodeState:
+    """What holds restarts back on this node.
+
+    Attributes:
+        requests, unproven: See ``RestartQueue``.
+        over_budget: Returns why the budgets allow no such restart, or "".
+        other_reason: Returns why other parts of the engine, a joining rank or a failed safeguard hold it back.
+        earlier_releases: Returns what it must wait for among nodes before 0.5.0, if it has the turn.
+    """
+
+    units: Units
+    routing: Routing
+    requests: Sequence[Restart] = ()
+    unproven: Sequence[Restart] = ()
+    paused: bool = False
+    over_budget: Callable[[Restart], str] = lambda _: ""
+    other_reason: Callable[[Restart], str | None] = lambda _: None
+    earlier_releases: Callable[[Restart], str | None] = lambda _: None
+
+
+class Begin(NamedTuple):
+    """The restart begins. ``stage`` tells the peers and the start what it is for; ``None``: the start decides."""
+
+    stage: Stage | None
+
+
+class AskForTurn(NamedTuple):
+    """Only the turn is missing, and it seems free. So many units may hold it at once."""
+
+    stage: Stage
+    places: int
+
+
+class KeepWaiting(NamedTuple):
+    """``why`` is shown to the operator."""
+
+    waits_for: Wait
+    why: str
+
+
+Step = Begin | AskForTurn | KeepWaiting
+
+
+def next_step(restart: Restart, rollout: Rollout | None, node: NodeState) -> Step:
+    """Returns the next step of a request. ``rollout`` is ``None`` until the planned revision has been read."""
+    unit = node.units[restart.unit]
+    if restart.urgent and restart.ignores_halt:
+        return Begin(Stage.TRYING)
+    if restart.urgent and restart.automatic:
+        return Begin(None)
+    if not restart.urgent and (waiting := _wait_for_own_restart(restart, unit, node)):
+        return waiting
+
+    stage: Stage | None
+    if unit.pid is None:
+        stage = Stage.TRYING if restart.ignores_halt else None
+    elif restart.automatic and not _is_in_service(unit):
+        stage = Stage.RESTARTING if restart.target is Target.RUNNING else None
+    elif rollout is None:
+        return KeepWaiting(Wait.READING, READING)
+    else:
+        stage = _stage_for(restart, unit, rollout)
+        if stage is Stage.TRYING and not restart.ignores_halt and (why := why_halted(rollout)):
+            return KeepWaiting(Wait.HALT, why)
+    if restart.urgent:
+        return Begin(stage)
+
+    if why := _why_not_allowed(restart, node) or _why_unit_is_needed(restart, node):
+        return KeepWaiting(Wait.TURN if _is_anything_under_way(node) else Wait.OBSTACLE, why)
+    if rollout is not None and stage is not None and _needs_turn(unit, rollout, stage):
+        return _step_to_turn(rollout, stage)
+    if why_not_yet := node.earlier_releases(restart):
+        return KeepWaiting(Wait.EARLIER_RELEASE, why_not_yet)
+    return Begin(stage)
+
+
+def why_start_keeps_revision(
+    rollout: Rollout, *, is_forced: bool, is_asked_for: bool, has_crashed: bool
+) -> str:
+    """Returns why an engine that is down starts with its last good revision; "" if it gets the planned one.
+
+    Args:
+        is_forced: A request ignores a halt.
+        is_asked_for: A request would bring the change later.
+        has_crashed: It is down neither by a reboot nor by an operator's stop.
+    """
+    change = rollout.change
+    attempt = rollout.history.attempt
+    stage = attempt.stage if attempt is not None else None
+    if change is None or is_forced or rollout.partner_changes:
+        return ""
+    if why := why_halted(rollout):
+        return why
+    if stage in turn.KEEPS_REVISION and change.values:
+        return "its restart was not for a change"
+    if stage == Stage.TRYING or rollout.history.tried_change is not None:
+        return ""
+    # The parts of an engine decide one by one, and must not differ by the timing of a rival.
+    can_wait = is_asked_for or (has_crashed and not rollout.has_parts)
+    rival = _rival_with_change(rollout)
+    return _why_not_yet(rival) if rival is not None and can_wait else ""
+
+
+# -- which revision
+
+
+def _stage_for(restart: Restart, unit: UnitView, rollout: Rollout) -> Stage | None:
+    """Returns what the restart of a running unit is for."""
+    if rollout.change is None:
+        if unit.kind != "engine":
+            return None
+        return Stage.HEALING if restart.heals else Stage.RESTARTING
+    if restart.ignores_halt or not rollout.can_keep_revision:
+        return Stage.TRYING
+    is_halted = bool(why_halted(rollout))
+    if restart.target is Target.RUNNING:
+        # The other parts start as after a crash, and take a change that is not halted.
+        keeps_revision = is_halted or not rollout.has_parts
+    elif restart.requester == "operator" and (restart.urgent or not _is_in_service(unit)):
+        keeps_revision = is_halted or _rival_with_change(rollout) is not None
+    else:
+        keeps_revision = False
+    if not keeps_revision:
+        return Stage.TRYING
+    return Stage.HEALING if restart.heals else Stage.RESTARTING
+
+
+def _is_in_service(unit: UnitView) -> bool:
+    """Whether the unit serves or loads. One that was just adopted counts as loading; a hung one does neither."""
+    return unit.serving or (unit.pid is not None and unit.state is UnitState.STARTING)
+
+
+def _rival_with_change(rollout: Rollout) -> Attempt | None:
+    """Returns an attempt that tries a change, or may be about to."""
+    return next((rival for rival in rollout.rivals if rival.stage in {Stage.ASKS, Stage.TRYING}), None)
+
+
+# -- failed changes
+
+
+def why_halted(rollout: Rollout) -> str:
+    """Names the failure that halts the unit's change, and the ways out; "" if there is none."""
+    halting = [failure for failure in rollout.failures if _is_halted_by(failure, rollout)]
+    if not halting:
+        return ""
+    failure = halting[-1]
+    taken_back = ", which was taken back there" if failure.stage == Stage.TAKEN_BACK else ""
+    return (
+        f"{_unit_and_node(failure)} did not come back from a change{taken_back} ({failure.cause});"
+        f" make the change work on {failure.node}, or correct it here, or take it back here (kvtierctl rollback,"
+        f" or restore the weights' link or the image's tag); only if it will work here, go ahead with"
+        f" kvtierctl restart --ignore-halt {unit_name(rollout.unit)}"
+    )
+
+
+def _is_halted_by(failure: Attempt, rollout: Rollout) -> bool:
+    change = rollout.change
+    if change is None:
+        return False
+    if halts.repeats(change, failure):
+        # A unit that is down by these values has nothing left to lose, and may try them again.
+        return not rollout.history.is_down_by(failure)
+    is_own = (failure.node, failure.unit) == (rollout.node, rollout.unit)
+    is_way_back = change.revision in rollout.history.served
+    is_down = rollout.history.tried_change is not None
+    if is_own or is_way_back or is_down or failure.node in rollout.silent_nodes:
+        return False
+    return halts.resembles(change, failure, rollout.history.first_values.get(failure.id))
+
+
+# -- this node
+
+
+def _wait_for_own_restart(restart: Restart, unit: UnitView, node: NodeState) -> KeepWaiting | None:
+    """Makes a request wait for a stop or start under way, which may fulfil it."""
+    others = [r for r in node.requests if r is not restart and r.state == "running"]
+    if any(other.is_for(unit) for other in others):
+        return KeepWaiting(Wait.TURN, "it is being restarted already")
+    if restart.requester == "operator":
+        return None
+    if unit.state is UnitState.STOPPING:
+        return KeepWaiting(Wait.TURN, "it is stopping")  # and must not be started if an operator stops it
+    is_started_anyway = unit.state is UnitState.STARTING or (
+        restart.requester == "settings" and unit.state is not UnitState.FAILED
+    )
+    if unit.pid is None and is_started_anyway:
+        return KeepWaiting(Wait.TURN, "its next start may make it needless")
+    return None
+
+
+def _why_not_allowed(restart: Restart, node: NodeState) -> str:
+    if node.paused and restart.automatic:
+        return "the node is paused; kvtierctl resume"
+    if why := node.other_reason(restart):
+        return why
+    return node.over_budget(restart) if restart.budgeted else ""
+
+
+def _why_unit_is_needed(restart: Restart, node: NodeState) -> str:
+    """Returns why the unit must go on serving for now, or ""."""
+    unit = node.units[restart.unit]
+    if unit.serving and (why := _why_earlier_restart_blocks(restart, node)):
+        return why
+    if restart.heals:
+        return ""  # its answers may be wrong, and the turn leaves half of the engines
+    if unit.serving and (why := _why_last_of_group(restart, node.units)):
+        return why
+    return _why_gateway_needs(unit, node)
+
+
+def _why_earlier_restart_blocks(restart: Restart, node: NodeState) -> str:
+    """Holds a restart back while an earlier one for the same cause has not helped.
+
+    For one cause, engines restart one at a time. So do pool holders, unless they have dropped out of the pool.
+    """
+    kind = node.units[restart.unit].kind
+    if kind == "engine" and restart.requester == "settings":
+        return ""  # the turn and the halts judge a change
+    goes_in_turn = kind == "engine" or restart.cause != DISCONNECTED
+    for earlier in node.unproven:
+        if earlier is restart or earlier.cause != restart.cause:
+            continue
+        is_same_kind = earlier.unit in node.units and node.units[earlier.unit].kind == kind
+        if earlier.unit != restart.unit and not (goes_in_turn and is_same_kind):
+            continue
+        if not earlier.pending:
+            return f"restarting {earlier.unit} has not helped; kvtierctl logs {earlier.unit} may say why"
+        if not restart.heals:
+            return f"{earlier.unit} is being restarted"
+    return ""
+
+
+def others_in_group(unit: str, units: Units) -> dict[str, UnitView]:
+    """Returns the engines of this node that can take a unit's requests."""
+    group = units[unit].group
+    return {name: other for name, other in units.items() if group and other.group == group and name != unit}
+
+
+def _why_last_of_group(restart: Restart, units: Units) -> str:
+    not_awaited: set[UnitState] = set()  # recovery and the policy leave no group without an engine
+    if not restart.automatic:
+        not_awaited.add(UnitState.STOPPED)
+    if restart.requester == "operator":
+        not_awaited.add(UnitState.FAILED)
+    others = others_in_group(restart.unit, units).values()
+    awaited = [state_sentence(other.id, other.state) for other in others if other.state not in not_awaited]
+    if not awaited or any(other.serving for other in others):
+        return ""
+    return f"it is the last ready engine of group {units[restart.unit].group} ({', '.join(awaited)})"
+
+
+def _why_gateway_needs(unit: UnitView, node: NodeState) -> str:
+    """Keeps this node's last routed engine of a model and role while another one is starting."""
+    routing = node.routing
+    if not routing.is_listed(unit.id):
+        return ""
+    workers = [other for other in node.units.values() if other.id != unit.id and routing.is_worker(other.id)]
+    alike = [other for other in workers if routing.are_alike(unit.id, other.id)]
+    if any(routing.is_listed(other.id) and not routing.is_joining(other.id) for other in alike):
+        return ""
+    for other in alike:
+        if other.state in {UnitState.STARTING, UnitState.BACKOFF} or routing.is_joining(other.id):
+            return f"{other.id}, behind the same gateway, is starting"
+    return ""
+
+
+def _is_anything_under_way(node: NodeState) -> bool:
+    """Whether a restart or start goes on, whose end may remove an obstacle."""
+    if any(restart.state == "running" for restart in node.requests):
+        return True
+    return any(u.state is UnitState.STARTING or node.routing.is_joining(u.id) for u in node.units.values())
+
+
+# -- the turn
+
+
+def _needs_turn(unit: UnitView, rollout: Rollout, stage: Stage) -> bool:
+    history = rollout.history
+    held = history.attempt.stage if history.attempt is not None else None
+    # A shared turn does not allow a restart that must be the only one.
+    has_turn = held in {Stage.RESTARTING, Stage.TRYING} or held == stage
+    if has_turn or history.has_never_served or history.tried_change is not None:
+        return False
+    # A hung engine is down already, but must not get an untried change beside another.
+    return _is_in_service(unit) or stage is Stage.TRYING
+
+
+def _step_to_turn(rollout: Rollout, stage: Stage) -> AskForTurn | KeepWaiting:
+    own_attempt = rollout.history.attempt
+    if own_attempt is not None and own_attempt.stage == Stage.HEALING:
+        return KeepWaiting(Wait.TURN, "it is being healed")
+    places = turn.healing_places(rollout.rivals, rollout.replicas) if stage is Stage.HEALING else 1
+    holders = turn.holders(rollout.rivals)
+    if len(holders) < places:
+        return AskForTurn(stage, places)
+    if not holders:
+        return KeepWaiting(Wait.TURN, "another engine of its model is starting, and must serve first")
+    return KeepWaiting(Wait.TURN, _why_not_yet(holders[0]))
+
+
+def _why_not_yet(attempt: Attempt) -> str:
+    with_change = " with a change" if attempt.stage == Stage.TRYING else ""
+    return f"{_unit_and_node(attempt)} restarts{with_change}, and must serve again first"
+
+
+def _unit_and_node(attempt: Attempt) -> str:
+    return f"{unit_name(attempt.unit)} on {attempt.node}"

@@ -1,0 +1,48 @@
+"""Decides whether a failed change halts another. Pure.
+
+A failure is known by the values that the unit did not have when it last served. It halts each revision that has all
+of them, until some unit serves with them.
+
+Hosts may get the same mistake with different values, such as a path of their own. So while the failed unit is down, the
+first change of the same keys on another unit counts as the same change. It waits until one of its values is edited, or the
+failed unit serves with a correction. Taking the change back there releases nobody.
+"""
+
+from __future__ import annotations
+
+from kvtierd.cluster.peers.facts import Attempt
+from kvtierd.rollout.revision import UNREADABLE, Change, Values
+from kvtierd.rollout.turn import Stage
+
+
+def has_values(target: Values, values: Values) -> bool:
+    """Whether a revision has all these values. Weights or an image that cannot be read may be any."""
+    return all(target.get(key, "") in {value, UNREADABLE} for key, value in values.items())
+
+
+def repeats(change: Change, attempt: Attempt) -> bool:
+    """Whether the change brings what the attempt has tried."""
+    if attempt.values:
+        brings_some = not attempt.values.keys().isdisjoint(change.values)
+        return brings_some and has_values(change.target, attempt.values)
+    # No key explains the attempt, or a node before 0.5.0 has made it.
+    is_mended = bool(attempt.serves_with) and attempt.serves_with == change.fingerprint
+    is_telling = bool(attempt.change) or attempt.stage != Stage.TAKEN_BACK
+    return attempt.change == change.fingerprint and is_telling and not is_mended
+
+
+def own_values(change: Change, failure: Attempt) -> Values:
+    """Returns the change's values for the keys that have failed, or for all if those are not known."""
+    return {key: value for key, value in change.values.items() if key in failure.values or not failure.values}
+
+
+def resembles(change: Change, failure: Attempt, first_values: Values | None) -> bool:
+    """Whether the change may be the failed one with this host's own values.
+
+    Args:
+        first_values: ``own_values`` of the first change that has met the failure here; ``None`` if this is the first.
+    """
+    if first_values is None:
+        return failure.stage == Stage.FAILED and bool(own_values(change, failure))
+    is_corrected_there = failure.stage == Stage.TAKEN_BACK and bool(failure.serves_with)
+    return not is_corrected_there and has_values(change.target, first_values)

@@ -1,0 +1,231 @@
+"""What this node remembers: each unit's last good revision, and the attempts here and on its peers. Pure."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from pydantic import BaseModel, Field
+
+from kvtierd.cluster.peers.facts import MAX_DISPROVED, MAX_FAILED_VALUES, Attempt
+from kvtierd.rollout import halts
+from kvtierd.rollout.revision import Change, Revision, change_between
+from kvtierd.rollout.turn import KEEPS_REVISION, Stage
+
+MAX_SERVED = 8  # revisions of a unit
+MAX_FAILED = 4  # attempts of a unit
+MAX_REMOVED = 8  # units
+MAX_CAUSE_CHARS = 300
+
+
+class UnitHistory(BaseModel):
+    """One unit's revisions and attempts. Only its methods change it.
+
+    Attributes:
+        good, good_instance: The revision and the run that have last served.
+        served: The ids of its last good revisions.
+        starting, last_instance: The revision of a start that has not served yet, and the run before that start.
+        runs_old: Its last start had ``good`` in place of a change.
+        attempt: The attempt that asks for the turn or has it. ``begun``: the unit has been started for it.
+        failed: The attempts that have failed.
+        first_values: By the id of another unit's failure; see ``halts.resembles``.
+    """
+
+    good: Revision | None = None
+    good_instance: str | None = None
+    served: list[str] = Field(default_factory=list)
+    starting: Revision | None = None
+    last_instance: str | None = None
+    runs_old: bool = False
+    attempt: Attempt | None = None
+    begun: bool = False
+    failed: list[Attempt] = Field(default_factory=list)
+    first_values: dict[str, dict[str, str]] = Field(default_factory=dict)
+
+    @property
+    def attempts(self) -> list[Attempt]:
+        return [*self.failed, self.attempt] if self.attempt else self.failed
+
+    @property
+    def has_never_served(self) -> bool:
+        """Whether it has nothing to lose. An adopted unit without a record may be serving."""
+        return self.good is None and self.starting is not None
+
+    @property
+    def tried_change(self) -> Change | None:
+        """The change of its last start, until it serves. The unit is down by that change."""
+        return self.change_to(self.starting) if self.starting else None
+
+    def is_down_by(self, failure: Attempt) -> bool:
+        """Whether the unit has been stopped for the values of this failure, and has not served since."""
+        if self.starting is not None:
+            tried = self.tried_change
+            return tried is not None and halts.repeats(tried, failure)
+        # It could not even be started, as when its new port is taken.
+        down = [(own.change, own.values) for own in self.failed if own.stage == Stage.FAILED]
+        return (failure.change, failure.values) in down
+
+    def change_to(self, revision: Revision) -> Change | None:
+        """Returns the change from the last good revision. For a unit that has never served, nothing is a change."""
+        return change_between(self.good, revision) if self.good else None
+
+    def record_first_values(self, change: Change, failures: list[Attempt]) -> None:
+        """Keeps the values with which a change has first met each failure while its unit was down."""
+        first_values = {}
+        for failure in failures:
+            met_now = halts.own_values(change, failure) if failure.stage == Stage.FAILED else {}
+            if values := self.first_values.get(failure.id) or dict(met_now):
+                first_values[failure.id] = values
+        self.first_values = first_values
+
+    def record_attempt(self, attempt: Attempt) -> None:
+        """Records that the unit asks for the turn, or has it. A change that it is loading stays its attempt."""
+        if not (self.begun and self.attempt is not None and self.attempt.stage == Stage.TRYING):
+            self.attempt = attempt
+            self.begun = False
+
+    def release_turn(self) -> None:
+        self.attempt = None
+        self.begun = False
+
+    def record_start(self, revision: Revision, tried: Attempt | None, last_instance: str | None) -> None:
+        """Records a start. ``tried`` is a new attempt with its change, or ``None`` if it changes nothing."""
+        was_trying = self.begun and self.attempt is not None and self.attempt.stage == Stage.TRYING
+        if was_trying and tried is None:
+            # Another change in its place would say nothing about it, but the way back does.
+            self.record_failure("it was not ready when the change was taken back")
+        if tried is not None:
+            is_retry = any(_is_same_try(failure, tried) for failure in self.failed)
+            self.attempt = None if is_retry else tried
+        elif self.attempt is not None and self.attempt.stage not in KEEPS_REVISION:
+            has_turn = self.attempt.stage == Stage.TRYING
+            self.attempt = attempt_with(self.attempt, Stage.RESTARTING, None) if has_turn else None
+        self.begun = self.attempt is not None
+        self.starting = revision
+        self.last_instance = last_instance
+        self.runs_old = False
+
+    def record_old_start(self, last_instance: str | None) -> None:
+        """Records a start with the last good revision in place of the planned one."""
+        assert self.good is not None
+        self.record_start(self.good, None, last_instance)
+        self.runs_old = True
+
+    def record_unread_start(self) -> None:
+        """Records a start with the planned revision, which is only read once the unit serves."""
+        self.starting = None
+        self.runs_old = False
+
+    def record_failure(self, cause: str) -> None:
+        """Ends the open attempt. If it has tried a change, that change has failed."""
+        attempt = self.attempt
+        self.release_turn()
+        if attempt is None or attempt.stage != Stage.TRYING or not attempt.revision:
+            return
+        printable = "".join(filter(str.isprintable, cause))[:MAX_CAUSE_CHARS]
+        self.failed = [*self.failed, dataclasses.replace(attempt, stage=Stage.FAILED, cause=printable)]
+        if len(self.failed) > MAX_FAILED:
+            del self.failed[1]  # the first is the one for which others most likely wait
+
+    def record_ready(self, revision: Revision, instance: str | None) -> None:
+        """Records that a new run serves."""
+        change = self.change_to(revision)
+        if change is not None:
+            self.failed = [failure for failure in self.failed if not halts.repeats(change, failure)]
+        self._take_back(change.fingerprint if change else "")
+        if self.begun and self.attempt is not None:
+            # The restart keeps the turn until the gateways route to the unit.
+            stage = Stage.HEALING if self.attempt.stage == Stage.HEALING else Stage.RESTARTING
+            self.attempt = attempt_with(self.attempt, stage, None)
+        self.begun = False
+        self.good = revision
+        self.good_instance = instance
+        earlier = [served for served in self.served if served != revision.id]
+        self.served = [*earlier, revision.id][-MAX_SERVED:]
+        self.starting = None
+
+    def after_removal(self) -> UnitHistory:
+        """Returns what is left when the unit has been removed from the settings, which releases nobody."""
+        if self.begun:
+            self.record_failure("it was not ready when it was removed")
+        self._take_back("")
+        return UnitHistory(failed=self.failed)
+
+    def _take_back(self, serves_with: str) -> None:
+        self.failed = [
+            dataclasses.replace(
+                attempt, stage=Stage.TAKEN_BACK, serves_with=serves_with or attempt.serves_with
+            )
+            for attempt in self.failed
+        ]
+
+
+def attempt_with(attempt: Attempt, stage: Stage, change: Change | None) -> Attempt:
+    """Returns the attempt at this stage, with this change or with none."""
+    if change is None:
+        return dataclasses.replace(attempt, stage=stage, revision="", change="", values={})
+    return dataclasses.replace(
+        attempt,
+        stage=stage,
+        services=tuple(sorted(change.services)),
+        revision=change.revision,
+        change=change.fingerprint,
+        # With only some of them, a failure halts more changes, never fewer.
+        values=dict(sorted(change.values.items())[:MAX_FAILED_VALUES]),
+    )
+
+
+def _is_same_try(failure: Attempt, tried: Attempt) -> bool:
+    return (failure.stage, failure.revision, failure.change) == (Stage.FAILED, tried.revision, tried.change)
+
+
+class ChangeHistory(BaseModel):
+    """The content of ``changes.json``.
+
+    Attributes:
+        engines: By unit; from 0.5.0 also the pool holders and the MetaService.
+        peers: Each other node's attempts as it has last reported them.
+        disproved: The ids of the last failures with whose values some unit has served.
+    """
+
+    engines: dict[str, UnitHistory] = Field(default_factory=dict)
+    peers: dict[str, tuple[Attempt, ...]] = Field(default_factory=dict)
+    disproved: tuple[str, ...] = ()
+
+    def of(self, unit: str) -> UnitHistory:
+        """Returns the unit's history, which is added if there is none."""
+        if unit not in self.engines:
+            self.engines[unit] = UnitHistory()
+        return self.engines[unit]
+
+    def find(self, unit: str) -> UnitHistory:
+        """Returns the unit's history, or an empty one that is not added."""
+        return self.engines.get(unit) or UnitHistory()
+
+    @property
+    def own(self) -> tuple[Attempt, ...]:
+        return tuple(attempt for engine in self.engines.values() for attempt in engine.attempts)
+
+    def record_disproved(self, failure_id: str) -> None:
+        if failure_id not in self.disproved:
+            self.disproved = (*self.disproved, failure_id)[-MAX_DISPROVED:]
+
+    def record_rename(self, unit: str, successor: str) -> None:
+        """Passes an engine's good revision and its turn on to the engine that takes its place."""
+        old = self.of(unit)
+        attempt = old.attempt and dataclasses.replace(old.attempt, unit=successor)
+        self.engines[successor] = UnitHistory(
+            good=old.good, attempt=attempt, failed=self.find(successor).failed
+        )
+        self.engines[unit] = UnitHistory(failed=old.failed)
+
+    def keep_only(self, units: set[str]) -> None:
+        """Forgets other units, except for the failed attempts of the last few."""
+        removed = [unit for unit in self.engines if unit not in units]
+        for unit in removed:
+            self.engines[unit] = self.engines[unit].after_removal()
+            if not self.engines[unit].failed or unit not in removed[-MAX_REMOVED:]:
+                del self.engines[unit]
+
+    def snapshot(self) -> object:
+        """Returns a value that differs after any change, and is cheap enough to compare in every round."""
+        return {unit: dict(vars(engine)) for unit, engine in self.engines.items()}, self.peers, self.disproved

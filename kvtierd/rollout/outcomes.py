@@ -1,0 +1,75 @@
+"""Ends the requests whose unit has come back, failed or gone. Pure."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from kvtierd.base.wording import state_sentence
+from kvtierd.node.restart_queue import DISCONNECTED, RESTART_SECONDS, Restart, Target, Wait
+from kvtierd.units.unit_state import UnitState
+from kvtierd.units.views import UnitView
+
+
+class UnitProgress(NamedTuple):
+    """A unit as it is now.
+
+    Attributes:
+        is_connected: It is known to be registered with the MetaService.
+        is_joining: A gateway is still expected to begin routing to it.
+        runs_old_revision: Its last start has left a change out.
+    """
+
+    view: UnitView
+    is_connected: bool = False
+    is_joining: bool = False
+    runs_old_revision: bool = False
+
+
+def follow(restart: Restart, progress: UnitProgress | None, now_seconds: float) -> None:
+    """Ends a pending request if it is over, or makes it wait again if the new run lacks its change."""
+    before = restart.before
+    if progress is None or before is None:
+        restart.end("dropped", "there is no such unit")
+        return
+    unit = progress.view
+    state_changed = unit.since_unix_seconds != before.since_unix_seconds
+    has_failed_since = unit.state is UnitState.FAILED and state_changed
+    is_new_run = restart.is_fulfilled_by(unit)
+    if unit.state is UnitState.STOPPED and (state_changed or restart.requester != "operator"):
+        restart.end("dropped", "it is stopped")
+    elif is_new_run and _lacks_change(restart, progress):
+        restart.before = unit
+        restart.wait(Wait.TURN, "it was started without its change")
+    elif restart.state == "waiting":
+        if is_new_run:
+            restart.end("done", "it was restarted meanwhile")
+        elif restart.cause == DISCONNECTED and progress.is_connected:
+            restart.end("dropped", "it has reconnected")
+        elif has_failed_since and restart.requester == "settings":
+            restart.end("failed", state_sentence("it", unit.state, unit.reason))
+    elif is_new_run and unit.kind == "gateway" and unit.state is UnitState.DEGRADED:
+        restart.end("failed", unit.reason)  # a restart in place: the old server still runs
+    elif is_new_run and unit.serving:
+        if not progress.is_joining:
+            restart.end("done", f"ready again after {now_seconds - restart.began_seconds:.0f} s")
+    elif has_failed_since or now_seconds - restart.began_seconds >= RESTART_SECONDS:
+        restart.end("failed", state_sentence("it", unit.state, unit.reason))
+
+
+def _lacks_change(restart: Restart, progress: UnitProgress) -> bool:
+    if restart.automatic or restart.target is Target.RUNNING:
+        return False
+    # A start that was under way at the time of an apply has the settings from before it.
+    had_no_process = restart.before is not None and restart.before.pid is None
+    started_too_early = restart.requester == "settings" and had_no_process and progress.view.stale
+    return progress.runs_old_revision or started_too_early
+
+
+def is_unproven(restart: Restart, progress: UnitProgress | None) -> bool:
+    """Whether a restart that has begun has yet to help."""
+    if progress is None or progress.view.state is UnitState.STOPPED:
+        return False
+    if restart.state == "waiting" or restart.flushed:
+        return False
+    is_mended = restart.cause != DISCONNECTED or progress.is_connected
+    return not (is_mended and progress.view.serving and not restart.is_for(progress.view))

@@ -1,0 +1,131 @@
+"""Finds out in the background what each waiting restart would change."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.tasks import Job
+from kvtierd.base.wording import unit_name
+from kvtierd.node.identities import Identities
+from kvtierd.node.restart_queue import Restart, Target, Wait
+from kvtierd.node.state import Node
+from kvtierd.plan.model import NodePlan
+from kvtierd.rollout.attempts import Attempts, is_alone
+from kvtierd.rollout.decision import Rollout, why_halted
+from kvtierd.rollout.reader import can_start_again, with_contents
+from kvtierd.rollout.revision import POOL_KINDS, Change, Revision, planned_revision
+from kvtierd.settings import Settings
+
+READ_AGAIN_SECONDS = 5.0  # while a restart waits
+
+
+@dataclasses.dataclass(slots=True)
+class _Reading:
+    """What was last read for a request: ``change`` leads from ``good`` to ``planned``."""
+
+    planned: Revision | None = None
+    good: Revision | None = None
+    change: Change | None = None
+    can_keep_revision: bool = False
+    due_seconds: float = 0.0
+    job: Job = dataclasses.field(default_factory=lambda: Job("check what a restart changes"))
+
+
+class PendingChanges:
+    """Call ``round`` before the scheduler's step."""
+
+    def __init__(self, node: Node, attempts: Attempts, identities: Identities) -> None:
+        self._node = node
+        self._attempts = attempts
+        self._identities = identities
+        self._readings: dict[Restart, _Reading] = {}
+
+    def round(self, plan: NodePlan) -> None:
+        for restart in [restart for restart in self._readings if not restart.pending]:
+            self._readings.pop(restart).job.cancel()
+        for restart in self._node.restarts.pending():
+            planned = self._revision_to_read(restart)
+            if planned is None or restart.state != "waiting":
+                continue
+            reading = self._readings.setdefault(restart, _Reading())
+            if not self._is_current(restart, reading) or monotonic_seconds() >= reading.due_seconds:
+                reading.job.start(self._read, restart, reading, planned, plan)
+
+    def cancel(self) -> None:
+        for reading in self._readings.values():
+            reading.job.cancel()
+
+    def rollout(self, restart: Restart) -> Rollout | None:
+        """Returns what a decision on the request needs, or ``None`` if that has not been read yet."""
+        if self._revision_to_read(restart) is None:
+            return self._attempts.rollout(restart.unit, None)
+        reading = self._readings.get(restart)
+        if reading is None or not self._is_current(restart, reading):
+            return None
+        return self._attempts.rollout(
+            restart.unit, reading.change, can_keep_revision=reading.can_keep_revision
+        )
+
+    async def preview(self, settings: Settings, plan: NodePlan, units: list[str]) -> dict[str, str]:
+        """Returns, by unit, why a restart into this plan would be halted."""
+        history = self._attempts.history
+        specs = [spec for spec in plan.units if spec.id in units and history.find(spec.id).good]
+        if not specs:
+            return {}
+        await self._attempts.ask_peers()
+        if not history.own and not history.peers:
+            return {}
+        reasons = {}
+        for spec in specs:
+            revision = await with_contents(planned_revision(spec, plan, settings), self._identities)
+            change = history.find(spec.id).change_to(revision)
+            if why := why_halted(self._attempts.rollout(spec.id, change)):
+                reasons[spec.id] = why
+        return reasons
+
+    def _revision_to_read(self, restart: Restart) -> Revision | None:
+        """Returns the planned revision, if the restart may bring a change that other units must be spared."""
+        planned = self._attempts.planned(restart.successor or restart.unit)
+        good = self._attempts.history.find(restart.unit).good
+        if planned is None or good is None:
+            return None
+        if planned.spec.kind in POOL_KINDS:
+            return None if planned.id == good.id else planned
+        return None if is_alone(self._node) else planned
+
+    def _is_current(self, restart: Restart, reading: _Reading) -> bool:
+        good = self._attempts.history.find(restart.unit).good
+        return reading.planned is self._revision_to_read(restart) and reading.good is good
+
+    async def _read(self, restart: Restart, reading: _Reading, planned: Revision, plan: NodePlan) -> None:
+        revision = await with_contents(planned, self._identities)
+        history = self._attempts.history.find(restart.unit)
+        good = history.good
+        change = history.change_to(revision)
+        may_keep_revision = restart.target is Target.RUNNING or restart.requester == "operator"
+        can_keep_revision = False
+        if good is not None and change is not None and change.values and may_keep_revision:
+            can_keep_revision = await can_start_again(good, plan, self._identities)
+        if change is not None and change != reading.change:
+            await self._attempts.ask_peers()
+        if restart.waits_for is Wait.HALT and change != reading.change:
+            self._drop_if_released(restart, change)
+        reading.planned = planned
+        reading.good = good
+        reading.change = change
+        reading.can_keep_revision = can_keep_revision
+        reading.due_seconds = monotonic_seconds() + READ_AGAIN_SECONDS
+        self._node.supervisor.wake()
+
+    def _drop_if_released(self, restart: Restart, change: Change | None) -> None:
+        """Drops a halted request whose change was replaced. It must not go ahead, since a copy may be half done."""
+        if restart.automatic or why_halted(self._attempts.rollout(restart.unit, change)):
+            return
+        why = "its change was taken back"
+        if change is not None:
+            why = f"its change was replaced; kvtierctl restart {unit_name(restart.unit)} starts the new one"
+        restart.end("dropped", why)
+        self._node.events.add(
+            "info", "engine.restart-dropped", f"it is not restarted: {why}", unit=restart.unit
+        )

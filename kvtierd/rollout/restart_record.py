@@ -1,0 +1,150 @@
+"""Keeps in ``restarts.json`` what the next daemon must know: the unfinished requests, and the counts of restarts."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Literal
+
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import RESTARTS
+from kvtierd.base.tasks import suppressed
+from kvtierd.base.wording import listed
+from kvtierd.errors import StateError
+from kvtierd.node.restart_queue import Restart, Target
+from kvtierd.node.state import Node
+from kvtierd.plan.model import NodePlan
+from kvtierd.plan.record import Record
+from kvtierd.units.unit_state import UnitState
+
+
+class _Request(Record):
+    """See ``Restart``. ``instance`` is the run that the request is for."""
+
+    unit: str
+    requester: Literal["operator", "settings"]
+    reason: str
+    instance: str | None = None
+    cause: str = ""
+    drain: bool = True
+    target: Target = Target.PLANNED
+    urgent: bool = False
+    ignores_halt: bool = False
+
+
+class _Stored(Record):
+    """The content of the file.
+
+    Attributes:
+        automatic: By unit, the restarts that no operator asked for.
+        applying: The digests of the plan that an apply is putting into force; empty if none is.
+        units: The units that this apply restarts. Only 0.4.0 reads them.
+        requests: Those of operators and of an apply; ``None`` before 0.5.0. Automatic ones are asked for again.
+    """
+
+    automatic: dict[str, int]
+    applying: tuple[str, ...]
+    units: tuple[str, ...] = ()
+    requests: tuple[_Request, ...] | None = None
+
+
+class RestartRecord:
+    """Lasts until a reboot.
+
+    Args:
+        restart_changed: Queues the restarts that ``apply`` makes for a plan.
+    """
+
+    def __init__(self, node: Node, restart_changed: Callable[[NodePlan], None]) -> None:
+        self._node = node
+        self._restart_changed = restart_changed
+        self._file = StateFile(node.runtime / RESTARTS.name, RESTARTS, node.events.damaged)
+        self._saved = self._file.load(_Stored.from_stored, _Stored(automatic={}, applying=(), requests=()))
+        self._earlier_counts = self._saved.automatic
+        self._interrupted: _Stored | None = self._saved  # until its requests have been queued again
+        # At once, since the verb that has asked may answer before the next round.
+        node.restarts.on_request = self._save
+
+    def automatic_restarts(self) -> dict[str, int]:
+        """Returns by unit the restarts that no operator asked for; units without any are left out."""
+        views = self._node.supervisor.views()
+        counts = {v.id: self._earlier_counts.get(v.id, 0) + v.automatic_restarts for v in views}
+        return {unit: count for unit, count in counts.items() if count}
+
+    def round(self, plan: NodePlan) -> None:
+        """Queues the last daemon's requests once this one has a plan, and saves what has changed."""
+        interrupted = self._interrupted
+        if interrupted is not None and self._node.plan_state.accepted and plan is self._node.plan:
+            self._resume(interrupted, plan)
+            self._interrupted = None
+        self._save()
+
+    def _save(self) -> None:
+        node = self._node
+        lasting = [r for r in node.restarts.pending() if not r.automatic and not r.successor]
+        requests = [_stored_request(restart) for restart in lasting]
+        units = sorted({restart.unit for restart in lasting if restart.requester == "settings"})
+        digests = _digests(node.plan) if units and node.plan is not None else ()
+        if (interrupted := self._interrupted) is not None:
+            if not requests:
+                return
+            requests += interrupted.requests or ()
+            digests = digests or interrupted.applying
+        stored = _Stored(
+            automatic=self.automatic_restarts(),
+            applying=digests,
+            units=tuple(units),
+            requests=tuple(requests),
+        )
+        if stored != self._saved:
+            with suppressed("save the record of restarts", StateError):  # the status reports a full directory
+                self._file.write(stored.model_dump(mode="json"))
+                self._saved = stored
+
+    def _resume(self, interrupted: _Stored, plan: NodePlan) -> None:
+        node = self._node
+        # Settings that were edited meanwhile have not been applied by anybody.
+        is_same_plan = interrupted.applying == _digests(plan)
+        if is_same_plan:
+            node.events.add("info", "daemon.apply-resumed", "the restarts that the last apply had left go on")
+        if interrupted.requests is None and is_same_plan:
+            self._restart_changed(plan)
+        asked_again = {(restart.unit, restart.requester) for restart in node.restarts.pending()}
+        for request in interrupted.requests or ():
+            view = node.view(request.unit)
+            is_outdated = request.requester == "settings" and not is_same_plan
+            if view is None or view.state is UnitState.STOPPED or is_outdated:
+                continue
+            if (request.unit, request.requester) not in asked_again:
+                restart = node.queue_restart(Restart(**request.model_dump(exclude={"instance"})))
+                if view.instance != request.instance:
+                    restart.before = dataclasses.replace(view, instance=request.instance, pid=None)
+
+    def notes(self) -> list[str]:
+        """Says which restarts are under way, and which units wait for an apply."""
+        node = self._node
+        views = node.supervisor.views()
+        down = {v.id for v in views if v.state in {UnitState.BACKOFF, UnitState.FAILED}}
+        halted = {restart.unit for restart in node.restarts.halted()}
+        under_way = {restart.unit for restart in node.restarts.pending()}
+        if self._interrupted is not None and self._interrupted.applying:
+            under_way |= {view.id for view in views if view.stale}
+        # A unit that does not come up, or whose restart is halted, is a problem and not a note.
+        under_way -= down | halted
+        notes = []
+        if under_way:
+            notes.append(f"restarts are under way: {listed(sorted(under_way))}")
+        if stale := [view.id for view in views if view.stale and view.id not in under_way | halted]:
+            notes.append(
+                f"changed settings are not in force for {listed(stale)}; kvtierctl apply restarts what changed"
+            )
+        return notes
+
+
+def _stored_request(restart: Restart) -> _Request:
+    fields = {name: getattr(restart, name) for name in _Request.model_fields if name != "instance"}
+    return _Request(**fields, instance=restart.before.instance if restart.before else None)
+
+
+def _digests(plan: NodePlan) -> tuple[str, ...]:
+    return tuple(unit.digest for unit in plan.units)

@@ -1,0 +1,221 @@
+"""A revision is all that a unit is started with. A change is the step from one revision to another. Pure."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Final
+
+from pydantic import Field
+
+from kvtierd.plan.keys import path_on_host, short_hash
+from kvtierd.plan.model import FileSpec, KeyPlan, NodePlan, UnitSpec, Worker
+from kvtierd.plan.record import Record
+from kvtierd.settings import EngineSettings, Settings
+
+UNREADABLE: Final = "unreadable"
+POOL_KINDS: Final = frozenset({"pool", "meta"})
+KINDS_WITH_REVISIONS: Final = POOL_KINDS | {"engine"}
+# These differ between the engines of a model, and would keep two equal changes from being recognised.
+_OWN_KEYS: Final = frozenset({".engine.name", ".engine.port", ".engine.devices"})
+_OPTIONS: Final = ".config"
+_HASH_CHARS: Final = 10
+
+Values = Mapping[str, str]
+"""A hash of each value by a hash of its key, as peers get them. A key without a value has ""."""
+
+
+class Contents(Record):
+    """What the names in an engine's settings stood for when they were read.
+
+    Attributes:
+        real_paths: Where each path of its weights led.
+        weights, image: Their ids; "" if it has none, or ``UNREADABLE``.
+        options: A hash of each option in its ``config`` file; ``None`` without such a file, and before 0.5.0.
+    """
+
+    real_paths: dict[str, str] = Field(default_factory=dict)
+    weights: str = ""
+    image: str = ""
+    options: dict[str, str] | None = None
+
+    @property
+    def readable(self) -> bool:
+        return UNREADABLE not in {self.weights, self.image}
+
+
+class Revision(Record):
+    """Has enough to start an engine again after its settings, a link or a tag have changed.
+
+    Attributes:
+        files: The generated files that it reads; ``None`` if they are not known.
+        pool: Identifies the pool to which MemCache's file among them fits.
+        values: A hash of each of its settings and of the pool's, by name.
+        weights: What is read to identify its weights.
+        option_file: The path of its ``config`` file.
+        worker: Its entry in the gateway's list.
+    """
+
+    spec: UnitSpec
+    files: tuple[FileSpec, ...] | None = ()
+    pool: str = ""
+    values: dict[str, str] = Field(default_factory=dict)
+    model: str = ""
+    role: str = "both"
+    image: str = ""
+    mounts: tuple[str, ...] = ()
+    weights: KeyPlan = KeyPlan()
+    option_file: str = ""
+    worker: Worker | None = None
+    contents: Contents = Contents()
+
+    @property
+    def id(self) -> str:
+        """Can be compared only on one node. It lacks the options, so that 0.4.0 computes the same."""
+        return short_hash(self.spec.digest, self.contents.model_dump(exclude={"options"}))
+
+    @property
+    def served_name(self) -> str:
+        if self.spec.setup:
+            return self.spec.setup.model
+        # It was planned by kvtierd 0.3.0 or earlier.
+        call = self.spec.talk.generation if self.spec.talk else None
+        return str(call.body.get("model", "")) if call and call.body else ""
+
+    @property
+    def services(self) -> frozenset[str]:
+        """Units that have one of these in common are of one model and role, or make up the pool."""
+        if self.spec.kind in POOL_KINDS:
+            return frozenset({"pool"})
+        names = {self.model or self.served_name or f"plugin {self.spec.plugin}", self.served_name}
+        if self.spec.group:
+            names.add(f"group {self.spec.group}")
+        return frozenset(short_hash(self.role, name) for name in names if name)
+
+    @property
+    def all_values(self) -> Values:
+        return _shortened(_named_values(self))
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Change:
+    """What a start would change.
+
+    Attributes:
+        revision: The id of the new revision.
+        fingerprint: Is equal wherever the same keys get the same values; "" if no key explains the change.
+        services: Those of both revisions.
+        values: The changed ones; none if no key explains the change, as after an upgrade.
+        target: All values of the new revision.
+        readable: Whether the new weights and image could be read.
+    """
+
+    revision: str
+    fingerprint: str
+    services: frozenset[str]
+    values: Values
+    target: Values
+    readable: bool = True
+
+
+def change_between(old: Revision, new: Revision) -> Change | None:
+    """Returns what differs, or ``None`` if nothing does that could be tried on one unit alone."""
+    if new.spec.kind in POOL_KINDS and old.pool != new.pool:
+        return None  # the first of the pool's units could not work with the others
+    before = _named_values(old)
+    after = _named_values(new)
+    changed_keys = [key for key in before | after if before.get(key) != after.get(key)]
+    differing = {key: after.get(key) for key in changed_keys if _is_known(key, old, new)}
+    has_other_options = any(key.startswith(_OPTIONS) for key in differing)
+    if old.id == new.id and not has_other_options:
+        return None
+    if new.spec.kind in POOL_KINDS and not differing:
+        return None
+    shared = {key: value for key, value in differing.items() if key not in _OWN_KEYS}
+    return Change(
+        revision=new.id,
+        fingerprint=short_hash(differing) if differing else "",
+        services=old.services | new.services,
+        values=_shortened(shared or differing),
+        target=_shortened(after),
+        readable=new.contents.readable,
+    )
+
+
+def _is_known(key: str, old: Revision, new: Revision) -> bool:
+    """Whether both revisions say what this key's value is. What one lacks counts as equal."""
+    if key.startswith(_OPTIONS):
+        return old.contents.options is not None and new.contents.options is not None
+    # Each release records all settings that it has. Only the keys of tables such as ``env`` come and go.
+    is_setting = key.count(".") == 2
+    return not is_setting or (key in old.values and key in new.values)
+
+
+def _named_values(revision: Revision) -> dict[str, str]:
+    contents = revision.contents
+    return revision.values | (contents.options or {}) | {"weights": contents.weights, "image": contents.image}
+
+
+def _shortened(values: Mapping[str, str | None]) -> dict[str, str]:
+    # ``UNREADABLE`` is short enough to stay whole.
+    return {short_hash(key)[:_HASH_CHARS]: (value or "")[:_HASH_CHARS] for key, value in values.items()}
+
+
+def hashed_options(options: dict[str, object]) -> dict[str, str]:
+    """Returns ``Contents.options`` for the options of a ``config`` file."""
+    return _hashed_values(_OPTIONS, options)
+
+
+def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revision:
+    """Returns the revision of a unit of this plan, without its contents."""
+    pool_values = settings.pool.model_dump(mode="json")
+    if spec.kind in POOL_KINDS:
+        return Revision(
+            spec=spec,
+            pool=_connection_id(plan),
+            values=_hashed_values("", {"pool": pool_values, "meta": settings.meta.model_dump(mode="json")}),
+        )
+    # The plan of the last daemon may have an engine that refused settings lack.
+    unknown = EngineSettings.model_construct(name=spec.name, plugin=spec.plugin or "")
+    engine = next((engine for engine in settings.engine if engine.name == spec.name), unknown)
+    option_file = engine.args.get("config")
+    return Revision(
+        spec=spec,
+        files=tuple(file for file in plan.files if file.path in spec.files),
+        pool=pool_id(plan),
+        values=_hashed_values("", {"engine": engine.model_dump(mode="json"), "pool": pool_values}),
+        model=engine.model,
+        role=engine.role,
+        image=(engine.image or "") if engine.runner == "docker" else "",
+        mounts=engine.mounts,
+        weights=_weights_of(spec, engine),
+        option_file=path_on_host(option_file, engine.mounts) if isinstance(option_file, str) else "",
+        worker=plan.gateway.workers.get(spec.id) if plan.gateway else None,
+    )
+
+
+def pool_id(plan: NodePlan) -> str:
+    return short_hash(plan.model_dump(include={"pool", "meta", "tls"}, mode="json"))
+
+
+def _connection_id(plan: NodePlan) -> str:
+    """Identifies what the pool's units must agree on to work together."""
+    addresses = plan.model_dump(include={"meta", "tls", "memcache_version"}, mode="json")
+    return short_hash(addresses, plan.pool.ceilings, plan.pool.protocol)
+
+
+def _weights_of(spec: UnitSpec, engine: EngineSettings) -> KeyPlan:
+    paths = spec.kv_keys.weights if spec.kv_keys else ()
+    paths = paths or (path_on_host(engine.model, engine.mounts),)
+    return KeyPlan(
+        weights=tuple(path for path in paths if path.startswith("/")), stated=engine.weights_id or ""
+    )
+
+
+def _hashed_values(name: str, value: object) -> dict[str, str]:
+    if not isinstance(value, dict):
+        return {name: short_hash(value)}
+    hashed: dict[str, str] = {}
+    for key, item in value.items():
+        hashed |= _hashed_values(f"{name}.{key}", item)
+    return hashed

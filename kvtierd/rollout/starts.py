@@ -1,0 +1,159 @@
+"""Carries out ``decision.why_start_keeps_revision``: a unit starts with the planned revision, or with its last good one."""
+
+from __future__ import annotations
+
+from kvtierd.base.wording import unit_name
+from kvtierd.errors import KvtierError
+from kvtierd.node.identities import Identities, paths_of
+from kvtierd.node.restart_queue import Target
+from kvtierd.node.state import Node
+from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec, Worker
+from kvtierd.plan.pool_wait import without_pool
+from kvtierd.rollout.attempts import Attempts, is_alone
+from kvtierd.rollout.decision import Rollout, why_start_keeps_revision
+from kvtierd.rollout.old_start import OldStart, redirected_keys
+from kvtierd.rollout.reader import prepare_old_start, with_contents
+from kvtierd.rollout.revision import Change, Revision
+from kvtierd.rollout.turn import Stage
+
+
+class UnitStarts:
+    """Before each start, the supervisor calls ``choose`` and then ``redirect`` with its result."""
+
+    def __init__(self, node: Node, attempts: Attempts, identities: Identities) -> None:
+        self._node = node
+        self._attempts = attempts
+        self._identities = identities
+        self._old_starts: dict[str, OldStart] = {}
+        self._fallback_errors: dict[
+            str, str
+        ] = {}  # by unit, why its last start could not have the old revision
+
+    def expected(self, spec: UnitSpec) -> UnitSpec:
+        """Returns what ``choose`` is likely to. The ports and cards of a change that is left out must not block a start."""
+        history = self._attempts.history.find(spec.id)
+        good = history.good
+        planned = self._attempts.planned(spec.id)
+        if spec.kind != "engine" or good is None or planned is None or is_alone(self._node):
+            return spec
+        if good.spec.id != spec.id or planned.spec.accepts(good.spec.digest):
+            return spec
+        # Weights and image are not read here. They change neither ports nor cards.
+        change = history.change_to(planned.model_copy(update={"contents": good.contents}))
+        keeps_revision = self._decide(self._attempts.rollout(spec.id, change))
+        return self._old_spec(spec, good) if keeps_revision else spec
+
+    async def choose(self, spec: UnitSpec) -> UnitSpec:
+        """Returns what to start, and records that. ``spec`` is the plan's, or its variant with L3 off."""
+        node = self._node
+        plan = node.plan
+        planned = self._attempts.planned(spec.id)
+        if plan is None or planned is None:
+            return spec
+        self._old_starts.pop(spec.id, None)
+        self._fallback_errors.pop(spec.id, None)
+        history = self._attempts.history.of(spec.id)
+        if spec.kind == "engine" and is_alone(node):  # so its start need not wait for a read
+            history.release_turn()
+            history.record_unread_start()
+            return spec
+
+        revision = await self._read(planned)
+        change = history.change_to(revision)
+        why_old = await self._why_old_revision(spec, change) if change and spec.kind == "engine" else ""
+        last_instance = node.supervisor.instance(spec.id)
+        if why_old and history.good and await self._prepare_old(history.good, plan, spec.id, why_old):
+            history.record_old_start(last_instance)
+            spec = self._old_spec(spec, history.good)
+        else:
+            tried = self._attempts.new(spec.id, Stage.TRYING, change) if change else None
+            history.record_start(revision, tried, last_instance)
+        self._attempts.stopped.discard(spec.id)
+        self._attempts.publish()  # before the process exists, so that the next daemon knows what it runs with
+        return spec
+
+    def redirect(self, spec: UnitSpec) -> UnitSpec:
+        """Points an old revision's command to its old weights, image and files."""
+        start = self._old_starts.get(spec.id)
+        return start.redirect(spec) if start else spec
+
+    def old_worker(self, unit: str) -> Worker | None:
+        """The address and names of an engine that runs its old revision."""
+        old = self._old_revision(unit)
+        return old.worker if old else None
+
+    def old_keys(self, unit: str) -> KeyPlan | None:
+        """Where the weights of an engine that runs its old revision are."""
+        old = self._old_revision(unit)
+        if old is None or old.spec.kv_keys is None:
+            return None
+        return redirected_keys(old.spec.kv_keys, old.contents.real_paths)
+
+    def notes(self) -> list[str]:
+        """Names the engines that could not start with what they ran with."""
+        return [
+            f"{unit_name(unit)}: {text}"
+            for unit, text in self._fallback_errors.items()
+            if self._node.view(unit)
+        ]
+
+    def _old_revision(self, unit: str) -> Revision | None:
+        engine = self._attempts.history.engines.get(unit)
+        return engine.good if engine and engine.runs_old else None
+
+    def _old_spec(self, spec: UnitSpec, old: Revision) -> UnitSpec:
+        """The old specification, with L3 off if ``spec`` has it off."""
+        if not spec.awaits_pool:
+            return old.spec
+        return without_pool(old.spec, self._node.plugins.drivers.get(old.spec.plugin or ""), old.files or ())
+
+    async def _read(self, revision: Revision) -> Revision:
+        supervisor = self._node.supervisor
+        if paths := paths_of(revision.weights):
+            reason = f"reads {paths} before its start; if that does not end, check the mount"
+            supervisor.set_problem(revision.spec.id, "prepare", reason)
+        try:
+            return await with_contents(revision, self._identities)
+        finally:
+            supervisor.set_problem(revision.spec.id, "prepare", None)
+
+    async def _why_old_revision(self, spec: UnitSpec, change: Change) -> str:
+        """Returns why this start must leave its change out, or ""."""
+        attempts = self._attempts
+        history = attempts.history.of(spec.id)
+        if history.attempt is None:
+            # Of two engines that crash at once, at least one sees the other.
+            history.record_attempt(attempts.new(spec.id, Stage.ASKS, change))
+        await attempts.ask_peers()
+        rollout = attempts.rollout(spec.id, change)
+        why = self._decide(rollout)
+        if why:
+            history.record_first_values(change, rollout.failures)
+        return why
+
+    def _decide(self, rollout: Rollout) -> str:
+        node = self._node
+        unit = rollout.unit
+        requests = [restart for restart in node.restarts.pending() if restart.unit == unit]
+        return why_start_keeps_revision(
+            rollout,
+            is_forced=any(restart.ignores_halt for restart in requests),
+            is_asked_for=any(not r.automatic and r.target is Target.PLANNED for r in requests),
+            has_crashed=node.supervisor.instance(unit) is not None and unit not in self._attempts.stopped,
+        )
+
+    async def _prepare_old(self, old: Revision, plan: NodePlan, unit: str, why: str) -> bool:
+        """Returns whether the old revision can start. If not, the engine is down anyway and may try the change."""
+        node = self._node
+        try:
+            start = await prepare_old_start(old, plan, self._identities)
+        except KvtierError as error:
+            text = f"{error.message}, so it was started with a change that it should not get yet: {why}"
+            self._fallback_errors[unit] = text
+            node.events.add("error", "engine.old-revision-gone", text, unit=unit)
+            return False
+        driver = node.plugins.drivers.get(old.spec.plugin or "")
+        self._old_starts[unit] = start._replace(has_served_names=bool(getattr(driver, "served_names", None)))
+        text = f"it starts with the settings, weights and image that it ran with, since {why}"
+        node.events.add("warning", "engine.old-revision", text, unit=unit)
+        return True
