@@ -150,7 +150,12 @@ class Wiring:
         )
 
         self.applier = applier = SettingsApplier(
-            node, pool.follow_plan, gateway.all_workers, gateway.refresh, self.changes.preview
+            node,
+            pool.follow_plan,
+            gateway.all_workers,
+            gateway.refresh,
+            self.changes.preview,
+            self.changes.with_edited_options,
         )
         self.restart_record = RestartRecord(node, applier.restart_changed)
         self.storage = StorageWatch(node)

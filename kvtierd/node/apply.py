@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import dataclasses
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 
 from kvtierd import __version__
 from kvtierd.base.accounts import file_owner
@@ -58,6 +58,7 @@ from kvtierd.units.unit_state import UnitState
 # Must list every ``UnitKind`` of ``plan.model``: ``restart_changed`` looks each unit's kind up here.
 STOP_ORDER = ("engine", "gateway", "pool", "meta", "endpoint")
 HALT_CHECK_SECONDS = 10.0
+EDITED = "edited"  # stands in for the digest of an engine whose ``config`` file has changed
 
 WhyHalted = Callable[[Settings, NodePlan, list[str]], Awaitable[dict[str, str]]]
 
@@ -71,6 +72,7 @@ class _Candidate:
     adjusted: Adjustments
     inventory: Inventory
     revision: Revision
+    edited: Collection[str] = ()  # the engines to restart for their ``config`` files
 
     @property
     def gaps(self) -> int:
@@ -86,6 +88,7 @@ class SettingsApplier:
         workers: Returns the engines of all nodes, as the gateways see them.
         refresh_workers: Brings that view up to date.
         why_halted: Returns, for those of the given units whose restart into a plan would be halted, the reason.
+        with_edited_options: Returns the engines of a plan whose ``config`` file has changed since their start.
 
     Attributes:
         seen_dies: How many NPUs the last attempt found; ``None`` before the first, and in emulation.
@@ -98,7 +101,9 @@ class SettingsApplier:
         workers: Callable[[], Sequence[pb.GatewayWorker]] = tuple,
         refresh_workers: Callable[[], Awaitable[None]] | None = None,
         why_halted: WhyHalted | None = None,
+        with_edited_options: Callable[[NodePlan], Awaitable[set[str]]] | None = None,
     ) -> None:
+        self._with_edited_options = with_edited_options
         self.node = node
         self._on_plan = on_plan
         self._workers = workers
@@ -178,6 +183,8 @@ class SettingsApplier:
                 new = await self._new_plan(
                     self._requested, node.plugins, None, restart_changed=restart_changed
                 )
+                if restart_changed:
+                    new = await self._with_edited_engines(new)
                 reply = await self._accept(new, restart_changed=restart_changed)
         if restart_changed:
             await self._add_halted_restarts(new, reply)
@@ -192,6 +199,7 @@ class SettingsApplier:
             plugins = await asyncio.to_thread(self.node.access.load_plugins)
             settings, _ = await self._read_settings(copies)
             new = await self._new_plan(settings, plugins, None, restart_changed=True)
+            new = await self._with_edited_engines(new)
             await self._check(new, restart_changed=True)
             files = await asyncio.to_thread(sync_files, new.plan.files, dry_run=True)
             reply = self._describe(new, files)
@@ -425,6 +433,12 @@ class SettingsApplier:
         plan = self._accept_earlier_forms(plan, settings, adjusted)
         return _Candidate(settings, plan, adjusted, inventory, revision)
 
+    async def _with_edited_engines(self, new: _Candidate) -> _Candidate:
+        """Adds the engines whose ``config`` file has changed. Only an operator's apply restarts those."""
+        if self._with_edited_options is None:
+            return new
+        return dataclasses.replace(new, edited=await self._with_edited_options(new.plan))
+
     def _accept_earlier_forms(self, plan: NodePlan, settings: Settings, adjusted: Adjustments) -> NodePlan:
         """Marks the running units that differ from ``plan`` only by an upgrade, so that they keep running."""
         node = self.node
@@ -478,15 +492,18 @@ class SettingsApplier:
 
     def _describe(self, new: _Candidate, files: list[str]) -> pb.ReloadReply:
         running = self._running_digests(new.plan)
-        return describe_change(
+        edited = sorted(running.keys() & new.edited)
+        reply = describe_change(
             self.node,
             new.settings,
             new.plan,
             new.revision,
-            running=running,
+            running=running | dict.fromkeys(edited, EDITED),
             files=files,
             workers=self._workers(),
         )
+        reply.notes.extend(f"the config file of {unit} has been edited since its start" for unit in edited)
+        return reply
 
     def _remember_settings(self, new: _Candidate, stale_units: Sequence[str]) -> None:
         node = self.node
@@ -564,7 +581,7 @@ class SettingsApplier:
             if view is not None and view.state is UnitState.BACKOFF:  # the delay was for the old settings
                 node.supervisor.request_start(view.id)
         if restart_changed:
-            self.restart_changed(plan)
+            self.restart_changed(plan, new.edited)
         return reply
 
     def _handle_ssd_changes(self, new: _Candidate) -> None:
@@ -582,11 +599,12 @@ class SettingsApplier:
                 if (inspected.holds or inspected.used_by) and owner in node.supervisor.running_digests():
                     node.queue_restart(Restart(owner, "settings", disk.off, urgent=True, ignores_halt=True))
 
-    def restart_changed(self, plan: NodePlan) -> None:
+    def restart_changed(self, plan: NodePlan, edited: Collection[str] = ()) -> None:
         """Queues a restart of each unit that runs, or was last started, with other settings than those of the plan."""
         node = self.node
         # A start may be under way with the old settings, or leave the new ones out while another engine tries them.
         digests = node.supervisor.digests_of_down_units() | self._running_digests(plan)
+        digests |= dict.fromkeys(digests.keys() & edited, EDITED)
         # One cause for the whole plan: the other pool holders are then spared if the first does not serve again.
         cause = " ".join(u.digest for u in plan.units)
         together = node.incompatible_members(plan)  # one at a time, the first could not join again

@@ -13,7 +13,7 @@ from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan
 from kvtierd.rollout.attempts import Attempts, is_alone
 from kvtierd.rollout.decision import Rollout, why_halted
-from kvtierd.rollout.reader import can_start_again, with_contents
+from kvtierd.rollout.reader import can_start_again, read_options, with_contents
 from kvtierd.rollout.revision import POOL_KINDS, Change, Revision, planned_revision
 from kvtierd.settings import Settings
 
@@ -83,6 +83,19 @@ class PendingChanges:
             if why := why_halted(self._attempts.rollout(spec.id, change)):
                 reasons[spec.id] = why
         return reasons
+
+    async def with_edited_options(self, plan: NodePlan) -> set[str]:
+        """Returns the engines whose ``config`` file has been edited since their last start."""
+        edited = set()
+        for spec in plan.units:
+            history = self._attempts.history.find(spec.id)
+            started = history.starting or history.good
+            if started is None or started.contents.options is None:
+                continue
+            options = await read_options(started)
+            if options is not None and options != started.contents.options:
+                edited.add(spec.id)
+        return edited
 
     def _revision_to_read(self, restart: Restart) -> Revision | None:
         """Returns the planned revision, if the restart may bring a change that other units must be spared."""

@@ -31,7 +31,7 @@ async def with_contents(revision: Revision, identities: Identities) -> Revision:
             sampled = await identities.read(revision.weights, revision.spec.user)
             weights = sampled.weights or UNREADABLE
     image = await _image_id(revision, revision.image)
-    options = await _options(revision)
+    options = await read_options(revision)
     contents = Contents(real_paths=real_paths, weights=weights, image=image, options=options)
     return revision.model_copy(update={"contents": contents})
 
@@ -59,7 +59,7 @@ async def _find_old_start(revision: Revision, plan: NodePlan, identities: Identi
     contents = revision.contents
     if revision.spec.kind != "engine" or plan.unit(revision.spec.id) is None:
         raise HostError("only an engine that keeps its name can start with what it ran with", code=GONE)
-    if contents.options is not None and await _options(revision) != contents.options:
+    if contents.options is not None and await read_options(revision) != contents.options:
         raise HostError(f"its {revision.option_file} has been edited", code=GONE)
     if revision.files is None or not contents.readable:
         raise HostError("kvtierd has no complete record of what it ran with", code=GONE)
@@ -74,7 +74,7 @@ async def _find_old_start(revision: Revision, plan: NodePlan, identities: Identi
     return start
 
 
-async def _options(revision: Revision) -> dict[str, str] | None:
+async def read_options(revision: Revision) -> dict[str, str] | None:
     """Returns ``Contents.options``, or ``None`` if the file cannot be read."""
     if not revision.option_file.startswith("/"):
         return None
