@@ -51,6 +51,21 @@ def test_only_what_the_rollout_changed_is_restored_and_no_file_is_lost(settings,
     assert modes == {".toml": 0o640, ".taken-back": 0o640, ".rollouts": 0o600}
 
 
+def test_a_failed_rollout_takes_back_no_edit_that_came_while_it_waited(settings, tmp_path):
+    Record(settings).begin(1.0, {}, {}, {})
+    settings.write_text("new")
+    Record(settings).seal()
+    other = tmp_path / "conf.d/other.toml"
+    other.write_text("by hand")
+    settings.write_text("new, and more by hand")
+    with pytest.raises(MODULE["RolloutError"], match="was changed after the rollout"):
+        Record(settings).restore()
+    assert settings.read_text() == "new, and more by hand"
+    settings.write_text("new")
+    Record(settings).restore()
+    assert (settings.read_text(), other.read_text()) == ("old", "by hand")
+
+
 def test_later_edits_and_missing_weights_are_obstacles(settings, tmp_path):
     roll_out(settings)
     settings.write_text("by hand")

@@ -91,11 +91,15 @@ class Host:
         # The old targets are those of the survey: on a shared mount, an earlier host has switched the links by now.
         new_links = {link: weights[link] for link in survey["old_links"]}
         pids = self._pids(survey["engines"])
-        self._record.begin(float(rollout), survey["old_links"], new_links, pids, self._good_settings_id())
+        settings_id = self._good_settings_id()
+        if not self._files_match(settings_id):
+            settings_id = None  # kvtierctl would also take back an edit that waits in the files
+        self._record.begin(float(rollout), survey["old_links"], new_links, pids, settings_id)
         return {}
 
     def check(self, engines: dict[str, str]) -> dict:
         """Fails if the new settings are refused, or do not fit the new weights."""
+        self._record.seal()
         self._kvtierctl("apply", "--dry-run")
         planned = self._planned_engines() if any(engines.values()) else []
         for engine in planned:
@@ -132,6 +136,7 @@ class Host:
 
     def apply(self, accept: list[str], alone: bool) -> dict:
         """Applies the settings, and fails unless the verdict is accepted."""
+        self._record.seal()
         new_files = self._record.changed_files()
         # kvtierctl would put a file in place of a symlink, and leave the new settings in its target.
         has_symlink = any(Path(path).is_symlink() for path in new_files)

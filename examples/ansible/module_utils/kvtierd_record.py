@@ -1,6 +1,6 @@
 """Records what rollouts have changed on a host, and restores it.
 
-kvtierd's own history is not enough: it switches no links, lacks settings that never proved good, and does not know
+kvtierd's own history is not enough: it switches no links, keeps only the last few settings, and does not know
 which hosts a rollout has reached.
 """
 
@@ -33,6 +33,11 @@ class Change:
     old_settings_id: int | None  # in kvtierctl rollback --list; none unless they had proved good
     new_files: dict[str, dict | None] = dataclasses.field(default_factory=dict)
     reached_all_hosts: bool = False
+
+    @property
+    def is_sealed(self) -> bool:
+        """Whether the rollout's own files are known. Until then, ``old_files`` holds all files of the settings."""
+        return self.old_files.keys() == self.new_files.keys()
 
 
 class Record:
@@ -75,11 +80,19 @@ class Record:
         self._save()
         write_file(self.marker, files[str(self._settings)])
 
-    def finish(self) -> None:
-        """Keeps the unfinished change, with only the files that it has changed."""
+    def seal(self) -> None:
+        """Notes the files that the unfinished change has written, so that later edits are not taken for its own."""
         change = self.unfinished
+        if change.is_sealed:
+            return
         change.new_files = self.changed_files()
         change.old_files = {path: change.old_files.get(path) for path in change.new_files}
+        self._save()
+
+    def finish(self) -> None:
+        """Keeps the unfinished change, with only the files that it has changed."""
+        self.seal()
+        change = self.unfinished
         if change.new_files or change.new_links:
             self.changes = [*self.changes, change][-KEPT_CHANGES:]
         elif self.changes and not self.changes[-1].reached_all_hosts:
@@ -96,20 +109,29 @@ class Record:
         """The files that differ from before the latest change, as they are now."""
         old_files = self.latest.old_files
         paths = set(old_files)
-        if self.unfinished:
+        if not self.latest.is_sealed:
             paths |= set(self._read_settings())
         files = {path: read_file(Path(path)) for path in sorted(paths)}
         return {path: file for path, file in files.items() if _text(file) != _text(old_files.get(path))}
+
+    def later_edits(self) -> list[str]:
+        """Names the files of the latest change that somebody else has edited since."""
+        change = self.latest
+        if not change.is_sealed:
+            return []
+        edited = [
+            path
+            for path, file in self.changed_files().items()
+            if _text(file) != _text(change.new_files[path])
+        ]
+        return [f"{path} was changed after the rollout" for path in edited]
 
     def obstacles(self) -> list[str]:
         """Why ``restore`` would lose somebody's edit, or leave an engine without weights."""
         change = self.latest
         if change is None:
             return []
-        found = []
-        for path, file in self.changed_files().items():
-            if not self.unfinished and _text(file) != _text(change.new_files[path]):
-                found.append(f"{path} was changed after the rollout")
+        found = self.later_edits()
         for link, old_target in change.old_links.items():
             if read_link(link) not in {old_target, change.new_links[link]}:
                 found.append(f"{link} was changed after the rollout")
@@ -119,6 +141,11 @@ class Record:
 
     def restore(self) -> None:
         """Puts the old files and links back. A file that it replaces is kept as FILE.taken-back."""
+        if edits := self.later_edits():
+            raise RolloutError(
+                f"Nothing was taken back: {'; '.join(edits)}. Undo that edit and run rollback.yml,"
+                f" or remove {self.marker} to keep the host as it is."
+            )
         for path, file in self.changed_files().items():
             if file is not None:
                 write_file(Path(f"{path}.taken-back"), file)
