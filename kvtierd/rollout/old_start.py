@@ -1,6 +1,6 @@
 """Rewrites an engine's old command so that it loads what it loaded before. Pure.
 
-Since that start, links may have been switched, the image's tag moved, and generated files replaced.
+Since that start, links may have been switched, the image's tag moved, and its files edited or replaced.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ class OldStart(NamedTuple):
     """How to start an old revision.
 
     Attributes:
-        moved: For each path of its weights that leads elsewhere now, where it led.
+        moved: For each path of its weights that leads elsewhere now, where it led; for an edited ``config`` file,
+            the copy.
         files: By the path that the engine read, the file to write in its place.
         has_served_names: Its driver knows the option that names the model for clients.
     """
@@ -32,7 +33,7 @@ class OldStart(NamedTuple):
 
     def redirect(self, spec: UnitSpec) -> UnitSpec:
         """Rewrites the revision's specification, or its variant with L3 off. The digest stays."""
-        paths = self._weight_paths() | {path: file.path for path, file in self.files.items()}
+        paths = self._moved_paths() | {path: file.path for path, file in self.files.items()}
         argv = _redirected_argv(spec.argv, paths)
         served_name = self.revision.served_name or self.revision.model
         name_was_the_path = served_name in paths and not any(word.startswith(_SERVED_NAME) for word in argv)
@@ -44,12 +45,12 @@ class OldStart(NamedTuple):
             update={
                 "argv": tuple(argv),
                 "env": {name: _redirected(value, paths) for name, value in spec.env.items()},
-                "kv_keys": spec.kv_keys and redirected_keys(spec.kv_keys, paths),
+                "kv_keys": spec.kv_keys and redirected_keys(spec.kv_keys, paths | self.revision.copied_paths),
                 "planned_digest": spec.digest,
             }
         )
 
-    def unnamed_weights(self) -> list[str]:
+    def unnamed_paths(self) -> list[str]:
         """The moved paths that are not in the command. The engine would load new weights under the old ones' keys."""
         spec = self.revision.spec
         link = spec.kv_keys.link if spec.kv_keys else None
@@ -61,7 +62,7 @@ class OldStart(NamedTuple):
                 unnamed.append(path)
         return unnamed
 
-    def _weight_paths(self) -> dict[str, str]:
+    def _moved_paths(self) -> dict[str, str]:
         return {name: real_path for path, real_path in self.moved.items() for name in self._names_of(path)}
 
     def _names_of(self, path: str) -> list[str]:

@@ -31,8 +31,11 @@ async def with_contents(revision: Revision, identities: Identities) -> Revision:
             sampled = await identities.read(revision.weights, revision.spec.user)
             weights = sampled.weights or UNREADABLE
     image = await _image_id(revision, revision.image)
-    options = await read_options(revision)
-    contents = Contents(real_paths=real_paths, weights=weights, image=image, options=options)
+    text = await _read_option_text(revision)
+    options = await _hash_options(text)
+    contents = Contents(
+        real_paths=real_paths, weights=weights, image=image, options=options, option_text=text or ""
+    )
     return revision.model_copy(update={"contents": contents})
 
 
@@ -59,8 +62,6 @@ async def _find_old_start(revision: Revision, plan: NodePlan, identities: Identi
     contents = revision.contents
     if revision.spec.kind != "engine" or plan.unit(revision.spec.id) is None:
         raise HostError("only an engine that keeps its name can start with what it ran with", code=GONE)
-    if contents.options is not None and await read_options(revision) != contents.options:
-        raise HostError(f"its {revision.option_file} has been edited", code=GONE)
     if revision.files is None or not contents.readable:
         raise HostError("kvtierd has no complete record of what it ran with", code=GONE)
     if await _image_id(revision, contents.image) == UNREADABLE:
@@ -68,21 +69,33 @@ async def _find_old_start(revision: Revision, plan: NodePlan, identities: Identi
     now = await _real_paths(contents.real_paths)
     moved = {path: real_path for path, real_path in contents.real_paths.items() if now.get(path) != real_path}
     await _check_weights(revision, moved, identities)
+    if contents.options is not None and await read_options(revision) != contents.options:
+        moved |= revision.copied_paths
     start = OldStart(revision, moved, old_files(revision, plan))
-    if unnamed := start.unnamed_weights():
-        raise HostError(f"{unnamed[0]} leads to other weights, and its command does not name it", code=GONE)
+    if unnamed := start.unnamed_paths():
+        raise HostError(f"{unnamed[0]} has other contents now, and its command does not name it", code=GONE)
     return start
 
 
 async def read_options(revision: Revision) -> dict[str, str] | None:
     """Returns ``Contents.options``, or ``None`` if the file cannot be read."""
+    return await _hash_options(await _read_option_text(revision))
+
+
+async def _read_option_text(revision: Revision) -> str | None:
     if not revision.option_file.startswith("/"):
         return None
     with suppressed(f"read the options of {revision.spec.id}", HostError):
         answer = await look_at(revision.option_file, with_text=True, user=revision.spec.user)
         if not answer.error_number:
-            return hashed_options(await asyncio.to_thread(_parse_options, answer.text))
+            return answer.text
     return None
+
+
+async def _hash_options(text: str | None) -> dict[str, str] | None:
+    if text is None:
+        return None
+    return hashed_options(await asyncio.to_thread(_parse_options, text))
 
 
 def _parse_options(text: str) -> dict[str, object]:
@@ -120,7 +133,14 @@ async def _image_id(revision: Revision, image: str) -> str:
 
 
 def _write_files(start: OldStart) -> None:
-    sync_files(tuple(_with_secret_of(path, file) for path, file in start.files.items()))
+    revision = start.revision
+    files = [_with_secret_of(path, file) for path, file in start.files.items()]
+    for copy in revision.copied_paths.values():
+        # The file may hold an API key.
+        files.append(
+            FileSpec(path=copy, mode="0600", content=revision.contents.option_text, user=revision.spec.user)
+        )
+    sync_files(tuple(files))
 
 
 def _with_secret_of(original: str, copy: FileSpec) -> FileSpec:

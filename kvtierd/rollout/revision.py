@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
+from pathlib import PurePosixPath
 from typing import Final
 
 from pydantic import Field
@@ -32,12 +33,14 @@ class Contents(Record):
         real_paths: Where each path of its weights led.
         weights, image: Their ids; "" if it has none, or ``UNREADABLE``.
         options: A hash of each option in its ``config`` file; ``None`` without such a file, and before 0.5.0.
+        option_text: That file's text.
     """
 
     real_paths: dict[str, str] = Field(default_factory=dict)
     weights: str = ""
     image: str = ""
     options: dict[str, str] | None = None
+    option_text: str = ""
 
     @property
     def readable(self) -> bool:
@@ -52,7 +55,7 @@ class Revision(Record):
         pool: Identifies the pool to which MemCache's file among them fits.
         values: A hash of each of its settings and of the pool's, by name.
         weights: What is read to identify its weights.
-        option_file: The path of its ``config`` file.
+        option_file, option_copy: The path of its ``config`` file, and where a later start gets the file's old text.
         worker: Its entry in the gateway's list.
     """
 
@@ -66,13 +69,14 @@ class Revision(Record):
     mounts: tuple[str, ...] = ()
     weights: KeyPlan = KeyPlan()
     option_file: str = ""
+    option_copy: str = ""
     worker: Worker | None = None
     contents: Contents = Contents()
 
     @property
     def id(self) -> str:
         """Can be compared only on one node. It lacks the options, so that 0.4.0 computes the same."""
-        return short_hash(self.spec.digest, self.contents.model_dump(exclude={"options"}))
+        return short_hash(self.spec.digest, self.contents.model_dump(exclude={"options", "option_text"}))
 
     @property
     def served_name(self) -> str:
@@ -91,6 +95,11 @@ class Revision(Record):
         if self.spec.group:
             names.add(f"group {self.spec.group}")
         return frozenset(short_hash(self.role, name) for name in names if name)
+
+    @property
+    def copied_paths(self) -> dict[str, str]:
+        """The path of its ``config`` file and that of the copy, if the file's text is known."""
+        return {self.option_file: self.option_copy} if self.contents.options is not None else {}
 
     @property
     def all_values(self) -> Values:
@@ -178,7 +187,12 @@ def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revi
     # The plan of the last daemon may have an engine that refused settings lack.
     unknown = EngineSettings.model_construct(name=spec.name, plugin=spec.plugin or "")
     engine = next((engine for engine in settings.engine if engine.name == spec.name), unknown)
-    option_file = engine.args.get("config")
+    config = engine.args.get("config")
+    option_file = path_on_host(config, engine.mounts) if isinstance(config, str) else ""
+    # vLLM and SGLang go by the file's suffix.
+    option_copy = PurePosixPath(
+        settings.paths.state, "engines", spec.name, f"old-{PurePosixPath(option_file).name}"
+    )
     return Revision(
         spec=spec,
         files=tuple(file for file in plan.files if file.path in spec.files),
@@ -189,7 +203,8 @@ def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revi
         image=(engine.image or "") if engine.runner == "docker" else "",
         mounts=engine.mounts,
         weights=_weights_of(spec, engine),
-        option_file=path_on_host(option_file, engine.mounts) if isinstance(option_file, str) else "",
+        option_file=option_file,
+        option_copy=str(option_copy) if option_file else "",
         worker=plan.gateway.workers.get(spec.id) if plan.gateway else None,
     )
 

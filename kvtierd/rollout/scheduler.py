@@ -21,6 +21,7 @@ from kvtierd.rollout.decision import (
     Routing,
     Step,
     next_step,
+    why_halted,
 )
 from kvtierd.rollout.earlier_releases import EarlierReleases
 from kvtierd.rollout.pending_changes import PendingChanges
@@ -173,8 +174,8 @@ class RestartScheduler:
             restart.end("done", f"{restart.successor} takes its place")
             self._node.supervisor.wake()
             return False
-        if stage in turn.KEEPS_REVISION and rollout is not None and rollout.change is not None:
-            restart.target = Target.RUNNING
+        if stage in turn.KEEPS_REVISION and rollout is not None and why_halted(rollout):
+            restart.target = Target.RUNNING  # otherwise the request goes on, and brings its change in turn
         restart.begin(monotonic_seconds())
         restart.drain |= self._routing.is_listed(restart.unit)
         if restart.cause:

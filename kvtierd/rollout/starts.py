@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvtierd.base.wording import unit_name
 from kvtierd.errors import KvtierError
 from kvtierd.node.identities import Identities, paths_of
-from kvtierd.node.restart_queue import Target
+from kvtierd.node.restart_queue import Restart, Target
 from kvtierd.node.state import Node
 from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec, Worker
 from kvtierd.plan.pool_wait import without_pool
@@ -25,9 +25,8 @@ class UnitStarts:
         self._attempts = attempts
         self._identities = identities
         self._old_starts: dict[str, OldStart] = {}
-        self._fallback_errors: dict[
-            str, str
-        ] = {}  # by unit, why its last start could not have the old revision
+        # By unit, why its last start could not have the old revision.
+        self._fallback_errors: dict[str, str] = {}
 
     def expected(self, spec: UnitSpec) -> UnitSpec:
         """Returns what ``choose`` is likely to. The ports and cards of a change that is left out must not block a start."""
@@ -64,6 +63,7 @@ class UnitStarts:
         last_instance = node.supervisor.instance(spec.id)
         if why_old and history.good and await self._prepare_old(history.good, plan, spec.id, why_old):
             history.record_old_start(last_instance)
+            self._ask_for_change(spec.id)
             spec = self._old_spec(spec, history.good)
         else:
             tried = self._attempts.new(spec.id, Stage.TRYING, change) if change else None
@@ -87,7 +87,7 @@ class UnitStarts:
         old = self._old_revision(unit)
         if old is None or old.spec.kv_keys is None:
             return None
-        return redirected_keys(old.spec.kv_keys, old.contents.real_paths)
+        return redirected_keys(old.spec.kv_keys, old.contents.real_paths | old.copied_paths)
 
     def notes(self) -> list[str]:
         """Names the engines that could not start with what they ran with."""
@@ -132,15 +132,27 @@ class UnitStarts:
         return why
 
     def _decide(self, rollout: Rollout) -> str:
-        node = self._node
         unit = rollout.unit
-        requests = [restart for restart in node.restarts.pending() if restart.unit == unit]
         return why_start_keeps_revision(
             rollout,
-            is_forced=any(restart.ignores_halt for restart in requests),
-            is_asked_for=any(not r.automatic and r.target is Target.PLANNED for r in requests),
-            has_crashed=node.supervisor.instance(unit) is not None and unit not in self._attempts.stopped,
+            is_forced=any(restart.ignores_halt for restart in self._requests_for(unit)),
+            is_asked_for=self._is_change_asked_for(unit),
+            has_crashed=self._has_crashed(unit),
         )
+
+    def _ask_for_change(self, unit: str) -> None:
+        """Queues a restart for the change that a boot or an operator's start should have brought."""
+        if not self._has_crashed(unit) and not self._is_change_asked_for(unit):
+            self._node.queue_restart(Restart(unit, "settings", "it was started without its change"))
+
+    def _requests_for(self, unit: str) -> list[Restart]:
+        return [restart for restart in self._node.restarts.pending() if restart.unit == unit]
+
+    def _is_change_asked_for(self, unit: str) -> bool:
+        return any(not r.automatic and r.target is Target.PLANNED for r in self._requests_for(unit))
+
+    def _has_crashed(self, unit: str) -> bool:
+        return self._node.supervisor.instance(unit) is not None and unit not in self._attempts.stopped
 
     async def _prepare_old(self, old: Revision, plan: NodePlan, unit: str, why: str) -> bool:
         """Returns whether the old revision can start. If not, the engine is down anyway and may try the change."""
