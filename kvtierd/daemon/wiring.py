@@ -22,7 +22,6 @@ from kvtierd.daemon.crashes import explain_crash
 from kvtierd.daemon.export.server import MetricsServer
 from kvtierd.daemon.export.status import Surroundings
 from kvtierd.daemon.gates import Gates, make_start_checks
-from kvtierd.daemon.history_keeper import HistoryKeeper
 from kvtierd.daemon.operations import UnitOperations
 from kvtierd.daemon.restarts import Restarter
 from kvtierd.daemon.sources import NodeSources
@@ -79,6 +78,7 @@ from kvtierd.rollout.pending_changes import PendingChanges
 from kvtierd.rollout.renames import Renames
 from kvtierd.rollout.restart_record import RestartRecord
 from kvtierd.rollout.scheduler import RestartScheduler
+from kvtierd.rollout.settings_keeper import SettingsKeeper
 from kvtierd.rollout.starts import UnitStarts
 from kvtierd.settings import Settings
 from kvtierd.settings.runtime_dir import record_validated
@@ -133,7 +133,7 @@ class Wiring:
         self.changes = PendingChanges(node, self.attempts, identities)
         self.renames = Renames(node, self.attempts)
         self.starts = UnitStarts(node, self.attempts, identities)
-        self.history = HistoryKeeper(node, self.attempts.history)
+        self.history = SettingsKeeper(node, self.attempts.history)
 
         probes = EngineProbes(self._driver)
         self.proof = GenerationProof(probes, self._warn_of_embedding_with_pool)

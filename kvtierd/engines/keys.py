@@ -26,7 +26,7 @@ from kvtierd.node.identities import (
     WeightsIdentity,
     paths_of,
 )
-from kvtierd.node.restart_queue import Restart, Target
+from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.plan.keys import short_hash
 from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec
@@ -196,7 +196,7 @@ class KeyKeeper:
         only_upgraded = keys.running == OLD_KEYS and not weights_changed
         if only_upgraded and not self._hosts(spec):
             # No KV is wrong meanwhile, so it can wait for its turn and finish its requests.
-            return Restart(spec.id, "recovery", reason, cause="keys", target=Target.RUNNING)
+            return Restart(spec.id, "recovery", reason, cause="keys", target=RestartTarget.RUNNING)
         # It may store KV under the keys of other weights, so no constraint holds this restart back.
         return Restart(spec.id, "recovery", reason, drain=False, urgent=True, ignores_halt=True)
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.cluster.peers.facts import EnginePart
 from kvtierd.engines.parts import EngineParts, PartState
-from kvtierd.node.restart_queue import Restart, Target
+from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import NodePlan, UnitSpec
@@ -282,12 +282,12 @@ class PoolWait:
             restart = Restart(view.id, "recovery", reason, drain=False, urgent=True)
         elif off:
             restart = Restart(
-                view.id, "recovery", "another part has no pool", target=Target.RUNNING, budgeted=True
+                view.id, "recovery", "another part has no pool", target=RestartTarget.RUNNING, budgeted=True
             )
         else:
             reason = f"it {WITHOUT_POOL}, which is ready now"
             restart = Restart(
-                view.id, "recovery", reason, cause="pool-ready", target=Target.RUNNING, budgeted=True
+                view.id, "recovery", reason, cause="pool-ready", target=RestartTarget.RUNNING, budgeted=True
             )
         self._waits[view.id].restart = self._node.queue_restart(restart)
 

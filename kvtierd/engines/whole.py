@@ -20,7 +20,7 @@ from kvtierd.cluster.peers.facts import PartRun
 from kvtierd.engines.part_runs import Order, Others, Pairing, why_not_start
 from kvtierd.engines.parts import FRESH_SECONDS, POLL_SECONDS
 from kvtierd.errors import KvtierError
-from kvtierd.node.restart_queue import Restart, Target, Wait
+from kvtierd.node.restart_queue import Restart, RestartTarget, Wait
 from kvtierd.node.state import Node
 from kvtierd.plan.keys import short_hash
 from kvtierd.plan.model import NodePlan, UnitSpec
@@ -252,7 +252,7 @@ class MultiHostEngines:
         elif requester == "settings":
             restart = Restart(view.id, "settings", reason)
         else:
-            restart = Restart(view.id, "recovery", reason, target=Target.RUNNING)
+            restart = Restart(view.id, "recovery", reason, target=RestartTarget.RUNNING)
         self._restarts[view.id] = self._node.queue_restart(restart)
 
     def _content(self) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from kvtierd.settings.difference import SettingDifference, SettingValue, value_d
 MAX_CHANGES = 20
 
 
-class Revision(Record):
+class SettingsSnapshot(Record):
     """The settings at one time."""
 
     values: dict[str, SettingValue]
@@ -38,7 +38,7 @@ class AppliedChange(Record):
 
 
 class _Replaced(Record):
-    revision: Revision
+    revision: SettingsSnapshot
     digests: dict[str, str]  # of the units that were still running with it, by id
 
     def users(self, running: Mapping[str, str]) -> dict[str, str]:
@@ -47,7 +47,7 @@ class _Replaced(Record):
 
 
 class _Stored(Record):
-    in_force: Revision | None = None
+    in_force: SettingsSnapshot | None = None
     replaced: tuple[_Replaced, ...] = ()  # oldest first
     changes: tuple[AppliedChange, ...] = ()  # oldest first
 
@@ -60,7 +60,7 @@ class AppliedSettings:
         self._stored = self._file.load(_Stored.from_stored, _Stored())
         self._saved = self._stored
 
-    def differences(self, new: Revision, running: Mapping[str, str]) -> list[SettingDifference]:
+    def differences(self, new: SettingsSnapshot, running: Mapping[str, str]) -> list[SettingDifference]:
         """What ``new`` changes for the daemon or for a running unit. Of several old values, the oldest is named."""
         in_force = self._stored.in_force
         if in_force is None:
@@ -94,7 +94,11 @@ class AppliedSettings:
         return changes
 
     def put_in_force(
-        self, new: Revision, stale: Mapping[str, str], changed_units: Collection[str], at_unix_seconds: float
+        self,
+        new: SettingsSnapshot,
+        stale: Mapping[str, str],
+        changed_units: Collection[str],
+        at_unix_seconds: float,
     ) -> None:
         """Records that ``new`` is in force. Call ``save`` afterwards.
 

@@ -23,7 +23,7 @@ from kvtierd.errors import KvtierError, PlanError
 from kvtierd.host.hosts_file import check_writable
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.node.adjusted import adjustments_file, read_adjustments, write_adjustments
-from kvtierd.node.applied_settings import Revision
+from kvtierd.node.applied_settings import SettingsSnapshot
 from kvtierd.node.assembly import prepare_emulation
 from kvtierd.node.carry_out import (
     make_directories,
@@ -71,7 +71,7 @@ class _Candidate:
     plan: NodePlan
     adjusted: Adjustments
     inventory: Inventory
-    revision: Revision
+    revision: SettingsSnapshot
     edited: Collection[str] = ()  # the engines to restart for their ``config`` files
 
     @property

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.wording import state_sentence
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.node.applied_settings import Revision
+from kvtierd.node.applied_settings import SettingsSnapshot
 from kvtierd.node.ceilings import has_older_peers
 from kvtierd.node.key_cost import key_change
 from kvtierd.node.request_cost import failing_requests, other_engines, renamed_engines
@@ -24,7 +24,7 @@ from kvtierd.settings import Settings
 from kvtierd.settings.difference import SettingDifference, setting_values
 
 
-def revision_of(settings: Settings, plan: NodePlan, plugins: PluginSet) -> Revision:
+def revision_of(settings: Settings, plan: NodePlan, plugins: PluginSet) -> SettingsSnapshot:
     """What is remembered of these settings, to compare later ones with."""
     names = {}
     for engine in settings.engine:
@@ -32,7 +32,7 @@ def revision_of(settings: Settings, plan: NodePlan, plugins: PluginSet) -> Revis
         # The headless part of a multi-host engine answers to no name.
         if spec is not None and spec.talk is not None and spec.talk.base_url:
             names[spec.id] = served_names(plugins.drivers.get(engine.plugin), engine, spec.talk)
-    return Revision(values=setting_values(settings), served_names=names)
+    return SettingsSnapshot(values=setting_values(settings), served_names=names)
 
 
 def setting_messages(differences: Iterable[SettingDifference]) -> list[pb.ChangedSetting]:
@@ -44,7 +44,7 @@ def describe_change(
     node: Node,
     settings: Settings,
     plan: NodePlan,
-    revision: Revision,
+    revision: SettingsSnapshot,
     *,
     running: Mapping[str, str],
     files: Sequence[str],

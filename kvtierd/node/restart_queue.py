@@ -21,7 +21,7 @@ RESTART_SECONDS = 1800.0  # until a restarted unit serves: large models load for
 DISCONNECTED = "engine-unregistered"  # the cause that client recovery and the rule of this name share
 
 
-class Target(enum.StrEnum):
+class RestartTarget(enum.StrEnum):
     """The revision that a restart is for."""
 
     PLANNED = "planned"
@@ -60,7 +60,7 @@ class Restart:
     reason: str
     cause: str = ""
     drain: bool = True
-    target: Target = Target.PLANNED
+    target: RestartTarget = RestartTarget.PLANNED
     urgent: bool = False
     ignores_halt: bool = False
     budgeted: bool = False

@@ -27,7 +27,7 @@ _MAX_FLAGS = 64
 _NUMBER_TYPES = frozenset({int, float, type(None)})  # True equals 1, but is no count
 
 
-class Change(NamedTuple):
+class CounterIncrease(NamedTuple):
     """The increase of each counter between two samples that are ``seconds`` apart."""
 
     seconds: float
@@ -190,7 +190,7 @@ class Counters:
         for ring in self._rings.values():
             ring.add(point)
 
-    def over(self, window_seconds: int, now_seconds: float) -> Change | None:
+    def over(self, window_seconds: int, now_seconds: float) -> CounterIncrease | None:
         """What happened in the last ``window_seconds``; ``None``: the window is not full yet, or the source went silent.
 
         A counter that was not known at both ends is not in it.
@@ -201,14 +201,14 @@ class Counters:
             return None
         first, last = ends
         if first.totals is last.totals:
-            return Change(last.at_seconds - first.at_seconds, dict.fromkeys(last.totals, 0.0))
+            return CounterIncrease(last.at_seconds - first.at_seconds, dict.fromkeys(last.totals, 0.0))
         increase = {
             # An undone restart can take back what was counted before the window began.
             name: max(0.0, total - first.totals.get(name, 0.0))
             for name, total in last.totals.items()
             if name in first.totals or name in self._late
         }
-        return Change(last.at_seconds - first.at_seconds, increase)
+        return CounterIncrease(last.at_seconds - first.at_seconds, increase)
 
     def _flag(self, name: str, what: str) -> None:
         self.flagged += 1

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from kvtierd.memcache.health import PoolState
-from kvtierd.observe.counters import MAX_COUNT, Change, Counters
+from kvtierd.observe.counters import MAX_COUNT, CounterIncrease, Counters
 from kvtierd.observe.curve import PoolCurve
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import COUNTERS, MetaMetrics
@@ -366,7 +366,9 @@ class _PoolHistory:
                 # The log counts planned evictions only, so it is the fallback when there are no metrics.
                 if logged is None or self._counters.at_seconds is not None:
                     continue
-                change = Change(logged.seconds, {"evicted_keys": logged.increase.get(_LOG_EVICTED, 0.0)})
+                change = CounterIncrease(
+                    logged.seconds, {"evicted_keys": logged.increase.get(_LOG_EVICTED, 0.0)}
+                )
             keys = change.rate("evicted_keys")
             evicted = bytes_of_keys(keys, mean)
             windows[window] = PoolWindow(
@@ -396,10 +398,10 @@ def _since_start(observation: EngineObservation) -> dict[Tier, TierWindow]:
     """The engine's own counters, validated like a window. Only the windows report problems, to avoid duplicates."""
     counters = _token_counters(observation)
     valid = {name: count for name, count in counters.items() if count is not None and 0 <= count <= MAX_COUNT}
-    return _tiers(Change(math.inf, valid), unit="", problems=[])
+    return _tiers(CounterIncrease(math.inf, valid), unit="", problems=[])
 
 
-def _tiers(change: Change, unit: str, problems: list[str]) -> dict[Tier, TierWindow]:
+def _tiers(change: CounterIncrease, unit: str, problems: list[str]) -> dict[Tier, TierWindow]:
     """Token counts of the tiers that have any; implausible hit counts are dropped and added to ``problems``."""
     by_tier: dict[Tier, TierWindow] = {}
     for tier in TIERS:
@@ -435,7 +437,7 @@ def _segments(state: PoolState, owners: Mapping[int, tuple[str, str]]) -> Iterab
         )
 
 
-def _buckets(change: Change | None, prefix: str) -> dict[float, float]:
+def _buckets(change: CounterIncrease | None, prefix: str) -> dict[float, float]:
     if change is None:
         return {}
     return {

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from kvtierd.observe.counters import MAX_COUNT, Change, Counters
+from kvtierd.observe.counters import MAX_COUNT, CounterIncrease, Counters
 from kvtierd.observe.meta_metrics import MetaMetrics
 from kvtierd.observe.snapshot import PoolSnapshot, PoolWindow
 from kvtierd.quantities import HOUR_SECONDS
@@ -60,7 +60,7 @@ class SsdHistory:
         self._counters.take(pool.metrics_at_seconds, pool.instance, self._moves)
 
 
-def _lost_keys_per_second(change: Change, moves: Change | None) -> float | None:
+def _lost_keys_per_second(change: CounterIncrease, moves: CounterIncrease | None) -> float | None:
     """Keys written, less the growth of the pool."""
     allocations = change.rate("allocations")
     # Unlike "failed_allocations", this includes the puts of keys that exist, which write nothing either.

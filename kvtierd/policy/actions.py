@@ -12,7 +12,7 @@ from kvtierd.engines.l3 import L3Control
 from kvtierd.errors import ActionError, ClusterError, UnitError
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.detached import POLICY
-from kvtierd.node.restart_queue import Restart, Target
+from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.adjustments import Adjustments
@@ -40,7 +40,7 @@ def restart_of(proposal: Proposal) -> Restart:
         proposal.reason,
         cause=proposal.rule,
         drain=action.drained,
-        target=Target.PLANNED if proposal.rule == RESIZE_RULE else Target.RUNNING,
+        target=RestartTarget.PLANNED if proposal.rule == RESIZE_RULE else RestartTarget.RUNNING,
         heals=action.flush_first,
     )
 

@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol
 
 from kvtierd.base.wording import state_sentence, unit_name
 from kvtierd.cluster.peers.facts import Attempt
-from kvtierd.node.restart_queue import DISCONNECTED, Restart, Target, Units, Wait
+from kvtierd.node.restart_queue import DISCONNECTED, Restart, RestartTarget, Units, Wait
 from kvtierd.rollout import halts, turn
 from kvtierd.rollout.history import UnitHistory
 from kvtierd.rollout.revision import Change
@@ -70,7 +70,7 @@ class Rollout:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class NodeState:
+class NodeConditions:
     """What holds restarts back on this node.
 
     Attributes:
@@ -113,7 +113,7 @@ class KeepWaiting(NamedTuple):
 Step = Begin | AskForTurn | KeepWaiting
 
 
-def next_step(restart: Restart, rollout: Rollout | None, node: NodeState) -> Step:
+def next_step(restart: Restart, rollout: Rollout | None, node: NodeConditions) -> Step:
     """Returns the next step of a request. ``rollout`` is ``None`` until the planned revision has been read."""
     unit = node.units[restart.unit]
     if restart.urgent and restart.ignores_halt:
@@ -127,7 +127,7 @@ def next_step(restart: Restart, rollout: Rollout | None, node: NodeState) -> Ste
     if unit.pid is None:
         stage = Stage.TRYING if restart.ignores_halt else None
     elif restart.automatic and not _is_in_service(unit):
-        stage = Stage.RESTARTING if restart.target is Target.RUNNING else None
+        stage = Stage.RESTARTING if restart.target is RestartTarget.RUNNING else None
     elif rollout is None:
         return KeepWaiting(Wait.READING, READING)
     else:
@@ -185,7 +185,7 @@ def _stage_for(restart: Restart, unit: UnitView, rollout: Rollout) -> Stage | No
     if restart.ignores_halt or not rollout.can_keep_revision:
         return Stage.TRYING
     is_halted = bool(why_halted(rollout))
-    if restart.target is Target.RUNNING:
+    if restart.target is RestartTarget.RUNNING:
         # The other parts start as after a crash, and take a change that is not halted.
         keeps_revision = is_halted or not rollout.has_parts
     elif restart.requester == "operator" and (restart.urgent or not _is_in_service(unit)):
@@ -212,7 +212,7 @@ def _rival_with_change(rollout: Rollout) -> Attempt | None:
 
 def why_halted(rollout: Rollout) -> str:
     """Names the failure that halts the unit's change, and the ways out; "" if there is none."""
-    halting = [failure for failure in rollout.failures if _is_halted_by(failure, rollout)]
+    halting = halting_failures(rollout)
     if not halting:
         return ""
     failure = halting[-1]
@@ -223,6 +223,10 @@ def why_halted(rollout: Rollout) -> str:
         f" or restore the weights' link or the image's tag); only if it will work here, go ahead with"
         f" kvtierctl restart --ignore-halt {unit_name(rollout.unit)}"
     )
+
+
+def halting_failures(rollout: Rollout) -> list[Attempt]:
+    return [failure for failure in rollout.failures if _is_halted_by(failure, rollout)]
 
 
 def _is_halted_by(failure: Attempt, rollout: Rollout) -> bool:
@@ -237,13 +241,13 @@ def _is_halted_by(failure: Attempt, rollout: Rollout) -> bool:
     is_down = rollout.history.tried_change is not None
     if is_own or is_way_back or is_down or failure.node in rollout.silent_nodes:
         return False
-    return halts.resembles(change, failure, rollout.history.first_values.get(failure.id))
+    return halts.resembles(change, failure, rollout.history.first_values_for(change, failure))
 
 
 # -- this node
 
 
-def _wait_for_own_restart(restart: Restart, unit: UnitView, node: NodeState) -> KeepWaiting | None:
+def _wait_for_own_restart(restart: Restart, unit: UnitView, node: NodeConditions) -> KeepWaiting | None:
     """Makes a request wait for a stop or start under way, which may fulfil it."""
     others = [r for r in node.requests if r is not restart and r.state == "running"]
     if any(other.is_for(unit) for other in others):
@@ -260,7 +264,7 @@ def _wait_for_own_restart(restart: Restart, unit: UnitView, node: NodeState) -> 
     return None
 
 
-def _why_not_allowed(restart: Restart, node: NodeState) -> str:
+def _why_not_allowed(restart: Restart, node: NodeConditions) -> str:
     if node.paused and restart.automatic:
         return "the node is paused; kvtierctl resume"
     if why := node.other_reason(restart):
@@ -268,7 +272,7 @@ def _why_not_allowed(restart: Restart, node: NodeState) -> str:
     return node.over_budget(restart) if restart.budgeted else ""
 
 
-def _why_unit_is_needed(restart: Restart, node: NodeState) -> str:
+def _why_unit_is_needed(restart: Restart, node: NodeConditions) -> str:
     """Returns why the unit must go on serving for now, or ""."""
     unit = node.units[restart.unit]
     if unit.serving and (why := _why_earlier_restart_blocks(restart, node)):
@@ -280,7 +284,7 @@ def _why_unit_is_needed(restart: Restart, node: NodeState) -> str:
     return _why_gateway_needs(unit, node)
 
 
-def _why_earlier_restart_blocks(restart: Restart, node: NodeState) -> str:
+def _why_earlier_restart_blocks(restart: Restart, node: NodeConditions) -> str:
     """Holds a restart back while an earlier one for the same cause has not helped.
 
     For one cause, engines restart one at a time. So do pool holders, unless they have dropped out of the pool.
@@ -321,7 +325,7 @@ def _why_last_of_group(restart: Restart, units: Units) -> str:
     return f"it is the last ready engine of group {units[restart.unit].group} ({', '.join(awaited)})"
 
 
-def _why_gateway_needs(unit: UnitView, node: NodeState) -> str:
+def _why_gateway_needs(unit: UnitView, node: NodeConditions) -> str:
     """Keeps this node's last routed engine of a model and role while another one is starting."""
     routing = node.routing
     if not routing.is_listed(unit.id):
@@ -336,7 +340,7 @@ def _why_gateway_needs(unit: UnitView, node: NodeState) -> str:
     return ""
 
 
-def _is_anything_under_way(node: NodeState) -> bool:
+def _is_anything_under_way(node: NodeConditions) -> bool:
     """Whether a restart or start goes on, whose end may remove an obstacle."""
     if any(restart.state == "running" for restart in node.requests):
         return True

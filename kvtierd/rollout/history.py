@@ -8,7 +8,7 @@ from pydantic import BaseModel, Field
 
 from kvtierd.cluster.peers.facts import MAX_DISPROVED, MAX_FAILED_VALUES, Attempt
 from kvtierd.rollout import halts
-from kvtierd.rollout.revision import Change, Revision, change_between
+from kvtierd.rollout.revision import Change, Revision, Values, change_between
 from kvtierd.rollout.turn import KEEPS_REVISION, Stage
 
 MAX_SERVED = 8  # revisions of a unit
@@ -28,6 +28,7 @@ class UnitHistory(BaseModel):
         attempt: The attempt that asks for the turn or has it. ``begun``: the unit has been started for it.
         failed: The attempts that have failed.
         first_values: By the id of another unit's failure; see ``halts.resembles``.
+        held: By the id of such a failure, the revision that it has last halted. This is how 0.4.0 keeps a halt.
     """
 
     good: Revision | None = None
@@ -40,6 +41,7 @@ class UnitHistory(BaseModel):
     begun: bool = False
     failed: list[Attempt] = Field(default_factory=list)
     first_values: dict[str, dict[str, str]] = Field(default_factory=dict)
+    held: dict[str, str] = Field(default_factory=dict)
 
     @property
     def attempts(self) -> list[Attempt]:
@@ -68,14 +70,21 @@ class UnitHistory(BaseModel):
         """Returns the change from the last good revision. For a unit that has never served, nothing is a change."""
         return change_between(self.good, revision) if self.good else None
 
-    def record_first_values(self, change: Change, failures: list[Attempt]) -> None:
+    def first_values_for(self, change: Change, failure: Attempt) -> Values | None:
+        """Returns the values with which a change of this unit has first met the failure."""
+        if failure.id not in self.first_values and self.held.get(failure.id) == change.revision:
+            return halts.own_values(change, failure) or None  # it was halted before the upgrade
+        return self.first_values.get(failure.id)
+
+    def record_halt(self, change: Change, failures: list[Attempt], halting: list[Attempt]) -> None:
         """Keeps the values with which a change has first met each failure while its unit was down."""
         first_values = {}
         for failure in failures:
             met_now = halts.own_values(change, failure) if failure.stage == Stage.FAILED else {}
-            if values := self.first_values.get(failure.id) or dict(met_now):
-                first_values[failure.id] = values
+            if values := self.first_values_for(change, failure) or met_now:
+                first_values[failure.id] = dict(values)
         self.first_values = first_values
+        self.held = {failure.id: change.revision for failure in halting}
 
     def record_attempt(self, attempt: Attempt) -> None:
         """Records that the unit asks for the turn, or has it. A change that it is loading stays its attempt."""

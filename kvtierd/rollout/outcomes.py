@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvtierd.base.wording import state_sentence
-from kvtierd.node.restart_queue import DISCONNECTED, RESTART_SECONDS, Restart, Target, Wait
+from kvtierd.node.restart_queue import DISCONNECTED, RESTART_SECONDS, Restart, RestartTarget, Wait
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -57,7 +57,7 @@ def follow(restart: Restart, progress: UnitProgress | None, now_seconds: float) 
 
 
 def _lacks_change(restart: Restart, progress: UnitProgress) -> bool:
-    if restart.automatic or restart.target is Target.RUNNING:
+    if restart.automatic or restart.target is RestartTarget.RUNNING:
         return False
     # A start that was under way at the time of an apply has the settings from before it.
     had_no_process = restart.before is not None and restart.before.pid is None

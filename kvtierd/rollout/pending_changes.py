@@ -8,7 +8,7 @@ from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
 from kvtierd.base.wording import unit_name
 from kvtierd.node.identities import Identities
-from kvtierd.node.restart_queue import Restart, Target, Wait
+from kvtierd.node.restart_queue import Restart, RestartTarget, Wait
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan
 from kvtierd.rollout.attempts import Attempts, is_alone
@@ -116,7 +116,7 @@ class PendingChanges:
         history = self._attempts.history.find(restart.unit)
         good = history.good
         change = history.change_to(revision)
-        may_keep_revision = restart.target is Target.RUNNING or restart.requester == "operator"
+        may_keep_revision = restart.target is RestartTarget.RUNNING or restart.requester == "operator"
         can_keep_revision = False
         if good is not None and change is not None and change.values and may_keep_revision:
             can_keep_revision = await can_start_again(good, plan, self._identities)

@@ -135,7 +135,7 @@ async def _image_id(revision: Revision, image: str) -> str:
 def _write_files(start: OldStart) -> None:
     revision = start.revision
     files = [_with_secret_of(path, file) for path, file in start.files.items()]
-    for copy in revision.copied_paths.values():
+    if copy := revision.copied_paths.get(revision.option_file):
         # The file may hold an API key.
         files.append(
             FileSpec(path=copy, mode="0600", content=revision.contents.option_text, user=revision.spec.user)

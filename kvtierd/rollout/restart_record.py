@@ -11,7 +11,7 @@ from kvtierd.base.state_formats import RESTARTS
 from kvtierd.base.tasks import suppressed
 from kvtierd.base.wording import listed
 from kvtierd.errors import StateError
-from kvtierd.node.restart_queue import Restart, Target
+from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.record import Record
@@ -27,7 +27,7 @@ class _Request(Record):
     instance: str | None = None
     cause: str = ""
     drain: bool = True
-    target: Target = Target.PLANNED
+    target: RestartTarget = RestartTarget.PLANNED
     urgent: bool = False
     ignores_halt: bool = False
 

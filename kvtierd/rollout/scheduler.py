@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
-from kvtierd.node.restart_queue import Restart, Target, Wait
+from kvtierd.node.restart_queue import Restart, RestartTarget, Wait
 from kvtierd.node.state import Node
 from kvtierd.rollout import outcomes, turn
 from kvtierd.rollout.attempts import Attempts
@@ -16,10 +16,11 @@ from kvtierd.rollout.decision import (
     AskForTurn,
     Begin,
     KeepWaiting,
-    NodeState,
+    NodeConditions,
     Rollout,
     Routing,
     Step,
+    halting_failures,
     next_step,
     why_halted,
 )
@@ -40,7 +41,7 @@ class RestartScheduler:
 
     Args:
         is_connected: Returns whether a unit's instance is known to be registered with the MetaService.
-        over_budget, other_reason: See ``decision.NodeState``.
+        over_budget, other_reason: See ``decision.NodeConditions``.
     """
 
     def __init__(
@@ -79,7 +80,7 @@ class RestartScheduler:
         waiting = [restart for restart in self._node.restarts.requests if restart.state == "waiting"]
         wants_turn = set()
         # Of a unit's requests, one for the planned revision goes first, since it fulfils the others.
-        for restart in sorted(waiting, key=lambda restart: restart.target is Target.RUNNING):
+        for restart in sorted(waiting, key=lambda restart: restart.target is RestartTarget.RUNNING):
             step, rollout = self._decide(restart)
             if isinstance(step, AskForTurn) and self._node.membership.clustered:
                 wants_turn.add(restart.unit)
@@ -115,17 +116,17 @@ class RestartScheduler:
         """Returns why a request, which need not be queued, could not begin soon. Changes nothing."""
         if self._node.view(restart.unit) is None:
             return None
-        step = next_step(restart, self._attempts.rollout(restart.unit, None), self._node_state())
+        step = next_step(restart, self._attempts.rollout(restart.unit, None), self._conditions())
         is_held = isinstance(step, KeepWaiting) and step.waits_for is not Wait.EARLIER_RELEASE
         return step.why if isinstance(step, KeepWaiting) and is_held else None
 
     def _decide(self, restart: Restart) -> tuple[Step, Rollout | None]:
         rollout = self._changes.rollout(restart)
-        return next_step(restart, rollout, self._node_state()), rollout
+        return next_step(restart, rollout, self._conditions()), rollout
 
-    def _node_state(self) -> NodeState:
+    def _conditions(self) -> NodeConditions:
         node = self._node
-        return NodeState(
+        return NodeConditions(
             units=node.units(),
             routing=self._routing,
             requests=node.restarts.requests,
@@ -162,7 +163,7 @@ class RestartScheduler:
             text = f"its restart waits: {step.why}"
             self._node.events.add("warning", "engine.change-halted", text, unit=restart.unit)
         if rollout is not None and rollout.change is not None and step.waits_for is Wait.HALT:
-            rollout.history.record_first_values(rollout.change, rollout.failures)
+            rollout.history.record_halt(rollout.change, rollout.failures, halting_failures(rollout))
         restart.wait(step.waits_for, step.why)
 
     def _begin(self, restart: Restart, stage: Stage | None, rollout: Rollout | None) -> bool:
@@ -175,7 +176,9 @@ class RestartScheduler:
             self._node.supervisor.wake()
             return False
         if stage in turn.KEEPS_REVISION and rollout is not None and why_halted(rollout):
-            restart.target = Target.RUNNING  # otherwise the request goes on, and brings its change in turn
+            restart.target = (
+                RestartTarget.RUNNING
+            )  # otherwise the request goes on, and brings its change in turn
         restart.begin(monotonic_seconds())
         restart.drain |= self._routing.is_listed(restart.unit)
         if restart.cause:

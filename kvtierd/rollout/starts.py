@@ -5,12 +5,12 @@ from __future__ import annotations
 from kvtierd.base.wording import unit_name
 from kvtierd.errors import KvtierError
 from kvtierd.node.identities import Identities, paths_of
-from kvtierd.node.restart_queue import Restart, Target
+from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec, Worker
 from kvtierd.plan.pool_wait import without_pool
 from kvtierd.rollout.attempts import Attempts, is_alone
-from kvtierd.rollout.decision import Rollout, why_start_keeps_revision
+from kvtierd.rollout.decision import Rollout, halting_failures, why_start_keeps_revision
 from kvtierd.rollout.old_start import OldStart, redirected_keys
 from kvtierd.rollout.reader import prepare_old_start, with_contents
 from kvtierd.rollout.revision import Change, Revision
@@ -128,7 +128,7 @@ class UnitStarts:
         rollout = attempts.rollout(spec.id, change)
         why = self._decide(rollout)
         if why:
-            history.record_first_values(change, rollout.failures)
+            history.record_halt(change, rollout.failures, halting_failures(rollout))
         return why
 
     def _decide(self, rollout: Rollout) -> str:
@@ -149,7 +149,7 @@ class UnitStarts:
         return [restart for restart in self._node.restarts.pending() if restart.unit == unit]
 
     def _is_change_asked_for(self, unit: str) -> bool:
-        return any(not r.automatic and r.target is Target.PLANNED for r in self._requests_for(unit))
+        return any(not r.automatic and r.target is RestartTarget.PLANNED for r in self._requests_for(unit))
 
     def _has_crashed(self, unit: str) -> bool:
         return self._node.supervisor.instance(unit) is not None and unit not in self._attempts.stopped

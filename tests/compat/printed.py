@@ -25,12 +25,12 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.doctor.bundle import Bundle, Part
 from kvtierd.host.view import HostView
 from kvtierd.node.assembly import read_inventory
-from kvtierd.node.good_settings import GoodSettings, SettingsHistory
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plan.inventory import Disk
 from kvtierd.plan.model import HugepagePlan
 from kvtierd.policy.recorded import snapshot_line
+from kvtierd.rollout.good_settings import GoodSettings, SettingsHistory
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import load_and_copy
 from kvtierd.workload.compare.sequence import ComparisonResult

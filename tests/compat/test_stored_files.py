@@ -17,7 +17,6 @@ from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
 from kvtierd.cluster.election.messages import EpochState, HeldLease
-from kvtierd.daemon.history_keeper import HistoryKeeper
 from kvtierd.endpoint.identity import Identity
 from kvtierd.endpoint.saver import StateSaver
 from kvtierd.endpoint.state import EndpointState
@@ -43,6 +42,7 @@ from kvtierd.pool.failover.reconcile import ClientsTarget
 from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import TierMachine
 from kvtierd.rollout.attempts import Attempts
+from kvtierd.rollout.settings_keeper import SettingsKeeper
 from kvtierd.settings import load_settings
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.shim.backend import ShimBackend
@@ -344,7 +344,7 @@ def test_the_histories_of_changes_and_settings(source: str, tmp_path: Path) -> N
     changes = Attempts(node_of(state), Identities(state, pytest.fail)).history
     read_by_file = {
         "changes.json": changes,
-        "good-settings.json": HistoryKeeper(node_of(state), changes).history,
+        "good-settings.json": SettingsKeeper(node_of(state), changes).history,
         "applied-settings.json": AppliedSettings(state, pytest.fail)._stored,
     }
     for name, read in read_by_file.items():

@@ -200,7 +200,7 @@ class TestBehindAGateway:
             for node in halted:
                 status = node.kvtierctl("status")
                 assert status.returncode == 1
-                for words in (f"{ENGINE} on {first.name}", cause, "kvtierctl rollback", "--force"):
+                for words in (f"{ENGINE} on {first.name}", cause, "kvtierctl rollback", "--ignore-halt"):
                     assert words in " ".join(status.stdout.split())
 
             if settings is None:

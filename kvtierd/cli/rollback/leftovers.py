@@ -10,8 +10,8 @@ from pathlib import Path
 from kvtierd.base.wording import unit_name
 from kvtierd.errors import HostError, SettingsError
 from kvtierd.host.containers import image_id
-from kvtierd.node.good_settings import GoodSettings, SettingsHistory, voters_of
 from kvtierd.plan.units import engine_id
+from kvtierd.rollout.good_settings import GoodSettings, SettingsHistory, voters_of
 from kvtierd.settings import Settings
 
 LOOK_SECONDS = 10.0

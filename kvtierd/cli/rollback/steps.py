@@ -16,7 +16,7 @@ from kvtierd.cli.rollback.restore import file_changes, restore
 from kvtierd.cli.rollback.store import BY_HAND, HistoryStore
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import DaemonUnreachableError, KvtierError, SettingsError
-from kvtierd.node.good_settings import GoodSettings, RecentSettings
+from kvtierd.rollout.good_settings import GoodSettings, RecentSettings
 from kvtierd.settings import check_settings
 from kvtierd.settings.copies import load_copies, present_contents
 from kvtierd.settings.difference import difference_lines, differences

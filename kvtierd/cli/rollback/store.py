@@ -14,7 +14,7 @@ from kvtierd.base.state_formats import GOOD_SETTINGS
 from kvtierd.cli.common import DEFAULT_SETTINGS, DEFAULT_SOCKET, final_warnings, settings_path, socket_path
 from kvtierd.control.client import ControlClient
 from kvtierd.errors import DaemonUnreachableError, SettingsError, StateError
-from kvtierd.node.good_settings import SettingsHistory
+from kvtierd.rollout.good_settings import SettingsHistory
 from kvtierd.settings import check_settings
 from kvtierd.settings.load import InvalidSettingsError
 from kvtierd.settings.runtime_dir import find_directory

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.daemon.history_keeper import HistoryKeeper
 from kvtierd.errors import SettingsError
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.state import Node
+from kvtierd.rollout.settings_keeper import SettingsKeeper
 
 
 class HistoryVerbs:
     """The RPCs about the settings that proved good."""
 
-    def __init__(self, node: Node, keeper: HistoryKeeper, applier: SettingsApplier) -> None:
+    def __init__(self, node: Node, keeper: SettingsKeeper, applier: SettingsApplier) -> None:
         self._node = node
         self._keeper = keeper
         self._applier = applier

@@ -10,7 +10,7 @@ from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import RETURNED
 from kvtierd.base.tasks import Job, suppressed
 from kvtierd.errors import KvtierError
-from kvtierd.node.restart_queue import DISCONNECTED, Restart, Target
+from kvtierd.node.restart_queue import DISCONNECTED, Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan
 from kvtierd.pool.client_recovery import FENCED, MetaServiceState, PoolClient
@@ -152,7 +152,7 @@ class ClientWatcher:
             budgeted = client.follows and not client.holder
             cause = "" if client.fenced and client.holder else DISCONNECTED
             self._requests[unit] = node.queue_restart(
-                Restart(unit, "recovery", why, cause, target=Target.RUNNING, budgeted=budgeted)
+                Restart(unit, "recovery", why, cause, target=RestartTarget.RUNNING, budgeted=budgeted)
             )
         if last_request is not None and last_request.state == "done" and client is not None and why is None:
             if client.linked is False and not client.holder:

@@ -133,6 +133,8 @@ class SimulatedPool:
                 state.drain_deadlines[arguments["name"]] = self._world.now_seconds + arguments["seconds"]
             case "end_drain":
                 state.drain_deadlines.pop(arguments["name"], None)
+            case "unmount":
+                return {"unmounted": True}
             case "wait_drained" | "forget_keys" | "set_recomputing" | "reload":
                 pass
             case _:

@@ -20,11 +20,10 @@ from kvtierd.cli.rollout.watch import RolloutWatch
 from kvtierd.control.handlers import handlers_of
 from kvtierd.control.server import ControlServer
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.daemon.history_keeper import HistoryKeeper
 from kvtierd.daemon.verbs.history import HistoryVerbs
 from kvtierd.errors import SettingsError
 from kvtierd.node import host_plan
-from kvtierd.node.good_settings import (
+from kvtierd.rollout.good_settings import (
     MAX_CONTENT_BYTES,
     MAX_ENTRIES,
     GoodSettings,
@@ -34,6 +33,7 @@ from kvtierd.node.good_settings import (
 )
 from kvtierd.rollout.history import ChangeHistory
 from kvtierd.rollout.revision import Contents, Revision
+from kvtierd.rollout.settings_keeper import SettingsKeeper
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy
 from tests.support.node_lab import change_plan, make_applier, unit_spec
@@ -59,7 +59,7 @@ class Lab:
         self.capsys = capsys
         self.changes = ChangeHistory()
         self.applier = make_applier(node)
-        self.keeper = HistoryKeeper(node, self.changes)
+        self.keeper = SettingsKeeper(node, self.changes)
         handlers = handlers_of(HistoryVerbs(node, self.keeper, self.applier)) | {
             "Reload": self.applier.reload,
             "Status": pb.StatusReply,
@@ -259,7 +259,7 @@ async def test_a_bad_verdict_lasts_until_a_good_one(lab):
     await lab.apply(80)
     change = lab.keeper.history.change
     await HistoryVerbs(lab.node, lab.keeper, lab.applier).report_verdict(change, bad=True)
-    lab.keeper = HistoryKeeper(lab.node, lab.changes)  # the next daemon
+    lab.keeper = SettingsKeeper(lab.node, lab.changes)  # the next daemon
     verbs = HistoryVerbs(lab.node, lab.keeper, lab.applier)
     lab.drop_in.write_text("# a comment makes them no better\n")
     await lab.apply()
@@ -507,7 +507,7 @@ async def test_changed_weights_are_named_and_cost_no_earlier_change(lab, tmp_pat
     (tmp_path / "v1").mkdir()
     link = tmp_path / "model"
     contents = Contents(real_paths={str(link): str(tmp_path / "v1")}, weights="1")
-    lab.changes.of(ENGINE).serves(Revision(spec=unit_spec(ENGINE), contents=contents), "1")
+    lab.changes.of(ENGINE).record_ready(Revision(spec=unit_spec(ENGINE), contents=contents), "1")
     await lab.apply(80, proves=False)
     change_plan(lab.node, units=(*lab.node.plan.units, unit_spec(ENGINE)))
     await lab.round()

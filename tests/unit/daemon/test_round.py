@@ -15,7 +15,6 @@ from kvtierd.base.state_formats import GOOD_SETTINGS
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.cluster.membership import Membership
 from kvtierd.cluster.peers.facts import Incident, NodeFacts
-from kvtierd.daemon.history_keeper import HistoryKeeper
 from kvtierd.engines.drain import Drained
 from kvtierd.gateway.workers import Confirmation
 from kvtierd.node.restart_queue import Restart, Wait
@@ -24,6 +23,7 @@ from kvtierd.plan.inventory import Disk, Npu
 from kvtierd.plan.model import HugepagePlan, KeyPlan, PoolPlan, SsdDisk, SsdPlan
 from kvtierd.pool.client_recovery import PoolClient
 from kvtierd.pool.failover import switchover
+from kvtierd.rollout.settings_keeper import SettingsKeeper
 from kvtierd.settings.copies import load_and_copy
 from kvtierd.workload.demo import free_ports
 from tests.support.fake_kernel import MIB2, FakeKernel
@@ -75,7 +75,7 @@ def stored_good_settings(lab):
     """Returns the entries that ``kvtierctl rollback`` can return to."""
     if not (lab.node.state / GOOD_SETTINGS.name).exists():
         return ()
-    return HistoryKeeper(lab.node, lab.daemon.parts.attempts.history).history.entries
+    return SettingsKeeper(lab.node, lab.daemon.parts.attempts.history).history.entries
 
 
 async def test_a_witness_keeps_its_settings_for_a_rollback(make_lab):

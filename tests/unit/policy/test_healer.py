@@ -300,6 +300,7 @@ def test_a_restart_that_counted_on_the_stop_of_a_flushed_engine_still_happens(la
     other = queue.ask(Restart(A, "settings", "", "settings"))
     assert scheduling.step() == []
     flush.end("done", "it was flushed")
+    scheduling.step()  # gives the healing's turn back
     assert scheduling.step() == [other]
 
 

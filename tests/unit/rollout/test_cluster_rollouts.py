@@ -9,7 +9,7 @@ import pytest
 
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
-from kvtierd.node.restart_queue import Restart, RestartQueue, Target, Wait
+from kvtierd.node.restart_queue import Restart, RestartQueue, RestartTarget, Wait
 from kvtierd.rollout import attempts, pending_changes, scheduler
 from kvtierd.rollout.turn import Stage
 from kvtierd.settings import EngineSettings
@@ -276,7 +276,7 @@ async def test_a_crash_or_an_automatic_restart_leaves_a_held_change_out(make_wor
     await world.settle()
     assert b.starts.expected(b.node.plan.unit(UNIT)).argv == ("old", "b")
     await b.start()
-    automatic = c.restart("recovery", target=Target.RUNNING)
+    automatic = c.restart("recovery", target=RestartTarget.RUNNING)
     await world.settle()
     assert await world.settle() == [value, "old", "old"]
     assert [restart.state for restart in waiting] == ["waiting", "waiting"]
@@ -290,7 +290,7 @@ async def test_an_automatic_restart_leaves_a_reloaded_change_out(make_world):
     restarts = []
     for host in hosts:
         host.reload("bad")
-        restarts.append(host.restart("recovery", target=Target.RUNNING))
+        restarts.append(host.restart("recovery", target=RestartTarget.RUNNING))
     assert await world.settle() == ["old"] * 3
     assert {restart.state for restart in restarts} == {"done"}
 

@@ -10,7 +10,9 @@ from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import GOOD_SETTINGS
 from kvtierd.base.tasks import Job, suppressed, write_in_thread
 from kvtierd.errors import StateError
-from kvtierd.node.good_settings import (
+from kvtierd.node.state import Node
+from kvtierd.plan.model import UnitSpec
+from kvtierd.rollout.good_settings import (
     GoodSettings,
     Loaded,
     RecentSettings,
@@ -18,8 +20,6 @@ from kvtierd.node.good_settings import (
     digest_of,
     voters_of,
 )
-from kvtierd.node.state import Node
-from kvtierd.plan.model import UnitSpec
 from kvtierd.rollout.history import ChangeHistory
 from kvtierd.rollout.revision import UNREADABLE
 from kvtierd.units.unit_state import UnitState
@@ -28,7 +28,7 @@ RETRY_SECONDS = 10.0  # after a write has failed
 DOWN_STATES = frozenset({UnitState.FAILED, UnitState.BACKOFF, UnitState.DEGRADED})
 
 
-class HistoryKeeper:
+class SettingsKeeper:
     """``round`` is called in each round of the daemon.
 
     Args:
