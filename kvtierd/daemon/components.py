@@ -26,6 +26,8 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
         Component(name="switchover", step=lambda _: parts.switchover.delay_round()),
         # Suspends or resumes the MetaService, and the supervisor's step acts on that.
         Component(name="mastership", step=lambda _: parts.mastership.round(), is_safeguard=True),
+        # Before all that looks at the engines of the plan.
+        Component(name="renames", step=lambda _: parts.renames.round(), is_safeguard=True),
         # Before the supervisor: an engine that starts after a healing must not count as having missed it.
         # No safeguard, since restarts are what removes wrong blocks.
         Component(
@@ -34,7 +36,7 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             topic=Topic.WRONG_BLOCKS,
             problems=parts.healer.problems,
         ),
-        # Limits how long an engine that starts waits for the pool, and keeps a renamed one until its turn.
+        # Limits how long an engine that starts waits for the pool, and holds the successor of a renamed one back.
         Component(name="wanted-units", step=wanted.update, is_safeguard=True),
         # Needs no other step, so that a crashed unit always starts. Later steps see the units as it leaves them.
         Component(

@@ -23,7 +23,6 @@ from kvtierd.observe.snapshot import EngineIdentity, EngineSnapshot, GatewaySnap
 from kvtierd.plan.adjustments import ADDED_HOLDER_PREFIX, eviction_thresholds, max_growth_bytes
 from kvtierd.plan.model import NodePlan, SsdDisk, UnitSpec
 from kvtierd.plan.pool import SHARED_MEMORY_PROTOCOL, host_reserve_bytes, total_bytes
-from kvtierd.plan.pool_wait import spanned_nodes
 from kvtierd.plan.shares import EngineShare
 from kvtierd.plan.units import META_ID, pool_id
 from kvtierd.pool.curve.feed import CurveFeed
@@ -229,7 +228,7 @@ class NodeSources:
 
     def _group(self, plan: NodePlan, spec: UnitSpec) -> str:
         """Names the engines that take this one's requests. The parts of a multi-host engine cannot."""
-        if spanned_nodes(spec, self._node.settings, self._node.plugins.drivers.get(spec.plugin or "")):
+        if self._node.spanned_nodes(spec):
             return ""
         worker = plan.gateway.workers.get(spec.id) if plan.gateway is not None else None
         if spec.group:

@@ -30,7 +30,6 @@ from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.plan.keys import short_hash
 from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec
-from kvtierd.plan.pool_wait import spanned_nodes
 from kvtierd.plan.units import engine_id
 from kvtierd.units.unit_state import UnitState
 
@@ -295,7 +294,7 @@ class KeyKeeper:
 
     def _hosts(self, spec: UnitSpec) -> tuple[str, ...]:
         """The nodes of a multi-host engine; empty for any other."""
-        return spanned_nodes(spec, self._node.settings, self._node.plugins.drivers.get(spec.plugin or ""))
+        return self._node.spanned_nodes(spec)
 
     def _partner_units(self, spec: UnitSpec) -> set[tuple[str, str]]:
         """The node and unit of each partner."""

@@ -21,7 +21,6 @@ from kvtierd.plan.pool_wait import (
     WITHOUT_POOL,
     AfterWait,
     after_wait,
-    spanned_nodes,
     wait_seconds,
     why_needs_pool,
     without_pool,
@@ -207,7 +206,7 @@ class PoolWait:
         """The nodes of a multi-host engine that uses the pool, its head first; none for any other unit."""
         if not (spec.uses_pool and self._node.membership.clustered):
             return ()
-        return spanned_nodes(spec, self._node.settings, self._driver(spec))
+        return self._node.spanned_nodes(spec)
 
     def _others(self, spec: UnitSpec) -> dict[str, EnginePart | None]:
         """The engine's parts on other nodes."""

@@ -24,7 +24,6 @@ from kvtierd.node.restart_queue import Restart, RestartTarget, Wait
 from kvtierd.node.state import Node
 from kvtierd.plan.keys import short_hash
 from kvtierd.plan.model import NodePlan, UnitSpec
-from kvtierd.plan.pool_wait import spanned_nodes
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -61,7 +60,7 @@ class MultiHostEngines:
         if not node.membership.clustered:
             return
         engines = [spec for spec in plan.units if spec.kind == "engine" and node.view(spec.id)]
-        nodes_by_unit = {spec.id: self._nodes_of(spec) for spec in engines}
+        nodes_by_unit = {spec.id: node.spanned_nodes(spec) for spec in engines}
         # Before ``_follow``, which finds the other parts through it.
         self._nodes = {unit: nodes for unit, nodes in nodes_by_unit.items() if len(nodes) > 1}
         previous_runs = self.own
@@ -138,6 +137,8 @@ class MultiHostEngines:
     def why_not_restart(self, restart: Restart) -> str | None:
         """Returns why the restart queue must hold this request back for the other parts."""
         unit = restart.unit
+        if restart.successor and self._remote_head_node(unit):
+            return None  # a renamed head knows nothing of this run, so the follower goes by itself
         for_settings = restart.requester == "settings"
         for run in self.own:
             if run.unit == unit:
@@ -148,9 +149,6 @@ class MultiHostEngines:
 
     def cancel(self) -> None:
         self._tasks.cancel()
-
-    def _nodes_of(self, spec: UnitSpec) -> tuple[str, ...]:
-        return spanned_nodes(spec, self._node.settings, self._node.plugins.drivers.get(spec.plugin or ""))
 
     def _remote_head_node(self, unit: str) -> str:
         """The node of the engine's head; "" if that is this node, or if the unit has no other parts."""
@@ -200,7 +198,8 @@ class MultiHostEngines:
         for restart in self._node.restarts.requests:
             # A request that has not been judged yet may be halted.
             may_be_halted = restart.waits_for in {None, Wait.READING, Wait.HALT}
-            if restart.unit == unit and restart.state == "waiting" and not may_be_halted:
+            is_passed_on = restart.state == "waiting" and not may_be_halted and not restart.successor
+            if restart.unit == unit and is_passed_on:
                 return restart.requester
         return ""
 

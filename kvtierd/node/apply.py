@@ -109,6 +109,7 @@ class SettingsApplier:
         self._workers = workers
         self._refresh_workers = refresh_workers
         self._why_halted = why_halted
+        self._last_applied: NodePlan | None = None
         # Held from planning to the end of applying, so that no other change is applied in between.
         self._reload_lock = asyncio.Lock()
         self._adjustments = adjustments_file(
@@ -317,7 +318,7 @@ class SettingsApplier:
     async def _roll_back(self, plan: NodePlan) -> None:
         """Restores the saved adjustments and the generated files after a change failed."""
         node = self.node
-        if node.plan is plan:
+        if self._last_applied is plan:
             return  # it is in force
         try:
             await write_in_thread(write_adjustments, self._adjustments, node.adjusted)
@@ -561,7 +562,8 @@ class SettingsApplier:
         node.settings = settings
         if settings is self._requested:  # an adjustment keeps the settings, also after a refused reload
             node.settings_copies = self._requested_copies
-        node.plan = plan
+        node.put_plan(plan)
+        self._last_applied = plan
         node.adjusted = new.adjusted
         self._gaps = new.gaps
         if self.accepted:  # for the first plan, ``_accept`` sets the state after this method has succeeded

@@ -141,9 +141,10 @@ class RestartQueue:
         return restart
 
     def withdraw(self, unit: str, requester: Requester, why: str) -> None:
-        """Drops a request that still waits; one that has begun goes on."""
+        """Drops a request that still waits; one that has begun goes on. A rename lasts as long as the settings have it."""
         for restart in self.requests:
-            if (restart.unit, restart.requester, restart.state) == (unit, requester, "waiting"):
+            is_match = (restart.unit, restart.requester, restart.state) == (unit, requester, "waiting")
+            if is_match and not restart.successor:
                 restart.end("dropped", why)
 
     def drop(self, unit: str, why: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+from collections.abc import Callable
 from pathlib import Path
 
 from kvtierd.base.events import EventLog
@@ -18,7 +19,8 @@ from kvtierd.node.carry_out import HugepageState
 from kvtierd.node.detached import DetachedEngines
 from kvtierd.node.restart_queue import Restart, RestartQueue
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
-from kvtierd.plan.model import NodePlan, PoolPlan
+from kvtierd.plan.model import NodePlan, PoolPlan, UnitSpec
+from kvtierd.plan.pool_wait import spanned_nodes
 from kvtierd.plan.units import resolve_unit
 from kvtierd.plugins import PluginSet
 from kvtierd.settings import Settings
@@ -48,7 +50,7 @@ class PlanState(enum.Enum):
 
 @dataclasses.dataclass(slots=True)
 class Node:
-    """The running node. Only code in this package assigns to its attributes.
+    """The running node. Only code in this package assigns to its attributes, but for the two of ``rollout.renames``.
 
     Attributes:
         settings_file, settings: Where the settings are, and what was last accepted.
@@ -58,6 +60,8 @@ class Node:
         witness: It only votes for a master; it has no plan and runs nothing.
         access: How it reaches its host and its peers.
         plan: The plan in force, ``None`` until there is one.
+        extend_plan: Returns a plan with the old units of the engines that await their rename.
+        successors: The id of the new unit, by that of each such old one.
         plan_problem: Why the last attempt to plan failed, or "".
         adjusted: The policy's adjustments to the settings, as in the plan in force.
         joined: By unit and instance id, the pool of the earlier plan under which each member has joined.
@@ -80,6 +84,8 @@ class Node:
     settings_copies: tuple[FileCopy, ...] = ()
     only_reloaded: bool = True
     plan: NodePlan | None = None
+    extend_plan: Callable[[NodePlan], NodePlan] = lambda plan: plan
+    successors: dict[str, str] = dataclasses.field(default_factory=dict)
     plan_state: PlanState = PlanState.NOT_TRIED
     plan_problem: str = ""
     adjusted: Adjustments = NO_ADJUSTMENTS
@@ -113,8 +119,15 @@ class Node:
         return self.witness or self.plan_state is not PlanState.NOT_TRIED
 
     def put_plan(self, plan: NodePlan | None) -> None:
-        """Puts a plan in force that needs no change on the host: the stored one, or the same for another master."""
-        self.plan = plan
+        """Puts a plan in force. The host must be ready for it, as for the stored one or the same for another master."""
+        self.plan = self.extend_plan(plan) if plan is not None else None
+
+    def spanned_nodes(self, spec: UnitSpec) -> tuple[str, ...]:
+        """Returns the nodes of a multi-host engine, the head first; none for any other unit."""
+        # The settings know a renamed engine by its new name.
+        successor = self.plan.unit(self.successors.get(spec.id, "")) if self.plan is not None else None
+        spec = successor or spec
+        return spanned_nodes(spec, self.settings, self.plugins.drivers.get(spec.plugin or ""))
 
     def set_paused(self, reason: str | None) -> None:
         """Pauses the node, or resumes it with ``None``. It lasts over restarts of the daemon. Raises ``StateError``."""

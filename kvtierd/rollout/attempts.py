@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 import secrets
 from collections.abc import Callable, Iterator, Mapping
@@ -17,12 +18,18 @@ from kvtierd.node.identities import Identities
 from kvtierd.node.restart_queue import RESTART_SECONDS
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan, UnitSpec
-from kvtierd.plan.pool_wait import spanned_nodes
 from kvtierd.rollout import halts
 from kvtierd.rollout.decision import Rollout
 from kvtierd.rollout.history import ChangeHistory, UnitHistory, attempt_with
-from kvtierd.rollout.reader import with_contents
-from kvtierd.rollout.revision import KINDS_WITH_REVISIONS, Change, Revision, planned_revision
+from kvtierd.rollout.reader import with_contents, with_options
+from kvtierd.rollout.revision import (
+    KINDS_WITH_REVISIONS,
+    OPTION_FILE_KEY,
+    Change,
+    Contents,
+    Revision,
+    planned_revision,
+)
 from kvtierd.rollout.turn import HAS_FAILED, HAS_TURN, ReplicaCount, Stage
 from kvtierd.units.lifecycle import without_advice
 from kvtierd.units.unit_state import UnitState
@@ -68,7 +75,6 @@ class Attempts:
         """Records which units serve or have failed, and what the peers have reported."""
         node = self._node
         specs = [spec for spec in plan.units if spec.kind in KINDS_WITH_REVISIONS]
-        # A renamed engine runs on until it has the turn.
         self.history.keep_only({spec.id for spec in specs} | node.supervisor.running_digests().keys())
         for spec in specs:
             if view := node.view(spec.id):
@@ -127,17 +133,24 @@ class Attempts:
         spec = node.plan.unit(unit) if node.plan is not None else None
         if node.plan is None or spec is None or spec.kind not in KINDS_WITH_REVISIONS:
             return None
+        good = self.history.find(unit).good
+        if unit in node.successors and good is not None and unit not in self._planned:
+            self._planned[unit] = good.model_copy(update={"contents": Contents()})  # the settings lack it
         if unit not in self._planned:
             self._planned[unit] = planned_revision(spec, node.plan, node.settings)
         return self._planned[unit]
 
     # -- what a decision needs
 
-    def rollout(self, unit: str, change: Change | None, *, can_keep_revision: bool = False) -> Rollout:
+    def rollout(
+        self, unit: str, change: Change | None, *, can_keep_revision: bool = False, successor: str = ""
+    ) -> Rollout:
         """Collects what a decision about this unit needs to know. Changes nothing."""
         node = self._node
         services = change.services if change else self._services(unit)
-        parts = {(name, unit) for name in self._nodes_of(unit)} - {(node.name, unit)}
+        # The other parts of a renamed engine may have either name.
+        other_nodes = set(self._nodes_of(successor or unit)) - {node.name}
+        parts = set(itertools.product(other_nodes, {unit, successor or unit}))
         silent = self._silent_peers()
         history = self.history.find(unit)
         rivals = []
@@ -160,10 +173,17 @@ class Attempts:
             can_keep_revision=can_keep_revision,
             has_parts=bool(parts),
             partner_changes=partner_changes,
+            old_head_node=self._node_with_old_head(unit, successor) if successor else "",
             rivals=rivals,
             silent_nodes=silent,
             replicas=self._count_replicas(unit, services, rivals),
         )
+
+    def _node_with_old_head(self, unit: str, successor: str) -> str:
+        """Returns the other node on which the head of a renamed engine still runs under its old name, or ""."""
+        head_node = next(iter(self._nodes_of(successor)), "")
+        facts = self._node.membership.peer_facts(SILENT_SECONDS).get(head_node)
+        return head_node if facts and any(replica.unit == unit for replica in facts.replicas) else ""
 
     def _is_same_change_here(self, attempt: Attempt, unit: str, change: Change | None) -> bool:
         """Whether an engine of another model on this node tries the same values, or is down by them."""
@@ -183,7 +203,7 @@ class Attempts:
         spec = node.plan.unit(unit) if node.plan is not None else None
         if spec is None or spec.kind != "engine":
             return ()
-        return spanned_nodes(spec, node.settings, node.plugins.drivers.get(spec.plugin or ""))
+        return node.spanned_nodes(spec)
 
     def _silent_peers(self) -> frozenset[str]:
         """Returns the peers with attempts that have not answered for long, or are no peers any more."""
@@ -284,6 +304,8 @@ class Attempts:
         if view.serving and view.instance not in {history.good_instance, history.last_instance}:
             self._record_serving(spec, view)
             return
+        if view.serving:
+            self._complete_old_record(spec.id, history)
         attempt = history.attempt
         if attempt is None or attempt.stage not in HAS_TURN:
             return
@@ -295,6 +317,21 @@ class Attempts:
             if attempt.stage == Stage.TRYING and attempt.revision:
                 text = "it has not come back from a change, which is halted for the other units"
                 self._node.events.add("warning", "engine.change-failed", text, unit=spec.id)
+
+    def _complete_old_record(self, unit: str, history: UnitHistory) -> None:
+        """Adds the ``config`` file as it is now to a record of 0.4.0, so that a later edit is noticed."""
+        good = history.good
+        planned = self.planned(unit)
+        if good is None or planned is None or good.option_file or not planned.option_file:
+            return
+        if good.values.get(OPTION_FILE_KEY) == planned.values.get(OPTION_FILE_KEY):
+            job = self._recording.setdefault(unit, Job(f"record what {unit} runs with"))
+            job.start(self._read_option_file, history, good, planned)
+
+    async def _read_option_file(self, history: UnitHistory, good: Revision, planned: Revision) -> None:
+        paths = {"option_file": planned.option_file, "option_copy": planned.option_copy}
+        completed = await with_options(good.model_copy(update=paths))
+        history.replace_good(good, completed)
 
     def _record_serving(self, spec: UnitSpec, view: UnitView) -> None:
         history = self.history.of(spec.id)

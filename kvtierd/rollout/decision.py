@@ -49,6 +49,7 @@ class Rollout:
         can_keep_revision: All of that good revision is still there.
         has_parts: It is a part of a multi-host engine.
         partner_changes: Another part has the turn for a change, or is down by one.
+        old_head_node: For a renamed follower, the node on which its head still needs it.
         rivals: The attempts that concern it, without its own open one and without disproved failures.
         silent_nodes: Those of the rivals' nodes that cannot be reached.
     """
@@ -60,6 +61,7 @@ class Rollout:
     can_keep_revision: bool = False
     has_parts: bool = False
     partner_changes: bool = False
+    old_head_node: str = ""
     rivals: Sequence[Attempt] = ()
     silent_nodes: frozenset[str] = frozenset()
     replicas: ReplicaCount = dataclasses.field(default_factory=ReplicaCount)
@@ -130,6 +132,8 @@ def next_step(restart: Restart, rollout: Rollout | None, node: NodeConditions) -
         stage = Stage.RESTARTING if restart.target is RestartTarget.RUNNING else None
     elif rollout is None:
         return KeepWaiting(Wait.READING, READING)
+    elif rollout.old_head_node:
+        return KeepWaiting(Wait.TURN, f"its head on {rollout.old_head_node} must be renamed first")
     else:
         stage = _stage_for(restart, unit, rollout)
         if stage is Stage.TRYING and not restart.ignores_halt and (why := why_halted(rollout)):

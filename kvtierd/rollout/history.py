@@ -98,10 +98,13 @@ class UnitHistory(BaseModel):
 
     def record_start(self, revision: Revision, tried: Attempt | None, last_instance: str | None) -> None:
         """Records a start. ``tried`` is a new attempt with its change, or ``None`` if it changes nothing."""
-        was_trying = self.begun and self.attempt is not None and self.attempt.stage == Stage.TRYING
-        if was_trying and tried is None:
+        trying = self.attempt if self.begun and self.attempt and self.attempt.stage == Stage.TRYING else None
+        if trying is not None and tried is None:
             # Another change in its place would say nothing about it, but the way back does.
             self.record_failure("it was not ready when the change was taken back")
+            self.attempt = dataclasses.replace(
+                trying, id=f"{trying.id}-back"
+            )  # the turn lasts until it serves
         if tried is not None:
             is_retry = any(_is_same_try(failure, tried) for failure in self.failed)
             self.attempt = None if is_retry else tried
@@ -151,6 +154,11 @@ class UnitHistory(BaseModel):
         earlier = [served for served in self.served if served != revision.id]
         self.served = [*earlier, revision.id][-MAX_SERVED:]
         self.starting = None
+
+    def replace_good(self, good: Revision, completed: Revision) -> None:
+        """Replaces the good revision by a fuller record of it, unless another one has served meanwhile."""
+        if self.good is good:
+            self.good = completed
 
     def after_removal(self) -> UnitHistory:
         """Returns what is left when the unit has been removed from the settings, which releases nobody."""

@@ -17,12 +17,14 @@ class UnitProgress(NamedTuple):
         is_connected: It is known to be registered with the MetaService.
         is_joining: A gateway is still expected to begin routing to it.
         runs_old_revision: Its last start has left a change out.
+        runs_other_spec: Its process differs from the plan in force.
     """
 
     view: UnitView
     is_connected: bool = False
     is_joining: bool = False
     runs_old_revision: bool = False
+    runs_other_spec: bool = False
 
 
 def follow(restart: Restart, progress: UnitProgress | None, now_seconds: float) -> None:
@@ -61,7 +63,7 @@ def _lacks_change(restart: Restart, progress: UnitProgress) -> bool:
         return False
     # A start that was under way at the time of an apply has the settings from before it.
     had_no_process = restart.before is not None and restart.before.pid is None
-    started_too_early = restart.requester == "settings" and had_no_process and progress.view.stale
+    started_too_early = restart.requester == "settings" and had_no_process and progress.runs_other_spec
     return progress.runs_old_revision or started_too_early
 
 

@@ -64,7 +64,10 @@ class PendingChanges:
         if reading is None or not self._is_current(restart, reading):
             return None
         return self._attempts.rollout(
-            restart.unit, reading.change, can_keep_revision=reading.can_keep_revision
+            restart.unit,
+            reading.change,
+            can_keep_revision=reading.can_keep_revision,
+            successor=restart.successor,
         )
 
     async def preview(self, settings: Settings, plan: NodePlan, units: list[str]) -> dict[str, str]:

@@ -31,12 +31,15 @@ async def with_contents(revision: Revision, identities: Identities) -> Revision:
             sampled = await identities.read(revision.weights, revision.spec.user)
             weights = sampled.weights or UNREADABLE
     image = await _image_id(revision, revision.image)
+    contents = Contents(real_paths=real_paths, weights=weights, image=image)
+    return await with_options(revision.model_copy(update={"contents": contents}))
+
+
+async def with_options(revision: Revision) -> Revision:
+    """Reads the revision's ``config`` file."""
     text = await _read_option_text(revision)
-    options = await _hash_options(text)
-    contents = Contents(
-        real_paths=real_paths, weights=weights, image=image, options=options, option_text=text or ""
-    )
-    return revision.model_copy(update={"contents": contents})
+    read = {"options": await _hash_options(text), "option_text": text or ""}
+    return revision.model_copy(update={"contents": revision.contents.model_copy(update=read)})
 
 
 async def can_start_again(revision: Revision, plan: NodePlan, identities: Identities) -> bool:

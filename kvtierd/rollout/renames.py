@@ -1,72 +1,115 @@
-"""Makes the rename of an engine a restart: the old unit runs on until it has the turn, and the new one follows it."""
+"""Makes the rename of an engine a restart: the old unit stays in the plan until it has the turn."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from kvtierd.base.wording import unit_name
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
-from kvtierd.plan.model import UnitSpec
+from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.rollout.attempts import Attempts, is_alone
+from kvtierd.rollout.revision import Revision, planned_revision
 from kvtierd.units.unit_state import UnitState
 
 
 class Renames:
-    """A new engine counts as the successor of a removed one that still runs, if they have the same model and role."""
+    """A new engine counts as the successor of a removed one that still runs, if they have the same model and role.
+
+    In the plan, the old unit is routed to, watched, healed and restarted like any other engine.
+    """
 
     def __init__(self, node: Node, attempts: Attempts) -> None:
         self._node = node
-        self._attempts = attempts
+        self._history = attempts.history
+        self._old_units: dict[str, UnitSpec] = {}
+        node.extend_plan = self._with_old_units
+
+    def round(self) -> None:
+        """Brings the plan up to date, and queues a request for each rename."""
+        self._node.put_plan(self._node.plan)
+        self._queue_requests()
 
     def units(self, planned: Sequence[UnitSpec]) -> Sequence[UnitSpec]:
-        """Queues the renames, and returns the units to run now: ``planned`` itself if no rename is under way."""
+        """Returns the units to run now: ``planned`` itself if no rename is under way."""
         node = self._node
-        removed = node.supervisor.running_digests().keys() - {spec.id for spec in planned}
-        successors = self._successors(sorted(removed), planned) if removed and not is_alone(node) else {}
-        self._queue_requests(successors)
-        if not removed:
-            return planned
-        good_revisions = filter(None, (self._attempts.history.find(unit).good for unit in successors))
-        kept = [node.supervisor.running_spec(good.spec) for good in good_revisions]
+        ids = {spec.id for spec in planned}
         # A successor needs the ports and cards of its predecessor, also while that is stopping.
-        waiting = {*successors.values(), *(spec.id for spec in planned if self._predecessor(spec) in removed)}
-        return [*(spec for spec in planned if spec.id not in waiting), *kept] if waiting else planned
+        stopping = node.supervisor.running_digests().keys() - ids
+        waiting = {spec.id for spec in planned if stopping and self._predecessor(spec) in stopping}
+        waiting.update(node.successors.values())
+        if not waiting:
+            return planned
+        # A daemon's first round has begun with the stored plan.
+        old_units = [spec for spec in self._old_units.values() if spec.id not in ids]
+        return [*(spec for spec in planned if spec.id not in waiting), *old_units]
 
-    def _predecessor(self, spec: UnitSpec) -> str | None:
-        good = self._attempts.history.find(spec.id).good
-        return good.spec.id if good is not None else None
+    def _with_old_units(self, plan: NodePlan) -> NodePlan:
+        """Returns the plan with the engines that await their rename; the very same object if it has just those."""
+        node = self._node
+        included = {spec.id: spec for spec in plan.units if spec is self._old_units.get(spec.id)}
+        applied = [spec for spec in plan.units if spec.id not in included]
+        removed = self._removed_engines({spec.id for spec in applied})
+        node.successors = self._pair(removed, plan) if removed and not is_alone(node) else {}
+        old_units = {unit: removed[unit].spec for unit in node.successors}
+        if old_units == included:
+            self._old_units = included
+            return plan
+        self._old_units = old_units
+        gateway = plan.gateway
+        if gateway is not None:
+            workers = {unit: worker for unit, worker in gateway.workers.items() if unit not in included}
+            workers |= {unit: worker for unit in old_units if (worker := removed[unit].worker)}
+            gateway = gateway.model_copy(update={"workers": workers})
+        return plan.model_copy(update={"units": (*applied, *old_units.values()), "gateway": gateway})
 
-    def _successors(self, removed: list[str], planned: Sequence[UnitSpec]) -> dict[str, str]:
-        """Pairs removed engines with new ones."""
-        new = [spec.id for spec in planned if spec.kind == "engine" and self._is_new(spec.id)]
+    def _removed_engines(self, planned: set[str]) -> dict[str, Revision]:
+        """Returns the last good revision of each engine that the settings lack, and whose stop has not begun."""
+        removed = {}
+        for unit, history in sorted(self._history.engines.items()):
+            good = history.good
+            if unit in planned or good is None or good.spec.kind != "engine":
+                continue
+            view = self._node.view(unit)
+            if view is None or view.state is UnitState.STOPPED:
+                continue
+            is_running = view.pid is not None and view.state is not UnitState.STOPPING
+            is_restarting = unit in self._node.successors or history.attempt is not None
+            if is_running or is_restarting:
+                removed[unit] = good
+        return removed
+
+    def _pair(self, removed: Mapping[str, Revision], plan: NodePlan) -> dict[str, str]:
+        """Returns the successor of each removed engine that has one."""
+        new_services = {
+            spec.id: planned_revision(spec, plan, self._node.settings).services
+            for spec in plan.units
+            if spec.kind == "engine" and self._is_new(spec.id)
+        }
         successors = {}
-        for unit in removed:
-            alike = [candidate for candidate in new if self._is_successor(candidate, unit)]
+        for unit, good in removed.items():
+            alike = [new for new, services in new_services.items() if not services.isdisjoint(good.services)]
             if alike:
                 successors[unit] = alike[0]
-                new.remove(alike[0])
+                del new_services[alike[0]]
         return successors
 
-    def _is_successor(self, candidate: str, unit: str) -> bool:
-        good = self._attempts.history.find(unit).good
-        revision = self._attempts.planned(candidate)
-        view = self._node.view(unit)
-        if good is None or revision is None or view is None or view.state is UnitState.STOPPING:
-            return False
-        return not good.services.isdisjoint(revision.services)
+    def _predecessor(self, spec: UnitSpec) -> str | None:
+        good = self._history.find(spec.id).good
+        return good.spec.id if good is not None else None
 
     def _is_new(self, unit: str) -> bool:
-        history = self._attempts.history.find(unit)
+        history = self._history.find(unit)
         return history.good is None and history.starting is None and self._node.view(unit) is None
 
-    def _queue_requests(self, successors: dict[str, str]) -> None:
+    def _queue_requests(self) -> None:
+        successors = self._node.successors
         queued = set()
         for restart in self._node.restarts.pending():
             if restart.successor and successors.get(restart.unit) != restart.successor:
                 restart.end("dropped", "it is not being renamed any more")
             elif restart.successor:
                 queued.add(restart.unit)
-        for unit in successors.keys() - queued:
+        for unit in sorted(successors.keys() - queued):
             reason = f"it is renamed to {unit_name(successors[unit])}"
             self._node.queue_restart(Restart(unit, "settings", reason, successor=successors[unit]))

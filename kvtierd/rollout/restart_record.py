@@ -84,7 +84,7 @@ class RestartRecord:
         lasting = [r for r in node.restarts.pending() if not r.automatic and not r.successor]
         requests = [_stored_request(restart) for restart in lasting]
         units = sorted({restart.unit for restart in lasting if restart.requester == "settings"})
-        digests = _digests(node.plan) if units and node.plan is not None else ()
+        digests = self._digests(node.plan) if units and node.plan is not None else ()
         if (interrupted := self._interrupted) is not None:
             if not requests:
                 return
@@ -104,7 +104,7 @@ class RestartRecord:
     def _resume(self, interrupted: _Stored, plan: NodePlan) -> None:
         node = self._node
         # Settings that were edited meanwhile have not been applied by anybody.
-        is_same_plan = interrupted.applying == _digests(plan)
+        is_same_plan = interrupted.applying == self._digests(plan)
         if is_same_plan:
             node.events.add("info", "daemon.apply-resumed", "the restarts that the last apply had left go on")
         if interrupted.requests is None and is_same_plan:
@@ -119,6 +119,9 @@ class RestartRecord:
                 restart = node.queue_restart(Restart(**request.model_dump(exclude={"instance"})))
                 if view.instance != request.instance:
                     restart.before = dataclasses.replace(view, instance=request.instance, pid=None)
+
+    def _digests(self, plan: NodePlan) -> tuple[str, ...]:
+        return tuple(unit.digest for unit in plan.units if unit.id not in self._node.successors)
 
     def notes(self) -> list[str]:
         """Says which restarts are under way, and which units wait for an apply."""
@@ -144,7 +147,3 @@ class RestartRecord:
 def _stored_request(restart: Restart) -> _Request:
     fields = {name: getattr(restart, name) for name in _Request.model_fields if name != "instance"}
     return _Request(**fields, instance=restart.before.instance if restart.before else None)
-
-
-def _digests(plan: NodePlan) -> tuple[str, ...]:
-    return tuple(unit.digest for unit in plan.units)

@@ -19,6 +19,7 @@ POOL_KINDS: Final = frozenset({"pool", "meta"})
 KINDS_WITH_REVISIONS: Final = POOL_KINDS | {"engine"}
 # These differ between the engines of a model, and would keep two equal changes from being recognised.
 _OWN_KEYS: Final = frozenset({".engine.name", ".engine.port", ".engine.devices"})
+OPTION_FILE_KEY: Final = ".engine.args.config"
 _OPTIONS: Final = ".config"
 _HASH_CHARS: Final = 10
 

@@ -154,6 +154,7 @@ class RestartScheduler:
             is_connected=bool(self._is_connected(view)),
             is_joining=self._routing.is_joining(unit),
             runs_old_revision=self._attempts.history.find(unit).runs_old,
+            runs_other_spec=self._node.supervisor.runs_other_spec(unit),
         )
 
     def _keep_waiting(self, restart: Restart, step: KeepWaiting, rollout: Rollout | None = None) -> None:
@@ -170,8 +171,8 @@ class RestartScheduler:
         """Begins a restart, and returns whether there is one to carry out."""
         self._record_turn(restart.unit, stage, rollout)
         if restart.successor:
-            # The supervisor stops the engine, now that ``Renames`` no longer keeps it.
             self._attempts.history.record_rename(restart.unit, restart.successor)
+            self._node.put_plan(self._node.plan)  # now without the old unit, so the supervisor stops that
             restart.end("done", f"{restart.successor} takes its place")
             self._node.supervisor.wake()
             return False

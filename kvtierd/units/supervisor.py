@@ -239,6 +239,11 @@ class Supervisor:
             if unit.process and unit.process.running
         }
 
+    def runs_other_spec(self, unit_id: str) -> bool:
+        """Whether the unit's process differs from the wanted one. ``UnitView.stale`` says so a step later."""
+        unit = self._units[unit_id]
+        return unit.process is not None and not unit.spec.accepts(unit.process.spec_digest)
+
     def digests_of_down_units(self) -> dict[str, str]:
         """Unit id -> the digest of its last start or of the one under way, for units that should run and do not."""
         digests = {}

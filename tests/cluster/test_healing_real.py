@@ -4,62 +4,23 @@ import os
 import re
 import signal
 import time
-from pathlib import Path
 
 import pytest
 
+from tests.cluster.careless_plugin import CARELESS, install_careless_plugin, log_failed_load
 from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.demo_node import TEXT, ask, kvtierctl, units
 from tests.support.nodes import RealNode
-from tests.support.real_tier import install_plugin
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
-MODULE = """
-from kvtierd_refengine.plugin import RefengineDriver
-from kvtierd_vllm.load_lines import read_failed_load
-
-from kvtierd.hookspecs import hookimpl
-
-
-class Careless(RefengineDriver):
-    name = "careless"
-
-    def launch(self, context):
-        return super().launch(context).model_copy(update={"on_failed_load": "ignores"})
-
-    def read_line(self, line):
-        return read_failed_load(line)
-
-    def flush(self, context, tiers):
-        if "NO_FLUSH" in context.env:
-            raise ValueError("it has no flush")
-        return super().flush(context, tiers)
-
-
-class Untagged(Careless):
-    name = "untagged"
-    logs_client_text = True
-
-
-@hookimpl
-def kvtierd_engine_drivers():
-    return [Careless(), Untagged()]
-"""
-CARELESS = {"engine": {"ref": {"plugin": "careless", "model": "refengine", "args": {"preset": "tiny"}}}}
 PROMPT = TEXT[:300]
 
 
 @pytest.fixture(autouse=True)
 def plugin(tmp_path, monkeypatch):
-    install_plugin(tmp_path, "careless", MODULE)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-
-
-def log_failed_load(node):
-    with Path(f"/proc/{units(node)['engine-ref'].pid}/fd/1").open("a") as output:
-        output.write("ERROR 01-02 03:04:05 [memcache_backend.py:82] Failed to get key ['k'],res:[-1]\n")
+    install_careless_plugin(tmp_path, monkeypatch)
 
 
 def events(node, kind):

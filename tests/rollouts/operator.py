@@ -13,6 +13,7 @@ from kvtierd.control.wire import unpack
 from tests.rollouts.judge.progress import slots_of
 from tests.rollouts.judge.wishes import NOTICE_SECONDS
 from tests.rollouts.world.grpc_wire import GrpcStandIn
+from tests.rollouts.world.runs import service_of
 
 CALL_SECONDS = 120.0
 _ACTIONS = {
@@ -56,6 +57,10 @@ class Operator:
         return [slot for slot_host, slot in slots_of(self._world) if slot_host is host]
 
     def write(self, host, **values):
+        for slot in self.slots_on(host):
+            # A halted restart is dropped when its change is replaced, and needs another apply or restart.
+            if self._judge.failures.may_halt(service_of(slot), host.settings.values):
+                self._judge.wish(host, slot).owe_nothing()
         host.settings.values |= values
         host.write_settings()
         self._judge.edited_seconds[host.name] = self._world.now_seconds

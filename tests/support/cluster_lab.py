@@ -277,8 +277,11 @@ class Cluster:
 
 
 def _of_the_missing(problem: str) -> bool:
-    """A node that is down is no reason to call the others unwell, and a pause is what the test wanted."""
-    return any(text in problem for text in ("not heard of", "cannot be reached", "paused by an operator"))
+    """Whether the problem is one that the test has made: a node that is down, a pause, or a mix of releases."""
+    return any(
+        text in problem
+        for text in ("not heard of", "cannot be reached", "paused by an operator", "fine during an upgrade")
+    )
 
 
 def hits(lab: Cluster, writer: str, reader: str) -> bool:

@@ -73,6 +73,9 @@ class FakeSupervisor:
     def running_digests(self):
         return self.digests
 
+    def runs_other_spec(self, unit):
+        return self.shown[unit].stale
+
     def digests_of_down_units(self):
         return {}
 

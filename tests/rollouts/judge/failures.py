@@ -133,6 +133,15 @@ class Failures:
             for failed in failure.possible_values
         )
 
+    def may_resemble(self, service, host):
+        """Whether the host has a value of its own for a key that has failed elsewhere. That is halted too."""
+        return any(
+            host.settings.values[key] not in {"0", failure.run.host.settings.values[key]}
+            for failure in self._failures
+            if failure.run.service == service
+            for key in failure.values
+        )
+
     def has_served(self, service, values, since_seconds=0.0):
         return any(
             run.service == service

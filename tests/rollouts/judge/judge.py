@@ -82,8 +82,17 @@ class Judge:
         self._planned_stops[run] = PlannedStop(
             self._world.now_seconds, wish.asked_seconds is not None, is_repair
         )
-        if run.kind == "engine" and not wish.skips_turn:
+        if run.kind == "engine" and not wish.skips_turn and not self._is_down_by_change(run):
             self.turns.begin(run, is_healing=is_healing)
+
+    def _is_down_by_change(self, run):
+        """Whether the run is still loading a change that it has got without a planned stop, as after a reboot."""
+        served = run.previous
+        while served is not None and not self.failures.is_noticed(served):
+            served = served.previous
+        if self.failures.is_noticed(run) or served is None or run.previous in self._planned_stops:
+            return False
+        return served.values != run.values or served.spec.digest != run.spec.digest
 
     def _is_lost_anyway(self, run):
         """Whether stopping the run takes nothing away, or must not wait."""

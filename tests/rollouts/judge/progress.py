@@ -41,7 +41,9 @@ def _is_blocked(world, service, keys):
         values = {key: host.settings.values[key] for key in keys}
         run = host.backend.last_runs.get(slot)
         has_failed = run is not None and run.has_bad_value
-        is_halted = any(map(is_bad, values.values())) or world.judge.failures.may_halt(service, values)
+        failures = world.judge.failures
+        is_halted = any(map(is_bad, values.values())) or failures.may_halt(service, values)
+        is_halted |= failures.may_resemble(service, host)
         if (
             has_failed
             or is_halted
