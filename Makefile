@@ -23,7 +23,7 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo check check-release test test-fast test-slow test-e2e sim sim-mutants sim-policy test-cluster test-faults test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gain bench-load bench-engines bench-hangs lock lock-python clean
+.PHONY: help setup demo check check-release test test-fast test-slow test-e2e sim sim-mutants sim-rollouts sim-policy test-cluster test-faults test-endurance test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gain bench-load bench-engines bench-hangs lock lock-python clean
 .DEFAULT_GOAL := help
 
 ##@ Everyday
@@ -159,6 +159,10 @@ sim: setup  ## ELECTIONS=N simulated elections under faults, SEED=S to repeat on
 
 sim-mutants: setup  ## takes one rule of the election out at a time; a line for each says whether the simulation notices
 	@nice $(BIN)/python -m tests.sim.mutants $(if $(SEED),--seed $(SEED))
+
+sim-rollouts: setup  ## whole daemons under changes and faults for MINUTES=30, from SEED=S; before that, each rule of a restart taken out
+	@nice $(BIN)/python -m tests.rollouts --mutants
+	@nice $(BIN)/python -m tests.rollouts --processes 2 --minutes $(or $(MINUTES),30) $(if $(SEED),--seed $(SEED))
 
 sim-policy: setup  ## the rules in the loop with a modelled pool, SEEDS=N runs each: hit rate without and with, actions; then each safeguard taken out; then whether the pool pays
 	@nice $(BIN)/python -m tests.sim.pool.run --seeds $(or $(SEEDS),3) $(if $(SEED),--seed $(SEED))

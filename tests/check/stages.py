@@ -127,7 +127,12 @@ STAGES = (
         ("g++",),
     ),
     Stage("round-steps", Level.RELEASE, 20, ("python -m tests.round_steps",), (), RELEASES),
-    Stage("long-simulations", Level.RELEASE, 40, ("make sim", "make sim-mutants", "make sim-policy")),
+    Stage(
+        "long-simulations",
+        Level.RELEASE,
+        75,
+        ("make sim", "make sim-mutants", "make sim-rollouts", "make sim-policy"),
+    ),
     Stage("fault-search", Level.RELEASE, 70, ("make test-faults",), ("faults",), (*NAMESPACES, *RELEASES)),
     Stage(
         "cluster-matrix",

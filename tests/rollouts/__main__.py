@@ -21,6 +21,9 @@ def parse_arguments():
     amount.add_argument("--count", type=int, default=1, help="how many seeds to run")
     amount.add_argument("--minutes", type=float, help="run further seeds for so long")
     amount.add_argument("--script", type=Path, nargs="+", metavar="FILE", help="run these scripts instead")
+    amount.add_argument(
+        "--mutants", nargs="*", metavar="WORD", help="take out each rule, or those with a word in their name"
+    )
     parser.add_argument("--processes", type=int, default=1)
     parser.add_argument("--verbose", action="store_true", help="print each trace")
     parser.add_argument(
@@ -46,6 +49,8 @@ def main():
     from tests.rollouts.scripts import Script, draw_script
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the runs' processes and files go too
+    if arguments.mutants is not None:
+        sys.exit(0 if are_mutants_noticed(arguments.mutants) else 1)
     if arguments.script:
         scripts = [Script.parse(file.read_text(), file.stem) for file in arguments.script]
     else:
@@ -63,6 +68,29 @@ def main():
     for name, runs in sorted(runs_by_violation.items()):
         print(f"{name}: broken in {len(runs)}, namely {', '.join(runs)}")
     sys.exit(1 if runs_by_violation else 0)
+
+
+def are_mutants_noticed(words):
+    """Prints a line for each mutant. A crash of the daemon does not count as noticing."""
+    from tests.rollouts.mutants import MUTANTS
+    from tests.rollouts.runner import run_scripts
+    from tests.rollouts.scripts import Script
+    from tests.rollouts.world.world import INTERNAL_ERROR
+
+    all_noticed = True
+    for mutant in MUTANTS:
+        if words and not any(word in mutant.rule for word in words):
+            continue
+        file = Path(__file__).parent / "transcripts" / f"{mutant.transcript}.txt"
+        with mutant.applied():
+            (outcome,) = run_scripts([Script.parse(file.read_text(), file.stem)])
+        is_noticed = bool(outcome.violations) and INTERNAL_ERROR not in outcome.violations
+        all_noticed &= is_noticed
+        print(
+            f"{'noticed' if is_noticed else 'MISSED '}  {mutant.rule}: {', '.join(outcome.violations)}",
+            flush=True,
+        )
+    return all_noticed
 
 
 def report(outcome, *, verbose):

@@ -166,6 +166,10 @@ class Steps:
         for host in self._hosts(hosts):
             host.weights_read_seconds = float(seconds)
 
+    def slow_network(self, longest_seconds):
+        """Delays each message by up to so long, so that messages overtake each other."""
+        self._world.network.latency_range_seconds = (0.0, float(longest_seconds))
+
     def kill_daemon(self, hosts, down_seconds):
         for host in self._hosts(hosts):
             host.kill_daemon(f"for {down_seconds} s", float(down_seconds))

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.rollouts.mutants import MUTANTS
+
 DIRECTORY = Path(__file__).parent
 TRANSCRIPTS = sorted(DIRECTORY.glob("transcripts/*.txt"))
 SEEDS = range(10, 22)
@@ -30,6 +32,12 @@ def test_transcript(file):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_seed_breaks_no_invariant(seed):
     assert_holds(simulate("--seed", seed))
+
+
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.rule)
+def test_a_mutant_still_fits_the_source(mutant):
+    assert mutant.mutated_code().co_freevars == mutant.function.__code__.co_freevars
+    assert mutant.transcript in {file.stem for file in TRANSCRIPTS}
 
 
 def test_a_seed_gives_the_same_trace_again():

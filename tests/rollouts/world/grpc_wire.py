@@ -28,6 +28,7 @@ class Network:
     def __init__(self, scheduler, loop):
         self.servers = {}
         self.cuts = set()
+        self.latency_range_seconds = LATENCY_SECONDS
         self.on_message = lambda sender, receiver, method, sent_seconds: None
         self._scheduler = scheduler
         self._loop = loop
@@ -45,7 +46,7 @@ class Network:
                 self.on_message(source.node, target.node, method, sent_seconds)
             receive()
 
-        latency_seconds = self._scheduler.rng.uniform(*LATENCY_SECONDS)
+        latency_seconds = self._scheduler.rng.uniform(*self.latency_range_seconds)
         self._loop.call_later(latency_seconds, arrive, context=self._loop.context)
 
 

@@ -16,7 +16,7 @@ from tests.unit.daemon.round_lab import open_labs
 ENGINE = unit_spec("kvtier-engine-one")
 COMPONENTS = list_components(mock.Mock())
 SAFEGUARDS = {
-    "mastership", "wanted-units", "attempts", "load-check", "multi-host", "gateway", "tier",
+    "mastership", "renames", "wanted-units", "attempts", "load-check", "multi-host", "gateway", "tier",
     "pending-changes", "gateway-turn",
 }  # fmt: skip
 # These two steps are what starts and restarts a unit, so each has a test of its own.

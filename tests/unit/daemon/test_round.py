@@ -309,6 +309,20 @@ async def test_the_last_routed_engine_stays_until_the_gateway_routes_to_its_rest
     await lab.run_until(lambda: second.state == "done")
 
 
+async def test_a_renamed_engine_is_routed_to_until_its_turn(make_lab, monkeypatch):
+    monkeypatch.setattr("kvtierd.gateway.membership.drain", mock.AsyncMock(return_value=Drained(0.0, 0)))
+    monkeypatch.setattr("kvtierd.rollout.renames.is_alone", lambda _: False)
+    lab = make_lab()
+    gateway = FakeGateway(lab, "a")
+    lab.plan(ENGINE, gateway=gateway.plan)
+    await lab.run_until(lambda: gateway.routed and lab.daemon.parts.attempts.history.find(ENGINE.id).good)
+    workers = {SECOND_ENGINE.id: gateway.plan.workers[SECOND_ENGINE.id]}
+    lab.plan(SECOND_ENGINE, gateway=gateway.plan.model_copy(update={"workers": workers}))
+    assert ENGINE.id in lab.node.plan.gateway.workers
+    await lab.run_until(lambda: lab.backend.pid(SECOND_ENGINE.id))
+    assert lab.backend.pid(ENGINE.id) is None
+
+
 async def test_a_restart_asks_for_the_turn_of_an_earlier_release_without_waiting_for_another_round(make_lab):
     lab = make_lab(cluster=FOLLOWER)
     gateway = FakeGateway(lab, "b")

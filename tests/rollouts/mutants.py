@@ -1,0 +1,120 @@
+"""``python -m tests.rollouts --mutants``: takes each rule out of the source, and runs a transcript that must notice."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import textwrap
+from collections.abc import Callable
+from typing import NamedTuple
+
+from kvtierd.policy import limits
+from kvtierd.rollout import decision, halts, outcomes, reader, revision, turn
+from kvtierd.rollout.attempts import Attempts
+from kvtierd.rollout.history import UnitHistory
+from kvtierd.rollout.pending_changes import PendingChanges
+from kvtierd.rollout.renames import Renames
+from kvtierd.rollout.restart_record import RestartRecord
+from kvtierd.rollout.scheduler import RestartScheduler
+from kvtierd.rollout.starts import UnitStarts
+
+
+class Mutant(NamedTuple):
+    """A rule, the transcript that holds it, and the edit of a function that takes it out."""
+
+    rule: str
+    transcript: str
+    function: Callable
+    old: str
+    new: str
+
+    def mutated_code(self):
+        source = textwrap.dedent(inspect.getsource(self.function))
+        if source.count(self.old) != 1:
+            raise LookupError(f"{self.function.__qualname__} does not have {self.old!r} once")
+        namespace = dict(self.function.__globals__)
+        exec(compile(source.replace(self.old, self.new), self.rule, "exec"), namespace)
+        return namespace[self.function.__name__].__code__
+
+    @contextlib.contextmanager
+    def applied(self):
+        """Replaces the function's code, so that callers which have imported it get the mutant too."""
+        original = self.function.__code__
+        self.function.__code__ = self.mutated_code()
+        try:
+            yield
+        finally:
+            self.function.__code__ = original
+
+
+MUTANTS = (
+    # -- the turn
+    Mutant("a planned stop needs the turn", "restarts_that_ask_at_once_take_turns",
+           decision._needs_turn, "return _is_in_service(unit) or stage is Stage.TRYING", "return False"),
+    Mutant("the answers to an announcement must leave room", "restarts_that_ask_at_once_take_turns",
+           turn.may_take, "len(holders(rivals)) + len(askers)", "len(holders(rivals))"),
+    Mutant("of two that ask, one gives way", "restarts_that_ask_at_once_take_turns",
+           turn.may_ask, "asker < (node, unit)", "False"),
+    Mutant("a silent node loses the turn", "silent_node_loses_the_turn",
+           Attempts._all, "name not in silent or", "True or"),
+    Mutant("the way back keeps the turn", "way_back_keeps_the_turn",
+           UnitHistory.record_start, 'dataclasses.replace(', "None and dataclasses.replace("),
+    Mutant("the last engine of a group waits", "last_of_a_group_waits",
+           decision._why_last_of_group, "if not awaited or", "if True or"),
+    Mutant("a pause holds automatic restarts back", "pause_holds_a_healing_back",
+           decision._why_not_allowed, "node.paused and", "False and"),
+    # -- renames
+    Mutant("a rename takes the turn", "renames_take_turns",
+           Renames._pair, "if alike:", "if False:"),
+    Mutant("a renamed engine stays in the plan", "rename_is_halted_for_every_request",
+           Renames._removed_engines, "if is_running or is_restarting:", "if is_running:"),
+    Mutant("a follower is renamed after its head", "follower_is_renamed_after_its_head",
+           decision.next_step, "elif rollout.old_head_node:", "elif False:"),
+    # -- healing
+    Mutant("a healing stops half of the engines", "healing_takes_turns",
+           turn.healing_places, "if others.clean >= half", "if True"),
+    Mutant("the rest follow together", "healing_cleans_the_rest_together",
+           turn.healing_places, "if others.clean >= half", "if False"),
+    Mutant("a healing is one action", "healing_of_sixteen_engines_takes_two_starts",
+           limits.Limits.over_budget, "if proposal.incident and any(", "spent = charged\n        if False and any("),
+    Mutant("an automatic restart keeps the revision", "healing_brings_no_reloaded_change",
+           decision._stage_for, "is_halted or not rollout.has_parts", "False"),
+    # -- halts
+    Mutant("the values that failed are halted", "halt_outlasts_a_rollback",
+           decision._is_halted_by, "if halts.repeats(change, failure):", "if False:"),
+    Mutant("a host's own form of them is halted", "halt_covers_a_value_of_the_host",
+           halts.resembles, "failure.stage == Stage.FAILED and", "False and"),
+    Mutant("a unit that serves with them ends the halt", "any_serving_engine_ends_a_halt",
+           Attempts._disprove_failures, "if not failures:", "if True:"),
+    Mutant("a removed host releases nobody", "halt_outlasts_the_failed_host",
+           Attempts._hear, "removed[:-MAX_REMOVED_PEERS]", "removed"),
+    Mutant("a loading engine is spared", "halt_spares_a_loading_engine",
+           decision.next_step, "if unit.pid is None:\n        stage = Stage.TRYING if restart.ignores_halt else None",
+           "if not unit.serving:\n        return Begin(Stage.TRYING)"),
+    Mutant("--now does not ignore a halt", "restart_now_keeps_the_revision_in_a_halt",
+           decision._stage_for, "is_halted or _rival_with_change(rollout) is not None", "False"),
+    Mutant("the pool's units are halted too", "halt_covers_the_pool",
+           PendingChanges._revision_to_read, "None if planned.id == good.id else planned", "None"),
+    Mutant("the options of a config file are values", "halt_covers_the_config_file",
+           revision._named_values, "(contents.options or {})", "{}"),
+    Mutant("a replaced start has not failed", "replaced_start_has_not_failed",
+           UnitHistory.record_start, "trying is not None and tried is None", "trying is not None"),
+    # -- starts
+    Mutant("a start obeys a halt", "crash_in_a_halt_keeps_the_revision",
+           decision.why_start_keeps_revision, "if why := why_halted(rollout):", 'if why := "":'),
+    Mutant("a start takes no change that a rival tries", "crash_beside_a_try_keeps_the_revision",
+           decision.why_start_keeps_revision, "rival is not None and can_wait", "False"),
+    Mutant("an old start gets the old config file", "crash_in_a_halt_keeps_the_old_config_file",
+           reader._find_old_start, "moved |= revision.copied_paths", "pass"),
+    Mutant("a change that a start has left out follows", "apply_reaches_an_engine_that_was_down",
+           UnitStarts._ask_for_change, "if not self._has_crashed(unit) and", "if False and"),
+    # -- requests
+    Mutant("a request outlives its daemon", "restart_outlives_its_daemon",
+           RestartRecord._resume, "in interrupted.requests or ():", "in ():"),
+    Mutant("a request lasts until its change is in force", "apply_during_a_start_is_kept",
+           outcomes._lacks_change, "progress.runs_old_revision or started_too_early", "False"),
+    Mutant("a restart beside a rival's try is only put off", "restart_of_a_hung_engine_still_brings_its_change",
+           RestartScheduler._begin, "and why_halted(rollout)", ""),
+    Mutant("a record of 0.4.0 gains the config file", "config_file_is_followed_after_an_upgrade",
+           Attempts._complete_old_record, "if good is None or", "if True or"),
+)  # fmt: skip
