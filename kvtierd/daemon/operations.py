@@ -56,11 +56,12 @@ class UnitOperations:
         """Queues an operator's restart. Parts on other nodes that are stopped or have failed start too."""
         log.debug("restart.requested", unit=unit_id, requester="operator", now=now, ignore_halt=ignore_halt)
         self._whole.order(unit_id, Order.START)
-        return self._node.queue_restart(
-            Restart(
-                unit_id, "operator", "kvtierctl restart", drain=False, urgent=now, ignores_halt=ignore_halt
-            )
+        restart = Restart(
+            unit_id, "operator", "kvtierctl restart", drain=False, urgent=now, ignores_halt=ignore_halt
         )
+        if ignore_halt:  # the halted change of a renamed engine comes with its new name
+            restart.successor = self._node.successors.get(unit_id, "")
+        return self._node.queue_restart(restart)
 
     async def drain(self, unit_id: str, deadline_seconds: float) -> Drained:
         """Waits until an engine has no requests, or until the deadline. Call it inside ``GatewayMembership.withdrawn``.

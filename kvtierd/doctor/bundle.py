@@ -34,6 +34,7 @@ from kvtierd.errors import KvtierError
 from kvtierd.node.homes import home_logs
 from kvtierd.plan.homes import homes_directory
 from kvtierd.policy.journal import FILE_NAME as JOURNAL
+from kvtierd.rollout.revision import OPTION_COPY_STEM
 from kvtierd.units.client_text import without_log_tags
 
 MIB: Final = 1024 * 1024
@@ -268,7 +269,9 @@ class _Collector:
         members += [
             (p, f"logs/{p.relative_to(state)}") for p in sorted(home_logs(state), key=_age)[:LOG_FILES]
         ]
-        confs = [(p, f"state/{p.relative_to(state)}") for p in _state_files(state) if p.suffix == ".conf"]
+        # The copy of an engine's ``config`` file may hold its API key.
+        generated = [p for p in _state_files(state) if p.suffix == ".conf" and p.stem != OPTION_COPY_STEM]
+        confs = [(p, f"state/{p.relative_to(state)}") for p in generated]
         return [*sorted(members, key=lambda log: _age(log[0])), *confs]
 
 

@@ -301,7 +301,7 @@ class KeyKeeper:
         partners = {(name, spec.id) for name in self._hosts(spec)}
         settings = self._node.settings
         all_nodes = [peer.name for peer in settings.cluster.nodes] or [self._node.name]
-        prefill_and_decode = [engine for engine in settings.engine if engine.role != "both"]
+        prefill_and_decode = [engine for engine in self._node.engine_settings() if engine.role != "both"]
         models = {engine.name: (engine.plugin, engine.model) for engine in prefill_and_decode}
         for engine in prefill_and_decode:
             if models[engine.name] == models.get(spec.name):

@@ -21,9 +21,9 @@ from kvtierd.node.restart_queue import Restart, RestartQueue
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.model import NodePlan, PoolPlan, UnitSpec
 from kvtierd.plan.pool_wait import spanned_nodes
-from kvtierd.plan.units import resolve_unit
+from kvtierd.plan.units import engine_id, resolve_unit
 from kvtierd.plugins import PluginSet
-from kvtierd.settings import Settings
+from kvtierd.settings import EngineSettings, Settings
 from kvtierd.settings.copies import FileCopy
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.supervisor import Supervisor
@@ -121,6 +121,16 @@ class Node:
     def put_plan(self, plan: NodePlan | None) -> None:
         """Puts a plan in force. The host must be ready for it, as for the stored one or the same for another master."""
         self.plan = self.extend_plan(plan) if plan is not None else None
+
+    def engine_settings(self) -> list[EngineSettings]:
+        """Returns the settings of all engines. One that awaits its rename is there under both names."""
+        engines = list(self.settings.engine)
+        for unit, successor in self.successors.items():
+            spec = self.plan.unit(unit) if self.plan is not None else None
+            renamed = next((engine for engine in engines if engine_id(engine.name) == successor), None)
+            if spec is not None and renamed is not None:
+                engines.append(renamed.model_copy(update={"name": spec.name}))
+        return engines
 
     def spanned_nodes(self, spec: UnitSpec) -> tuple[str, ...]:
         """Returns the nodes of a multi-host engine, the head first; none for any other unit."""

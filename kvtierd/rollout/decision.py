@@ -1,7 +1,9 @@
 """Decides what happens next with a restart, and which revision a start gets. Pure: no I/O, no clock, no state.
 
-Every reason for which a restart waits stands in this file, in the order of ``next_step``. The daemon asks anew in each
-round and after a drain; the policy asks before it proposes a restart; ``apply`` asks ``why_halted``.
+``next_step`` has the reasons for which a restart waits, in their order. Three come in as callbacks of ``NodeConditions``:
+the budgets (``policy.limits``), the engine's other parts and the like (``daemon.wiring``), and ``earlier_releases``.
+The daemon asks anew in each round and after a drain; the policy asks before it proposes a restart; ``apply`` asks
+``why_halted``.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ class Rollout:
         change: From its last good revision to the planned one.
         can_keep_revision: All of that good revision is still there.
         has_parts: It is a part of a multi-host engine.
-        partner_changes: Another part has the turn for a change, or is down by one.
+        partner_changes: Another part has the turn for a change, or has failed with one.
         old_head_node: For a renamed follower, the node on which its head still needs it.
         rivals: The attempts that concern it, without its own open one and without disproved failures.
         silent_nodes: Those of the rivals' nodes that cannot be reached.
@@ -99,7 +101,7 @@ class Begin(NamedTuple):
 
 
 class AskForTurn(NamedTuple):
-    """Only the turn is missing, and it seems free. So many units may hold it at once."""
+    """Only the turn is missing, and it seems free. ``places`` is the most units that may hold it at once."""
 
     stage: Stage
     places: int
@@ -241,9 +243,9 @@ def _is_halted_by(failure: Attempt, rollout: Rollout) -> bool:
         # A unit that is down by these values has nothing left to lose, and may try them again.
         return not rollout.history.is_down_by(failure)
     is_own = (failure.node, failure.unit) == (rollout.node, rollout.unit)
-    is_way_back = change.revision in rollout.history.served
+    has_served_before = change.revision in rollout.history.served
     is_down = rollout.history.tried_change is not None
-    if is_own or is_way_back or is_down or failure.node in rollout.silent_nodes:
+    if is_own or has_served_before or is_down or failure.node in rollout.silent_nodes:
         return False
     return halts.resembles(change, failure, rollout.history.first_values_for(change, failure))
 
@@ -373,7 +375,7 @@ def _step_to_turn(rollout: Rollout, stage: Stage) -> AskForTurn | KeepWaiting:
     holders = turn.holders(rollout.rivals)
     if len(holders) < places:
         return AskForTurn(stage, places)
-    if not holders:
+    if not holders:  # only in a healing, while half of the engines load
         return KeepWaiting(Wait.TURN, "another engine of its model is starting, and must serve first")
     return KeepWaiting(Wait.TURN, _why_not_yet(holders[0]))
 

@@ -10,14 +10,12 @@ from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.rollout.attempts import Attempts, is_alone
 from kvtierd.rollout.revision import Revision, planned_revision
+from kvtierd.rollout.successors import pair_renamed
 from kvtierd.units.unit_state import UnitState
 
 
 class Renames:
-    """A new engine counts as the successor of a removed one that still runs, if they have the same model and role.
-
-    In the plan, the old unit is routed to, watched, healed and restarted like any other engine.
-    """
+    """In the plan, the old unit is routed to, watched, healed and restarted like any other engine."""
 
     def __init__(self, node: Node, attempts: Attempts) -> None:
         self._node = node
@@ -80,19 +78,22 @@ class Renames:
         return removed
 
     def _pair(self, removed: Mapping[str, Revision], plan: NodePlan) -> dict[str, str]:
-        """Returns the successor of each removed engine that has one."""
-        new_services = {
-            spec.id: planned_revision(spec, plan, self._node.settings).services
-            for spec in plan.units
-            if spec.kind == "engine" and self._is_new(spec.id)
-        }
-        successors = {}
-        for unit, good in removed.items():
-            alike = [new for new, services in new_services.items() if not services.isdisjoint(good.services)]
-            if alike:
-                successors[unit] = alike[0]
-                del new_services[alike[0]]
-        return successors
+        """Returns the successor of each removed engine that can run on beside the rest of the plan."""
+        node = self._node
+        # The successors could not join the pool before all old units have left it.
+        if node.incompatible_members(plan) or self._does_memory_shrink(plan):
+            return {}
+        new_specs = [spec for spec in plan.units if spec.kind == "engine" and self._is_new(spec.id)]
+        return pair_renamed(removed, [planned_revision(spec, plan, node.settings) for spec in new_specs])
+
+    def _does_memory_shrink(self, plan: NodePlan) -> bool:
+        """Whether engines provide the pool's memory, and one that runs has more of it than any will get."""
+        providers = [spec.id for spec in plan.units if spec.kind == "engine" and plan.pool.is_provider(spec)]
+        planned_bytes = max(map(plan.pool.rank_bytes, providers), default=None)
+        members = self._node.pool_members().items()
+        return planned_bytes is not None and any(
+            pool.rank_bytes(unit) > planned_bytes for (unit, _), pool in members
+        )
 
     def _predecessor(self, spec: UnitSpec) -> str | None:
         good = self._history.find(spec.id).good

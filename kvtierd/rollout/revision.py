@@ -19,6 +19,7 @@ POOL_KINDS: Final = frozenset({"pool", "meta"})
 KINDS_WITH_REVISIONS: Final = POOL_KINDS | {"engine"}
 # These differ between the engines of a model, and would keep two equal changes from being recognised.
 _OWN_KEYS: Final = frozenset({".engine.name", ".engine.port", ".engine.devices"})
+OPTION_COPY_STEM: Final = "old-config"
 OPTION_FILE_KEY: Final = ".engine.args.config"
 _OPTIONS: Final = ".config"
 _HASH_CHARS: Final = 10
@@ -192,7 +193,7 @@ def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revi
     option_file = path_on_host(config, engine.mounts) if isinstance(config, str) else ""
     # vLLM and SGLang go by the file's suffix.
     option_copy = PurePosixPath(
-        settings.paths.state, "engines", spec.name, f"old-{PurePosixPath(option_file).name}"
+        settings.paths.state, "engines", spec.name, OPTION_COPY_STEM + PurePosixPath(option_file).suffix
     )
     return Revision(
         spec=spec,

@@ -8,6 +8,7 @@ import pytest
 from tests.cluster.careless_plugin import CARELESS, install_careless_plugin, log_failed_load
 from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.demo_node import kvtierctl
+from tests.support.nodes import RealNode
 from tests.support.releases import CHECKOUT, install, unpack
 from tests.support.waiting import wait_until
 
@@ -55,6 +56,10 @@ def assert_keeps_running(lab, node, pid, unit=ENGINE):
     assert (node.pid(unit), node.unit(unit).state) == (pid, "ready"), lab.told()
 
 
+def has_healed(node):
+    return any(event.kind == "tier.healed" for event in node.client.events())
+
+
 def planned_stops(lab):
     """Returns, in order, when each engine was last stopped and when it was ready again."""
     spans = []
@@ -79,11 +84,7 @@ def test_healing_takes_turns_and_leaves_a_reloaded_change_out(tmp_path, monkeypa
         for node in lab.nodes.values():
             kvtierctl(node, "reload")
         log_failed_load(lab["b"])
-
-        def is_healed(node):
-            return any(event.kind == "tier.healed" for event in node.client.events())
-
-        wait_until(lambda: all(map(is_healed, lab.nodes.values())), 60, lab.told, 0.3)
+        wait_until(lambda: all(map(has_healed, lab.nodes.values())), 60, lab.told, 0.3)
         lab.wait_well()
         assert_stopped_in_turn(lab)
         assert all(node.ask("after the healing").text for node in lab.nodes.values())
@@ -134,6 +135,35 @@ def test_a_bad_interpreter_costs_the_pool_one_unit(tmp_path):
         assert_keeps_running(lab, lab["c"], holder_pid, "pool-0")
         assert {unit: lab["a"].pid(unit) for unit in pids} == pids
         assert "pool-0 on b did not come back" in " ".join(lab["c"].status().problems)
+
+
+def test_a_failed_apply_takes_back_only_its_own_change():
+    """The earlier change has not proved good, since an engine was down for a reason of its own."""
+    engine = {"plugin": "refengine", "model": "refengine", "args": {"preset": "tiny"}}
+    with RealNode() as node:
+        node.configure({"engine": {"down": engine | {"env": {"PYTHONMALLOC": "tcmalloc"}}}})
+        kvtierctl(node, "apply")
+        wait_until(lambda: node.unit("engine-down").state == "failed", 60, node.describe, 0.3)
+        node.configure({"engine": {"added": engine}})
+        kvtierctl(node, "apply", "--wait", "--window", "0")
+        pid = node.pid("engine-added")
+        accepted = node.read_settings()
+
+        node.configure(BAD_CHANGE)
+        result = node.kvtierctl("apply", "--wait", "--rollback", "--window", "0")
+        assert "verdict: bad" in result.stdout, result
+        assert node.read_settings() == accepted, result
+        assert (node.unit(ENGINE).state, node.pid("engine-added")) == ("ready", pid)
+
+
+def test_four_engines_heal_within_the_default_budgets(tmp_path, monkeypatch):
+    install_careless_plugin(tmp_path, monkeypatch)
+    engines = dict.fromkeys(("ref", "second", "third", "fourth"), CARELESS["engine"]["ref"])
+    with RealNode({"engine": engines}) as node:
+        wait_until(lambda: all(unit.state == "ready" for unit in node.status().units), 60, node.describe, 0.3)
+        log_failed_load(node)
+        wait_until(lambda: has_healed(node), 60, node.describe, 0.3)
+        wait_until(lambda: not node.status().problems, 30, node.describe, 0.3)
 
 
 class MixedCluster(Cluster):

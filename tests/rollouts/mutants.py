@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from kvtierd.policy import limits
-from kvtierd.rollout import decision, halts, outcomes, reader, revision, turn
+from kvtierd.rollout import decision, halts, outcomes, reader, revision, successors, turn
 from kvtierd.rollout.attempts import Attempts
 from kvtierd.rollout.history import UnitHistory
 from kvtierd.rollout.pending_changes import PendingChanges
@@ -65,7 +65,7 @@ MUTANTS = (
            decision._why_not_allowed, "node.paused and", "False and"),
     # -- renames
     Mutant("a rename takes the turn", "renames_take_turns",
-           Renames._pair, "if alike:", "if False:"),
+           successors._can_succeed, "if new.services.isdisjoint(old.services):", "if True:"),
     Mutant("a renamed engine stays in the plan", "rename_is_halted_for_every_request",
            Renames._removed_engines, "if is_running or is_restarting:", "if is_running:"),
     Mutant("a follower is renamed after its head", "follower_is_renamed_after_its_head",

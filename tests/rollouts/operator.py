@@ -90,10 +90,17 @@ class Operator:
             return True
         return self._judge.edited_seconds[host.name] >= run.started_seconds - NOTICE_SECONDS
 
+    async def _shown_name(self, host, slot):
+        """Returns the name that ``status`` has for the unit. A renamed engine keeps its old one until its turn."""
+        shown = [unit.id.removeprefix("kvtier-engine-") for unit in (await self.status(host)).units]
+        return max((each for each in shown if each.replace("-new", "") == slot), default=slot)
+
     async def control(self, host, action, slot, flags=(), *, is_advised=False):
         """Runs ``kvtierctl ACTION UNIT FLAGS`` without waiting for the unit."""
         wish = self._judge.wish(host, slot)
         unit = host.settings.names.get(slot) or {"pool": "pool-0", "meta": "meta-main"}[slot]
+        if action == "restart" and unit.endswith("-new"):
+            unit = await self._shown_name(host, slot)
         options = {flag.removeprefix("--").replace("-", "_"): True for flag in flags}
         if not all(name in pb.ControlUnitRequest.DESCRIPTOR.fields_by_name for name in options):
             options = {"force": True}  # the only flag of an older daemon
@@ -122,11 +129,10 @@ class Operator:
 
     async def follow_advice(self, host):
         """Types the commands for this host's engines that ``status`` gives for healing by hand."""
-        slots = {name: slot for slot, name in host.settings.names.items()}
         for problem in (await self.status(host)).problems:
             commands = problem.partition("by hand:")[2]
             for flags, name in re.findall(
                 r"kvtierctl restart((?: --[\w-]+)*) (?:engine-)?([\w-]+)", commands
             ):
                 self._world.trace(f"  status advises: restart{flags} {name}")
-                await self.control(host, "restart", slots[name], flags.split(), is_advised=True)
+                await self.control(host, "restart", name.replace("-new", ""), flags.split(), is_advised=True)

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 
 from kvtierd import __version__
 from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.tasks import wait_until
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.operations import UnitOperations
@@ -182,6 +183,11 @@ class NodeVerbs:
         else:
             restart = self._operations.restart(unit_id, now=now, ignore_halt=ignore_halt)
         deadline = monotonic_seconds() + wait_seconds
+        if restart is not None and restart.successor:
+            successor = restart.successor
+            await wait_until(lambda: node.view(successor) is not None, wait_seconds, POLL_SECONDS)
+            if node.view(successor) is not None:
+                return await self._control(successor, _Action.START, deadline - monotonic_seconds())
         while True:
             view = node.view(unit_id)
             if view is None:

@@ -150,7 +150,7 @@ class _InstanceWatch:
         limits = HangLimits(
             node.settings.policy.engine_hung,
             node.settings.policy.engine_hung_busy,
-            next((e.idle_probe for e in node.settings.engine if e.name == spec.name), 0.0),
+            next((e.idle_probe for e in node.engine_settings() if e.name == spec.name), 0.0),
         )
         activity = Activity()
         if detector.stalled:

@@ -135,7 +135,7 @@ class Healer:
 
     def _read_runs(self) -> list[EngineRun]:
         node = self._node
-        roles = {engine_id(engine.name): engine.role for engine in node.settings.engine}
+        roles = {engine_id(engine.name): engine.role for engine in node.engine_settings()}
         weights_by_unit = {keys.unit: keys.in_use for keys in self._keys.own}
         runs = []
         for planned in self._planned_engines():

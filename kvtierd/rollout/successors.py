@@ -1,0 +1,46 @@
+"""Decides which new engine is a removed one under another name. Pure."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping, Sequence
+
+from kvtierd.plan.model import UnitSpec
+from kvtierd.rollout.revision import Revision
+
+_WEIGHTS_KEYS = (".engine.model", ".engine.weights_id", ".engine.image")
+
+
+def pair_renamed(removed: Mapping[str, Revision], new: Sequence[Revision]) -> dict[str, str]:
+    """Returns the successor of each removed engine that may wait for its turn. The others stop at once."""
+    candidates = [
+        (old, other) for old, other in itertools.product(removed.values(), new) if _can_succeed(other, old)
+    ]
+    candidates.sort(key=lambda pair: -len(_resources(pair[0].spec) & _resources(pair[1].spec)))
+    successors: dict[str, Revision] = {}
+    for old, successor in candidates:
+        if old.spec.id not in successors and successor not in successors.values():
+            successors[old.spec.id] = successor
+
+    # What each new engine needs beyond what its predecessor frees. It would wait for the holder, and that for it.
+    needed = {revision.spec.id: _resources(revision.spec) for revision in new}
+    for unit, successor in successors.items():
+        needed[successor.spec.id] -= _resources(removed[unit].spec)
+    needed_by_any = set().union(*needed.values())
+    return {
+        unit: successor.spec.id
+        for unit, successor in successors.items()
+        if needed_by_any.isdisjoint(_resources(removed[unit].spec))
+    }
+
+
+def _can_succeed(new: Revision, old: Revision) -> bool:
+    if new.services.isdisjoint(old.services):
+        return False
+    # Prefill and decode engines hand each other KV, so they must get other weights together.
+    has_same_weights = all(old.values.get(key) == new.values.get(key) for key in _WEIGHTS_KEYS)
+    return old.role == "both" or has_same_weights
+
+
+def _resources(spec: UnitSpec) -> set[tuple[str, int]]:
+    return {("port", port) for port in spec.ports} | {("device", device) for device in spec.devices}
