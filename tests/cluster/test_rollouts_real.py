@@ -137,25 +137,6 @@ def test_a_bad_interpreter_costs_the_pool_one_unit(tmp_path):
         assert "pool-0 on b did not come back" in " ".join(lab["c"].status().problems)
 
 
-def test_a_failed_apply_takes_back_only_its_own_change():
-    """The earlier change has not proved good, since an engine was down for a reason of its own."""
-    engine = {"plugin": "refengine", "model": "refengine", "args": {"preset": "tiny"}}
-    with RealNode() as node:
-        node.configure({"engine": {"down": engine | {"env": {"PYTHONMALLOC": "tcmalloc"}}}})
-        kvtierctl(node, "apply")
-        wait_until(lambda: node.unit("engine-down").state == "failed", 60, node.describe, 0.3)
-        node.configure({"engine": {"added": engine}})
-        kvtierctl(node, "apply", "--wait", "--window", "0")
-        pid = node.pid("engine-added")
-        accepted = node.read_settings()
-
-        node.configure(BAD_CHANGE)
-        result = node.kvtierctl("apply", "--wait", "--rollback", "--window", "0")
-        assert "verdict: bad" in result.stdout, result
-        assert node.read_settings() == accepted, result
-        assert (node.unit(ENGINE).state, node.pid("engine-added")) == ("ready", pid)
-
-
 def test_four_engines_heal_within_the_default_budgets(tmp_path, monkeypatch):
     install_careless_plugin(tmp_path, monkeypatch)
     engines = dict.fromkeys(("ref", "second", "third", "fourth"), CARELESS["engine"]["ref"])

@@ -25,17 +25,17 @@ def until(node, condition):
     wait_until(condition, 90, node.status, 0.2)
 
 
-def test_an_operator_s_restart_of_the_last_ready_engine_waits_unless_it_is_forced(node):
+def test_an_operator_s_restart_of_the_last_ready_engine_waits_unless_it_is_urgent(node):
     ref, two = node.unit("engine-ref").pid, node.unit("engine-two").pid
     os.kill(two, signal.SIGSTOP)
     until(node, lambda: node.unit("engine-two").state != "ready")
     waited = node.kvtierctl("restart", "ref", "--wait", "2")
-    assert (waited.returncode, "--force" in waited.stderr) == (1, True), waited
+    assert (waited.returncode, "--now" in waited.stderr) == (1, True), waited
     (line,) = node.client.why("ref").restarts
     assert "operator" in line
     assert "kvtier-engine-two" in line
     assert node.unit("engine-ref").pid == ref
-    assert node.kvtierctl("restart", "ref", "--force").returncode == 0
+    assert node.kvtierctl("restart", "ref", "--now").returncode == 0
     assert node.unit("engine-ref").pid != ref
 
 

@@ -8,7 +8,7 @@ from tests.support.node_lab import unit_spec
 
 
 def engine(name, port, devices=(), role="both", model="m", path="/m"):
-    spec = unit_spec(name).model_copy(update={"ports": (port,), "devices": devices})
+    spec = unit_spec(f"engine-{name}").model_copy(update={"id": name, "ports": (port,), "devices": devices})
     return Revision(spec=spec, model=model, role=role, values={".engine.model": path})
 
 
