@@ -112,7 +112,8 @@ class PendingChanges:
 
     def _is_current(self, restart: Restart, reading: _Reading) -> bool:
         good = self._attempts.history.find(restart.unit).good
-        return reading.planned is self._revision_to_read(restart) and reading.good is good
+        # Not by identity: an apply that changes nothing must not make a drained engine wait again.
+        return reading.planned == self._revision_to_read(restart) and reading.good is good
 
     async def _read(self, restart: Restart, reading: _Reading, planned: Revision, plan: NodePlan) -> None:
         revision = await with_contents(planned, self._identities)
