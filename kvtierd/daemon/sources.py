@@ -125,6 +125,7 @@ class NodeSources:
                 group=unit.group or "",
                 uses_pool=unit.uses_pool,
                 registered=self._link.recovery.connected(unit.id, view.instance) if unit.uses_pool else None,
+                has_stopped_dialling=self._link.has_stopped_dialling(unit.id),
                 can_switch_l3=unit.talk is not None and bool(unit.talk.l3_detach),
                 l3_detached=node.detached.is_off(view.id, view.instance),
                 hash_seed=unit.env.get(HASH_SEED),

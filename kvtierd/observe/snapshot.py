@@ -185,6 +185,7 @@ class EngineSnapshot:
         problem: Why the scrape fails, or "".
         uses_pool: It is configured to use L3.
         registered: It is connected to the MetaService, according to the endpoint.
+        has_stopped_dialling: It reaches the endpoint and could reconnect, but has not tried for a while.
         can_switch_l3: L3 can be attached and detached at run time.
         l3_detached: An operator or the policy detached L3.
         hash_seed: Its PYTHONHASHSEED, where relevant; "" if known to be unset.
@@ -215,6 +216,7 @@ class EngineSnapshot:
     problem: str = ""
     uses_pool: bool = True
     registered: bool | None = None
+    has_stopped_dialling: bool = dataclasses.field(default=False, kw_only=True)
     can_switch_l3: bool = False
     l3_detached: bool = False
     hash_seed: str | None = None

@@ -251,6 +251,13 @@ class PoolLink:
         exists = self.keeper is not None or (membership.clustered and not membership.is_master)
         return exists and self.tier.state != "joinable"
 
+    def has_stopped_dialling(self, unit: str) -> bool:
+        """Whether a process of the unit could reconnect to the MetaService, and has not done so for a while."""
+        client = self.recovery.clients.get(unit)
+        if client is None or self.status is None:
+            return False
+        return not client.pids.isdisjoint(self._endpoint_events.unlinked_pids)
+
     def problems(self, views: Sequence[UnitView]) -> list[str]:
         """Says why the pool does not work in full, and what only an operator can do about it."""
         problems = self._readiness_problems(views) + self.endpoint_problems()

@@ -61,7 +61,8 @@ def engine_unregistered(
         else:
             text = f"{engine.unit} is ready and has no registration with the MetaService"
             action: Action
-            if len(lost) == len(using) > 1:
+            # One crash can make all clients give up dialling, and then only their restarts help.
+            if len(lost) == len(using) > 1 and not engine.has_stopped_dialling:
                 action = Advise(
                     f"all {len(using)} engines of {snapshot.node} lost their registration: see its endpoint and the"
                     " MetaService, not the engines"

@@ -208,6 +208,15 @@ def test_the_pool_and_an_engine_are_not_disturbed_at_once():
     assert actions(play(decider, at(NOW + 10, lost), 300, succeed=None)) == []
 
 
+@pytest.mark.parametrize("has_stopped_dialling", [True, False])
+def test_when_all_engines_are_unregistered_only_those_that_have_given_up_are_restarted(has_stopped_dialling):
+    lost = [
+        engine(name, registered=False, has_stopped_dialling=has_stopped_dialling) for name in ("one", "two")
+    ]
+    taken = actions(play(Decider(policy()), snapshot(engines=tuple(lost)), 100))
+    assert bool(taken) == has_stopped_dialling
+
+
 def test_another_nodes_disturbance_of_the_group_is_waited_for():
     decider = Decider(policy())
     scene = snapshot(engines=(engine("one", registered=False), engine("two")))
