@@ -36,11 +36,12 @@ RESTART_SECONDS = 1.0
 STARTING = threading.Lock()  # two clients that started at once would get the same names for their files
 ENGINES = ("ref", "second")
 ENGINE = {"plugin": "refengine", "args": {"preset": "tiny", "l1": "640KiB"}}
-# A run has more faults than the default budgets allow restarts for. A pool that grew would have no known capacity.
+# A run has more faults than the default limits allow restarts for. A pool that grew would have no known capacity.
 POLICY = {
     "actions_per_hour": 1000,
     "disruptive_per_hour": 1000,
     "engine_actions_per_hour": 1000,
+    "cooldown": "5s",
     "grow_holders": 0,
 }
 
