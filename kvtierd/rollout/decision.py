@@ -361,6 +361,9 @@ def _needs_turn(unit: UnitView, rollout: Rollout, stage: Stage) -> bool:
     held = history.attempt.stage if history.attempt is not None else None
     # A shared turn does not allow a restart that must be the only one.
     has_turn = held in {Stage.RESTARTING, Stage.TRYING} or held == stage
+    # A hung engine, or one restarted with --now, has not asked for the turn that it holds.
+    if held == Stage.RESTARTING and stage is Stage.TRYING:
+        has_turn = not any(rival.stage == Stage.TRYING for rival in rollout.rivals)
     if has_turn or history.has_never_served or history.tried_change is not None:
         return False
     # A hung engine is down already, but must not get an untried change beside another.

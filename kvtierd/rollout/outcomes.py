@@ -41,6 +41,7 @@ def follow(restart: Restart, progress: UnitProgress | None, now_seconds: float) 
         restart.end("dropped", "it is stopped")
     elif is_new_run and _lacks_change(restart, progress):
         restart.before = unit
+        restart.urgent &= restart.ignores_halt  # the unit has been restarted at once; its change must wait
         restart.wait(Wait.TURN, "it was started without its change")
     elif restart.state == "waiting":
         if is_new_run:

@@ -16,16 +16,18 @@ from kvtierd.rollout.decision import Rollout, why_halted
 from kvtierd.rollout.reader import can_start_again, read_options, with_contents
 from kvtierd.rollout.revision import POOL_KINDS, Change, Revision, planned_revision
 from kvtierd.settings import Settings
+from kvtierd.units.views import UnitView
 
 READ_AGAIN_SECONDS = 5.0  # while a restart waits
 
 
 @dataclasses.dataclass(slots=True)
 class _Reading:
-    """What was last read for a request: ``change`` leads from ``good`` to ``planned``."""
+    """What was last read for a request: ``change`` leads from ``good`` to ``planned``. ``run`` is the request's ``before``."""
 
     planned: Revision | None = None
     good: Revision | None = None
+    run: UnitView | None = None
     change: Change | None = None
     can_keep_revision: bool = False
     due_seconds: float = 0.0
@@ -111,11 +113,15 @@ class PendingChanges:
         return None if is_alone(self._node) else planned
 
     def _is_current(self, restart: Restart, reading: _Reading) -> bool:
+        # A start has left out a change that this reading lacked. Deciding by it again would restart without end.
+        if reading.run is not restart.before:
+            return False
         good = self._attempts.history.find(restart.unit).good
         # Not by identity: an apply that changes nothing must not make a drained engine wait again.
         return reading.planned == self._revision_to_read(restart) and reading.good is good
 
     async def _read(self, restart: Restart, reading: _Reading, planned: Revision, plan: NodePlan) -> None:
+        run = restart.before
         revision = await with_contents(planned, self._identities)
         history = self._attempts.history.find(restart.unit)
         good = history.good
@@ -129,6 +135,7 @@ class PendingChanges:
         if restart.waits_for is Wait.HALT and change != reading.change:
             self._drop_if_released(restart, change)
         reading.planned = planned
+        reading.run = run
         reading.good = good
         reading.change = change
         reading.can_keep_revision = can_keep_revision

@@ -115,6 +115,12 @@ MUTANTS = (
            outcomes._lacks_change, "progress.runs_old_revision or started_too_early", "False"),
     Mutant("a restart beside a rival's try is only put off", "restart_of_a_hung_engine_still_brings_its_change",
            RestartScheduler._begin, "and why_halted(rollout)", ""),
+    Mutant("a request that waits again is read again", "edit_during_a_restart_makes_no_loop",
+           PendingChanges._is_current, "if reading.run is not restart.before:", "if False:"),
+    Mutant("--now does not hurry the change", "restart_now_beside_a_try_waits_with_its_change",
+           outcomes.follow, "restart.urgent &= restart.ignores_halt", "pass"),
+    Mutant("a turn that was not asked for brings no change", "restart_now_beside_a_try_waits_with_its_change",
+           decision._needs_turn, "if held == Stage.RESTARTING and", "if False and"),
     Mutant("a record of 0.4.0 gains the config file", "config_file_is_followed_after_an_upgrade",
            Attempts._complete_old_record, "if good is None or", "if True or"),
 )  # fmt: skip

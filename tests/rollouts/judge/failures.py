@@ -134,13 +134,16 @@ class Failures:
         )
 
     def may_resemble(self, service, host):
-        """Whether the host has a value of its own for a key that has failed elsewhere. That is halted too."""
-        return any(
-            host.settings.values[key] not in {"0", failure.run.host.settings.values[key]}
-            for failure in self._failures
-            if failure.run.service == service
-            for key in failure.values
-        )
+        """Whether the host changes a key that has failed elsewhere, and has not been corrected there in the same way."""
+        for failure in self._failures:
+            earlier_runs = self._last_good_runs(failure.run)
+            for key in failure.values if failure.run.service == service else ():
+                corrections = {failure.run.host.settings.values[key]} - {
+                    run.values[key] for run in earlier_runs
+                }
+                if host.settings.values[key] not in {"0", *corrections}:
+                    return True
+        return False
 
     def has_served(self, service, values, since_seconds=0.0):
         return any(

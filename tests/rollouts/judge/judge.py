@@ -161,7 +161,7 @@ class Judge:
             return  # it is down by a change, so it has nothing to lose
         name = "6" if wish.is_advised else "3"
         decided_seconds = max(
-            run.previous.ended_seconds, run.started_seconds - run.host.weights_read_seconds * 4 - 1
+            run.previous.ended_seconds or 0.0, run.started_seconds - run.host.weights_read_seconds * 4 - 1
         )
         if failure := self.failures.known_halt(run, decided_seconds):
             self._world.violate(name, f"{run} was down, and has got {failure}")
