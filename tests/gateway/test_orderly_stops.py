@@ -54,9 +54,10 @@ def test_an_aborted_drain_goes_back_in_and_a_frozen_gateway_blocks_no_stop() -> 
             node.stop_daemon()
         prompt = next(iter(texts))
         wait_until(lambda: not ask(node.url, prompt).error, 30, "ref is back in, without a daemon")
+        assert psutil.pid_exists(pid)
         node.start_daemon()
-        node.wait_ready()
-        assert node.pid("kvtier-engine-ref") == pid
+        wait_until(lambda: node.pid("kvtier-engine-ref") not in {0, pid}, 30, "the next daemon restarts ref")
+        wait_until(lambda: states(node) == {"ref": "in"}, 30, "ref is in")
         for smg in psutil.Process(node.pid(GATEWAY)).children():
             smg.suspend()  # the supervisor kills it later
         kvtierctl(node, "stop", "ref")
