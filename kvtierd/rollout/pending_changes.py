@@ -23,7 +23,7 @@ READ_AGAIN_SECONDS = 5.0  # while a restart waits
 
 @dataclasses.dataclass(slots=True)
 class _Reading:
-    """What was last read for a request: ``change`` leads from ``good`` to ``planned``. ``run`` is the request's ``before``."""
+    """What was last read for a request: ``change`` leads from ``good`` to ``planned``, as seen during ``run``."""
 
     planned: Revision | None = None
     good: Revision | None = None
