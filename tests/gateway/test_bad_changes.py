@@ -16,7 +16,7 @@ from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import Load, errors, reference_texts
 from tests.support.gateway_lab import wait_for_workers
-from tests.support.nodes import gateway_ports
+from tests.support.nodes import gateway_ports, merge
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
@@ -60,8 +60,6 @@ class Lab(Cluster):
         }
         (self.memory / "sitecustomize.py").write_text(BAD_LIBRARY)
         write_model(self.memory / "good")
-        write_model(self.memory / "truncated", tuned=True)
-        os.truncate(self.memory / "truncated/model.safetensors", 5000)
         self.link_to("good")
         ports = gateway_ports()
         self.url = f"http://127.0.0.1:{ports['port']}"
@@ -70,6 +68,14 @@ class Lab(Cluster):
             if gateway:
                 settings["gateway"] = {"nodes": ["a"], **ports}
             node.write_drop_in("00-lab", settings)
+
+    def write_truncated_weights(self):
+        """Returns a directory with damaged weights. They are new ones, since an earlier test's are still halted."""
+        number = next(self.numbers)
+        directory = self.memory / f"truncated-{number}"
+        write_model(directory, tuned=True)
+        os.truncate(directory / "model.safetensors", 5000 + number)
+        return directory
 
     def link_to(self, directory):
         self.link.with_name("next").symlink_to(directory)
@@ -91,7 +97,9 @@ class Lab(Cluster):
     def change_all(self, settings, *, together):
         """Returns the node whose engine is lost, and the two that are halted."""
         if settings is None:
-            self.link_to("truncated")
+            self.link_to(self.write_truncated_weights())
+        else:  # an earlier test's failure would halt the same values on all three nodes
+            settings = merge(settings, {"env": {"CHANGE": str(next(self.numbers))}})
         with ThreadPoolExecutor(3 if together else 1) as threads:
             list(threads.map(lambda node: self.change(node, settings), self.nodes.values()))
         wait_until(lambda: len(self.halted()) == 2, 90, self.told, 0.3)
@@ -226,8 +234,9 @@ class TestBehindAGateway:
     def test_a_crash_brings_the_old_engine_back_and_force_shows_the_harm(self, lab):
         """The model's name and the weights behind the old name both change."""
         expected = lab.texts(lab["a"])
-        first, (second, third) = lab.change_all({"model": lab.memory / "truncated"}, together=True)
-        lab.link_to("truncated")
+        truncated = lab.write_truncated_weights()
+        first, (second, third) = lab.change_all({"model": truncated}, together=True)
+        lab.link_to(truncated)
         assert f"{ENGINE} on {first.name}" in " ".join(kvtierctl(second, "apply", "--dry-run").split())
         pid = second.pid(ENGINE)
         os.kill(pid, signal.SIGKILL)
@@ -247,7 +256,7 @@ class TestBehindAGateway:
 def test_without_a_gateway_the_hold_outlasts_the_daemons_and_ends_when_the_change_works():
     with running_lab(gateway=False) as lab:
         before = lab.pids()
-        first, halted = lab.change_all({"model": lab.memory / "truncated"}, together=True)
+        first, halted = lab.change_all({"model": lab.write_truncated_weights()}, together=True)
         wait_until(lambda: first.unit(ENGINE).state == "failed", 60, lab.told)
         for node in lab.nodes.values():
             node.stop_daemon(signal.SIGKILL)
