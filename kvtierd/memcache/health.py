@@ -169,6 +169,14 @@ def orphaned_segments(state: PoolState) -> list[int]:
     return [rank for rank in empty if rank is not None and roles.get(rank) not in (PROVIDER, UNKNOWN_ROLE)]
 
 
+def segments_without_provider(state: PoolState, linked_ranks: Collection[int]) -> list[int]:
+    """The ranks that provide nothing and have no provider's link, but whose DRAM the MetaService still counts."""
+    roles = state.cluster.roles()
+    counted = {s.rank for s in state.segments if s.medium == "DRAM" and s.total_bytes and s.rank is not None}
+    unlinked = sorted(counted.difference(linked_ranks))
+    return [rank for rank in unlinked if roles.get(rank) not in (PROVIDER, UNKNOWN_ROLE)]
+
+
 def ranks_with_orphaned_keys(
     state: PoolState, linked_ranks: Collection[int], *, sees_all_links: bool
 ) -> list[int]:

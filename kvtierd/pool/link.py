@@ -25,6 +25,7 @@ from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.endpoint_upgrade import describe_outdated_endpoint
 from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import NO_POOL, TierMachine, TierView
+from kvtierd.pool.stuck_segments import StuckSegments
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import PeerSettings
 from kvtierd.units.unit_state import UnitState
@@ -59,6 +60,7 @@ class PoolLink:
         self.recovery = ClientRecovery()
         self.drains = PoolDrains(node, lambda: self.endpoint, lambda: self.keeper, self.refresh)
         self._endpoint_events = EndpointEvents(node.events)
+        self.stuck_segments = StuckSegments(node)
         self.clean_stop_instance: str | None = None
 
     async def follow_plan(self) -> None:
@@ -261,6 +263,8 @@ class PoolLink:
     def problems(self, views: Sequence[UnitView]) -> list[str]:
         """Says why the pool does not work in full, and what only an operator can do about it."""
         problems = self._readiness_problems(views) + self.endpoint_problems()
+        if self.keeper is not None:
+            problems += self.stuck_segments.problems()
         units = {pid: client.unit for client in self.recovery.clients.values() for pid in client.pids}
         for pid in self._endpoint_events.unlinked_pids if self.status is not None else ():
             remedy = f"kvtierctl restart {units[pid]}" if pid in units else "restart that process"

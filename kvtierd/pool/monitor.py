@@ -7,7 +7,7 @@ import asyncio
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import next_tick
 from kvtierd.base.wording import state_sentence
-from kvtierd.memcache.health import PoolState, ranks_with_orphaned_keys
+from kvtierd.memcache.health import PoolState, ranks_with_orphaned_keys, segments_without_provider
 from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.client_recovery import DEADLINE_SECONDS
@@ -71,6 +71,15 @@ class TierMonitor:
         if status is None or status.gate is None:
             return "the endpoint does not answer"
         return None if status.gate.on else "the endpoint's reuse gate is off"
+
+    def _follow_lost_segments(
+        self, pool: PoolState | None, gate: GateStatus | None, *, is_serving: bool
+    ) -> None:
+        # Only a gate that is on sees every provider's link.
+        if not is_serving or gate is None or not gate.on or gate.ranks is None:
+            self._pool.stuck_segments.update((), monotonic_seconds())
+        elif pool is not None:
+            self._pool.stuck_segments.update(segments_without_provider(pool, gate.ranks), monotonic_seconds())
 
     async def _sample(self) -> None:
         node = self._node
@@ -136,6 +145,7 @@ class TierMonitor:
         )
         if pool is not None and gate is not None and gate.on:
             keeper.drop_orphaned_segments(pool)
+        self._follow_lost_segments(pool, gate, is_serving=keeper.view.phase == "serving")
         if keeper.is_busy:
             node.supervisor.excuse_probes(META_ID, BUSY_SECONDS)
         if direct or not self.endpoint_is_open:

@@ -1,0 +1,48 @@
+"""Restarts a MetaService that cannot drop the memory of a lost provider.
+
+MemCache 1.3.0 refuses to unmount a segment that is in use, and after some crashes a part of it stays in use for good.
+The rest then counts as free, so the pool may stop evicting and refuse all saves. A planned restart keeps the blocks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kvtierd.base.wording import listed
+from kvtierd.node.restart_queue import Restart, RestartTarget
+from kvtierd.node.state import Node
+from kvtierd.plan.units import META_ID
+
+STUCK_SECONDS = 25.0  # a segment that is only waiting for leases of 10 s to end has been dropped by then
+
+
+class StuckSegments:
+    """Call ``update`` with each sample of the MetaService."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._since_seconds: dict[int, float] = {}  # by rank
+        self._request: Restart | None = None
+        self._reason = ""
+
+    def update(self, ranks: Iterable[int], now_seconds: float) -> None:
+        """Takes the ranks whose segments have no provider, and queues or withdraws the restart."""
+        self._since_seconds = {rank: self._since_seconds.get(rank, now_seconds) for rank in ranks}
+        stuck = [
+            str(rank) for rank, since in self._since_seconds.items() if now_seconds - since >= STUCK_SECONDS
+        ]
+        request = self._request
+        if not stuck:
+            self._reason = ""
+            if request is not None and request.state == "waiting":
+                request.end("dropped", "the memory has been dropped")
+            return
+        self._reason = f"the MetaService still counts the memory of the lost rank {listed(stuck)}"
+        if request is None or not request.pending:
+            restart = Restart(META_ID, "recovery", self._reason, target=RestartTarget.RUNNING, budgeted=True)
+            self._request = self._node.queue_restart(restart)
+
+    def problems(self) -> list[str]:
+        if not self._reason:
+            return []
+        return [f"{self._reason}, so the pool may stop evicting and saves may fail; kvtierctl restart meta"]
