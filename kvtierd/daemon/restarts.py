@@ -15,6 +15,7 @@ from kvtierd.errors import KvtierError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
+from kvtierd.plan.units import META_ID
 from kvtierd.policy.controller import PolicyController
 from kvtierd.pool.link import PoolLink
 from kvtierd.rollout.decision import others_in_group
@@ -142,6 +143,8 @@ class Restarter:
                 # So no await may come between this check and ``request_restart``.
                 if restart.state == "running":
                     reason = STOP_REASONS.get(restart.requester, restart.reason)
+                    if restart.requester == "recovery" and unit == META_ID:
+                        reason = restart.reason  # it is no client that joins the pool
                     log.debug("restart.stopping", unit=unit, reason=reason)
                     node.supervisor.request_restart(unit, reason, automatic=restart.automatic)
         except KvtierError as error:

@@ -90,6 +90,7 @@ class TierMonitor:
         membership = node.membership
         mastership = self._mastership
         if membership.clustered and not membership.is_master:
+            link.stuck_segments.update((), monotonic_seconds())
             await link.refresh()
             view = membership.view
             if view is not None and view.master != membership.name and view.served_life:
