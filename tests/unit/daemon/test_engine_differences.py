@@ -7,7 +7,7 @@ from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, checked_summary
 from kvtierd.daemon.engine_differences import engine_differences
 from kvtierd.plan.engine_setup import engine_setup
 from kvtierd.rollout.history import ChangeHistory
-from kvtierd.rollout.revision import Contents, SettingsSnapshot
+from kvtierd.rollout.revision import Contents, Revision
 from kvtierd.settings import EngineSettings
 from tests.support.node_lab import change_plan, make_node, unit_spec
 from tests.unit.daemon.summary_lab import verbs_of
@@ -27,7 +27,7 @@ def summary_of(tmp_path):
         node = make_node(tmp_path, spec.id)
         change_plan(node, units=(spec,))
         history = ChangeHistory()
-        history.of(spec.id).good = SettingsSnapshot.model_construct(contents=Contents(image=image_id))
+        history.of(spec.id).good = Revision.model_construct(contents=Contents(image=image_id))
         history.of(spec.id).good_instance = node.view(spec.id).instance
         return checked_summary(
             verbs_of(node, history=history, keys=[EngineKeys(spec.id, loaded_v2=loaded)]).summary()
