@@ -106,7 +106,7 @@ GATEWAY_WORKERS = StateFormat(
 )
 CHANGES = StateFormat(
     "changes.json",
-    holds="what each unit has last served with, its config file included, and the changes that have failed here and on peers",
+    holds="what each unit has last served with, config file included, and the changes that have failed here and on peers",
     when_lost="what runs counts as good, and this node's failed changes hold no other engine back",
 )
 IDENTITIES = StateFormat(
