@@ -203,6 +203,7 @@ tests:
     input_series:
       - { series: 'kvtierd_tier_refused_saves_total{instance="a:9476"}', values: '0x4 3x55 4+1x60' }
     alert_rule_test:
+      - { eval_time: 2m, alertname: KvtierdSavesRefused, exp_alerts: [] }
       - { eval_time: 7m, alertname: KvtierdSavesRefused, exp_alerts: [] }
       - eval_time: 22m
         alertname: KvtierdSavesRefused
