@@ -611,6 +611,10 @@ class SettingsApplier:
         cause = " ".join(u.digest for u in plan.units)
         together = node.incompatible_members(plan)  # one at a time, the first could not join again
         oversized = node.oversized_members(plan)
+        # A restart under way may just have brought the change. It fulfils a second request, which was not reverted.
+        restarting = {
+            r.unit for r in node.restarts.pending() if r.state == "running" and r.requester == "settings"
+        }
         # The MetaService is quiesced through the endpoint, so that goes last.
         for unit in sorted(plan.units, key=lambda u: STOP_ORDER.index(u.kind)):
             if unit.id in together:
@@ -622,7 +626,7 @@ class SettingsApplier:
                 node.queue_restart(
                     Restart(unit.id, "settings", reason, cause, urgent=must_go, ignores_halt=must_go)
                 )
-            else:
+            elif unit.id not in restarting:
                 node.restarts.withdraw(unit.id, "settings", "the change was reverted")
 
     def _group_waits_for(self, unit_id: str, plan: NodePlan) -> bool:
