@@ -76,9 +76,11 @@ class EndpointEvents:
         self._report_gate(before.gate or GateStatus(), status.gate or GateStatus())
 
     def _time_unlinked_clients(self, status: EndpointStatus) -> None:
-        """MemCache's client never dials again if its link breaks while it registers."""
+        """Records since when each member has had no link. MemCache never redials one that breaks while it registers."""
         clients = status.clients if status.reachable and status.is_open else ()
-        pids = [c.pid for c in clients if c.pid and c.joined and c.connected and not c.back and not c.fenced]
+        members = [client for client in clients if client.joined and client.connected]
+        unlinked = [client for client in members if not client.back and not client.fenced]
+        pids = [client.pid for client in unlinked if client.pid]
         now = monotonic_seconds()
         self._unlinked_since_seconds = {pid: self._unlinked_since_seconds.get(pid, now) for pid in pids}
 
