@@ -336,6 +336,15 @@ groups:
 
   - name: kvtierd-gateway
     rules:
+      - alert: KvtierdClientsNotServed
+        expr: kvtierd_model_outage == 1
+        labels: { severity: critical }
+        annotations:
+          summary: '{{ $labels.instance }} sees nearly all clients of {{ or $labels.model "the gateway" }} turned away'
+          description: >-
+            Requests keep coming, and for half a minute nearly none was served. `kvtierctl status` names the likely cause and
+            the command that ends it; after a change that is `kvtierctl rollback`.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdclientsnotserved'
       - alert: KvtierdGatewayDown
         expr: kvtierd_gateway_up == 0
         for: 1m

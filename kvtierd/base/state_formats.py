@@ -119,6 +119,11 @@ GOOD_SETTINGS = StateFormat(
     holds="the last settings that were applied or proved good, with their drop-ins",
     when_lost="a rollback can return only to settings that prove good from then on",
 )
+TRAFFIC = StateFormat(
+    "traffic.json",
+    holds="which models were in use, their outages, and the names that were retired",
+    when_lost="refusals count as an outage only after the next change",
+)
 
 # In [paths] runtime, gone after a reboot
 STOPPED = StateFormat(

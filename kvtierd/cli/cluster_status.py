@@ -44,6 +44,7 @@ def render(reply: pb.ClusterStatusReply) -> RenderableType:
     from rich.console import Group
 
     from kvtierd.cli.console import FittedTable, styled
+    from kvtierd.cli.model_table import model_table
 
     nodes = list(reply.nodes)
     if len(nodes) > MAX_ROWS:
@@ -54,7 +55,9 @@ def render(reply: pb.ClusterStatusReply) -> RenderableType:
         state = styled(shown_state.replace("-", " "), style=_STYLES.get(shown_state, "bold red"))
         table.add_row(node.name + (" *" if node.this_node else ""), role_text(node), state, *_figures(node))
     head = styled(_headline(reply), ("  EMULATED" if reply.emulated else "", "bold magenta"))
-    parts: list[RenderableType] = [head, "", table]
+    parts: list[RenderableType] = [head]
+    parts += ["", model_table(reply.models)] if reply.models else []
+    parts += ["", table]
     if hidden := nodes[MAX_ROWS:]:
         unwell = sum(bool(_faults(node)) for node in hidden)
         parts.append(f"and {len(hidden)} more, {unwell} of them with problems; --json lists all")

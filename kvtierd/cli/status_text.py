@@ -9,6 +9,7 @@ from rich.console import Group, RenderableType
 
 from kvtierd.base.wording import counted, listed
 from kvtierd.cli.console import Console, FittedTable, state_cell, styled
+from kvtierd.cli.model_table import model_table
 from kvtierd.cli.units import unit_reason
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.quantities import format_duration, format_size
@@ -47,6 +48,7 @@ def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) 
     parts: list[RenderableType] = [head]
     if reply.role:
         parts.append(styled(_role_line(reply), style="" if reply.master else "yellow"))
+    parts += ["", model_table(reply.models)] if reply.models else []
     parts += ["", _tiers(reply, in_full=in_full)]
     if any(tier.HasField("hit_rate") for tier in reply.tiers[1:]):
         parts.append(styled("each hit rate is a share of what the tiers above missed", style="dim"))

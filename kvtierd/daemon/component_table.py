@@ -22,6 +22,7 @@ class Topic(enum.IntEnum):
     PLAN = enum.auto()
     UNITS = enum.auto()
     RESTARTS = enum.auto()
+    CLIENTS = enum.auto()  # after what may be the cause of an outage
     HOST = enum.auto()
     CLUSTER = enum.auto()
     GATEWAY = enum.auto()

@@ -56,6 +56,17 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             is_safeguard=True,
             cancel=parts.attempts.cancel,
         ),
+        # Before the history: settings that turn clients away must not prove good.
+        Component(
+            name="traffic",
+            step=parts.traffic.round,
+            topic=Topic.CLIENTS,
+            problems=parts.traffic.problems,
+            close=parts.traffic.close,
+        ),
+        Component(
+            name="client-verdicts", step=lambda _: parts.verdicts.round(), needs=("attempts", "traffic")
+        ),
         Component(name="pool-fit", step=lambda _: parts.fit.round(), cancel=parts.fit.job.cancel),
         Component(
             name="cards",

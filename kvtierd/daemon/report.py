@@ -9,6 +9,7 @@ from kvtierd import __version__
 from kvtierd.base.wording import listed
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.cluster.peers.facts import PartRun
+from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.benefit.report import benefit_reports
 from kvtierd.node.carry_out import HugepageState
@@ -64,6 +65,8 @@ class NodeState:
     planned: bool = True  # the first attempt to plan is over
     decisions: Decisions = Decisions()
     gateway: pb.Gateway | None = None
+    models: Sequence[pb.ModelTraffic] = ()
+    outages: Sequence[Traffic.Outage] = ()
 
 
 def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
@@ -285,6 +288,12 @@ def status_message(state: NodeState) -> pb.StatusReply:
         last_decision=state.decisions.last,
         next_decision=state.decisions.next_possible,
         gateway=state.gateway,
+        models=state.models,
+        outages=[
+            pb.Outage(model=each.model, status=each.failure, changed_nodes=each.changed_nodes, text=each.text)
+            for each in state.outages
+            if each.is_current
+        ],
         benefits=_benefits(state.snapshot),
         curve=_curve(state.snapshot.curve),
         endpoint_mode=state.endpoint.mode if state.endpoint else "",

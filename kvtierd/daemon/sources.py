@@ -38,14 +38,20 @@ class NodeSources:
     """Gives the observer the state of the node's components."""
 
     def __init__(
-        self, node: Node, pool: PoolLink, engines: EngineMonitor, curve: CurveFeed, gateway: LocalGateway
+        self,
+        node: Node,
+        pool: PoolLink,
+        engines: EngineMonitor,
+        curve: CurveFeed,
+        gateway: LocalGateway,
+        gateway_scraper: GatewayScraper,
     ) -> None:
         self._local_gateway = gateway
         self._node = node
         self._link = pool
         self._monitor = engines
         self._curve = curve
-        self._gateway_scraper = GatewayScraper()
+        self._gateway_scraper = gateway_scraper
         self._disk_watch = DiskWatch(node.access.view)
 
     def sources(self) -> Sources:

@@ -31,6 +31,7 @@ from kvtierd.plan.upgrade import upgrade_notes
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.ssd.report import ssd_problems
 from kvtierd.rollout.restart_record import RestartRecord
+from kvtierd.traffic.monitor import TrafficMonitor
 
 MAX_FAILING_TASKS = 5
 MAX_ERROR_CHARS = 200
@@ -49,6 +50,7 @@ class StatusCollector:
     restart_record: RestartRecord
     settings_watch: SettingsWatch
     multi_host: MultiHostEngines
+    traffic: TrafficMonitor
     decisions: Callable[[], Decisions]
     started_unix_seconds: float = dataclasses.field(default_factory=unix_seconds)
 
@@ -87,6 +89,8 @@ class StatusCollector:
             planned=node.planned,
             decisions=self.decisions(),
             gateway=self.gateway.status(),
+            models=self.traffic.table(),
+            outages=self.traffic.outages(),
             backend=node.backend.name,
             cluster=dataclasses.replace(
                 node.membership.state(),

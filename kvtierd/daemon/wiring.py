@@ -73,6 +73,7 @@ from kvtierd.pool.link import PoolLink
 from kvtierd.pool.monitor import TierMonitor
 from kvtierd.pool.ssd.monitor import SsdMonitor
 from kvtierd.rollout.attempts import Attempts
+from kvtierd.rollout.client_verdicts import ClientVerdicts
 from kvtierd.rollout.earlier_releases import EarlierReleases
 from kvtierd.rollout.pending_changes import PendingChanges
 from kvtierd.rollout.renames import Renames
@@ -82,6 +83,7 @@ from kvtierd.rollout.settings_keeper import SettingsKeeper
 from kvtierd.rollout.starts import UnitStarts
 from kvtierd.settings import Settings
 from kvtierd.settings.runtime_dir import record_validated
+from kvtierd.traffic.monitor import TrafficMonitor
 from kvtierd.units.backend import UnitProcess
 from kvtierd.units.choice import Choice
 from kvtierd.units.supervisor import Supervisor
@@ -133,7 +135,6 @@ class Wiring:
         self.changes = PendingChanges(node, self.attempts, identities)
         self.renames = Renames(node, self.attempts)
         self.starts = UnitStarts(node, self.attempts, identities)
-        self.history = SettingsKeeper(node, self.attempts.history)
 
         probes = EngineProbes(self._driver)
         self.proof = GenerationProof(probes, self._warn_of_embedding_with_pool)
@@ -148,6 +149,11 @@ class Wiring:
         self.gateway = gateway = GatewayMembership(
             node, self._why_unfit, engines.hangs.suspicion, self.starts.old_worker
         )
+        self.traffic = traffic = TrafficMonitor(node, gateway, engines.scraper)
+        self.verdicts = ClientVerdicts(node, self.attempts.history, traffic)
+        self.history = SettingsKeeper(
+            node, self.attempts.history, self._is_pool_up, self.verdicts.bad_change_unix_seconds
+        )
 
         self.applier = applier = SettingsApplier(
             node,
@@ -156,6 +162,7 @@ class Wiring:
             gateway.refresh,
             self.changes.preview,
             self.changes.with_edited_options,
+            traffic.names_lost,
         )
         self.restart_record = RestartRecord(node, applier.restart_changed)
         self.storage = StorageWatch(node)
@@ -164,7 +171,7 @@ class Wiring:
         self.fit = PoolFit(node, applier)
         self.gates = Gates(node, pool, mastership, gateway.local, make_start_checks(node), self.fit)
 
-        self.sources = NodeSources(node, pool, engines, self.curve, gateway.local)
+        self.sources = NodeSources(node, pool, engines, self.curve, gateway.local, traffic.gateway_scraper)
         sources = dataclasses.replace(self.sources.sources(), healing=self.healer.snapshot)
         self.observer = observer = Observer(sources, view=access.view, state_dir=node.state)
         self.ssd = SsdMonitor(node, applier, pool, observer.current)
@@ -177,6 +184,7 @@ class Wiring:
             gateway,
             EarlierReleases(node, gateway),
             is_connected=lambda view: pool.recovery.connected(view.id, view.instance),
+            awaits_clients=self.verdicts.awaits_clients,
             over_budget=self._why_over_budget,
             other_reason=self._why_not_restart,
         )
@@ -193,6 +201,7 @@ class Wiring:
             restart_record=self.restart_record,
             settings_watch=self.settings_watch,
             multi_host=self.multi_host,
+            traffic=traffic,
             decisions=policy.decisions,
         )
         cluster = ClusterVerbs(node, pool, mastership, self.switchover)
@@ -246,7 +255,7 @@ class Wiring:
             reload=self.reload,
             preview=self.applier.preview,
         )
-        history = HistoryVerbs(self.node, self.history, self.applier)
+        history = HistoryVerbs(self.node, self.history, self.applier, self.verdicts)
         return units, cluster, policy, history, LogVerbs(self.node, cluster.events)
 
     # -- the control socket
@@ -323,6 +332,12 @@ class Wiring:
         if answers is None:
             return Surroundings(awaited=self.cluster_status.known_nodes())
         return Surroundings(answers)
+
+    def _is_pool_up(self) -> bool:
+        node = self.node
+        has_master = node.settings.cluster.mode == "standalone" or bool(node.membership.master)
+        needs_pool = node.settings.has_pool and not node.witness
+        return has_master and not (needs_pool and self.pool.tier.state != "joinable")
 
     def is_steady(self) -> bool:
         """The tier is healthy and no unit is changing state, so slow polling is enough."""

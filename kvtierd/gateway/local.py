@@ -8,7 +8,7 @@ import dataclasses
 import functools
 import itertools
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from pydantic import TypeAdapter
 
@@ -50,6 +50,8 @@ class LocalGateway:
     Attributes:
         save_problem: Why the reports could not be saved for the next daemon.
         placeholders: They stand in for models without an engine.
+        traffic: The gateway's clients, for the answers to the nodes. The traffic monitor sets it.
+        routed: The ids of the workers that the gateway has last named; ``None`` until it has answered.
     """
 
     def __init__(self, node: Node) -> None:
@@ -70,6 +72,8 @@ class LocalGateway:
         self._asking = Job("gateway workers")
         self._last_answer = Confirmation(running=False)
         self.placeholders = Placeholders()
+        self.traffic: pb.Traffic | None = None
+        self.routed: Collection[str] | None = None
         # Whether the file may have placeholders that end with the gateway.
         self._lists_launchers_ports = False
 
@@ -173,6 +177,7 @@ class LocalGateway:
             excluded={i: self._excluded[i] for i in ids if i in self._excluded},
             problem=self._write_problem or self._last_answer.problem,
             turn=self._turn,
+            traffic=self.traffic,
         )
 
     async def _write(self) -> None:
@@ -263,6 +268,7 @@ class LocalGateway:
             routed = self.placeholders.observe({name for name, state in states.items() if state.routable})
             # ``observe`` returns a subset of the ids that it was given, so each is in ``states``.
             in_flight = {name: max(0, states[name].in_flight or 0) for name in routed}
+            self.routed = in_flight.keys()
             self._last_answer = Confirmation(
                 in_flight, counts=count_engines(self.reports.values(), in_flight)
             )

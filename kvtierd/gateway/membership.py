@@ -11,6 +11,8 @@ from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.foreign import describe_exception
 from kvtierd.base.http import fetch_text
 from kvtierd.base.tasks import spawn, suppressed, surviving
+from kvtierd.base.wording import listed
+from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.drain import DRAIN_SECONDS, Drained, drain
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
@@ -29,6 +31,7 @@ from kvtierd.gateway.workers import (
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import sum_known
 from kvtierd.plan.gateway import GatewayPlan, Worker
+from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView, placeholder_spec
 
 CONFIRM_SECONDS = 5.0  # the longest that a step waits for the gateways
@@ -38,6 +41,9 @@ POLL_SECONDS = 0.2
 # Also the pause between reports while this node claims a turn, so it must stay well below ``local.CLAIM_SECONDS``.
 RETRY_SECONDS = 1.0
 REPORT_SECONDS = 5.0  # at rest; longer with more than ten gateways
+UNUSABLE_SECONDS = 30.0  # longer than a gateway takes to start, or to move to another node
+PEER_SECONDS = 60.0  # how old a peer's list of engines may be
+_STATES_WITHOUT_PROBLEM = frozenset({UnitState.READY, UnitState.STOPPED})
 
 
 @dataclasses.dataclass(slots=True)
@@ -62,6 +68,7 @@ class GatewayMembership:
     Attributes:
         local: The gateway's side on this node.
         claim: To the turn of nodes before 0.5.0; see ``rollout.earlier_releases``. ``round`` sends it.
+        retired_names: The served names that an operator has given up on this node. The reports carry them.
     """
 
     def __init__(
@@ -78,6 +85,7 @@ class GatewayMembership:
         self._suspect = suspect
         self._entries: dict[str, EngineEntry] = {}
         self._changed_seconds: dict[str, float] = {}  # by unit: when it last went in or out
+        self.retired_names: tuple[str, ...] = ()
         self.claim: RestartClaim = ""
         self._claim: RestartClaim = ""  # as of the last round
         self._claimed_seconds = 0.0  # while there is a claim: the time of the round that made it
@@ -88,6 +96,8 @@ class GatewayMembership:
         self._stops: dict[tuple[str, str], asyncio.Task[None]] = {}  # by instance
         self._gateway_pid: int | None = None  # on this node, in the last round
         self._closed = False
+        self._unusable = ""  # why no gateway can serve a client
+        self._usable_seconds = monotonic_seconds()
 
     @property
     def _plan(self) -> GatewayPlan | None:
@@ -101,6 +111,9 @@ class GatewayMembership:
         now = monotonic_seconds()
         if self._closed or (plan is None and not self._recipients):
             return
+        self._unusable = self._why_unusable(plan) if plan is not None else ""
+        if not self._unusable:
+            self._usable_seconds = now
         before = self._entries
         claim = self._claim
         self._entries = self._next_entries(plan) if plan is not None else {}
@@ -165,7 +178,8 @@ class GatewayMembership:
             # answer to this one must not count as confirming it.
             recipient.wake.clear()
             asked_seconds = monotonic_seconds()
-            answer = await self._send(name, WorkerReport(tuple(self._entries.values()), self._claim))
+            report = WorkerReport(tuple(self._entries.values()), self._claim, self.retired_names)
+            answer = await self._send(name, report)
             if (answer.turn, answer.routed.keys()) != (recipient.answer.turn, recipient.answer.routed.keys()):
                 self._node.supervisor.wake()
             recipient.answer = answer
@@ -224,7 +238,7 @@ class GatewayMembership:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        report = WorkerReport(tuple(self._entries.values()))
+        report = WorkerReport(tuple(self._entries.values()), retired_names=self.retired_names)
         with suppressed("send the last report to the gateways", TimeoutError):
             async with asyncio.timeout(RETRY_SECONDS):
                 await asyncio.gather(*(self._send(name, report) for name in self._recipients))
@@ -361,6 +375,12 @@ class GatewayMembership:
 
     # -- for operators
 
+    def traffic(self) -> dict[str, Traffic]:
+        """Returns, by node, what the running gateways have last said of their clients."""
+        answers = {name: gateway.answer.traffic for name, gateway in self._gateways().items()}
+        answers[self.local.name] = self.local.traffic
+        return {name: traffic for name, traffic in answers.items() if traffic is not None}
+
     def status(self) -> pb.Gateway | None:
         """This node's engines as all gateways see them, and those of other nodes as the gateway here does."""
         plan = self._plan
@@ -444,7 +464,37 @@ class GatewayMembership:
             for name, gateway in self._gateways().items()
             if gateway.answer.problem and monotonic_seconds() - gateway.answered_seconds > 3 * CONFIRM_SECONDS
         ]
+        if self._unusable and monotonic_seconds() - self._usable_seconds >= UNUSABLE_SECONDS:
+            problems.append(self._unusable)
         return [*problems, self.local.save_problem] if self.local.save_problem else problems
+
+    def _why_unusable(self, plan: GatewayPlan) -> str:
+        """Returns why no gateway could serve a client, unless the units' own problems or a start explain that."""
+        node = self._node
+        answers = [gateway.answer for gateway in self._gateways().values()]
+        own_gateway = node.view(plan.unit or "")
+        has_own_problem = own_gateway is not None and own_gateway.state not in _STATES_WITHOUT_PROBLEM
+        if not answers or any(answer.problem for answer in answers) or has_own_problem or node.is_stopped:
+            return ""
+        nodes = listed(sorted(plan.nodes))
+        if not any(answer.running for answer in answers):
+            if own_gateway is not None:
+                return f"the gateway on {nodes} is stopped, so no client is served; kvtierctl start gateway"
+            return (
+                f"no gateway runs on {nodes}, so no client is served; kvtierctl rollback on the node whose"
+                " [gateway] nodes has changed, or else kvtierctl start gateway there"
+            )
+        if own_gateway is None or self.local.routed or not self._are_engines_settled():
+            return ""
+        return f"the gateway on {self.local.name} routes to no engine; kvtierctl why gateway says what is missing"
+
+    def _are_engines_settled(self) -> bool:
+        """Whether no engine is on its way to the gateway, and none here has a problem of its own."""
+        node = self._node
+        views = [view for view in node.supervisor.views() if view.kind == "engine"]
+        replicas = [r for facts in node.membership.peer_facts(PEER_SECONDS).values() for r in facts.replicas]
+        is_loading_elsewhere = not all(replica.serving for replica in replicas)
+        return not is_loading_elsewhere and all(view.ready for view in views)
 
 
 def worker_message(node: str, entry: EngineEntry, answers: Mapping[str, Confirmation]) -> pb.GatewayWorker:

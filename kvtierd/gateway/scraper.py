@@ -43,6 +43,11 @@ class GatewayScraper:
             self._problem = ""
         self._instance = target.instance
 
+    def observation_of(self, instance: str | None) -> GatewayObservation | None:
+        """Returns the last scrape, if that has succeeded and was of this instance."""
+        is_current = instance is not None and instance == self._instance and not self._problem
+        return self._latest if is_current else None
+
     def snapshot(self, target: GatewayTarget) -> GatewaySnapshot:
         """Returns the gateway's figures.
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from kvtierd.plan.addresses import LOOPBACK
 from kvtierd.plan.engine import API_VERSION
 from kvtierd.plan.gateway import GatewayContext, GatewayLaunch, GatewayObservation, Worker, WorkerState
 from kvtierd.plan.model import FileSpec, HttpCall, StopPolicy
-from kvtierd.plan.samples import read_samples
+from kvtierd.plan.samples import Sample, read_samples
 
 LAUNCHER = str(Path(__file__).with_name("run_smg.py"))
 # The label under which SMG reports the id from our list. The field "id" in its answer is SMG's own, which a removal
@@ -27,6 +28,11 @@ _RESPONSES = "smg_http_responses_total"
 _RETRIES = "smg_worker_retries_total"
 _IN_FLIGHT = "smg_admission_inflight"
 _HEALTH = "smg_worker_health"
+_MODEL_REQUESTS = "smg_router_requests_total"
+_MODEL_SUCCESSES = "smg_router_request_duration_seconds_count"
+_MODEL_ERRORS = "smg_router_request_errors_total"  # without an engine's 429 and 5xx, which SMG retries
+_STATUS_OF_ERROR = {"validation_error": "400", "no_workers": "404", "internal_error": "4xx"}  # any other: 5xx
+_METRICS = (_RESPONSES, _RETRIES, _IN_FLIGHT, _HEALTH, _MODEL_REQUESTS, _MODEL_SUCCESSES, _MODEL_ERRORS)
 
 
 class SmgDriver:
@@ -78,23 +84,38 @@ class SmgDriver:
         return states
 
     def observe(self, metrics_text: str) -> GatewayObservation:
-        samples = read_samples(metrics_text, (_RESPONSES, _RETRIES, _IN_FLIGHT, _HEALTH))
+        samples = read_samples(metrics_text, _METRICS)
         if not samples:
             raise ValueError("no metrics of SMG")
         # SMG creates a series at its first use, so a missing one is zero.
-        responses = [
-            (_status(sample.labels), int(sample.value))
-            for sample in samples.get(_RESPONSES, ())
-            if not sample.labels.get("path", "").startswith(_CONTROL_PATHS)
-        ]
+        responses = Counter[str]()
+        for sample in samples.get(_RESPONSES, ()):
+            if not sample.labels.get("path", "").startswith(_CONTROL_PATHS):
+                responses[_status(sample.labels)] += int(sample.value)
+        model_requests = Counter[str]()
+        for sample in samples.get(_MODEL_REQUESTS, ()):
+            model_requests[sample.labels.get("model", "")] += int(sample.value)
         return GatewayObservation(
-            requests=sum(count for _, count in responses),
-            failed=sum(count for status, count in responses if status.startswith("5")),
-            rejected=sum(count for status, count in responses if status == "429"),
+            requests=responses.total(),
+            failed=sum(count for status, count in responses.items() if status.startswith("5")),
+            rejected=responses["429"],
             retries=sum(int(sample.value) for sample in samples.get(_RETRIES, ())),
             in_flight=sum(int(sample.value) for sample in samples.get(_IN_FLIGHT, ())),
             healthy_workers=sum(sample.value == 1 for sample in samples.get(_HEALTH, ())),
+            responses=responses,
+            model_responses=_model_responses(samples),
+            model_requests=model_requests,
         )
+
+
+def _model_responses(samples: Mapping[str, list[Sample]]) -> dict[str, dict[str, int]]:
+    models: dict[str, Counter[str]] = defaultdict(Counter)
+    for sample in samples.get(_MODEL_SUCCESSES, ()):
+        models[sample.labels.get("model", "")]["2xx"] += int(sample.value)
+    for sample in samples.get(_MODEL_ERRORS, ()):
+        status = _STATUS_OF_ERROR.get(sample.labels.get("error_type", ""), "5xx")
+        models[sample.labels.get("model", "")][status] += int(sample.value)
+    return dict(models)
 
 
 def _status(labels: Mapping[str, str]) -> str:

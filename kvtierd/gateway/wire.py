@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, get_args
 
 from kvtierd.cluster.peers.events import one_line
-from kvtierd.cluster.peers.wire import MAX_ENGINES, bounded, malformed, text
+from kvtierd.cluster.peers.wire import MAX_ENGINES, MAX_MODELS, bounded, checked_traffic, malformed, text
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.gateway.workers import (
     Confirmation,
@@ -23,7 +23,9 @@ MAX_COUNTS = 64  # models and roles in one confirmation
 
 
 def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
-    request = pb.ReportWorkersRequest(restart=report.restart)
+    request = pb.ReportWorkersRequest(
+        restart=report.restart, retired_names=map(one_line, report.retired_names)
+    )
     # The receiver refuses a whole message with more than ``MAX_ENGINES`` or ``MAX_COUNTS``, so senders cut the lists. A
     # peer of an older release applies its own limits.
     for entry in report.engines[:MAX_ENGINES]:
@@ -67,7 +69,8 @@ def report_from_wire(request: pb.ReportWorkersRequest) -> WorkerReport:
         )
         for wire in bounded("engines", request.engines, MAX_ENGINES)
     )
-    return WorkerReport(engines, _one_of("restart", request.restart, RestartClaim))
+    retired_names = tuple(text("name", name) for name in bounded("names", request.retired_names, MAX_MODELS))
+    return WorkerReport(engines, _one_of("restart", request.restart, RestartClaim), retired_names)
 
 
 def confirmation_to_wire(answer: Confirmation) -> pb.ReportWorkersReply:
@@ -78,6 +81,7 @@ def confirmation_to_wire(answer: Confirmation) -> pb.ReportWorkersReply:
         problem=one_line(answer.problem),
         turn=answer.turn,
         counts=[count._asdict() for count in answer.counts[:MAX_COUNTS]],
+        traffic=answer.traffic,
     )
 
 
@@ -90,7 +94,8 @@ def confirmation_from_wire(reply: pb.ReportWorkersReply) -> Confirmation:
     )
     problem = text("problem", reply.problem)
     turn = text("turn", reply.turn)
-    return Confirmation(dict(reply.routed), excluded, reply.running, problem, turn, counts)
+    traffic = checked_traffic(reply.traffic) if reply.HasField("traffic") else None
+    return Confirmation(dict(reply.routed), excluded, reply.running, problem, turn, counts, traffic)
 
 
 def _worker(wire: pb.ReportedEngine, sender: str) -> Worker:

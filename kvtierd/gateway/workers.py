@@ -11,6 +11,7 @@ import re
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
+from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.plan.addresses import MAX_PORT, canonical_host
 from kvtierd.plan.gateway import Worker
 from kvtierd.plan.gateway_unit import other_weights
@@ -51,10 +52,11 @@ class EngineEntry:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class WorkerReport:
-    """A node's engines, and whether it wants to restart one or is doing so."""
+    """A node's engines, whether it wants to restart one or is doing so, and the names that were given up there."""
 
     engines: tuple[EngineEntry, ...] = ()
     restart: RestartClaim = ""
+    retired_names: tuple[str, ...] = ()
 
 
 class EngineCount(NamedTuple):
@@ -87,6 +89,7 @@ class Confirmation:
         problem: Why it is unknown what the gateway routes to.
         turn: The node that may restart an engine now.
         counts: The engines of all nodes.
+        traffic: The gateway's clients.
     """
 
     routed: Mapping[str, int] = dataclasses.field(default_factory=dict)
@@ -95,6 +98,7 @@ class Confirmation:
     problem: str = ""
     turn: str = ""
     counts: tuple[EngineCount, ...] = ()
+    traffic: Traffic | None = None
 
     def confirms(self, entry: EngineEntry) -> bool:
         """Whether the gateway has nothing left to do about this engine."""

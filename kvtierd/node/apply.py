@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import dataclasses
 import sys
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 
 from kvtierd import __version__
 from kvtierd.base.accounts import file_owner
@@ -89,6 +89,7 @@ class SettingsApplier:
         refresh_workers: Brings that view up to date.
         why_halted: Returns, for those of the given units whose restart into a plan would be halted, the reason.
         with_edited_options: Returns the engines of a plan whose ``config`` file has changed since their start.
+        names_lost: Returns the served names in use whose last engine a plan, given with its names by unit, takes away.
 
     Attributes:
         seen_dies: How many NPUs the last attempt found; ``None`` before the first, and in emulation.
@@ -102,7 +103,9 @@ class SettingsApplier:
         refresh_workers: Callable[[], Awaitable[None]] | None = None,
         why_halted: WhyHalted | None = None,
         with_edited_options: Callable[[NodePlan], Awaitable[set[str]]] | None = None,
+        names_lost: Callable[[NodePlan, Mapping[str, Collection[str]]], list[str]] = lambda *_: [],
     ) -> None:
+        self._names_lost = names_lost
         self._with_edited_options = with_edited_options
         self.node = node
         self._on_plan = on_plan
@@ -504,6 +507,7 @@ class SettingsApplier:
             workers=self._workers(),
         )
         reply.notes.extend(f"the config file of {unit} has been edited since its start" for unit in edited)
+        reply.lost_names.extend(self._names_lost(new.plan, new.revision.served_names))
         return reply
 
     def _remember_settings(self, new: _Candidate, stale_units: Sequence[str]) -> None:

@@ -282,6 +282,8 @@ class EngineObservation(Record):
         fatal: A sign that the engine cannot go on, in its own words; an ordinary error line is none. It makes the
             exception before or after it the reason of the crash.
         failed_requests: Requests refused or ended with an error, without aborts by clients. ``apply --wait`` compares it.
+        responses: The answers to requests for the model by HTTP status, such as "200", or "4xx" if the engine tells no
+            more. Without it, ``status`` goes by ``ttft_buckets`` and ``failed_requests``.
         progress: The sum of the counters that grow only while it computes (tokens, steps); no queue length, clock or count
             of HTTP requests. Without it, an engine is found hung only when its processes are seen not to compute.
         rank_progress: ``progress`` by data-parallel rank, for a driver with ``rank_header``.
@@ -329,6 +331,7 @@ class EngineObservation(Record):
     failed_load_id: str | None = None
     failed_load_lines: int | None = None
     l3_failed_tokens: int | None = None
+    responses: dict[str, int] | None = None
 
 
 class TierTokens(Record):

@@ -88,6 +88,11 @@ class GatewayObservation(Record):
 
     ``rejected`` found the queue full or waited in it too long, ``failed`` got any other 5xx status; both
     are included in ``requests``.
+
+    Attributes:
+        responses: ``requests`` by HTTP status, such as "200" or "4xx".
+        model_responses: Those of them for which the gateway knows the model, by its served name.
+        model_requests: The requests that have arrived for each model. They tell whose the other server errors are.
     """
 
     requests: int | None = None
@@ -96,6 +101,9 @@ class GatewayObservation(Record):
     retries: int | None = None
     in_flight: int | None = None
     healthy_workers: int | None = None
+    responses: dict[str, int] | None = None
+    model_responses: dict[str, dict[str, int]] | None = None
+    model_requests: dict[str, int] | None = None
 
 
 class GatewayDriver(Protocol):

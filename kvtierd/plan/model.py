@@ -318,6 +318,15 @@ class UnitSpec(Record):
         text = json.dumps(relevant, sort_keys=True)
         return self.planned_digest or hashlib.sha256(text.encode()).hexdigest()[:16]
 
+    @property
+    def served_name(self) -> str:
+        """An engine's name in clients' requests; "" if that is not known."""
+        if self.setup:
+            return self.setup.model
+        # It was planned by kvtierd 0.3.0 or earlier.
+        call = self.talk.generation if self.talk else None
+        return str(call.body.get("model", "")) if call and call.body else ""
+
     def accepts(self, digest: str) -> bool:
         """Whether a process that was started with this digest needs no restart."""
         return bool(digest) and digest in {self.digest, self.earlier_digest}

@@ -286,13 +286,15 @@ class Attempts:
         for unit, history in self.history.engines.items():
             view = self._node.view(unit)
             if history.good and view and view.serving and view.instance == history.good_instance:
-                serving.append(history.good)
+                serving.append((history.good, view.instance == history.clients_instance))
         if self._compared == (failures, serving):
             return  # hashing the values is too slow for every round
         self._compared = (failures, serving)
-        for revision in serving:
+        for revision, has_served_clients in serving:
             values = revision.all_values
             for failure in failures:
+                if failure.turns_clients_away and not has_served_clients:
+                    continue
                 has_values = all(values.get(key, "") == value for key, value in failure.values.items())
                 if has_values and not revision.services.isdisjoint(failure.services):
                     self.history.record_disproved(failure.id)
@@ -336,7 +338,7 @@ class Attempts:
     def _record_serving(self, spec: UnitSpec, view: UnitView) -> None:
         history = self.history.of(spec.id)
         if history.starting is not None:
-            self._record_ready(history, history.starting, view.instance)
+            self._record_ready(spec.id, history.starting, view.instance)
             return
         # Its start was not recorded: it was alone, or an earlier release started it.
         revision = self.planned(spec.id)
@@ -352,16 +354,18 @@ class Attempts:
         revision = await with_contents(revision, self._identities)
         if history.starting is None:  # else it has restarted during the read
             history.record_unread_start()
-            self._record_ready(history, revision, instance)
+            self._record_ready(revision.spec.id, revision, instance)
 
-    def _record_ready(self, history: UnitHistory, revision: Revision, instance: str | None) -> None:
+    def _record_ready(self, unit: str, revision: Revision, instance: str | None) -> None:
+        history = self.history.of(unit)
         change = history.change_to(revision)
         for failure in self._open_failures() if change else ():
             # This is for failures whose values are not known; ``_disprove_failures`` has the others.
             is_rival = change is not None and not change.services.isdisjoint(failure.services)
-            if change is not None and is_rival and not failure.values and halts.repeats(change, failure):
+            is_about_readiness = not failure.values and not failure.turns_clients_away
+            if change is not None and is_rival and is_about_readiness and halts.repeats(change, failure):
                 self.history.record_disproved(failure.id)
-        history.record_ready(revision, instance)
+        history.record_ready(revision, instance, self.new(unit, Stage.TRYING, change) if change else None)
 
 
 def _why_not_back(view: UnitView, *, has_started: bool) -> str:

@@ -244,7 +244,7 @@ def _is_halted_by(failure: Attempt, rollout: Rollout) -> bool:
         return not rollout.history.is_down_by(failure)
     is_own = (failure.node, failure.unit) == (rollout.node, rollout.unit)
     has_served_before = change.revision in rollout.history.served
-    is_down = rollout.history.tried_change is not None
+    is_down = rollout.history.tried_change is not None or rollout.history.turns_clients_away
     if is_own or has_served_before or is_down or failure.node in rollout.silent_nodes:
         return False
     return halts.resembles(change, failure, rollout.history.first_values_for(change, failure))

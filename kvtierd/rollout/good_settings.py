@@ -194,6 +194,14 @@ class SettingsHistory(Record):
         )
         return history.within_size_limit()
 
+    def without_proof_since(self, unix_seconds: float) -> Self:
+        """After clients were turned away from that time on. The settings in force were only ready, and not good."""
+        entry = self.entry_in_force
+        is_known_good = entry is None or entry.id == self.returned_to or entry is self.entries[0]
+        if entry is None or is_known_good or entry.at_unix_seconds < unix_seconds:
+            return self
+        return self.model_copy(update={"entries": tuple(e for e in self.entries if e is not entry)})
+
     def with_verdict(self, change: int, *, is_bad: bool) -> Self:
         """After ``apply --wait`` has judged a change."""
         if change != self.change:

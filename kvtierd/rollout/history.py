@@ -27,6 +27,8 @@ class UnitHistory(BaseModel):
         runs_old: Its last start had ``good`` in place of a change.
         attempt: The attempt that asks for the turn or has it. ``begun``: the unit has been started for it.
         failed: The attempts that have failed.
+        last_change: The change that has led to ``good``, until clients have been served with it or turned away.
+        clients_instance: The last run that was seen to serve clients.
         first_values: By the id of another unit's failure; see ``halts.resembles``.
         held: By the id of such a failure, the revision that it has last halted. This is how 0.4.0 keeps a halt.
     """
@@ -40,6 +42,8 @@ class UnitHistory(BaseModel):
     attempt: Attempt | None = None
     begun: bool = False
     failed: list[Attempt] = Field(default_factory=list)
+    last_change: Attempt | None = None
+    clients_instance: str | None = None
     first_values: dict[str, dict[str, str]] = Field(default_factory=dict)
     held: dict[str, str] = Field(default_factory=dict)
 
@@ -56,6 +60,11 @@ class UnitHistory(BaseModel):
     def tried_change(self) -> Change | None:
         """The change of its last start, until it serves. The unit is down by that change."""
         return self.change_to(self.starting) if self.starting else None
+
+    @property
+    def turns_clients_away(self) -> bool:
+        """Whether it is ready with a change that has failed, and so has nothing to lose."""
+        return any(own.turns_clients_away and own.stage == Stage.FAILED for own in self.failed)
 
     def is_down_by(self, failure: Attempt) -> bool:
         """Whether the unit has been stopped for the values of this failure, and has not served since."""
@@ -133,17 +142,37 @@ class UnitHistory(BaseModel):
         self.release_turn()
         if attempt is None or attempt.stage != Stage.TRYING or not attempt.revision:
             return
+        self._add_failure(attempt, cause)
+
+    def record_turned_away(self, cause: str) -> None:
+        """Records that the last change has failed although the unit is ready."""
+        if self.last_change is not None:
+            self._add_failure(dataclasses.replace(self.last_change, turns_clients_away=True), cause)
+            self.last_change = None
+
+    def record_clients_served(self) -> None:
+        """Records that the run which has last become ready serves clients."""
+        self.clients_instance = self.good_instance
+        self.last_change = None
+        self.failed = [
+            own for own in self.failed if not (own.turns_clients_away and own.stage == Stage.FAILED)
+        ]
+
+    def _add_failure(self, attempt: Attempt, cause: str) -> None:
         printable = "".join(filter(str.isprintable, cause))[:MAX_CAUSE_CHARS]
         self.failed = [*self.failed, dataclasses.replace(attempt, stage=Stage.FAILED, cause=printable)]
         if len(self.failed) > MAX_FAILED:
             del self.failed[1]  # the first is the one for which others most likely wait
 
-    def record_ready(self, revision: Revision, instance: str | None) -> None:
-        """Records that a new run serves."""
+    def record_ready(self, revision: Revision, instance: str | None, tried: Attempt | None = None) -> None:
+        """Records that a new run serves. ``tried`` is a new attempt with its change, if it has one."""
         change = self.change_to(revision)
         if change is not None:
-            self.failed = [failure for failure in self.failed if not halts.repeats(change, failure)]
-        self._take_back(change.fingerprint if change else "")
+            self.last_change = tried
+            # Readiness does not disprove a failure that the clients have shown.
+            self.failed = [f for f in self.failed if f.turns_clients_away or not halts.repeats(change, f)]
+        if change is not None or not self.turns_clients_away:
+            self._take_back(change.fingerprint if change else "")
         if self.begun and self.attempt is not None:
             # The restart keeps the turn until the gateways route to the unit.
             stage = Stage.HEALING if self.attempt.stage == Stage.HEALING else Stage.RESTARTING

@@ -16,6 +16,7 @@ class UnitProgress(NamedTuple):
     Attributes:
         is_connected: It is known to be registered with the MetaService.
         is_joining: A gateway is still expected to begin routing to it.
+        awaits_clients: Its clients have yet to show whether its change is good.
         runs_old_revision: Its last start has left a change out.
         runs_other_spec: Its process differs from the plan in force.
     """
@@ -25,6 +26,7 @@ class UnitProgress(NamedTuple):
     is_joining: bool = False
     runs_old_revision: bool = False
     runs_other_spec: bool = False
+    awaits_clients: bool = False
 
 
 def follow(restart: Restart, progress: UnitProgress | None, now_seconds: float) -> None:
@@ -53,7 +55,7 @@ def follow(restart: Restart, progress: UnitProgress | None, now_seconds: float) 
     elif is_new_run and unit.kind == "gateway" and unit.state is UnitState.DEGRADED:
         restart.end("failed", unit.reason)  # a restart in place: the old server still runs
     elif is_new_run and unit.serving:
-        if not progress.is_joining:
+        if not progress.is_joining and not progress.awaits_clients:
             restart.end("done", f"ready again after {now_seconds - restart.began_seconds:.0f} s")
     elif has_failed_since or now_seconds - restart.began_seconds >= RESTART_SECONDS:
         restart.end("failed", state_sentence("it", unit.state, unit.reason))

@@ -82,11 +82,7 @@ class Revision(Record):
 
     @property
     def served_name(self) -> str:
-        if self.spec.setup:
-            return self.spec.setup.model
-        # It was planned by kvtierd 0.3.0 or earlier.
-        call = self.spec.talk.generation if self.spec.talk else None
-        return str(call.body.get("model", "")) if call and call.body else ""
+        return self.spec.served_name
 
     @property
     def services(self) -> frozenset[str]:

@@ -41,6 +41,7 @@ class RestartScheduler:
 
     Args:
         is_connected: Returns whether a unit's instance is known to be registered with the MetaService.
+        awaits_clients: Returns whether a unit's clients have yet to show if its change is good.
         over_budget, other_reason: See ``decision.NodeConditions``.
     """
 
@@ -53,6 +54,7 @@ class RestartScheduler:
         earlier_releases: EarlierReleases,
         *,
         is_connected: Callable[[UnitView], bool | None] = lambda _: None,
+        awaits_clients: Callable[[str], bool] = lambda _: False,
         over_budget: Callable[[Restart], str] = lambda _: "",
         other_reason: Callable[[Restart], str | None] = lambda _: None,
     ) -> None:
@@ -62,6 +64,7 @@ class RestartScheduler:
         self._routing = routing
         self._earlier_releases = earlier_releases
         self._is_connected = is_connected
+        self._awaits_clients = awaits_clients
         self._over_budget = over_budget
         self._other_reason = other_reason
         self._asking: dict[str, Job] = collections.defaultdict(lambda: Job("ask for the turn to restart"))
@@ -155,6 +158,7 @@ class RestartScheduler:
             is_joining=self._routing.is_joining(unit),
             runs_old_revision=self._attempts.history.find(unit).runs_old,
             runs_other_spec=self._node.supervisor.runs_other_spec(unit),
+            awaits_clients=self._awaits_clients(unit),
         )
 
     def _keep_waiting(self, restart: Restart, step: KeepWaiting, rollout: Rollout | None = None) -> None:

@@ -25,6 +25,7 @@ from kvtierd.rollout.revision import UNREADABLE
 from kvtierd.units.unit_state import UnitState
 
 RETRY_SECONDS = 10.0  # after a write has failed
+NOTICE_SECONDS = 15.0  # settings may prove good so long before a gateway sees their change
 DOWN_STATES = frozenset({UnitState.FAILED, UnitState.BACKOFF, UnitState.DEGRADED})
 
 
@@ -33,9 +34,19 @@ class SettingsKeeper:
 
     Args:
         changes: Knows the weights and image that each engine was started with.
+        is_pool_up: Returns whether the cluster has a master and the pool works, as far as the settings have either.
+        bad_change_unix_seconds: See ``ClientVerdicts``.
     """
 
-    def __init__(self, node: Node, changes: ChangeHistory) -> None:
+    def __init__(
+        self,
+        node: Node,
+        changes: ChangeHistory,
+        is_pool_up: Callable[[], bool] = lambda: True,
+        bad_change_unix_seconds: Callable[[], float | None] = lambda: None,
+    ) -> None:
+        self._is_pool_up = is_pool_up
+        self._bad_change_unix_seconds = bad_change_unix_seconds
         self._node = node
         self._changes = changes
         self._file = StateFile(node.state / GOOD_SETTINGS.name, GOOD_SETTINGS, node.events.damaged)
@@ -51,8 +62,9 @@ class SettingsKeeper:
         node = self._node
         units = [(view.id, view.state, view.instance, view.stale) for view in node.supervisor.views()]
         recorded_runs = [engine.good_instance for engine in self._changes.engines.values()]
+        is_service_up = (self._is_pool_up(), self._bad_change_unix_seconds() is None)
         # All that ``_observe`` reads and that can change.
-        seen = (node.settings_copies, node.only_reloaded, node.plan, units, recorded_runs)
+        seen = (node.settings_copies, node.only_reloaded, node.plan, units, recorded_runs, is_service_up)
         if seen != self._seen:
             self._observe()
             self._seen = seen
@@ -110,7 +122,9 @@ class SettingsKeeper:
             self.history = self.history.with_applied(
                 RecentSettings(**dict(settings), took_effect=took_effect)
             )
-        if is_complete and all(map(self._was_down_before, unproved)):
+        if (changed_unix_seconds := self._bad_change_unix_seconds()) is not None:
+            self.history = self.history.without_proof_since(changed_unix_seconds - NOTICE_SECONDS)
+        elif is_complete and self._is_pool_up() and all(map(self._was_down_before, unproved)):
             self.history = self.history.with_good(settings)
 
     def _follow_down_units(self) -> None:

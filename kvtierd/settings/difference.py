@@ -83,6 +83,26 @@ def difference_lines(found: Iterable[SettingDifference]) -> list[str]:
     return lines
 
 
+def may_restore_key(found: Iterable[SettingDifference], status: str) -> bool:
+    """Whether taking a change back could restore an API key. ``status`` is what its clients get.
+
+    Whoever removes or replaces a key may be locking somebody out, so only an operator undoes that.
+    """
+    by_key = {difference.key: difference for difference in found}
+    removed = [key.removesuffix(".plugin") for key, each in by_key.items() if _is_table_removed(each)]
+    api_keys = [each for key, each in by_key.items() if "api_key" in key.lower().replace("-", "_")]
+    if any(
+        each.old and not each.key.startswith(tuple(f"{table}." for table in removed)) for each in api_keys
+    ):
+        return True
+    return status == "401" and not api_keys  # the key was replaced inside its file
+
+
+def _is_table_removed(difference: SettingDifference) -> bool:
+    is_table = difference.key == "gateway" or difference.key.endswith(".plugin")
+    return is_table and not difference.new
+
+
 def setting_values(settings: Settings) -> dict[str, SettingValue]:
     """Every setting that has a value, by its dotted key."""
     redact = Redactor(secrets_in(settings.model_dump()))

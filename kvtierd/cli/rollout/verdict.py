@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import shlex
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from kvtierd.base.wording import listed
 from kvtierd.engines.hangs.probe_filter import MAX_PROBE_TOKENS
 from kvtierd.observe.quantiles import quantile
 from kvtierd.observe.snapshot import sum_known
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
+from kvtierd.traffic.counts import REFUSALS, SERVED, Responses, count_of
+from kvtierd.traffic.outage import Rates, find_failure
 
+CLIENTS: Final = "clients"  # the name of the check
 MIN_FAILURES: Final = 3  # above the number expected from the rate before
 MIN_P95_REQUESTS: Final = 200  # ten above the quantile
 # A rise of the TTFT up to this always passes, whatever its ratio.
@@ -118,6 +123,21 @@ def gateway_traffic(first: GatewayObservation, last: GatewayObservation) -> Wind
     new = sum_known((last.failed, last.rejected))
     failed = None if new is None else min(requests, max(0, new - (old or 0)))
     return WindowTraffic(requests - (failed or 0), failed)
+
+
+def find_turned_away(before: Responses, after: Responses, seconds_before: float, seconds_after: float) -> str:
+    """Returns the commonest status if clients were served before a change and nearly all are turned away since."""
+    if before[SERVED] < MIN_FAILURES:
+        return ""
+    usual = Rates(served=before[SERVED] / seconds_before, refused=count_of(before, REFUSALS) / seconds_before)
+    return find_failure(after, seconds_after, usual, is_after_change=True, min_failures=MIN_FAILURES)
+
+
+def check_lost_names(names: Sequence[str]) -> RolloutCheck:
+    """Returns the failed check for names in use that lose their last engine."""
+    flags = " ".join(f"--retire {shlex.quote(name)}" for name in names)
+    detail = f"{listed(names)} is in use, and this takes its last engine away; if that is meant, add {flags}"
+    return RolloutCheck(CLIENTS, RolloutResult.FAIL, detail)
 
 
 def sum_traffic(parts: Sequence[WindowTraffic]) -> WindowTraffic:

@@ -161,6 +161,7 @@ class Attempt:
     cause: str = ""
     serves_with: str = ""
     values: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    turns_clients_away: bool = False
 
 
 class Replica(NamedTuple):

@@ -55,6 +55,11 @@ MAX_ATTEMPTS = 512  # of a node; above what ``rollout.history`` keeps for that m
 MAX_SERVICES = 16
 MAX_PROBLEMS = 8  # in a node's summary, which has at most as many notes
 MAX_TIERS = 8
+MAX_MODELS = 65  # of a gateway, with the row of the requests that name none
+MAX_BUCKETS = 48  # of a histogram
+MAX_CLASSES = 16  # of responses
+MAX_CHANGED_NODES = 8  # of an outage
+MAX_REQUESTS = 2**40  # in a minute, so that sums fit their fields
 MAX_TOKENS = 2**50  # of a node, so that the sum of all fits its field
 MAX_EPOCH = 2**53
 # The longest that a standby MetaService may be asked to run. ``PERMIT_SECONDS`` in ``daemon.verbs.cluster`` must not
@@ -340,6 +345,7 @@ def _attempt_to_wire(attempt: Attempt) -> pb.Attempt:
         cause=attempt.cause,
         serves_with=attempt.serves_with,
         values=attempt.values,
+        turns_clients_away=attempt.turns_clients_away,
     )
 
 
@@ -491,6 +497,7 @@ def _attempt_from_wire(node: str, wire: pb.Attempt) -> Attempt:
             text("key", key): text("value", value)
             for key, value in bounded("values", list(wire.values.items()), MAX_FAILED_VALUES)
         },
+        turns_clients_away=wire.turns_clients_away,
     )
 
 
@@ -566,6 +573,28 @@ def checked_summary(wire: pb.NodeSummary) -> pb.NodeSummary:
     for tier in bounded("tiers", wire.tiers, MAX_TIERS):
         if max(tier.query_tokens, tier.hit_tokens) > MAX_TOKENS:
             raise malformed("an impossible number of tokens")
+    checked_traffic(wire.gateway_traffic)
+    checked_traffic(wire.engine_traffic)
+    return wire
+
+
+def checked_traffic(wire: pb.Traffic) -> pb.Traffic:
+    """Validates a node's figures of its clients. Raises ``ClusterError`` ``cluster.malformed``."""
+    for row in bounded("models", wire.models, MAX_MODELS):
+        text("model", row.model)
+        bounded("classes", list(row.responses), MAX_CLASSES)
+        bounded("buckets", row.ttft_counts, MAX_BUCKETS)
+        is_too_many = max((0, *row.responses.values(), *row.ttft_counts)) > MAX_REQUESTS
+        if is_too_many or len(row.ttft_counts) != len(row.ttft_bounds_seconds):
+            raise malformed("an impossible number of requests")
+        if max(row.engines, row.ready_engines) > MAX_RANKS * MAX_ENGINES:
+            raise malformed("an impossible number of engines")
+    for outage in bounded("outages", wire.outages, MAX_MODELS):
+        seconds("the age of a change", outage.change_age_seconds)
+        for line in (outage.model, outage.failure, outage.text):
+            text("outage", line)
+        for name in bounded("nodes", outage.changed_nodes, MAX_CHANGED_NODES):
+            text("node", name)
     return wire
 
 

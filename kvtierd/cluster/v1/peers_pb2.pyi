@@ -223,6 +223,53 @@ class NodeFacts(_message.Message):
     replicas: _containers.RepeatedCompositeFieldContainer[Replica]
     def __init__(self, node: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., hash_seed: _Optional[str] = ..., world_size: _Optional[int] = ..., protocol: _Optional[str] = ..., settings_digest: _Optional[str] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., endpoint_life: _Optional[str] = ..., survivors_missing: _Optional[int] = ..., clean_epoch: _Optional[int] = ..., memory: _Optional[_Union[HostMemory, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[OwnRank, _Mapping]]] = ..., engines: _Optional[_Iterable[_Union[EngineIdentity, _Mapping]]] = ..., busy_groups: _Optional[_Iterable[str]] = ..., engine_parts: _Optional[_Iterable[_Union[EnginePart, _Mapping]]] = ..., engine_keys: _Optional[_Iterable[_Union[EngineKeys, _Mapping]]] = ..., part_runs: _Optional[_Iterable[_Union[PartRun, _Mapping]]] = ..., shared_settings: _Optional[_Mapping[str, str]] = ..., max_rank_bytes: _Optional[int] = ..., members_run: _Optional[bool] = ..., meta_runs: _Optional[bool] = ..., farewell: _Optional[str] = ..., incidents: _Optional[_Iterable[_Union[Incident, _Mapping]]] = ..., attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., why_crash_purges: _Optional[str] = ..., takes_turns: _Optional[bool] = ..., disproved_attempts: _Optional[_Iterable[str]] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ...) -> None: ...
 
+class Traffic(_message.Message):
+    __slots__ = ("models", "outages")
+    class Model(_message.Message):
+        __slots__ = ("model", "ready_engines", "engines", "has_responses", "responses", "ttft_bounds_seconds", "ttft_counts")
+        class ResponsesEntry(_message.Message):
+            __slots__ = ("key", "value")
+            KEY_FIELD_NUMBER: _ClassVar[int]
+            VALUE_FIELD_NUMBER: _ClassVar[int]
+            key: str
+            value: int
+            def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+        MODEL_FIELD_NUMBER: _ClassVar[int]
+        READY_ENGINES_FIELD_NUMBER: _ClassVar[int]
+        ENGINES_FIELD_NUMBER: _ClassVar[int]
+        HAS_RESPONSES_FIELD_NUMBER: _ClassVar[int]
+        RESPONSES_FIELD_NUMBER: _ClassVar[int]
+        TTFT_BOUNDS_SECONDS_FIELD_NUMBER: _ClassVar[int]
+        TTFT_COUNTS_FIELD_NUMBER: _ClassVar[int]
+        model: str
+        ready_engines: int
+        engines: int
+        has_responses: bool
+        responses: _containers.ScalarMap[str, int]
+        ttft_bounds_seconds: _containers.RepeatedScalarFieldContainer[float]
+        ttft_counts: _containers.RepeatedScalarFieldContainer[int]
+        def __init__(self, model: _Optional[str] = ..., ready_engines: _Optional[int] = ..., engines: _Optional[int] = ..., has_responses: _Optional[bool] = ..., responses: _Optional[_Mapping[str, int]] = ..., ttft_bounds_seconds: _Optional[_Iterable[float]] = ..., ttft_counts: _Optional[_Iterable[int]] = ...) -> None: ...
+    class Outage(_message.Message):
+        __slots__ = ("model", "failure", "text", "changed_nodes", "change_age_seconds", "is_current")
+        MODEL_FIELD_NUMBER: _ClassVar[int]
+        FAILURE_FIELD_NUMBER: _ClassVar[int]
+        TEXT_FIELD_NUMBER: _ClassVar[int]
+        CHANGED_NODES_FIELD_NUMBER: _ClassVar[int]
+        CHANGE_AGE_SECONDS_FIELD_NUMBER: _ClassVar[int]
+        IS_CURRENT_FIELD_NUMBER: _ClassVar[int]
+        model: str
+        failure: str
+        text: str
+        changed_nodes: _containers.RepeatedScalarFieldContainer[str]
+        change_age_seconds: float
+        is_current: bool
+        def __init__(self, model: _Optional[str] = ..., failure: _Optional[str] = ..., text: _Optional[str] = ..., changed_nodes: _Optional[_Iterable[str]] = ..., change_age_seconds: _Optional[float] = ..., is_current: _Optional[bool] = ...) -> None: ...
+    MODELS_FIELD_NUMBER: _ClassVar[int]
+    OUTAGES_FIELD_NUMBER: _ClassVar[int]
+    models: _containers.RepeatedCompositeFieldContainer[Traffic.Model]
+    outages: _containers.RepeatedCompositeFieldContainer[Traffic.Outage]
+    def __init__(self, models: _Optional[_Iterable[_Union[Traffic.Model, _Mapping]]] = ..., outages: _Optional[_Iterable[_Union[Traffic.Outage, _Mapping]]] = ...) -> None: ...
+
 class Replica(_message.Message):
     __slots__ = ("unit", "services", "serving")
     UNIT_FIELD_NUMBER: _ClassVar[int]
@@ -234,7 +281,7 @@ class Replica(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., serving: _Optional[bool] = ...) -> None: ...
 
 class Attempt(_message.Message):
-    __slots__ = ("id", "unit", "stage", "services", "change", "cause", "serves_with", "values")
+    __slots__ = ("id", "unit", "stage", "services", "change", "cause", "serves_with", "values", "turns_clients_away")
     class ValuesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -250,6 +297,7 @@ class Attempt(_message.Message):
     CAUSE_FIELD_NUMBER: _ClassVar[int]
     SERVES_WITH_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
+    TURNS_CLIENTS_AWAY_FIELD_NUMBER: _ClassVar[int]
     id: str
     unit: str
     stage: str
@@ -258,7 +306,8 @@ class Attempt(_message.Message):
     cause: str
     serves_with: str
     values: _containers.ScalarMap[str, str]
-    def __init__(self, id: _Optional[str] = ..., unit: _Optional[str] = ..., stage: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., cause: _Optional[str] = ..., serves_with: _Optional[str] = ..., values: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    turns_clients_away: bool
+    def __init__(self, id: _Optional[str] = ..., unit: _Optional[str] = ..., stage: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., cause: _Optional[str] = ..., serves_with: _Optional[str] = ..., values: _Optional[_Mapping[str, str]] = ..., turns_clients_away: _Optional[bool] = ...) -> None: ...
 
 class Incident(_message.Message):
     __slots__ = ("plugin", "weights", "cause", "number", "opened_by", "healed", "suspects", "hands_over")
@@ -445,7 +494,7 @@ class HelloReply(_message.Message):
     def __init__(self, facts: _Optional[_Union[NodeFacts, _Mapping]] = ..., view: _Optional[_Union[View, _Mapping]] = ..., received_unix_seconds: _Optional[float] = ..., sent_unix_seconds: _Optional[float] = ..., summary: _Optional[_Union[NodeSummary, _Mapping]] = ...) -> None: ...
 
 class NodeSummary(_message.Message):
-    __slots__ = ("engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "tiers", "problems", "notes", "stopped", "engines", "emulated")
+    __slots__ = ("engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "tiers", "problems", "notes", "stopped", "engines", "emulated", "gateway_traffic", "engine_traffic")
     class RunningEngine(_message.Message):
         __slots__ = ("unit", "model", "role", "weights", "weights_digest", "image", "options", "image_digest")
         class OptionsEntry(_message.Message):
@@ -495,6 +544,8 @@ class NodeSummary(_message.Message):
     STOPPED_FIELD_NUMBER: _ClassVar[int]
     ENGINES_FIELD_NUMBER: _ClassVar[int]
     EMULATED_FIELD_NUMBER: _ClassVar[int]
+    GATEWAY_TRAFFIC_FIELD_NUMBER: _ClassVar[int]
+    ENGINE_TRAFFIC_FIELD_NUMBER: _ClassVar[int]
     engines_ready: int
     engines_planned: int
     pool_bytes: int
@@ -505,7 +556,9 @@ class NodeSummary(_message.Message):
     stopped: bool
     engines: _containers.RepeatedCompositeFieldContainer[NodeSummary.RunningEngine]
     emulated: bool
-    def __init__(self, engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[NodeSummary.TierCounts, _Mapping]]] = ..., problems: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., stopped: _Optional[bool] = ..., engines: _Optional[_Iterable[_Union[NodeSummary.RunningEngine, _Mapping]]] = ..., emulated: _Optional[bool] = ...) -> None: ...
+    gateway_traffic: Traffic
+    engine_traffic: Traffic
+    def __init__(self, engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[NodeSummary.TierCounts, _Mapping]]] = ..., problems: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., stopped: _Optional[bool] = ..., engines: _Optional[_Iterable[_Union[NodeSummary.RunningEngine, _Mapping]]] = ..., emulated: _Optional[bool] = ..., gateway_traffic: _Optional[_Union[Traffic, _Mapping]] = ..., engine_traffic: _Optional[_Union[Traffic, _Mapping]] = ...) -> None: ...
 
 class TakeOverRequest(_message.Message):
     __slots__ = ("cluster", "sender", "epoch")
@@ -680,16 +733,18 @@ class ChangeHoldersReply(_message.Message):
     def __init__(self, code: _Optional[str] = ..., problem: _Optional[str] = ..., why: _Optional[str] = ..., hint: _Optional[str] = ..., unit: _Optional[str] = ..., memory_bytes: _Optional[int] = ...) -> None: ...
 
 class ReportWorkersRequest(_message.Message):
-    __slots__ = ("cluster", "sender", "engines", "restart")
+    __slots__ = ("cluster", "sender", "engines", "restart", "retired_names")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
     ENGINES_FIELD_NUMBER: _ClassVar[int]
     RESTART_FIELD_NUMBER: _ClassVar[int]
+    RETIRED_NAMES_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     sender: str
     engines: _containers.RepeatedCompositeFieldContainer[ReportedEngine]
     restart: str
-    def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., engines: _Optional[_Iterable[_Union[ReportedEngine, _Mapping]]] = ..., restart: _Optional[str] = ...) -> None: ...
+    retired_names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., engines: _Optional[_Iterable[_Union[ReportedEngine, _Mapping]]] = ..., restart: _Optional[str] = ..., retired_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReportedEngine(_message.Message):
     __slots__ = ("unit", "instance", "listing", "reason", "id", "url", "model", "role", "bootstrap_port", "local_only", "served_name", "handover")
@@ -720,7 +775,7 @@ class ReportedEngine(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., listing: _Optional[str] = ..., reason: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., model: _Optional[str] = ..., role: _Optional[str] = ..., bootstrap_port: _Optional[int] = ..., local_only: _Optional[bool] = ..., served_name: _Optional[str] = ..., handover: _Optional[str] = ...) -> None: ...
 
 class ReportWorkersReply(_message.Message):
-    __slots__ = ("routed", "excluded", "running", "problem", "turn", "counts")
+    __slots__ = ("routed", "excluded", "running", "problem", "turn", "counts", "traffic")
     class RoutedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -752,13 +807,15 @@ class ReportWorkersReply(_message.Message):
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     TURN_FIELD_NUMBER: _ClassVar[int]
     COUNTS_FIELD_NUMBER: _ClassVar[int]
+    TRAFFIC_FIELD_NUMBER: _ClassVar[int]
     routed: _containers.ScalarMap[str, int]
     excluded: _containers.ScalarMap[str, str]
     running: bool
     problem: str
     turn: str
     counts: _containers.RepeatedCompositeFieldContainer[ReportWorkersReply.Count]
-    def __init__(self, routed: _Optional[_Mapping[str, int]] = ..., excluded: _Optional[_Mapping[str, str]] = ..., running: _Optional[bool] = ..., problem: _Optional[str] = ..., turn: _Optional[str] = ..., counts: _Optional[_Iterable[_Union[ReportWorkersReply.Count, _Mapping]]] = ...) -> None: ...
+    traffic: Traffic
+    def __init__(self, routed: _Optional[_Mapping[str, int]] = ..., excluded: _Optional[_Mapping[str, str]] = ..., running: _Optional[bool] = ..., problem: _Optional[str] = ..., turn: _Optional[str] = ..., counts: _Optional[_Iterable[_Union[ReportWorkersReply.Count, _Mapping]]] = ..., traffic: _Optional[_Union[Traffic, _Mapping]] = ...) -> None: ...
 
 class ReportAccessesRequest(_message.Message):
     __slots__ = ("cluster", "sender", "level", "asked_level", "accesses")

@@ -23,8 +23,8 @@ class ClientMethods:
     def get_plan(self, all_fields: bool | None = None) -> pb.GetPlanReply:
         return self._call("GetPlan", pb.GetPlanRequest(all_fields=all_fields))
 
-    def reload(self, restart_changed: bool | None = None) -> pb.ReloadReply:
-        return self._call("Reload", pb.ReloadRequest(restart_changed=restart_changed))
+    def reload(self, restart_changed: bool | None = None, retired_names: list[str] | None = None) -> pb.ReloadReply:
+        return self._call("Reload", pb.ReloadRequest(restart_changed=restart_changed, retired_names=retired_names))
 
     def preview_apply(self) -> pb.ReloadReply:
         return self._call("PreviewApply", pb.PreviewApplyRequest())
@@ -32,8 +32,8 @@ class ClientMethods:
     def save_history(self, returning_to: int | None = None) -> pb.HistoryReply:
         return self._call("SaveHistory", pb.SaveHistoryRequest(returning_to=returning_to))
 
-    def report_verdict(self, change: int | None = None, bad: bool | None = None) -> pb.HistoryReply:
-        return self._call("ReportVerdict", pb.ReportVerdictRequest(change=change, bad=bad))
+    def report_verdict(self, change: int | None = None, bad: bool | None = None, refusing_engines: list[str] | None = None) -> pb.HistoryReply:
+        return self._call("ReportVerdict", pb.ReportVerdictRequest(change=change, bad=bad, refusing_engines=refusing_engines))
 
     def preview_rollback(self, to: int | None = None) -> pb.ReloadReply:
         return self._call("PreviewRollback", pb.PreviewRollbackRequest(to=to))

@@ -248,7 +248,7 @@ class ClusterTier(_message.Message):
     def __init__(self, name: _Optional[str] = ..., query_tokens: _Optional[int] = ..., hit_tokens: _Optional[int] = ..., hit_rate: _Optional[float] = ...) -> None: ...
 
 class ClusterStatusReply(_message.Message):
-    __slots__ = ("cluster", "mode", "master", "epoch", "nodes", "tiers", "pool_capacity_bytes", "pool_used_bytes", "at", "notes", "emulated")
+    __slots__ = ("cluster", "mode", "master", "epoch", "nodes", "tiers", "pool_capacity_bytes", "pool_used_bytes", "at", "notes", "emulated", "models")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     MASTER_FIELD_NUMBER: _ClassVar[int]
@@ -260,6 +260,7 @@ class ClusterStatusReply(_message.Message):
     AT_FIELD_NUMBER: _ClassVar[int]
     NOTES_FIELD_NUMBER: _ClassVar[int]
     EMULATED_FIELD_NUMBER: _ClassVar[int]
+    MODELS_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     mode: str
     master: str
@@ -271,7 +272,8 @@ class ClusterStatusReply(_message.Message):
     at: float
     notes: _containers.RepeatedScalarFieldContainer[str]
     emulated: bool
-    def __init__(self, cluster: _Optional[str] = ..., mode: _Optional[str] = ..., master: _Optional[str] = ..., epoch: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[ClusterTier, _Mapping]]] = ..., pool_capacity_bytes: _Optional[int] = ..., pool_used_bytes: _Optional[int] = ..., at: _Optional[float] = ..., notes: _Optional[_Iterable[str]] = ..., emulated: _Optional[bool] = ...) -> None: ...
+    models: _containers.RepeatedCompositeFieldContainer[ModelTraffic]
+    def __init__(self, cluster: _Optional[str] = ..., mode: _Optional[str] = ..., master: _Optional[str] = ..., epoch: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[ClusterTier, _Mapping]]] = ..., pool_capacity_bytes: _Optional[int] = ..., pool_used_bytes: _Optional[int] = ..., at: _Optional[float] = ..., notes: _Optional[_Iterable[str]] = ..., emulated: _Optional[bool] = ..., models: _Optional[_Iterable[_Union[ModelTraffic, _Mapping]]] = ...) -> None: ...
 
 class SwitchoverRequest(_message.Message):
     __slots__ = ("node", "wait_seconds", "max_wait_seconds")
@@ -517,7 +519,7 @@ class HitRateCurve(_message.Message):
     def __init__(self, reason: _Optional[str] = ..., summary: _Optional[str] = ..., points: _Optional[_Iterable[_Union[HitRateCurve.Point, _Mapping]]] = ..., measured_hit_rate: _Optional[float] = ..., sampling_rate: _Optional[float] = ..., error: _Optional[float] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("node", "series", "emulated", "epoch", "master", "backend", "version", "memcache_version", "tier_state", "tier_reasons", "tiers", "units", "clients", "hugepages", "problems", "endpoint_mode", "started", "at", "role", "master_why", "view_age_seconds", "paused", "last_decision", "next_decision", "dry_run", "notes", "gateway", "pending_restarts", "halted_restarts", "relay_processes", "relay_failures", "planning", "ignored_figures", "saves_paused", "curve", "benefits")
+    __slots__ = ("node", "series", "emulated", "epoch", "master", "backend", "version", "memcache_version", "tier_state", "tier_reasons", "tiers", "units", "clients", "hugepages", "problems", "endpoint_mode", "started", "at", "role", "master_why", "view_age_seconds", "paused", "last_decision", "next_decision", "dry_run", "notes", "gateway", "pending_restarts", "halted_restarts", "relay_processes", "relay_failures", "planning", "ignored_figures", "saves_paused", "curve", "benefits", "models", "outages")
     NODE_FIELD_NUMBER: _ClassVar[int]
     SERIES_FIELD_NUMBER: _ClassVar[int]
     EMULATED_FIELD_NUMBER: _ClassVar[int]
@@ -554,6 +556,8 @@ class StatusReply(_message.Message):
     SAVES_PAUSED_FIELD_NUMBER: _ClassVar[int]
     CURVE_FIELD_NUMBER: _ClassVar[int]
     BENEFITS_FIELD_NUMBER: _ClassVar[int]
+    MODELS_FIELD_NUMBER: _ClassVar[int]
+    OUTAGES_FIELD_NUMBER: _ClassVar[int]
     node: str
     series: str
     emulated: bool
@@ -590,7 +594,52 @@ class StatusReply(_message.Message):
     saves_paused: bool
     curve: HitRateCurve
     benefits: _containers.RepeatedCompositeFieldContainer[PoolBenefit]
-    def __init__(self, node: _Optional[str] = ..., series: _Optional[str] = ..., emulated: _Optional[bool] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., backend: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., tier_state: _Optional[str] = ..., tier_reasons: _Optional[_Iterable[str]] = ..., tiers: _Optional[_Iterable[_Union[Tier, _Mapping]]] = ..., units: _Optional[_Iterable[_Union[Unit, _Mapping]]] = ..., clients: _Optional[_Iterable[_Union[EndpointClient, _Mapping]]] = ..., hugepages: _Optional[_Union[Hugepages, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ..., endpoint_mode: _Optional[str] = ..., started: _Optional[float] = ..., at: _Optional[float] = ..., role: _Optional[str] = ..., master_why: _Optional[str] = ..., view_age_seconds: _Optional[float] = ..., paused: _Optional[bool] = ..., last_decision: _Optional[_Union[Decision, _Mapping]] = ..., next_decision: _Optional[_Union[Decision, _Mapping]] = ..., dry_run: _Optional[bool] = ..., notes: _Optional[_Iterable[str]] = ..., gateway: _Optional[_Union[Gateway, _Mapping]] = ..., pending_restarts: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[_Union[HaltedRestart, _Mapping]]] = ..., relay_processes: _Optional[int] = ..., relay_failures: _Optional[int] = ..., planning: _Optional[bool] = ..., ignored_figures: _Optional[_Iterable[str]] = ..., saves_paused: _Optional[bool] = ..., curve: _Optional[_Union[HitRateCurve, _Mapping]] = ..., benefits: _Optional[_Iterable[_Union[PoolBenefit, _Mapping]]] = ...) -> None: ...
+    models: _containers.RepeatedCompositeFieldContainer[ModelTraffic]
+    outages: _containers.RepeatedCompositeFieldContainer[Outage]
+    def __init__(self, node: _Optional[str] = ..., series: _Optional[str] = ..., emulated: _Optional[bool] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., backend: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., tier_state: _Optional[str] = ..., tier_reasons: _Optional[_Iterable[str]] = ..., tiers: _Optional[_Iterable[_Union[Tier, _Mapping]]] = ..., units: _Optional[_Iterable[_Union[Unit, _Mapping]]] = ..., clients: _Optional[_Iterable[_Union[EndpointClient, _Mapping]]] = ..., hugepages: _Optional[_Union[Hugepages, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ..., endpoint_mode: _Optional[str] = ..., started: _Optional[float] = ..., at: _Optional[float] = ..., role: _Optional[str] = ..., master_why: _Optional[str] = ..., view_age_seconds: _Optional[float] = ..., paused: _Optional[bool] = ..., last_decision: _Optional[_Union[Decision, _Mapping]] = ..., next_decision: _Optional[_Union[Decision, _Mapping]] = ..., dry_run: _Optional[bool] = ..., notes: _Optional[_Iterable[str]] = ..., gateway: _Optional[_Union[Gateway, _Mapping]] = ..., pending_restarts: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[_Union[HaltedRestart, _Mapping]]] = ..., relay_processes: _Optional[int] = ..., relay_failures: _Optional[int] = ..., planning: _Optional[bool] = ..., ignored_figures: _Optional[_Iterable[str]] = ..., saves_paused: _Optional[bool] = ..., curve: _Optional[_Union[HitRateCurve, _Mapping]] = ..., benefits: _Optional[_Iterable[_Union[PoolBenefit, _Mapping]]] = ..., models: _Optional[_Iterable[_Union[ModelTraffic, _Mapping]]] = ..., outages: _Optional[_Iterable[_Union[Outage, _Mapping]]] = ...) -> None: ...
+
+class ModelTraffic(_message.Message):
+    __slots__ = ("model", "gateway", "ready_engines", "engines", "source", "requests", "failures", "ttft_p50_seconds", "ttft_p95_seconds", "outage")
+    class Failures(_message.Message):
+        __slots__ = ("status", "requests")
+        STATUS_FIELD_NUMBER: _ClassVar[int]
+        REQUESTS_FIELD_NUMBER: _ClassVar[int]
+        status: str
+        requests: int
+        def __init__(self, status: _Optional[str] = ..., requests: _Optional[int] = ...) -> None: ...
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    GATEWAY_FIELD_NUMBER: _ClassVar[int]
+    READY_ENGINES_FIELD_NUMBER: _ClassVar[int]
+    ENGINES_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    FAILURES_FIELD_NUMBER: _ClassVar[int]
+    TTFT_P50_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    TTFT_P95_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    OUTAGE_FIELD_NUMBER: _ClassVar[int]
+    model: str
+    gateway: str
+    ready_engines: int
+    engines: int
+    source: str
+    requests: int
+    failures: _containers.RepeatedCompositeFieldContainer[ModelTraffic.Failures]
+    ttft_p50_seconds: float
+    ttft_p95_seconds: float
+    outage: bool
+    def __init__(self, model: _Optional[str] = ..., gateway: _Optional[str] = ..., ready_engines: _Optional[int] = ..., engines: _Optional[int] = ..., source: _Optional[str] = ..., requests: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[ModelTraffic.Failures, _Mapping]]] = ..., ttft_p50_seconds: _Optional[float] = ..., ttft_p95_seconds: _Optional[float] = ..., outage: _Optional[bool] = ...) -> None: ...
+
+class Outage(_message.Message):
+    __slots__ = ("model", "status", "changed_nodes", "text")
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_NODES_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    model: str
+    status: str
+    changed_nodes: _containers.RepeatedScalarFieldContainer[str]
+    text: str
+    def __init__(self, model: _Optional[str] = ..., status: _Optional[str] = ..., changed_nodes: _Optional[_Iterable[str]] = ..., text: _Optional[str] = ...) -> None: ...
 
 class Gateway(_message.Message):
     __slots__ = ("name", "url", "nodes", "workers", "counts")
@@ -667,12 +716,14 @@ class SaveHistoryRequest(_message.Message):
     def __init__(self, returning_to: _Optional[int] = ...) -> None: ...
 
 class ReportVerdictRequest(_message.Message):
-    __slots__ = ("change", "bad")
+    __slots__ = ("change", "bad", "refusing_engines")
     CHANGE_FIELD_NUMBER: _ClassVar[int]
     BAD_FIELD_NUMBER: _ClassVar[int]
+    REFUSING_ENGINES_FIELD_NUMBER: _ClassVar[int]
     change: int
     bad: bool
-    def __init__(self, change: _Optional[int] = ..., bad: _Optional[bool] = ...) -> None: ...
+    refusing_engines: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, change: _Optional[int] = ..., bad: _Optional[bool] = ..., refusing_engines: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class HistoryReply(_message.Message):
     __slots__ = ("state_directory", "change")
@@ -693,13 +744,15 @@ class PreviewApplyRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ReloadRequest(_message.Message):
-    __slots__ = ("restart_changed",)
+    __slots__ = ("restart_changed", "retired_names")
     RESTART_CHANGED_FIELD_NUMBER: _ClassVar[int]
+    RETIRED_NAMES_FIELD_NUMBER: _ClassVar[int]
     restart_changed: bool
-    def __init__(self, restart_changed: _Optional[bool] = ...) -> None: ...
+    retired_names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, restart_changed: _Optional[bool] = ..., retired_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReloadReply(_message.Message):
-    __slots__ = ("changed_files", "new_units", "removed_units", "stale_units", "notes", "changed_down_units", "cached_blocks", "cached_blocks_why", "pool_before_bytes", "pool_after_bytes", "pool_pending", "dry_run", "failing_requests", "known_notes", "changed_settings", "key_changes", "other_engines", "halted_restarts", "not_serving")
+    __slots__ = ("changed_files", "new_units", "removed_units", "stale_units", "notes", "changed_down_units", "cached_blocks", "cached_blocks_why", "pool_before_bytes", "pool_after_bytes", "pool_pending", "dry_run", "failing_requests", "known_notes", "changed_settings", "key_changes", "other_engines", "halted_restarts", "not_serving", "lost_names")
     CHANGED_FILES_FIELD_NUMBER: _ClassVar[int]
     NEW_UNITS_FIELD_NUMBER: _ClassVar[int]
     REMOVED_UNITS_FIELD_NUMBER: _ClassVar[int]
@@ -719,6 +772,7 @@ class ReloadReply(_message.Message):
     OTHER_ENGINES_FIELD_NUMBER: _ClassVar[int]
     HALTED_RESTARTS_FIELD_NUMBER: _ClassVar[int]
     NOT_SERVING_FIELD_NUMBER: _ClassVar[int]
+    LOST_NAMES_FIELD_NUMBER: _ClassVar[int]
     changed_files: _containers.RepeatedScalarFieldContainer[str]
     new_units: _containers.RepeatedScalarFieldContainer[str]
     removed_units: _containers.RepeatedScalarFieldContainer[str]
@@ -738,7 +792,8 @@ class ReloadReply(_message.Message):
     other_engines: _containers.RepeatedScalarFieldContainer[str]
     halted_restarts: _containers.RepeatedScalarFieldContainer[str]
     not_serving: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, changed_files: _Optional[_Iterable[str]] = ..., new_units: _Optional[_Iterable[str]] = ..., removed_units: _Optional[_Iterable[str]] = ..., stale_units: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., changed_down_units: _Optional[_Iterable[str]] = ..., cached_blocks: _Optional[str] = ..., cached_blocks_why: _Optional[str] = ..., pool_before_bytes: _Optional[int] = ..., pool_after_bytes: _Optional[int] = ..., pool_pending: _Optional[bool] = ..., dry_run: _Optional[bool] = ..., failing_requests: _Optional[_Iterable[str]] = ..., known_notes: _Optional[_Iterable[str]] = ..., changed_settings: _Optional[_Iterable[_Union[ChangedSetting, _Mapping]]] = ..., key_changes: _Optional[_Iterable[str]] = ..., other_engines: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[str]] = ..., not_serving: _Optional[_Iterable[str]] = ...) -> None: ...
+    lost_names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, changed_files: _Optional[_Iterable[str]] = ..., new_units: _Optional[_Iterable[str]] = ..., removed_units: _Optional[_Iterable[str]] = ..., stale_units: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., changed_down_units: _Optional[_Iterable[str]] = ..., cached_blocks: _Optional[str] = ..., cached_blocks_why: _Optional[str] = ..., pool_before_bytes: _Optional[int] = ..., pool_after_bytes: _Optional[int] = ..., pool_pending: _Optional[bool] = ..., dry_run: _Optional[bool] = ..., failing_requests: _Optional[_Iterable[str]] = ..., known_notes: _Optional[_Iterable[str]] = ..., changed_settings: _Optional[_Iterable[_Union[ChangedSetting, _Mapping]]] = ..., key_changes: _Optional[_Iterable[str]] = ..., other_engines: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[str]] = ..., not_serving: _Optional[_Iterable[str]] = ..., lost_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ChangedSetting(_message.Message):
     __slots__ = ("key", "old", "new")

@@ -31,6 +31,7 @@ from kvtierd.observe.snapshot import (
 )
 from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.machine import NO_POOL, TierView
+from kvtierd.traffic.counts import FAILURES
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -72,6 +73,7 @@ class ExporterState:
     status: Callable[[], pb.StatusReply] = pb.StatusReply
     emulated: bool | None = None
     endpoint: EndpointStatus | None = None
+    models: Sequence[pb.ModelTraffic] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -142,6 +144,19 @@ def _gateway(state: ExporterState) -> Items[GatewaySnapshot]:
 
 def _gateway_models(state: ExporterState) -> Items[ModelWorkers]:
     return [((g.unit, m.model, m.role), m) for _, g in _gateway(state) for m in g.models]
+
+
+def _served_models(state: ExporterState) -> Items[pb.ModelTraffic]:
+    return [((row.model, row.gateway), row) for row in state.models]
+
+
+def _known(row: pb.ModelTraffic, field: str) -> float | None:
+    return getattr(row, field) if row.HasField(field) else None  # type: ignore[arg-type]
+
+
+def _failures(row: pb.ModelTraffic) -> Value:
+    counts = {failures.status: failures.requests for failures in row.failures}
+    return dict.fromkeys(FAILURES, 0) | counts if row.HasField("requests") else None
 
 
 def _hugepages(state: ExporterState) -> Items[NumaSnapshot]:
@@ -370,6 +385,19 @@ _MODELS: Final[MetricGroup[ModelWorkers]] = MetricGroup(("unit", "model", "role"
     Metric("kvtierd_gateway_model_workers", "Engines of a model and role that the gateway routes to.", lambda m: m.routed),
 ))  # fmt: skip
 
+_CLIENTS: Final[MetricGroup[pb.ModelTraffic]] = MetricGroup(("model", "gateway"), _served_models, (
+    Metric("kvtierd_model_outage", "1 while nearly all clients of a model are turned away.", lambda m: m.outage),
+    Metric("kvtierd_model_ready_engines", "Engines that serve a model.", lambda m: _known(m, "ready_engines")),
+    Metric("kvtierd_model_recent_requests",
+           "Requests answered in the last minute. With a gateway, all nodes have the same figure: take the maximum."
+           " Only the row of requests without a served model has the label gateway.",
+           lambda m: _known(m, "requests")),
+    Metric("kvtierd_model_recent_failures", "Those of them that failed, by class of status.", _failures, ("status",)),
+    Metric("kvtierd_model_ttft_p50_seconds", "Median time to the first token at this node's engines, over the last minute.",
+           lambda m: _known(m, "ttft_p50_seconds")),
+    Metric("kvtierd_model_ttft_p95_seconds", "Its 95th percentile.", lambda m: _known(m, "ttft_p95_seconds")),
+))  # fmt: skip
+
 _HOST: Final[MetricGroup[HostSnapshot]] = MetricGroup((), lambda state: _one(_host(state)), (
     Metric("kvtierd_host_memory_available_bytes", "MemAvailable of the host.", lambda h: h.available_bytes),
     Metric("kvtierd_host_memory_capacity_bytes", "MemTotal of the host.", lambda h: h.total_bytes),
@@ -421,6 +449,6 @@ _EXPORTER: Final[MetricGroup[ExporterState]] = MetricGroup((), _one, (
 ))  # fmt: skip
 
 GROUPS: Final[Sequence[MetricGroup[Any]]] = (
-    _NODE, _UNITS, _ENDPOINT, _ENGINES, _POOL, _SEGMENTS, _DISKS, _GATEWAY, _MODELS, _HOST, _HUGEPAGES, _NPUS,
+    _NODE, _CLIENTS, _UNITS, _ENDPOINT, _ENGINES, _POOL, _SEGMENTS, _DISKS, _GATEWAY, _MODELS, _HOST, _HUGEPAGES, _NPUS,
     _CLUSTER, _PEERS, _EXPORTER,
 )  # fmt: skip

@@ -125,6 +125,7 @@ class MetricsServer:
             endpoint=state.endpoint,
             cluster=state.cluster,
             problems=state.problems,
+            models=state.models,
             events=node.events.last(SHOWN_EVENTS),
             actions=dict(self._actions()),
             status=lambda: status_message(state),

@@ -85,6 +85,7 @@ def _from_status(status: pb.StatusReply) -> dict[str, Any]:
     """What the page has in common with ``kvtierctl status``, under the page's keys."""
     document: dict[str, Any] = {
         "tier": {"state": status.tier_state, "reasons": _texts(status.tier_reasons[:MAX_REASONS])},
+        "models": [message_dict(row) for row in status.models[:MAX_SHOWN]],
         "units": [_unit(unit) for unit in status.units[:MAX_SHOWN]],
         "problems": _texts(status.problems),
         "notes": _texts(status.notes),

@@ -19,6 +19,7 @@ from kvtierd.plan.pool import pool_holders
 from kvtierd.plan.units import pool_id
 from kvtierd.rollout.history import ChangeHistory
 from kvtierd.rollout.revision import Contents
+from kvtierd.traffic.figures import model_rows
 from kvtierd.units.views import UnitView
 
 ASK_SECONDS = 8.0  # for all nodes together
@@ -101,6 +102,8 @@ class ClusterStatusVerbs:
             stopped=self._node.is_stopped,
             engines=self._running_engines()[:MAX_ENGINES],
             emulated=state.plan is not None and state.plan.emulated,
+            gateway_traffic=self._status.traffic.gateway_figures(),
+            engine_traffic=self._status.traffic.engine_figures(),
         )
         while summary.engines and summary.ByteSize() > MAX_SUMMARY_BYTES:
             summary.engines.pop()
@@ -213,6 +216,8 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | Non
             node.stopped = peer.stopped
             node.problems.append(peer.problem or f"no answer within {ASK_SECONDS:g} s")
     reply.emulated = any(summary.emulated for summary in answers.values())
+    gateways = {name: s.gateway_traffic for name, s in answers.items() if s.HasField("gateway_traffic")}
+    reply.models.extend(model_rows(gateways, [summary.engine_traffic for summary in answers.values()]))
     reply.notes.extend(engine_differences(answers))
     reply.tiers.extend(_sum_tiers(filter(None, summaries.values())))
     return reply

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import SettingsError
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.state import Node
+from kvtierd.rollout.client_verdicts import ClientVerdicts
 from kvtierd.rollout.settings_keeper import SettingsKeeper
 
 
 class HistoryVerbs:
     """The RPCs about the settings that proved good."""
 
-    def __init__(self, node: Node, keeper: SettingsKeeper, applier: SettingsApplier) -> None:
+    def __init__(
+        self, node: Node, keeper: SettingsKeeper, applier: SettingsApplier, verdicts: ClientVerdicts
+    ) -> None:
+        self._verdicts = verdicts
         self._node = node
         self._keeper = keeper
         self._applier = applier
@@ -26,7 +32,11 @@ class HistoryVerbs:
 
     @verb("ReportVerdict")
     @shielded
-    async def report_verdict(self, change: int, *, bad: bool) -> pb.HistoryReply:
+    async def report_verdict(
+        self, change: int, *, bad: bool, refusing_engines: Sequence[str] = ()
+    ) -> pb.HistoryReply:
+        if bad and change == self._keeper.history.change:
+            self._verdicts.record_turned_away(refusing_engines, "nearly all of its clients were turned away")
         await self._keeper.update(lambda history: history.with_verdict(change, is_bad=bad))
         return self._reply()
 

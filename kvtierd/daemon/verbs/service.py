@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from kvtierd import __version__
 from kvtierd.base.clock import monotonic_seconds
@@ -117,7 +117,10 @@ class NodeVerbs:
 
     @verb("Reload")
     @shielded
-    async def reload(self, *, restart_changed: bool) -> pb.ReloadReply:
+    async def reload(self, *, restart_changed: bool, retired_names: Sequence[str] = ()) -> pb.ReloadReply:
+        self._status.traffic.retire(
+            retired_names
+        )  # first, so that the gateways know before the engine leaves
         return await self._reload(restart_changed)
 
     @verb("PreviewApply")

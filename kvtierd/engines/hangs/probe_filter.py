@@ -56,5 +56,14 @@ class ProbeFilter:
             update["ttft_buckets"] = {
                 b: max(0, n - self._buckets[b]) for b, n in observation.ttft_buckets.items()
             }
+        if observation.responses and self._buckets:
+            update["responses"] = _without_successes(observation.responses, max(self._buckets.values()))
         self._filtered = observation.model_copy(update=update)
         return self._filtered
+
+
+def _without_successes(responses: dict[str, int], probes: int) -> dict[str, int]:
+    return {
+        status: max(0, count - probes) if status in {"200", "2xx"} else count
+        for status, count in responses.items()
+    }

@@ -17,6 +17,7 @@ from kvtierd.engines.monitor import EngineMonitor
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.scraper import TimedObservation
 from kvtierd.gateway.local import LocalGateway
+from kvtierd.gateway.scraper import GatewayScraper
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Sources
 from kvtierd.observe.snapshot import EngineIdentity, HostSnapshot
@@ -83,7 +84,7 @@ def engines(node, link):
 
 @pytest.fixture
 def whole(node, link, engines):
-    return NodeSources(node, link, engines, CurveFeed(node, link), LocalGateway(node))
+    return NodeSources(node, link, engines, CurveFeed(node, link), LocalGateway(node), GatewayScraper())
 
 
 @pytest.fixture

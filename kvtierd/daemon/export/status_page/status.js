@@ -108,13 +108,30 @@ function showProblems(s) {
   const c = s.cluster_status;
   // The only problem of such a node says that it was stopped.
   const takenOut = (c?.nodes || []).filter(n => n.stopped && n.state === "no-answer").map(n => n.name);
+  const others = (c?.nodes || []).filter(n => n.name !== s.node && !takenOut.includes(n.name));
+  // The cause may lie on another node, so its worst problem comes here too, unless this node has the same.
+  const causes = others.filter(n => n.problems.length && !s.problems.includes(n.problems[0])).slice(0, 3).map(n => `${n.name}: ${n.problems[0]}`);
   const elsewhere = otherNodes(s, "other nodes need attention", (c?.nodes_with_problems || []).filter(name => !takenOut.includes(name)));
-  const problems = [...s.problems, gatewayProblem(s.gateway, s.routing), elsewhere].filter(Boolean);
+  const problems = [...s.problems, ...causes, gatewayProblem(s.gateway, s.routing), elsewhere].filter(Boolean);
   fill("problems", problems.map(text => el("li", text)));
   const notes = [...s.notes.concat(clusterNotes(s)).map(text => "note: " + text), ...s.ignored_figures.map(text => "ignored figure: " + text)];
   fill("notes", notes.map(text => el("li", text)));
   $("well").hidden = problems.length > 0;
   $("well").textContent = s.cluster.role && !s.cluster_status ? "None on this node." : "None.";
+}
+// The cluster's table has the engines of all nodes, but is some seconds older.
+function showModels(s) {
+  const models = s.cluster.role && s.cluster_status?.models.length ? s.cluster_status.models : s.models;
+  $("model-box").hidden = !models.length;
+  fill("models", models.map(m => {
+    const failed = m.requests === null ? null : m.failures.reduce((sum, f) => sum + f.requests, 0);
+    const classes = m.failures.map(f => `${f.status}: ${number(f.requests)}`).join(", ");
+    const colour = m.outage ? "bad" : "";
+    return row([[m.model || `no served model, at ${m.gateway}`, m.model ? colour : colour || "dim"],
+      [m.engines === null ? NONE : `${m.ready_engines} of ${m.engines}`, "n"], [number(m.requests), "n"], [number(failed), "n " + colour],
+      [seconds(m.ttft_p50_seconds), "n wide"], [seconds(m.ttft_p95_seconds), "n wide"],
+      [(m.outage ? "OUTAGE " : "") + classes, "why " + (colour || "dim")]]);
+  }));
 }
 function rateBase(tier) { return tier.name === "L1" ? "of all tokens" : "of the rest"; }
 function nodeCells(n) {
@@ -160,8 +177,8 @@ function showGateway(g, routing) {
   showWorkers(routing, Boolean(g));
   $("gateway-url").textContent = g ? g.url : `Runs on: ${routing.nodes.join(", ")}`;
   if (!g) return fill("gateway", routing.counts.map(c => card([`Engines in: ${modelName(c) || "others"}`, `${c.routed} of ${c.engines}`])));
-  fill("gateway", [["Healthy workers", g.healthy_workers], ["In flight", g.in_flight], ["Requests", g.requests],
-    ["Failed (5xx)", g.failed], ["Rejected (queue)", g.rejected], ["Retries", g.retries]].map(([k, v]) => card([k, number(v)])));
+  fill("gateway", [["Healthy workers", g.healthy_workers], ["In flight", g.in_flight], ["Requests in all", g.requests],
+    ["Failed (5xx) in all", g.failed], ["Rejected (queue) in all", g.rejected], ["Retries in all", g.retries]].map(([k, v]) => card([k, number(v)])));
 }
 function showCurve(c) {
   $("curve-box").hidden = !c;
@@ -213,6 +230,7 @@ function show(s) {
   if (!p) cards.push(["Pool in use", c?.pool_capacity_bytes ? bytes(c.pool_used_bytes) + " of " + bytes(c.pool_capacity_bytes) : NONE]);
   cards.push(["Prompt tokens from cache", number(s.saved_tokens)]);
   fill("pool", cards.map(card));
+  showModels(s);
   showSsd(s.ssd);
   showNodes(s);
   showGateway(s.gateway, s.routing);

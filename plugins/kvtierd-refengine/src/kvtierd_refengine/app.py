@@ -70,7 +70,7 @@ class EngineServer:
         self._idle.set()
         self._reporter: asyncio.Task[None] | None = None
         self.app = web.Application(
-            client_max_size=options.max_body, middlewares=[self._count_refusals, _openai_errors]
+            client_max_size=options.max_body, middlewares=[self._count_responses, _openai_errors]
         )
         self.app.add_routes(
             [
@@ -155,10 +155,12 @@ class EngineServer:
         )
 
     @web.middleware
-    async def _count_refusals(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _count_responses(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         response = await handler(request)
         if self._stats and request.method == "POST" and 400 <= response.status < 500:
             self._stats.failed_requests.inc()
+        if self._stats and request.method == "POST" and request.path.endswith("/completions"):
+            self._stats.responses.labels(str(response.status)).inc()
         return response
 
     def _start_tier(self, core: EngineCore, stats: EngineStats) -> L3Tier | None:

@@ -44,6 +44,7 @@ _EXIT_SECONDS: Final = 10.0
 _LIBRARY_PATH: Final = "LD_LIBRARY_PATH"
 _FAILED_LOADS: Final = "refengine:l3_failed_loads_total"
 _FAILED_REQUESTS: Final = "refengine:failed_requests_total"
+_RESPONSES: Final = "refengine:responses_total"
 _SAVED: Final = "refengine:l3_saved_blocks_total"
 _GENERATED: Final = "vllm:generation_tokens_total"
 _TTFT: Final = "vllm:time_to_first_token_seconds_bucket"
@@ -132,6 +133,7 @@ class RefengineDriver:
         l3_queried = _count(sums, "vllm:external_prefix_cache_queries_total")
         by_source = read_samples(metrics_text, (_SOURCES,)).get(_SOURCES, ())
         sources = {sample.labels.get("source"): int(sample.value) for sample in by_source}
+        by_status = read_samples(metrics_text, (_RESPONSES,)).get(_RESPONSES, ())
         return EngineObservation(
             l1_query_tokens=_count(sums, "vllm:prefix_cache_queries_total"),
             l1_hit_tokens=_count(sums, "vllm:prefix_cache_hits_total"),
@@ -145,6 +147,7 @@ class RefengineDriver:
             failed_loads=_count(sums, _FAILED_LOADS),
             ttft_buckets=read_buckets(read_samples(metrics_text, (_TTFT,)), _TTFT),
             failed_requests=_count(sums, _FAILED_REQUESTS),
+            responses={s.labels.get("status", ""): int(s.value) for s in by_status} or None,
             progress=_count(sums, _GENERATED),
             ttft_count=_count(sums, _TTFT_COUNT),
             ttft_sum_seconds=sums.get(_TTFT_SUM),

@@ -116,6 +116,10 @@ class EngineStats:
             "vllm:request_success", "Requests ended.", "finished_reason", tuple(FinishReason)
         )
         self.failed_requests = counter("refengine:failed_requests", "Requests refused or failed.")
+        self.responses = Counter(
+            "refengine:responses", "Answers to requests for the model.", ["status"], registry=self.registry
+        )
+        self.responses.labels("200")
         self._ttft = Histogram(
             "vllm:time_to_first_token_seconds",
             "Time to first token in seconds.",

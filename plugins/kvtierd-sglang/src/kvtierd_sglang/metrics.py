@@ -9,6 +9,7 @@ below is asked for what the tiers above did not have. Gauges come once for each 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final
 
@@ -42,6 +43,7 @@ _TTFT: Final = "sglang:time_to_first_token_seconds_bucket"
 _TTFT_COUNT: Final = "sglang:time_to_first_token_seconds_count"
 _TTFT_SUM: Final = "sglang:time_to_first_token_seconds_sum"
 _RESPONSES: Final = "sglang:http_responses_total"
+_MODEL_PATHS: Final = ("/v1/", "/generate", "/encode", "/classify", "/invocations")
 _UNFULFILLED: Final = "sglang:storage_prefetch_unfulfilled_tokens_total"
 # Exported from the start by a scheduler that has a storage backend, and by no other.
 _STORAGE: Final = (_UNFULFILLED, "sglang:prefetched_tokens_total")
@@ -119,6 +121,7 @@ def observe(text: str) -> EngineObservation:
         kv_memory_bytes=None if memory_gib is None else round(memory_gib * 1024**3),
         progress=int(sum(progress)) if progress else None,
         failed_requests=_failed_requests(samples[_RESPONSES]) if _RESPONSES in samples else None,
+        responses=_responses(samples[_RESPONSES]) if _RESPONSES in samples else None,
         ttft_count=_total(samples, _TTFT_COUNT),
         ttft_sum_seconds=sum(s.value for s in samples[_TTFT_SUM]) if _TTFT_SUM in samples else None,
         prefill_computed_tokens=_scheduled(samples, "input"),
@@ -144,6 +147,16 @@ def _unfinished(samples: Mapping[str, list[Sample]]) -> int | None:
 def _failed_requests(responses: Iterable[Sample]) -> int:
     posts = (s for s in responses if s.labels.get("method") == "POST")
     return int(sum(s.value for s in posts if s.labels.get("status_code", "").startswith(("4", "5"))))
+
+
+def _responses(samples: Iterable[Sample]) -> dict[str, int]:
+    """Counts the answers to requests for the model, by status."""
+    responses = Counter[str]()
+    for sample in samples:
+        labels = sample.labels
+        if labels.get("method") == "POST" and labels.get("endpoint", "").startswith(_MODEL_PATHS):
+            responses[labels.get("status_code", "")] += int(sample.value)
+    return responses
 
 
 def _hits(samples: Mapping[str, list[Sample]]) -> dict[str, int]:

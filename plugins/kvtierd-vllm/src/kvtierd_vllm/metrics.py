@@ -34,6 +34,16 @@ _PROGRESS: Final = ("vllm:prompt_tokens_total", "vllm:generation_tokens_total")
 _SLEEP: Final = "vllm:engine_sleep_state"
 _FINISHED: Final = "vllm:request_success_total"
 _HTTP: Final = "http_requests_total"
+_MODEL_PATHS: Final = (
+    "/v1/",
+    "/v2/",
+    "/inference/",
+    "/invocations",
+    "/pooling",
+    "/classify",
+    "/score",
+    "/rerank",
+)
 _NAMES: Final = (
     _L1_QUERIES, _L1_HITS, _L3_QUERIES, _L3_HITS, _USED, _RUNNING, _WAITING, _INFO, _TTFT,
     _LOAD, _LOAD_KEYS, _SAVING_REQUESTS, _SAVING_BLOCKS, _SLEEP, _FINISHED, _HTTP, *_PROGRESS,
@@ -82,6 +92,7 @@ def read_metrics(text: str) -> EngineObservation:
         rank_progress=progress if len(progress) > 1 else None,
         paused="it is in sleep mode" if asleep else None,
         failed_requests=_failed_requests(samples),
+        responses=_responses(samples),
         ttft_count=_total(samples, _TTFT_COUNT),
         ttft_sum_seconds=sum(s.value for s in samples[_TTFT_SUM]) if _TTFT_SUM in samples else None,
         prefill_computed_tokens=_total(samples, _SOURCES, source="local_compute"),
@@ -98,6 +109,23 @@ def _failed_requests(samples: Mapping[str, list[Sample]]) -> int | None:
     refused, failed = (sum(s.value for s in posts if s.labels.get("status") == c) for c in ("4xx", "5xx"))
     errors = sum(s.value for s in samples[_FINISHED] if s.labels.get("finished_reason") == "error")
     return int(refused + max(failed, errors))  # an error outside a stream is in both counters
+
+
+def _responses(samples: Mapping[str, list[Sample]]) -> dict[str, int] | None:
+    """Counts the answers to requests for the model. vLLM tells only the class of a status."""
+    if _FINISHED not in samples:
+        return None
+    responses = dict.fromkeys(("2xx", "4xx", "5xx"), 0)
+    for sample in samples.get(_HTTP, ()):
+        labels = sample.labels
+        is_for_model = labels.get("method") == "POST" and labels.get("handler", "").startswith(_MODEL_PATHS)
+        if is_for_model and labels.get("status") in responses:
+            responses[labels["status"]] += int(sample.value)
+    # A stream that ends with an error has had status 200.
+    broken_streams = max(0, (_total(samples, _FINISHED, finished_reason="error") or 0) - responses["5xx"])
+    responses["2xx"] = max(0, responses["2xx"] - broken_streams)
+    responses["5xx"] += broken_streams
+    return responses
 
 
 def _total(samples: Mapping[str, list[Sample]], name: str, **labels: str) -> int | None:

@@ -1,0 +1,70 @@
+"""Words an outage: what the clients get, the likely cause, and the command that ends it. Pure.
+
+No sentence has a figure, so that all nodes have the same one and the cluster's status shows it once.
+"""
+
+from __future__ import annotations
+
+import shlex
+
+from kvtierd.base.wording import listed, unit_name
+from kvtierd.traffic.counts import SERVER_FAILURES, UNKNOWN_FAILURE
+from kvtierd.traffic.outage import ServiceRecord
+
+
+def gateway_outage(record: ServiceRecord, gateway_node: str, *, engines: int, can_serve: bool) -> str:
+    """Describes an outage that a gateway has seen. ``engines`` counts those of the model, ready or not."""
+    nodes = listed(record.changed_nodes)
+    rollback = f"kvtierctl rollback on {nodes}"
+    if record.model and not engines:
+        cause = f"its last engine was removed or renamed on {nodes or 'its node'}"
+        advice = f"{rollback if nodes else 'kvtierctl rollback there'}; {_if_meant(record.model)}"
+    elif record.failure == "401":
+        cause = "they lack the key that is asked for since a change"
+        advice = f"{rollback}, or give them the key"
+    elif record.failure not in SERVER_FAILURES:
+        cause = f"they are refused since a change on {nodes}"
+        advice = rollback
+    elif record.model and not can_serve:
+        cause = "none of its engines is ready"
+        advice = f"kvtierctl why on {gateway_node} names what each waits for"
+    elif record.failure == "429":
+        cause = f"the queue of the gateway on {gateway_node} is full, and no request ends"
+        advice = "kvtierctl why shows whether an engine hangs"
+    else:
+        cause = "its engines answer with errors" + (f" since a change on {nodes}" if nodes else "")
+        advice = rollback if nodes else f"kvtierctl logs gateway on {gateway_node} has them"
+    return f"{_what_clients_get(record)}: {cause}; {advice}"
+
+
+def engine_outage(record: ServiceRecord, unit: str, served_name: str) -> str:
+    """Describes an outage that one of this node's engines has seen."""
+    name = unit_name(unit)
+    if served_name != record.model:
+        cause = f"{name} serves {served_name} since its change"
+        advice = f"kvtierctl rollback; {_if_meant(record.model)}"
+    elif record.changed_nodes:
+        cause = f"{name} served them before its last start"
+        advice = "kvtierctl rollback takes the last change back"
+    else:
+        cause = f"{name} is ready, but fails its requests"
+        advice = f"kvtierctl logs {name} says why"
+    return f"{_what_clients_get(record)}: {cause}; {advice}"
+
+
+def lost_address(model: str, url: str, *, is_gateway: bool) -> str:
+    """Describes a gateway or an engine that was removed while it served clients."""
+    what = "the gateway" if is_gateway else "its last engine"
+    return (
+        f"clients of {model} cannot connect: {what} at {url} was removed while in use;"
+        f" kvtierctl rollback; {_if_meant(model)}"
+    )
+
+
+def _what_clients_get(record: ServiceRecord) -> str:
+    status = "errors" if record.failure == UNKNOWN_FAILURE else record.failure
+    return f"clients of {record.model or 'the gateway'} get {status}"
+
+
+def _if_meant(model: str) -> str:
+    return f"if that is meant, kvtierctl apply --retire {shlex.quote(model)}"

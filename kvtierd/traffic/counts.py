@@ -1,0 +1,122 @@
+"""Turns the counters of gateways and engines into responses by model and class. Pure."""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final, Generic, TypeVar
+
+from kvtierd.plan.engine import EngineObservation
+from kvtierd.plan.gateway import GatewayObservation
+
+SERVED: Final = "served"
+SERVER_ERROR: Final = "5xx"
+UNKNOWN_FAILURE: Final = "unknown"  # from a plugin that counts failures, but not their status
+SERVER_FAILURES: Final = (SERVER_ERROR, "429")
+REFUSALS: Final = ("400", "401", "404", "4xx", UNKNOWN_FAILURE)
+FAILURES: Final = SERVER_FAILURES + REFUSALS
+NO_MODEL: Final = ""  # the row of the requests that name no served model
+WINDOW_SECONDS: Final = 60.0
+_CLIENT_LEFT: Final = "499"
+
+_Key = TypeVar("_Key")
+Responses = collections.Counter[str]
+"""How many requests were ``SERVED``, and how many ended in each of ``FAILURES``."""
+
+
+def count_of(responses: Mapping[str, int], classes: Iterable[str]) -> int:
+    return sum(responses.get(name, 0) for name in classes)
+
+
+def classify(by_status: Mapping[str, int]) -> Responses:
+    """Sums the counts of HTTP statuses, such as "404" or "2xx", by class."""
+    responses = Responses()
+    for status, count in by_status.items():
+        if status in FAILURES:
+            responses[status] += count
+        elif status.startswith("2"):
+            responses[SERVED] += count
+        elif status.startswith(("4", "5")) and status != _CLIENT_LEFT:
+            responses[f"{status[0]}xx"] += count
+    return responses
+
+
+def increase(old: Mapping[_Key, int] | None, new: Mapping[_Key, int] | None) -> collections.Counter[_Key]:
+    """Returns the growth of counters. A large fall is a restart of their source; a small one is a torn read."""
+    before = collections.Counter(old)
+    after = collections.Counter(new)
+    has_restarted = after.total() < before.total() / 2
+    return +after if has_restarted else after - before
+
+
+def engine_responses(observation: EngineObservation) -> Responses | None:
+    """Returns an engine's responses since its start; ``None`` if its metrics do not tell."""
+    if observation.responses is not None:
+        return classify(observation.responses)
+    if observation.ttft_buckets is None or observation.failed_requests is None:
+        return None
+    first_tokens = max(observation.ttft_buckets.values(), default=0)
+    return Responses({SERVED: first_tokens, UNKNOWN_FAILURE: observation.failed_requests})
+
+
+def gateway_responses(observation: GatewayObservation) -> Responses:
+    """Returns all of a gateway's responses since its start."""
+    if observation.responses is not None:
+        return classify(observation.responses)
+    failures = Responses({SERVER_ERROR: observation.failed or 0, "429": observation.rejected or 0})
+    return failures + Responses({SERVED: (observation.requests or 0) - failures.total()})
+
+
+def responses_by_model(
+    old: GatewayObservation, new: GatewayObservation, models: Collection[str]
+) -> dict[str, Responses]:
+    """Returns a gateway's responses between two scrapes, for each of ``models`` and for ``NO_MODEL``."""
+    rest = increase(gateway_responses(old), gateway_responses(new))
+    if new.model_responses is None:
+        return {NO_MODEL: rest}
+    rest[SERVED] = 0  # the total includes requests such as GET /v1/models
+    rows = {model: Responses() for model in models}
+    for name, by_status in new.model_responses.items():
+        responses = classify(increase((old.model_responses or {}).get(name), by_status))
+        if name in rows:
+            rows[name] = responses
+            rest -= responses - Responses({SERVED: responses[SERVED]})
+        else:
+            rest[SERVED] += responses[SERVED]
+    rest[SERVER_ERROR] = _share_server_errors(
+        rest[SERVER_ERROR], rows, increase(old.model_requests, new.model_requests)
+    )
+    return rows | {NO_MODEL: +rest}
+
+
+def _share_server_errors(errors: int, rows: Mapping[str, Responses], received: Mapping[str, int]) -> int:
+    """Adds server errors without a model to the models whose requests lack a response. Returns how many are left."""
+    unanswered = {model: received.get(model, 0) - responses.total() for model, responses in rows.items()}
+    for model in sorted(rows, key=lambda model: -unanswered[model]):
+        share = errors if len(rows) == 1 else min(errors, unanswered[model])
+        if share > 0:
+            rows[model][SERVER_ERROR] += share
+            errors -= share
+    return errors
+
+
+class RecentCounts(Generic[_Key]):
+    """The increases of some counters in the last ``WINDOW_SECONDS``."""
+
+    def __init__(self) -> None:
+        self._increases: collections.deque[tuple[float, Mapping[_Key, int]]] = collections.deque()
+
+    def add(self, at_seconds: float, counts: Mapping[_Key, int]) -> None:
+        if any(counts.values()):
+            self._increases.append((at_seconds, counts))
+        while self._increases and self._increases[0][0] <= at_seconds - WINDOW_SECONDS:
+            self._increases.popleft()
+
+    def since(self, start_seconds: float) -> collections.Counter[_Key]:
+        """Sums what was added after that time."""
+        total = collections.Counter[_Key]()
+        for at_seconds, counts in reversed(self._increases):
+            if at_seconds <= start_seconds:
+                break
+            total.update(counts)
+        return total

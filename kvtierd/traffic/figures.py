@@ -1,0 +1,96 @@
+"""Joins what gateways and engines have measured into one row for each model. Pure."""
+
+from __future__ import annotations
+
+import collections
+import math
+from collections.abc import Iterable, Mapping, Sequence
+
+from kvtierd.cluster.peers.events import one_line
+from kvtierd.cluster.peers.wire import MAX_CHANGED_NODES, MAX_MODELS
+from kvtierd.cluster.v1.peers_pb2 import Traffic
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.observe.quantiles import quantile
+from kvtierd.traffic.counts import FAILURES, NO_MODEL, Responses
+
+MAX_NAME_CHARS = 256
+
+
+def model_rows(gateways: Mapping[str, Traffic], engines: Sequence[Traffic]) -> list[pb.ModelTraffic]:
+    """Returns the table of the last minute. Requests are counted once: at the gateways, or else at the engines.
+
+    Args:
+        gateways: By node, the figures of the gateways that run.
+        engines: The figures of each node's engines.
+    """
+    at_gateways = _by_model(gateways.values())
+    at_engines = _by_model(engines)
+    failing = {o.model for traffic in (*gateways.values(), *engines) for o in traffic.outages if o.is_current}
+    table = []
+    for model in sorted((at_gateways.keys() | at_engines.keys() | failing) - {NO_MODEL}):
+        row = pb.ModelTraffic(model=model, outage=model in failing)
+        gateway_rows = at_gateways.get(model, [])
+        engine_rows = at_engines.get(model, [])
+        # All gateways route to the same engines, while each node has its own.
+        combine = max if gateway_rows else sum
+        row.ready_engines = combine([each.ready_engines for each in gateway_rows or engine_rows])
+        row.engines = combine([each.engines for each in gateway_rows or engine_rows])
+        if any(each.has_responses for each in gateway_rows):
+            _add_responses(row, gateway_rows, "gateway")
+        elif any(each.has_responses for each in engine_rows):
+            _add_responses(row, engine_rows, "engines")
+        _add_ttft(row, engine_rows)
+        table.append(row)
+    for node, traffic in sorted(gateways.items()):
+        if unnamed := [each for each in traffic.models if each.model == NO_MODEL and each.responses]:
+            is_outage = any(outage.model == NO_MODEL and outage.is_current for outage in traffic.outages)
+            row = pb.ModelTraffic(gateway=node, outage=is_outage)
+            _add_responses(row, unnamed, "gateway")
+            table.append(row)
+    return table
+
+
+def _by_model(sources: Iterable[Traffic]) -> dict[str, list[Traffic.Model]]:
+    rows = collections.defaultdict(list)
+    for traffic in sources:
+        for row in traffic.models:
+            rows[row.model].append(row)
+    return rows
+
+
+def _add_responses(row: pb.ModelTraffic, parts: Sequence[Traffic.Model], source: str) -> None:
+    responses = Responses()
+    for part in parts:
+        responses.update(part.responses)
+    row.source = source
+    row.requests = responses.total()
+    for name in FAILURES:
+        if responses[name]:
+            row.failures.add(status=name, requests=responses[name])
+
+
+def _add_ttft(row: pb.ModelTraffic, parts: Sequence[Traffic.Model]) -> None:
+    """Adds the quantiles over all engines, by the bounds that their histograms have in common."""
+    histograms = [
+        dict(zip(p.ttft_bounds_seconds, p.ttft_counts, strict=True)) for p in parts if p.ttft_counts
+    ]
+    bounds = set.intersection(*map(set, histograms)) if histograms else set()
+    buckets = {bound: sum(histogram[bound] for histogram in histograms) for bound in bounds}
+    median_seconds = quantile(buckets, 0.5)
+    if median_seconds is not None and math.isfinite(median_seconds):
+        row.MergeFrom(
+            pb.ModelTraffic(ttft_p50_seconds=median_seconds, ttft_p95_seconds=quantile(buckets, 0.95))
+        )
+
+
+def sendable_traffic(traffic: Traffic) -> Traffic:
+    """Cuts this node's figures to what ``checked_traffic`` accepts, and returns them."""
+    del traffic.models[MAX_MODELS:]
+    del traffic.outages[MAX_MODELS:]
+    for row in traffic.models:
+        row.model = one_line(row.model)[:MAX_NAME_CHARS]
+    for outage in traffic.outages:
+        outage.model = one_line(outage.model)[:MAX_NAME_CHARS]
+        outage.text = one_line(outage.text)[: 4 * MAX_NAME_CHARS]
+        del outage.changed_nodes[MAX_CHANGED_NODES:]
+    return traffic

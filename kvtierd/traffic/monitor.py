@@ -1,0 +1,315 @@
+"""Feeds the scrapes of this node's gateway and engines to their watches, and keeps their records in ``traffic.json``."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Final
+
+from kvtierd.base.clock import monotonic_seconds, unix_seconds
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import TRAFFIC
+from kvtierd.base.tasks import Job, suppressed, write_in_thread
+from kvtierd.cluster.peers.wire import MAX_ENGINES, MAX_MODELS
+from kvtierd.cluster.v1.peers_pb2 import Traffic
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.engines.scraper import EngineScraper
+from kvtierd.errors import StateError
+from kvtierd.gateway.membership import GatewayMembership
+from kvtierd.gateway.scraper import GatewayScraper
+from kvtierd.node.state import Node
+from kvtierd.plan.keys import short_hash
+from kvtierd.plan.model import NodePlan, UnitSpec
+from kvtierd.plan.record import Record
+from kvtierd.traffic import causes
+from kvtierd.traffic.counts import SERVED, SERVER_FAILURES, count_of
+from kvtierd.traffic.engine_source import EngineSource
+from kvtierd.traffic.figures import model_rows, sendable_traffic
+from kvtierd.traffic.gateway_source import GatewaySource, engines_by_model, has_all_roles
+from kvtierd.traffic.outage import FORGET_SECONDS, ServiceRecord
+from kvtierd.units.views import placeholder_spec
+
+UPDATE_SECONDS: Final = 0.9  # so that a daemon at rest updates in each round, and a busy one no more often
+SAVE_SECONDS: Final = 5.0
+PEER_SECONDS: Final = 60.0  # how old a peer's list of engines may be
+RETIRED_SECONDS: Final = 86400.0  # a rename may wait long for its turn
+MIN_REQUESTS_IN_USE: Final = 2  # in a minute; a single one may be kvtierd's own probe
+ROLES: Final = ("both", "prefill", "decode")
+
+
+class _LostAddress(Record):
+    """A gateway or an engine that was removed while it served this model. No metric shows its clients any more."""
+
+    model: str
+    url: str
+    is_gateway: bool
+    at_unix_seconds: float
+
+
+class _Stored(Record):
+    """The content of the file. ``engines`` goes by URL, and ``retired`` has when each name was given up."""
+
+    gateway_url: str = ""
+    gateway: tuple[ServiceRecord, ...] = ()
+    engines: dict[str, ServiceRecord] = {}  # noqa: RUF012
+    lost: tuple[_LostAddress, ...] = ()
+    retired: dict[str, float] = {}  # noqa: RUF012
+
+
+class TrafficMonitor:
+    """Knows the clients of this node's gateway and engines, and hears of those of the other gateways.
+
+    Attributes:
+        gateway_scraper: The observer polls it.
+    """
+
+    def __init__(self, node: Node, gateway: GatewayMembership, engine_scraper: EngineScraper) -> None:
+        self.gateway_scraper = GatewayScraper()
+        self.job = Job("save what is known of the clients")
+        self._node = node
+        self._gateway = gateway
+        self._engine_scraper = engine_scraper
+        self._file = StateFile(node.state / TRAFFIC.name, TRAFFIC, node.events.damaged)
+        self._saved = stored = self._file.load(_Stored.from_stored, _Stored())
+        self._gateway_url = stored.gateway_url
+        self._gateway_source: GatewaySource | None = None
+        self._engines: dict[str, EngineSource] = {}
+        self._lost = list(stored.lost)
+        self._retired = dict(stored.retired)
+        self._is_restored = False
+        self._next_update_seconds = 0.0
+        self._next_save_seconds = 0.0
+        self._reported: set[str] = set()
+
+    # -- the round
+
+    def round(self, plan: NodePlan) -> None:
+        now = monotonic_seconds()
+        if now < self._next_update_seconds:
+            return
+        self._next_update_seconds = now + UPDATE_SECONDS
+        if not self._is_restored:
+            self._restore(now)
+        self._retired = {n: at for n, at in self._retired.items() if unix_seconds() - at < RETIRED_SECONDS}
+        self._gateway.retired_names = tuple(self._retired)
+        self._follow_engines(plan, now)
+        self._follow_gateway(plan, now)
+        self._lost = [lost for lost in self._lost if not self._is_replaced(lost)][-MAX_MODELS:]
+        self._record_events()
+        if now >= self._next_save_seconds and (stored := self._stored()) != self._saved:
+            self._next_save_seconds = now + SAVE_SECONDS
+            self.job.start(self._save, stored)
+
+    async def close(self) -> None:
+        await self.job.close()
+        if self._is_restored and (stored := self._stored()) != self._saved:
+            await self._save(stored)
+
+    def retire(self, names: Collection[str]) -> None:
+        """Records the served names that an apply or reload gives up, so that their loss is no outage."""
+        self._retired = dict.fromkeys(sorted(names)[:MAX_MODELS], unix_seconds())
+        self._next_update_seconds = 0.0
+
+    def _restore(self, now_seconds: float) -> None:
+        self._is_restored = True
+        self._engines = {
+            url: EngineSource(record, now_seconds) for url, record in self._saved.engines.items()
+        }
+        if self._gateway_url:
+            self._gateway_source = GatewaySource(self._node.name, self._saved.gateway, now_seconds)
+
+    def _follow_engines(self, plan: NodePlan, now_seconds: float) -> None:
+        node = self._node
+        specs = {_url_of(spec): spec for spec in self._engine_specs(plan)}
+        for url in self._engines.keys() - specs.keys():
+            record = self._engines.pop(url).watch.record
+            if plan.gateway is None:  # a gateway sees what becomes of the clients
+                self._record_lost(record, url, is_gateway=False)
+        for url, spec in specs.items():
+            model = _served_name(spec)
+            source = self._engines.get(url)
+            is_retired = source is not None and source.watch.record.model in self._retired.keys() - {model}
+            if source is None or is_retired:
+                source = self._engines[url] = EngineSource(ServiceRecord(model=model), now_seconds)
+            source.unit = spec.id
+            source.model = model
+            source.role = spec.setup.role if spec.setup else "both"
+            view = node.view(spec.id)
+            instance = view.instance if view is not None and view.started else None
+            sample = self._engine_scraper.samples.get(spec.id)
+            if instance is not None and sample is not None:
+                source.add_scrape(now_seconds, instance, sample.observation)
+            # An adopted engine counts as starting for a moment, and that is no change.
+            run = view.instance if view is not None and view.pid is not None else None
+            is_ready = view is not None and view.serving
+            source.watch.update(now_seconds, unix_seconds(), model, {node.name: run or ""}, is_ready=is_ready)
+
+    def _engine_specs(self, plan: NodePlan) -> Iterator[UnitSpec]:
+        """Yields what the engines with an address for clients run with. One that is being drained is among them."""
+        supervisor = self._node.supervisor
+        draining = {source.unit for source in self._engines.values()} & supervisor.running_digests().keys()
+        specs = [*(placeholder_spec(unit) for unit in sorted(draining)), *plan.units]
+        for spec in map(supervisor.running_spec, specs):
+            if spec.kind == "engine" and _url_of(spec):
+                yield spec
+
+    def _follow_gateway(self, plan: NodePlan, now_seconds: float) -> None:
+        node = self._node
+        local = self._gateway.local
+        url = plan.gateway.url if plan.gateway is not None and plan.gateway.unit else ""
+        if _port_of(url) != _port_of(self._gateway_url):
+            for watch in self._gateway_source.watches.values() if self._gateway_source else ():
+                self._record_lost(watch.record, self._gateway_url, is_gateway=True)
+            self._gateway_source = GatewaySource(node.name, (), now_seconds) if url else None
+        self._gateway_url = url
+        source = self._gateway_source
+        if source is None or plan.gateway is None:
+            local.traffic = None
+            return
+        view = node.view(plan.gateway.unit or "")
+        instance = view.instance if view is not None and view.pid is not None else None
+        observation = self.gateway_scraper.observation_of(instance)
+        if instance is not None and observation is not None:
+            source.add_scrape(now_seconds, instance, observation)
+        if instance is not None and local.routed is None:
+            return  # a new daemon has yet to ask the gateway, and must not take its engines for lost
+        retired = {name for report in local.reports.values() for name in report.retired_names}
+        models = engines_by_model(local.reports, local.routed or ())
+        source.update(now_seconds, unix_seconds(), instance, models, retired)
+        figures = source.figures(now_seconds, unix_seconds(), is_scraped=observation is not None)
+        local.traffic = sendable_traffic(figures) if instance is not None else None
+
+    def _record_lost(self, record: ServiceRecord, url: str, *, is_gateway: bool) -> None:
+        if record.model and record.usual is not None:
+            lost = _LostAddress(
+                model=record.model, url=url, is_gateway=is_gateway, at_unix_seconds=unix_seconds()
+            )
+            self._lost.append(lost)
+
+    def _is_replaced(self, lost: _LostAddress) -> bool:
+        """Whether the clients of a removed gateway or engine have somewhere to go, or are no longer expected."""
+        if lost.model in self._retired or unix_seconds() - lost.at_unix_seconds >= FORGET_SECONDS:
+            return True
+        if not lost.is_gateway:
+            roles = {source.role for source in self._engines.values() if source.model == lost.model}
+            return has_all_roles(roles | self._roles_elsewhere(lost.model))
+        rows = (row for traffic in self._gateway.traffic().values() for row in traffic.models)
+        is_served = any(row.model == lost.model and row.responses.get(SERVED) for row in rows)
+        return is_served or _port_of(lost.url) == _port_of(self._gateway_url)
+
+    def _record_events(self) -> None:
+        """Adds an event when an outage that this node has seen itself begins or ends."""
+        own = [*self.engine_figures().outages, *(self._gateway.local.traffic or Traffic()).outages]
+        texts = {outage.model: outage.text for outage in reversed(own) if outage.is_current}
+        for model in texts.keys() - self._reported:
+            self._node.events.add("error", "clients.outage", texts[model])
+        for model in self._reported - texts.keys():
+            self._node.events.add(
+                "info", "clients.outage-over", f"the outage of {model or 'the gateway'} is over"
+            )
+        self._reported = set(texts)
+
+    def _stored(self) -> _Stored:
+        gateway_watches = self._gateway_source.watches.values() if self._gateway_source else ()
+        engines = {url: source.watch.record for url, source in self._engines.items()}
+        return _Stored(
+            gateway_url=self._gateway_url,
+            gateway=tuple(watch.record for watch in gateway_watches if _is_worth_keeping(watch.record)),
+            engines={url: record for url, record in engines.items() if _is_worth_keeping(record)},
+            lost=tuple(self._lost),
+            retired=self._retired,
+        )
+
+    async def _save(self, stored: _Stored) -> None:
+        with suppressed(
+            "save what is known of the clients", StateError
+        ):  # the status reports a full directory
+            await write_in_thread(self._file.write, stored.model_dump(mode="json"))
+            self._saved = stored
+
+    # -- what is known
+
+    def engine_figures(self) -> Traffic:
+        """Returns the last minute and the outages of this node's engines, and the addresses that it has lost."""
+        traffic = Traffic()
+        for source in list(self._engines.values())[:MAX_ENGINES]:
+            if source.unit:
+                source.add_figures(traffic, monotonic_seconds(), unix_seconds())
+        for lost in self._lost:
+            traffic.outages.add(
+                model=lost.model,
+                text=causes.lost_address(lost.model, lost.url, is_gateway=lost.is_gateway),
+                changed_nodes=[self._node.name],
+                change_age_seconds=max(0.0, unix_seconds() - lost.at_unix_seconds),
+                is_current=True,
+            )
+        return sendable_traffic(traffic)
+
+    def gateway_figures(self) -> Traffic | None:
+        """Returns the same for this node's gateway, if one runs."""
+        return self._gateway.local.traffic
+
+    def table(self) -> list[pb.ModelTraffic]:
+        return model_rows(self._gateway.traffic(), [self.engine_figures()])
+
+    def outages(self) -> list[Traffic.Outage]:
+        """Returns one outage for each model that has any. An engine here knows its cause best."""
+        by_model: dict[str, Traffic.Outage] = {}
+        sources = [self.engine_figures(), *self._gateway.traffic().values()]
+        outages = [outage for traffic in sources for outage in traffic.outages]
+        for outage in sorted(outages, key=lambda outage: not outage.is_current):
+            by_model.setdefault(outage.model, outage)
+        return list(by_model.values())
+
+    def problems(self) -> list[str]:
+        return [outage.text for outage in self.outages() if outage.is_current]
+
+    def engine_of(self, unit: str) -> EngineSource | None:
+        return next((source for source in self._engines.values() if source.unit == unit), None)
+
+    def names_lost(self, plan: NodePlan, served_names: Mapping[str, Collection[str]]) -> list[str]:
+        """Returns the names in use whose last engine a new plan removes or renames.
+
+        Args:
+            served_names: By unit, the names of the new plan's engines.
+        """
+        own_names = {source.model for source in self._engines.values() if source.watch.is_ready}
+        lost = []
+        for name in sorted(own_names & self._names_in_use()):
+            staying = [unit for unit in plan.units if name in served_names.get(unit.id, ())]
+            roles = {unit.setup.role if unit.setup else "both" for unit in staying}
+            if not has_all_roles(roles | self._roles_elsewhere(name)):
+                lost.append(name)
+        return lost
+
+    def _names_in_use(self) -> set[str]:
+        sources = [self.engine_figures(), *self._gateway.traffic().values()]
+        rows = [row for traffic in sources for row in traffic.models]
+        # Refusals may be a scanner's.
+        wanted = (SERVED, *SERVER_FAILURES)
+        return {row.model for row in rows if count_of(row.responses, wanted) >= MIN_REQUESTS_IN_USE}
+
+    def _roles_elsewhere(self, name: str) -> set[str]:
+        """Returns the roles in which engines of other nodes serve this name."""
+        node = self._node
+        if node.plan is not None and node.plan.gateway is not None:
+            workers = [worker for worker in self._gateway.all_workers() if worker.node != node.name]
+            return {worker.role for worker in workers if (worker.model, worker.state) == (name, "in")}
+        replicas = [r for facts in node.membership.peer_facts(PEER_SECONDS).values() for r in facts.replicas]
+        services = {service for replica in replicas for service in replica.services}
+        return {role for role in ROLES if short_hash(role, name) in services}
+
+
+def _url_of(spec: UnitSpec) -> str:
+    return (spec.talk.base_url or "") if spec.talk else ""
+
+
+def _port_of(url: str) -> str:
+    return url.rpartition(":")[2]
+
+
+def _served_name(spec: UnitSpec) -> str:
+    return spec.served_name or spec.name
+
+
+def _is_worth_keeping(record: ServiceRecord) -> bool:
+    return record.usual is not None or bool(record.failure)

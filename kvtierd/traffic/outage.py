@@ -1,0 +1,216 @@
+"""Decides whether the clients of one model are still served at one gateway or engine. Pure.
+
+Server errors count always. Refusals (400, 401, 404) may be the client's own fault, so they count only when they have
+taken the place of the successes after a change.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Final
+
+from kvtierd.plan.record import Record
+from kvtierd.traffic.counts import (
+    FAILURES,
+    REFUSALS,
+    SERVED,
+    SERVER_FAILURES,
+    WINDOW_SECONDS,
+    RecentCounts,
+    Responses,
+    count_of,
+)
+
+JUDGED_SECONDS: Final = 30.0  # the shortest time without service that is an outage
+MIN_FAILURES: Final = 10
+MIN_SERVED: Final = 5  # in a minute, for a model to count as served
+SERVED_SHARE: Final = 0.1  # of the requests, and of the usual rate; up to this, nearly all are turned away
+REFUSAL_MARGIN: Final = 1.5  # a scanner's rate varies
+RECOVERY_SECONDS: Final = 10.0
+QUIET_SECONDS: Final = 120.0  # without a failure; later refusals are no longer put down to a change
+FORGET_SECONDS: Final = 900.0  # without a failure; the clients of an outage have left
+
+
+class Rates(Record):
+    """The requests a second that were served, and that were refused beside them."""
+
+    served: float
+    refused: float = 0.0
+
+
+class ServiceRecord(Record):
+    """What the next daemon must know of a model's clients.
+
+    Attributes:
+        model: The name under which they were last served.
+        usual: Their last minute before any change or outage; ``None`` if the model was not in use.
+        setup: By node, what runs there for the model. Any difference is a change.
+        changed_nodes: The nodes with a change since which the clients have not been served.
+        changed_unix_seconds: When the first of these changes was seen.
+        failure: The commonest class of failure in an outage; "" without an outage.
+    """
+
+    model: str
+    usual: Rates | None = None
+    setup: dict[str, str] = {}  # noqa: RUF012
+    changed_nodes: tuple[str, ...] = ()
+    changed_unix_seconds: float = 0.0
+    failure: str = ""
+
+
+def find_failure(
+    responses: Mapping[str, int],
+    seconds: float,
+    usual: Rates | None,
+    *,
+    is_after_change: bool,
+    min_failures: int = MIN_FAILURES,
+) -> str:
+    """Returns the commonest class of failure if nearly all clients were turned away in this window, else ""."""
+    classes: tuple[str, ...] = SERVER_FAILURES
+    if is_after_change and usual is not None:
+        expected_refusals = REFUSAL_MARGIN * usual.refused * seconds
+        if count_of(responses, REFUSALS) >= expected_refusals + min_failures:
+            classes = FAILURES
+    failures = count_of(responses, classes)
+    served = responses.get(SERVED, 0)
+    # Both must hold: a broken client beside good ones lowers the share, but not the rate.
+    is_small_share = served <= SERVED_SHARE * (served + failures)
+    is_low_rate = served <= SERVED_SHARE * (usual.served if usual else 0.0) * seconds
+    if failures < min_failures or not (is_small_share and is_low_rate):
+        return ""
+    return max(classes, key=lambda name: responses.get(name, 0))
+
+
+class ServiceWatch:
+    """Follows one model's responses. Call ``add`` with each scrape, and ``update`` in each round.
+
+    Attributes:
+        is_ready: Whether an engine was there to serve the model at the last update.
+        ready_seconds: Since when.
+    """
+
+    def __init__(self, record: ServiceRecord, now_seconds: float) -> None:
+        self.record = record
+        self.is_ready = False
+        self.ready_seconds = now_seconds
+        self._responses = RecentCounts[str]()
+        self._began_seconds = now_seconds
+        self._changed_seconds = now_seconds
+        self._judged_from_seconds = now_seconds
+        self._failed_seconds = now_seconds  # so an outage goes on being shown by the next daemon
+
+    def add(self, at_seconds: float, responses: Responses) -> None:
+        self._responses.add(at_seconds, responses)
+        if count_of(responses, FAILURES if self.record.changed_nodes else SERVER_FAILURES):
+            self._failed_seconds = at_seconds
+
+    def update(
+        self,
+        now_seconds: float,
+        now_unix_seconds: float,
+        model: str,
+        setup: Mapping[str, str],
+        *,
+        is_ready: bool,
+    ) -> None:
+        """Notices changes, and begins or ends an outage."""
+        if setup != self.record.setup:
+            self._record_change(now_seconds, now_unix_seconds, setup)
+        if is_ready and not self.is_ready:
+            self._record_ready(now_seconds)
+        self.is_ready = is_ready
+        if self.is_served(now_seconds) or self._have_clients_left(now_seconds):
+            self._end_suspicion(now_seconds)
+        if failure := self._find_failure(now_seconds):
+            self._set(failure=failure)
+        if is_ready and not self.record.changed_nodes and not self.record.failure:
+            self._record_usual(now_seconds, model)
+
+    def last_minute(self, now_seconds: float) -> Responses:
+        return self._responses.since(now_seconds - WINDOW_SECONDS)
+
+    def since_change(self, now_seconds: float) -> Responses:
+        """Returns the last minute's responses, without those from before the last change."""
+        return self._responses.since(max(now_seconds - WINDOW_SECONDS, self._changed_seconds))
+
+    def is_served(self, now_seconds: float) -> bool:
+        """Whether clients are seen to be served by what runs now."""
+        if not self.is_ready or self.since_change(now_seconds)[SERVED] < MIN_SERVED:
+            return False
+        start_seconds = max(now_seconds - RECOVERY_SECONDS, self._changed_seconds)
+        recent = self._responses.since(start_seconds)
+        is_failing = find_failure(
+            recent, now_seconds - start_seconds, self.record.usual, is_after_change=True, min_failures=1
+        )
+        return recent[SERVED] > 0 and not is_failing
+
+    def has_failing_clients(self, now_seconds: float) -> bool:
+        """Whether there is an outage, and requests keep coming."""
+        return bool(self.record.failure) and now_seconds - self._failed_seconds < WINDOW_SECONDS
+
+    def _record_change(self, now_seconds: float, now_unix_seconds: float, setup: Mapping[str, str]) -> None:
+        record = self.record
+        nodes = {node for node in (*record.setup, *setup) if record.setup.get(node) != setup.get(node)}
+        self._changed_seconds = now_seconds
+        self._set(setup=dict(setup))
+        if record.usual is None:
+            return
+        if not record.changed_nodes:
+            self._set(changed_unix_seconds=now_unix_seconds)
+        self._set(changed_nodes=tuple(sorted(nodes.union(record.changed_nodes))))
+
+    def _record_ready(self, now_seconds: float) -> None:
+        self.ready_seconds = now_seconds
+        is_first_update = now_seconds == self._began_seconds
+        if not is_first_update:
+            # The failures while no engine was there say nothing about the one that has come.
+            self._judged_from_seconds = now_seconds
+            if self.record.failure in SERVER_FAILURES:
+                self._set(failure="")
+
+    def _have_clients_left(self, now_seconds: float) -> bool:
+        quiet_seconds = now_seconds - max(self._failed_seconds, self._changed_seconds)
+        if self.record.failure:
+            return quiet_seconds >= FORGET_SECONDS
+        # While an engine loads, its clients cannot even connect.
+        return self.is_ready and min(quiet_seconds, now_seconds - self.ready_seconds) >= QUIET_SECONDS
+
+    def _end_suspicion(self, now_seconds: float) -> None:
+        if self.record.failure:
+            self._judged_from_seconds = now_seconds  # or the same failures would begin another outage
+        self._set(changed_nodes=(), failure="")
+
+    def _find_failure(self, now_seconds: float) -> str:
+        record = self.record
+        for seconds in (JUDGED_SECONDS, WINDOW_SECONDS):  # the longer one is for few requests
+            if now_seconds - self._judged_from_seconds < seconds:
+                break
+            responses = self._responses.since(now_seconds - seconds)
+            is_after_change = bool(record.changed_nodes)
+            if failure := find_failure(responses, seconds, record.usual, is_after_change=is_after_change):
+                return failure
+        return ""
+
+    def _record_usual(self, now_seconds: float, model: str) -> None:
+        responses = self.last_minute(now_seconds)
+        seconds = min(WINDOW_SECONDS, now_seconds - self._began_seconds)
+        if responses[SERVED] >= MIN_SERVED and seconds > 0:
+            usual = Rates(served=responses[SERVED] / seconds, refused=count_of(responses, REFUSALS) / seconds)
+            if not _are_similar(usual, self.record.usual) or model != self.record.model:
+                self._set(usual=usual, model=model)
+        elif seconds == WINDOW_SECONDS:  # until then, the last daemon's figures hold
+            self._set(usual=None, model=model)
+
+    def _set(self, **fields: object) -> None:
+        if any(getattr(self.record, name) != value for name, value in fields.items()):
+            self.record = self.record.model_copy(update=fields)
+
+
+def _are_similar(new: Rates, old: Rates | None) -> bool:
+    """Whether the old rates can stand for the new ones, so that steady traffic causes no writes."""
+    if old is None:
+        return False
+    is_served_alike = math.isclose(new.served, old.served, rel_tol=0.25)
+    return is_served_alike and math.isclose(new.refused, old.refused, rel_tol=0.25, abs_tol=0.05)
