@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from kvtierd.errors import KvtierError
 
 GC_THRESHOLD_OBJECTS = 100_000
+INTERRUPTED = 130  # the exit code after Ctrl-C
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -25,6 +26,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
     from kvtierd.cli.app import app
     from kvtierd.cli.common import final_warnings, piped_width, warn
+    from kvtierd.cli.interruption import forget_interruption, report_interruption
 
     usage_error: type[Exception] = typer.BadParameter.__bases__[0]  # typer brings a click of its own
 
@@ -43,16 +45,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
         error.show()  # type: ignore[attr-defined]
         code = 2
     except typer.Abort:
-        code = 130
+        code = INTERRUPTED
     except KvtierError as error:
         _show(error, as_json="--json" in argv)
         code = error.exit_code
     except KeyboardInterrupt:
-        code = 130
+        code = INTERRUPTED
     except BrokenPipeError:
         # The reader (head, less) closed the pipe. That is no error; keep Python from reporting it at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 0
+    if code == INTERRUPTED:
+        report_interruption()
+    forget_interruption()
     while final_warnings:
         warn(final_warnings.pop())
     sys.exit(code)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import inspect
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Any
 
@@ -13,6 +14,7 @@ from typer.main import get_command
 
 from kvtierd import __version__
 from kvtierd.cli import common
+from kvtierd.cli.wait_option import TIMEOUT, WAIT, with_wait_seconds, with_wait_switch
 
 # Heading -> verb -> ("module:function or Typer" in this package, its line in --help).
 GROUPS = {
@@ -75,7 +77,31 @@ _TARGETS = {name: target for group in GROUPS.values() for name, (target, _) in g
 
 
 class _Verb(TyperCommand):
-    """Plain help with one section for each ``rich_help_panel``."""
+    """A verb with both spellings of --wait, and plain help: description, options by ``rich_help_panel``, JSON fields."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        options: dict[str, Any] = {
+            name: param for param in self.params if param.param_type_name == "option" for name in param.opts
+        }
+        with_value = {name for name, option in options.items() if not option.is_flag}
+        if WAIT in options and options[WAIT].metavar == "[SECONDS]":
+            args = with_wait_seconds(args, with_value)
+        elif WAIT in options and WAIT not in with_value and TIMEOUT in options:
+            args = with_wait_switch(args, with_value)
+        return super().parse_args(ctx, args)
+
+    def format_help_text(self, ctx: Any, formatter: Any) -> None:
+        description, _ = self._help_parts()
+        _write_paragraphs(formatter, description)
+
+    def format_epilog(self, ctx: Any, formatter: Any) -> None:
+        _, json_fields = self._help_parts()
+        _write_paragraphs(formatter, json_fields)
+
+    def _help_parts(self) -> tuple[str, str]:
+        """Splits the docstring before the first paragraph that begins with "JSON"."""
+        description, word, rest = inspect.cleandoc(self.help or "").partition("\n\nJSON")
+        return description, (word + rest).strip()
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         sections: dict[str, list[tuple[str, str]]] = {}
@@ -88,6 +114,13 @@ class _Verb(TyperCommand):
                 formatter.write_dl(records)
 
 
+def _write_paragraphs(formatter: Any, text: str) -> None:
+    if text:
+        formatter.write_paragraph()
+        with formatter.indentation():
+            formatter.write_text(text)
+
+
 @functools.cache
 def _load(name: str) -> Any:
     module, _, attribute = _TARGETS[name].partition(":")
@@ -96,6 +129,8 @@ def _load(name: str) -> Any:
     # completion options turns into that command instead of a group.
     parent = typer.Typer(add_completion=False, rich_markup_mode=None)
     if isinstance(target, typer.Typer):
+        for command in target.registered_commands:
+            command.cls = _Verb
         parent.add_typer(target, name=name)
         return typer.main.get_group(parent).commands[name]
     parent.command(name, cls=_Verb)(target)

@@ -12,6 +12,8 @@ import typer
 
 from kvtierd.cli.apply_text import cost_lines, dry_run_lines, outcome_lines
 from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_json, print_text, warn
+from kvtierd.cli.interruption import if_interrupted
+from kvtierd.cli.wait_option import WAIT_SECONDS
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import DaemonUnreachableError, KvtierError, UsageError
 
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
 _WAIT_PANEL = "With --wait"
 _DAY_SECONDS = 86400
 _FAILED_VERDICTS = {"bad", "unproven"}
+_WITH_SECONDS = "--wait SECONDS also sets --timeout."
 
 
 def _wait_option(metavar: str, text: str, low: float, high: float) -> Any:
@@ -38,14 +41,16 @@ def apply(
     socket: SocketOption = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before emptying the pool.")] = False,
-    wait: Annotated[bool, typer.Option("--wait", help="Wait until the node is proven good or not.")] = False,
+    wait: Annotated[
+        bool, typer.Option("--wait", help=f"Wait until the node is proven good or not. {_WITH_SECONDS}")
+    ] = False,
     take_back: Annotated[
         bool,
         typer.Option("--rollback", help='Roll back if the verdict is "bad".', rich_help_panel=_WAIT_PANEL),
     ] = False,
     timeout: Annotated[
         float, _wait_option("SECONDS", "Time for all units to become ready.", 1, _DAY_SECONDS)
-    ] = 1800,
+    ] = WAIT_SECONDS,
     window: Annotated[
         float, _wait_option("SECONDS", "Length of one measurement; 0: only wait for the units.", 0, 3600)
     ] = 60,
@@ -80,6 +85,7 @@ def apply(
     thresholds. After a rollback also rollback: what rollback --wait prints, or {error}.
     """
     _check_usage(context)
+    if_interrupted("nothing was changed")
     with connect(settings, socket, needs_settings=True) as client:
         own_change = _prepare_way_back(settings, socket) if take_back else None
         announced_lines: list[str] = []
@@ -95,6 +101,8 @@ def apply(
             report = _apply_and_wait(
                 client, limits, announced_lines, as_json=as_json, record=True, own_change=own_change
             )
+            if not as_json:
+                print_text(f"verdict: {report['verdict']}")
             if own_change is not None and report["verdict"] == "bad":
                 report["rollback"] = _take_back_bad(own_change, settings, socket, timeout, as_json=as_json)
             elif report["why"] and not as_json:
@@ -102,6 +110,10 @@ def apply(
             if as_json:
                 print_json(report)
             raise typer.Exit(1 if report["verdict"] in _FAILED_VERDICTS else 0)
+        if not dry_run:
+            if_interrupted(
+                "kvtierd goes on applying the settings", "kvtierctl apply --wait waits for the units"
+            )
         reply = client.preview_apply() if dry_run else client.reload(restart_changed=True)
     if as_json:
         print_json(message_dict(reply))
@@ -125,6 +137,7 @@ def reload(settings: SettingsOption = None, socket: SocketOption = None, as_json
     for apply), and the other fields of apply.
     """
     with connect(settings, socket, needs_settings=True) as client:
+        if_interrupted("kvtierd goes on reloading the settings", "kvtierctl reload says what is left to do")
         reply = client.reload(restart_changed=False)
     if as_json:
         print_json(message_dict(reply))
@@ -153,10 +166,12 @@ def rollback(
     ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
-    wait: Annotated[bool, typer.Option("--wait", help="Wait until the units are ready.")] = False,
+    wait: Annotated[
+        bool, typer.Option("--wait", help=f"Wait until the units are ready. {_WITH_SECONDS}")
+    ] = False,
     timeout: Annotated[
         float, _wait_option("SECONDS", "Time for all units to become ready.", 1, _DAY_SECONDS)
-    ] = 1800,
+    ] = WAIT_SECONDS,
     as_json: JsonOption = False,
 ) -> None:
     """Take back the last change of the settings: restore the files from before it, and apply them.
@@ -179,6 +194,7 @@ def rollback(
         raise UsageError("--list only lists", hint="leave out --to, --last-good and --wait")
     if to is not None and last_good:
         raise UsageError("--to and --last-good both choose the settings", hint="leave one out")
+    if_interrupted("nothing was changed")
     with open_history(settings, socket, state) as store:
         if show_list:
             report, lines = listing(store)
@@ -244,6 +260,8 @@ def _apply_and_wait(
         watch.measure_baseline()
         if own_change is not None:
             own_change.begin()  # after the measurement, during which somebody may have applied other settings
+        if record:  # a rollback has said what its interruption leaves
+            _if_wait_is_interrupted(own_change)
         reply = watch.apply()
         change = change_number(client) if record else None
         if own_change is not None:
@@ -259,9 +277,17 @@ def _apply_and_wait(
     why = "; ".join(f"{check.name}: {check.detail}" for check in checks if check.result == decisive)
     if not as_json:
         print_text(*(f"{check.result:<9}{check.name:<18}{check.detail}" for check in checks))
-        print_text(f"verdict: {verdict}")
     report = {"verdict": verdict, "why": why, "checks": [dataclasses.asdict(check) for check in checks]}
     return message_dict(reply) | report | {"thresholds": dataclasses.asdict(limits)}
+
+
+def _if_wait_is_interrupted(own_change: OwnChange | None) -> None:
+    lacking = "no verdict and no rollback" if own_change else "no verdict"
+    way_back = own_change.rollback_command if own_change else "kvtierctl rollback"
+    if_interrupted(
+        f"the change goes on, with {lacking}",
+        f"kvtierctl apply --wait waits for the units; {way_back} takes the change back",
+    )
 
 
 def _prepare_way_back(settings: Path | None, socket: Path | None) -> OwnChange:
@@ -280,6 +306,9 @@ def _take_back_bad(
 ) -> dict[str, Any]:
     from kvtierd.cli.rollback.store import open_history
 
+    if_interrupted(
+        "the bad settings stay in force: the rollback has not begun", f"{own_change.rollback_command} --wait"
+    )
     try:
         with open_history(settings, socket) as store:
             way_back = own_change.way_back(store)
@@ -299,6 +328,8 @@ def _roll_back(
     """Restores the files and applies them. Returns the fields for --json."""
     from kvtierd.cli.rollout.verdict import Thresholds
 
+    command = f"kvtierctl rollback --to {way_back.settings_id} --wait"
+    if_interrupted("the rollback is not finished", command)
     kept_lines = way_back.restore_files()
     if not as_json:
         print_text("", *kept_lines)
@@ -315,6 +346,8 @@ def _roll_back(
             limits = Thresholds(wait_seconds, 0, 0, 1, 0, 1, 0)
             report = _apply_and_wait(client, limits, announced_lines, as_json=as_json, record=False)
             del report["thresholds"]
+            if not as_json:
+                print_text(_rollback_result(report["verdict"], way_back.settings_id))
             return report | way_back.report()
         reply = client.reload(restart_changed=True)
     except KvtierError as error:
@@ -328,6 +361,15 @@ def _roll_back(
                 "this is still under way: kvtierctl status shows how far it is; rollback --wait waits for it"
             )
     return message_dict(reply) | way_back.report()
+
+
+def _rollback_result(verdict: str, settings_id: int) -> str:
+    """Words the end of a rollback. Its verdict is "unchanged" if no unit had to restart, which reads like a failure."""
+    if verdict in _FAILED_VERDICTS:
+        return (
+            f"the settings {settings_id} are in force, but not all units are ready; kvtierctl status says why"
+        )
+    return f"the settings {settings_id} are in force, and the units are ready"
 
 
 def _print_applied(reply: pb.ReloadReply, announced_lines: list[str]) -> None:

@@ -18,6 +18,7 @@ from kvtierd.cli.common import (
     was_given,
 )
 from kvtierd.cli.completion import node_names
+from kvtierd.cli.interruption import if_interrupted
 from kvtierd.control.messages import message_dict
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError, UsageError
@@ -72,6 +73,7 @@ def switchover(
     """
     max_wait_seconds = wait if was_given(context, "wait") else MAX_WAIT_SECONDS
     with connect(settings, socket) as client:
+        if_interrupted(f"the switchover to {node} goes on", "kvtierctl peers shows who the master is")
         reply = client.switchover(node, wait, max_wait_seconds)
     if OLD_FAILURE_NOTE in reply.note:
         raise ClusterError(
@@ -106,6 +108,7 @@ def promote(
             " with it alive, on it: kvtierctl switchover NODE",
         )
     with connect(settings, socket) as client:
+        if_interrupted("this node goes on becoming the master", "kvtierctl peers shows who the master is")
         reply = client.promote(force=force)
     _show(reply, as_json)
 

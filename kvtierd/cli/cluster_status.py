@@ -11,7 +11,6 @@ import typer
 from kvtierd.base.wording import listed
 from kvtierd.cli.common import connect, print_json
 from kvtierd.control.messages import message_dict
-from kvtierd.errors import UsageError
 from kvtierd.quantities import format_size
 
 if TYPE_CHECKING:
@@ -20,14 +19,17 @@ if TYPE_CHECKING:
     from kvtierd.control.v1 import control_pb2 as pb
 
 MAX_ROWS = 20  # of nodes, of problems, and of notes
+WATCH_SECONDS = 3.0  # each refresh calls every node
 _STYLES = {"ok": "green", "too-old": "yellow", "stopped": "yellow"}
 
 
 def cluster_status(settings: Path | None, socket: Path | None, *, watch: bool, as_json: bool) -> None:
     """Prints the status of all nodes, and exits with 1 unless each of them is known to be well."""
-    if watch:
-        raise UsageError("--watch shows only this node", hint="watch kvtierctl status --cluster")
     with connect(settings, socket) as client:
+        if watch and not as_json:
+            from kvtierd.cli.console import keep_showing
+
+            keep_showing(lambda: render(client.cluster_status()), WATCH_SECONDS)
         reply = client.cluster_status()
     if as_json:
         print_json(message_dict(reply))

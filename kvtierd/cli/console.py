@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import os
+import time
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import rich.console
@@ -51,6 +53,20 @@ class Console(rich.console.Console):
     def render_str(self, text: str, **how: Any) -> Text:
         """Every string that is printed or stands in a table comes through here."""
         return super().render_str(for_people(text), **how)
+
+
+def keep_showing(read: Callable[[], rich.console.RenderableType], interval_seconds: float) -> None:
+    """Shows what ``read`` returns until Ctrl-C: in place on a terminal, otherwise one text after the other."""
+    from rich.live import Live
+
+    if not os.isatty(1):
+        while True:
+            Console().print(read(), "")
+            time.sleep(interval_seconds)
+    with Live(read(), console=Console(), refresh_per_second=4, screen=False) as live:
+        while True:
+            time.sleep(interval_seconds)
+            live.update(read())
 
 
 def styled(*parts: str | tuple[str, str], style: str = "") -> Text:

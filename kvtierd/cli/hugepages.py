@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text, warn
+from kvtierd.cli.interruption import if_interrupted
 from kvtierd.quantities import format_size
 
 
@@ -105,6 +106,9 @@ def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
             "complete": True,
         }, "the plan needs no hugepages"
     Path(settings.paths.state).mkdir(parents=True, exist_ok=True)
+    if_interrupted(
+        "some of the pages may be reserved", "kvtierctl hugepages reserve; or release, to give them back"
+    )
     report = hugepage_manager(settings, warn).reserve(plan.hugepages)
     text = report.text(plan.pool.dram_bytes_per_provider or None)
     return {
@@ -122,5 +126,6 @@ def _release(settings: Any) -> tuple[dict[str, Any], str]:
 
     if not Path(settings.paths.state).is_dir():
         return {"given_back_bytes": 0, "still_in_use_bytes": 0}, "kvtierd has reserved nothing here"
+    if_interrupted("some of the pages may still be reserved", "kvtierctl hugepages release")
     report = hugepage_manager(settings, warn).release()
     return report.model_dump(), report.text()

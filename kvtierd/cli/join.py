@@ -22,6 +22,7 @@ from kvtierd.cli.common import (
     print_text,
     settings_path,
 )
+from kvtierd.cli.interruption import if_interrupted
 from kvtierd.cluster.certificates.bundle import NodeBundle
 from kvtierd.errors import ClusterError, HostError
 from kvtierd.host.view import SystemRunner
@@ -74,6 +75,10 @@ def join(
     contents = {target.parent / name: text for name, text in files.items()}
     contents |= {Path(tls.ca): bundle.ca, Path(tls.key): bundle.key, Path(tls.cert): bundle.certificate}
     # The first change to this host: checks belong above. Nothing is replaced until all copies are made.
+    if_interrupted(
+        "this host may have only a part of the bundle, or its kvtierd may not run yet",
+        "run the same command again",
+    )
     saved = [_keep_copy(path) for path, text in contents.items() if _differs(path, text)]
     bundle.install_certificates(tls)
     # In ``bundle.private``, the empty name stands for the main settings file.

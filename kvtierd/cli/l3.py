@@ -15,6 +15,7 @@ from kvtierd.cli.common import (
     print_text,
 )
 from kvtierd.cli.completion import EngineArgument
+from kvtierd.cli.interruption import if_interrupted
 from kvtierd.control.messages import message_dict
 
 l3_app = typer.Typer(
@@ -66,6 +67,8 @@ def attach(
 
 def _switch(unit: str, settings: Any, socket: Any, deadline: float, as_json: bool, *, on: bool) -> None:
     with connect(settings, socket) as client:
+        action = "attaching" if on else "detaching"
+        if_interrupted(f"kvtierd goes on {action} the L3 of {unit}", f"kvtierctl why {unit} shows the result")
         reply = client.switch_l3(unit, on=on, wait_seconds=deadline)
     if as_json:
         print_json(message_dict(reply))

@@ -27,6 +27,7 @@ from kvtierd.cli.common import (
     print_text,
 )
 from kvtierd.cli.completion import unit_names
+from kvtierd.cli.interruption import if_interrupted
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import StateError, UsageError
 from kvtierd.quantities import format_duration, format_size
@@ -205,6 +206,9 @@ def reset(settings: SettingsOption = None, socket: SocketOption = None, as_json:
     JSON: undone, problems.
     """
     with connect(settings, socket) as client:
+        if_interrupted(
+            "kvtierd goes on taking the adjustments back", "kvtierctl policy show lists those that are left"
+        )
         reply = client.reset_policy()
     if as_json:
         print_json({"undone": list(reply.undone), "problems": list(reply.problems)})

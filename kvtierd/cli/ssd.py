@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text, warn
+from kvtierd.cli.interruption import if_interrupted
 from kvtierd.quantities import format_size
 
 ssd_app = typer.Typer(help="List, prepare or release the SSD tier's disks. Needs root.", no_args_is_help=True)
@@ -81,6 +82,8 @@ def prepare(
 
     loaded = load(settings)
     view = HostView()
+    if yes:
+        if_interrupted(f"{device} may be partly erased, and not prepared", "run the same command again")
     disk = asyncio.run(
         disk_ownership.prepare(view, device, loaded.paths.state, confirmed=yes, identity=identity)
     )

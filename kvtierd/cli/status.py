@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
-import time
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -18,13 +16,14 @@ WATCH_SECONDS = 1.0
 def status(
     settings: SettingsOption = None,
     socket: SocketOption = None,
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every second until Ctrl-C.")] = False,
+    watch: Annotated[
+        bool,
+        typer.Option("--watch", "-w", help="Refresh until Ctrl-C: every second, or every 3 with --cluster."),
+    ] = False,
     cluster: Annotated[bool, typer.Option("--cluster", help="Show all nodes, one line each.")] = False,
     in_full: Annotated[
         bool,
-        typer.Option(
-            "--all", "-a", help="Sum nothing up, and list the gateway's workers and the pool's clients."
-        ),
+        typer.Option("--all", "-a", help="Show every unit, figure, gateway worker and client of the pool."),
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -58,7 +57,10 @@ def status(
         return
     with connect(settings, socket) as client:
         if watch and not as_json:
-            _watch(client, in_full=in_full)
+            from kvtierd.cli.console import keep_showing
+            from kvtierd.cli.status_text import render
+
+            keep_showing(lambda: render(client.status(), in_full=in_full), WATCH_SECONDS)
             return
         reply = client.status()
         if as_json:
@@ -70,22 +72,3 @@ def status(
             Console().print(render(reply, in_full=in_full))
     if reply.problems:
         raise typer.Exit(1)
-
-
-def _watch(client: Any, *, in_full: bool) -> None:
-    from rich.live import Live
-
-    from kvtierd.cli.console import Console
-    from kvtierd.cli.status_text import render
-
-    if not os.isatty(1):
-        # For a file or a pipe: one status after the other, each whole.
-        while True:
-            Console().print(render(client.status(), in_full=in_full), "")
-            time.sleep(WATCH_SECONDS)
-    with Live(
-        render(client.status(), in_full=in_full), console=Console(), refresh_per_second=4, screen=False
-    ) as live:
-        while True:
-            time.sleep(WATCH_SECONDS)
-            live.update(render(client.status(), in_full=in_full))

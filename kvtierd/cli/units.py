@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvtierd.base.wording import state_sentence
+from kvtierd.base.wording import listed, state_sentence
 from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
@@ -20,6 +20,8 @@ from kvtierd.cli.common import (
     print_text,
 )
 from kvtierd.cli.completion import EngineArgument, UnitArgument, unit_names
+from kvtierd.cli.interruption import if_interrupted
+from kvtierd.cli.wait_option import WAIT_SECONDS
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import KvtierError, PlanError, UsageError
 from kvtierd.quantities import format_duration
@@ -36,10 +38,10 @@ WaitOption = Annotated[
     float,
     typer.Option(
         "--wait",
-        metavar="SECONDS",
+        metavar="[SECONDS]",
         min=0,
         max=3600,
-        help="Wait until it has settled, up to 3600; 0: do not wait.",
+        help=f"Wait until it has settled, up to 3600; 0: do not wait; without a number: {WAIT_SECONDS}.",
     ),
 ]
 
@@ -64,6 +66,7 @@ def start(
         return
     with connect(settings, socket) as client:
         ids = _resolve(client, [unit, *more], wait) if more else _all_units(client, wait)
+        _if_start_is_interrupted(" ".join(ids) if more else "--all")
         _start_each(client, ids, 0.0)  # at once, since they wait for one another
         # The second round is there to wait for each unit.
         units = _as_they_are_now(client, _start_each(client, ids, wait))
@@ -102,11 +105,16 @@ def restart(
         try:
             while remaining:
                 # Taken off before the call, so that the warning below names only units that were never tried.
-                reply = client.control_unit(remaining.pop(0), "ACTION_RESTART", wait, **options)
+                unit_id = remaining.pop(0)
+                _if_restart_is_interrupted(unit_id, remaining, options)
+                reply = client.control_unit(unit_id, "ACTION_RESTART", wait, **options)
                 units.append(reply.unit)
                 final_warnings.update(filter(None, [reply.note]))
                 if wait > 0 and units[-1].state != "ready":
                     break
+        except KeyboardInterrupt:
+            remaining.clear()  # the report of the interruption names them
+            raise
         finally:
             if remaining:
                 final_warnings.add(f"not restarted: {', '.join(remaining)}")
@@ -139,10 +147,16 @@ def stop(
     with connect(settings, socket) as client:
         if more:
             ids = _resolve(client, [unit, *more], wait)
-            units = [client.control_unit(unit_id, "ACTION_STOP", wait).unit for unit_id in ids]
+            units = []
+            for number, unit_id in enumerate(ids):
+                _if_stop_is_interrupted(ids[number:])
+                units.append(client.control_unit(unit_id, "ACTION_STOP", wait).unit)
             units = _as_they_are_now(client, units)
         else:
             _planned_status(client, wait)  # waits until the daemon knows its units
+            if_interrupted(
+                "the stops that have begun go on, and the other units keep running", "kvtierctl stop --all"
+            )
             units = list(client.stop_all(wait).units)
     _show_all(units, as_json, wanted={"stopped", "failed"} if all_units or wait > 0 else set())
 
@@ -171,6 +185,10 @@ def drain(
     JSON: as start, and note.
     """
     with connect(settings, socket) as client:
+        if_interrupted(
+            f"{unit} gets requests again, unless it was drained already and is stopping",
+            f"kvtierctl drain {unit}",
+        )
         reply = client.control_unit(unit, "ACTION_DRAIN", deadline)
     if as_json:
         print_json({**message_dict(reply.unit), "note": reply.note})
@@ -188,6 +206,27 @@ def _check_usage(unit: str, *, all_units: bool) -> None:
         )
     if not unit and not all_units:
         raise UsageError("name one unit or several, or write --all")
+
+
+def _if_start_is_interrupted(arguments: str) -> None:
+    if_interrupted("what has begun to start goes on", f"kvtierctl start {arguments} --wait")
+
+
+def _if_stop_is_interrupted(units: list[str]) -> None:
+    if_interrupted(
+        f"a stop that has begun goes on, but {listed(units)} may still run",
+        f"kvtierctl stop {' '.join(units)}",
+    )
+
+
+def _if_restart_is_interrupted(unit: str, later_units: list[str], options: dict[str, bool]) -> None:
+    remains = f"the restart of {unit} goes on"
+    hint = f"kvtierctl why {unit} shows how far it is"
+    if later_units:
+        flags = [f"--{name.replace('_', '-')}" for name, is_given in options.items() if is_given]
+        remains += f"; not restarted: {', '.join(later_units)}"
+        hint += f"; when it is ready: kvtierctl restart {' '.join([*later_units, *flags])}"
+    if_interrupted(remains, hint)
 
 
 def _start_each(client: ControlClient, ids: list[str], wait_seconds: float) -> list[pb.Unit]:
@@ -268,6 +307,12 @@ def _control(
 ) -> None:
     with connect(settings, socket) as client:
         _planned_status(client, wait)  # waits until the daemon knows its units
+        if action == "start":
+            _if_start_is_interrupted(unit)
+        elif action == "stop":
+            _if_stop_is_interrupted([unit])
+        else:
+            _if_restart_is_interrupted(unit, [], options)
         reply = client.control_unit(unit, f"ACTION_{action.upper()}", wait, **options)
     answer = reply.unit
     final_warnings.update(filter(None, [reply.note]))

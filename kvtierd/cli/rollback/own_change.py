@@ -39,6 +39,11 @@ class OwnChange:
         # Another apply may have come between this one and the question for the number. It needs other files.
         self._were_files_edited = present_contents(self._main_file) != self._contents
 
+    @property
+    def rollback_command(self) -> str:
+        """The command with which an operator takes this change back, and no earlier one."""
+        return f"kvtierctl rollback --to {self._earlier_id}" if self._earlier_id else "kvtierctl rollback"
+
     def way_back(self, store: HistoryStore) -> Rollback:
         """Returns the rollback of this change. Raises ``KvtierError`` if there is none, or it would take back another."""
         history = store.history

@@ -60,6 +60,11 @@ class Rollback:
         self._differences = None if written is None else differences(written, settings)
 
     @property
+    def settings_id(self) -> int:
+        """The id of the settings that the rollback returns to."""
+        return self._entry.id
+
+    @property
     def changes_settings(self) -> bool:
         """False if these settings are both in the files and in force."""
         return bool(self._files) or self._entry.digest != self._store.history.in_force

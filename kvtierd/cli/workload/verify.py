@@ -16,6 +16,7 @@ import typer
 from kvtierd.base.wording import EMULATED_NOTICE, state_sentence
 from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, load, print_json, print_text
 from kvtierd.cli.completion import engine_names
+from kvtierd.cli.interruption import forget_interruption, if_interrupted
 from kvtierd.errors import UsageError, WorkloadError
 
 if TYPE_CHECKING:
@@ -245,8 +246,13 @@ def _managed(name: str, settings: Path | None, socket: Path | None, wait_seconds
 
     def restart(unit: str) -> None:
         with connect(settings, socket) as client:
+            if_interrupted(
+                f"nothing is proved, and the restart of {unit} goes on",
+                f"kvtierctl why {unit} shows how far it is",
+            )
             # 3600 is the daemon's limit for ``wait_seconds``: ``FIELD_LIMITS`` in ``kvtierd.control.handlers``.
             after = client.control_unit(unit, "ACTION_RESTART", min(wait_seconds, 3600.0)).unit
+        forget_interruption()
         if after.state != "ready":
             raise WorkloadError(
                 state_sentence(f"{unit} did not come back; it", after.state),
