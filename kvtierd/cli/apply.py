@@ -369,7 +369,7 @@ def _rollback_result(verdict: str, settings_id: int) -> str:
         return (
             f"the settings {settings_id} are in force, but not all units are ready; kvtierctl status says why"
         )
-    return f"the settings {settings_id} are in force, and the units are ready"
+    return f"the rollback is finished: the settings {settings_id} are in force"
 
 
 def _print_applied(reply: pb.ReloadReply, announced_lines: list[str]) -> None:

@@ -10,6 +10,7 @@ import typer
 
 from kvtierd.base.wording import listed
 from kvtierd.cli.common import connect, print_json
+from kvtierd.cli.problem_text import said_once
 from kvtierd.control.messages import message_dict
 from kvtierd.quantities import format_size
 
@@ -61,8 +62,8 @@ def render(reply: pb.ClusterStatusReply) -> RenderableType:
         unwell = sum(bool(_faults(node)) for node in hidden)
         parts.append(f"and {len(hidden)} more, {unwell} of them with problems; --json lists all")
     parts += ["", *_totals(reply)]
-    parts += [styled(f"! {line}", style="bold red") for line in _cut(_merged(nodes, _faults))]
-    notes = [*reply.notes, *_merged(nodes, _notes)]
+    parts += [styled(f"! {line}", style="bold red") for line in _cut(_problem_lines(nodes))]
+    notes = [*reply.notes, *(f"{names}: {note}" for note, names in _nodes_by_text(nodes, _notes).items())]
     parts += [styled(f"note: {line}", style="yellow") for line in _cut(notes)]
     return Group(*parts)
 
@@ -133,13 +134,23 @@ def _notes(node: pb.ClusterNode) -> Sequence[str]:
     return node.problems if _is_taken_out(node) else node.notes
 
 
-def _merged(nodes: list[pb.ClusterNode], texts_of: Callable[[pb.ClusterNode], Sequence[str]]) -> list[str]:
-    """Gives each text one line, however many nodes have it."""
+def _problem_lines(nodes: list[pb.ClusterNode]) -> list[str]:
+    """Gives each problem one line. The master's come first, since the followers' often result from them."""
+    names = _nodes_by_text(nodes, _faults)
+    of_master = {problem for node in nodes if node.role == "master" for problem in node.problems}
+    problems = sorted(names, key=lambda problem: problem not in of_master)
+    return [f"{names[problem]}: {text}" for problem, text in said_once(problems).items()]
+
+
+def _nodes_by_text(
+    nodes: list[pb.ClusterNode], texts_of: Callable[[pb.ClusterNode], Sequence[str]]
+) -> dict[str, str]:
+    """Maps each text to the names of the nodes that have it."""
     names: dict[str, list[str]] = {}
     for node in nodes:
         for text in texts_of(node):
             names.setdefault(text, []).append(node.name)
-    return [f"{listed(having)}: {text}" for text, having in names.items()]
+    return {text: listed(having) for text, having in names.items()}
 
 
 def _cut(lines: list[str]) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,10 +13,12 @@ import typer
 from kvtierd.base.wording import merged_notes, unit_name
 from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_quoted, print_text
 from kvtierd.cli.completion import node_names
+from kvtierd.errors import HostError
 from kvtierd.quantities import format_duration, format_size
 
 if TYPE_CHECKING:
-    from kvtierd.plan.model import NodePlan, PortUse, SsdPlan
+    from kvtierd.plan.inventory import Inventory
+    from kvtierd.plan.model import NodePlan, PortUse, Refusal, SsdPlan
     from kvtierd.plugins import PluginSet
     from kvtierd.settings import Settings
 
@@ -124,8 +127,32 @@ def _make(loaded: Settings, plugins: PluginSet, inventory: Path | None, node: st
         return plan_for(loaded, recorded, plugins, node=node)
     from kvtierd.node.host_plan import plan_this_host
 
-    node_plan, _ = asyncio.run(plan_this_host(loaded, plugins, node=node))
-    return node_plan
+    node_plan, found = asyncio.run(plan_this_host(loaded, plugins, node=node))
+    if node is not None:  # this host's users and files say nothing about another's
+        return node_plan
+    refusals = (*node_plan.refusals, *_host_refusals(loaded, found, node_plan))
+    return node_plan.model_copy(update={"refusals": refusals})
+
+
+def _host_refusals(loaded: Settings, inventory: Inventory, node_plan: NodePlan) -> list[Refusal]:
+    """Returns what apply would refuse beyond the plan's own refusals, as far as this user can know."""
+    import asyncio
+
+    from kvtierd.doctor.changed_gateway import gateway_refusals
+    from kvtierd.host.view import HostView
+    from kvtierd.node.carry_out import check_host, last_plan
+    from kvtierd.plan.model import Refusal
+
+    earlier = last_plan(loaded, lambda _: None)
+    refusals = asyncio.run(gateway_refusals(HostView(), loaded, inventory, node_plan, earlier))
+    if os.geteuid() == 0:  # another user may lack rights that the daemon has
+        try:
+            check_host(loaded, node_plan)
+        except HostError as error:
+            refusals.append(
+                Refusal(code=error.stable_code, message=error.message_with_reason(), hint=error.hint)
+            )
+    return refusals
 
 
 def print_plan(

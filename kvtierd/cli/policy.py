@@ -66,7 +66,8 @@ def why(
     It also names the settings that were changed last.
 
     JSON: unit, state, reason; rules [{rule, about, state, sees, verdict, next_in_seconds, would}]; actions [{id, at, ended,
-    rule, target, what, why, precondition, state, outcome, undo, node, step}]; events; restarts; workers as in status;
+    rule, target, what, why, precondition, state, outcome, undo, node, step}]; events; restarts; ways_out (of a halt);
+    workers as in status;
     settings_changes [{at, settings [{key, old, new}]}].
     """
     with connect(settings, socket) as client:
@@ -119,6 +120,8 @@ def why_lines(reply: pb.WhyReply, *, all_rules: bool) -> list[str]:
         lines.append("")
     if reply.restarts:
         lines += ["restarts:", *(f"  {repeats.shortened(line)}" for line in reply.restarts), ""]
+    if reply.ways_out:
+        lines += ["ways out of the halt:", *(f"  {way}" for way in reply.ways_out), ""]
     shown = [r for r in reply.rules if all_rules or r.state in {"holds", "between"}]
     lines.append("what the rules see now:")
     for rule in shown:

@@ -34,7 +34,7 @@ def status(
     JSON: node, series, emulated, epoch, master, backend, version, memcache_version, tier_state, tier_reasons;
     tiers [{name, where, state, capacity_bytes, used_bytes, query_tokens, hit_tokens, hit_rate, hit_rate_5m,
     age_seconds, ...; for L4 read_share and disks [{name, written_bytes_per_day, life_left_days, ...}]}];
-    units [{id, kind, name, state, reason, remark, pid, since, restarts, automatic_restarts, last_lines,
+    units [{id, kind, name, state, reason, remark, pid, since, restarts, automatic_restarts, last_lines, blocked,
     other_parts [{node, state, reason}], ...}]; clients of the endpoint;
     hugepages; problems; notes; endpoint_mode; role ("master", "follower", "unknown", "" without a cluster), master_why,
     view_age_seconds (since the master confirmed it), paused; started and at (unix seconds); last_decision {rule, what,

@@ -9,6 +9,7 @@ from rich.console import Group, RenderableType
 
 from kvtierd.base.wording import counted, listed
 from kvtierd.cli.console import Console, FittedTable, state_cell, styled
+from kvtierd.cli.problem_text import reason_beside, said_once
 from kvtierd.cli.units import unit_reason
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.quantities import format_duration, format_size
@@ -61,7 +62,7 @@ def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) 
             for w in reply.gateway.workers
             if in_full or (w.state != "in" and (w.node, w.unit) not in unready)
         ]
-        parts += [_workers(workers), ""] if workers else []
+        parts += [_workers(workers, reply.problems), ""] if workers else []
     if in_full and reply.clients:
         parts += [_clients(reply), ""]
     if reply.HasField("hugepages"):
@@ -81,7 +82,7 @@ def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) 
     parts += [styled(f"note: {note}", style="yellow") for note in reply.notes]
     if in_full:
         parts += [styled(f"ignored figure: {text}", style="yellow") for text in reply.ignored_figures]
-    parts += [styled(f"! {problem}", style="bold red") for problem in reply.problems]
+    parts += [styled(f"! {problem}", style="bold red") for problem in said_once(reply.problems).values()]
     return parts[:-1] if parts[-1] == "" else parts
 
 
@@ -166,9 +167,9 @@ def _ssd_lines(reply: pb.StatusReply, *, in_full: bool) -> list[str]:
     lines = []
     for tier in reply.tiers:
         if tier.name == "L3" and tier.state == "unknown":
-            lines.append(f"L3: {tier.reason}")
+            lines.append(f"L3: {reason_beside(tier.reason, reply.problems)}")
         if tier.name == "L4" and tier.reason:
-            lines.append(f"L4: {tier.reason}")
+            lines.append(f"L4: {reason_beside(tier.reason, reply.problems)}")
         if tier.HasField("read_share"):
             lines.append(f"L4 served {tier.read_share:.0%} of the pool's reads; L3's hit rate includes them")
         fine = [] if in_full else [disk for disk in tier.disks if disk.healthy and not disk.off]
@@ -205,7 +206,7 @@ def _units(reply: pb.StatusReply, summed_up: Collection[str]) -> FittedTable:
             str(unit.pid) if alone and unit.HasField("pid") else "-",
             "-" if since is None else format_duration(max(0.0, reply.at - since)),
             str(sum(u.automatic_restarts if u.HasField("automatic_restarts") else u.restarts for u in units)),
-            _why(unit),
+            _why(unit, reply.problems),
         )
         for part in unit.other_parts if alone else ():
             table.add_row(f"  on {part.node}", state_cell(part.state), "-", "-", "-", part.reason)
@@ -218,9 +219,10 @@ def _is_on_standby(unit: pb.Unit) -> bool:
     return unit.reason.startswith("standby: ")  # up to 0.3.0, a daemon says it only in words
 
 
-def _why(unit: pb.Unit) -> str:
+def _why(unit: pb.Unit, problems: Sequence[str] = ()) -> str:
     stale = "it runs with older settings" if unit.stale else ""
-    return "; ".join(filter(None, (unit_reason(unit).removeprefix("standby: "), unit.remark, stale)))
+    reason = unit_reason(unit).replace(unit.reason, reason_beside(unit.reason, problems), 1)
+    return "; ".join(filter(None, (reason.removeprefix("standby: "), unit.remark, stale)))
 
 
 def _gateway_line(gateway: pb.Gateway, node: str) -> str:
@@ -240,7 +242,7 @@ def _gateway_line(gateway: pb.Gateway, node: str) -> str:
     return f"{line}: {', '.join(by_model)}" if len(by_model) > 1 else line
 
 
-def _workers(workers: Sequence[pb.GatewayWorker]) -> FittedTable:
+def _workers(workers: Sequence[pb.GatewayWorker], problems: Sequence[str]) -> FittedTable:
     table = FittedTable(
         "WORKER",
         "NODE",
@@ -262,7 +264,7 @@ def _workers(workers: Sequence[pb.GatewayWorker]) -> FittedTable:
             worker.role or "-",
             worker.url or "-",
             str(worker.requests) if worker.HasField("requests") else "-",
-            worker.reason,
+            reason_beside(worker.reason, problems),
         )
     return table
 

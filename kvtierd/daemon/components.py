@@ -46,7 +46,7 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             is_safeguard=True,
             is_supervision=True,
             topic=Topic.UNITS,
-            problems=lambda: status.supervision_problems(node),
+            problems=lambda: status.supervision_problems(node, parts.attempts),
             close=node.supervisor.close,
             close_stage=CloseStage.SUPERVISOR,
         ),

@@ -24,6 +24,7 @@ from kvtierd.pool.memory import PoolMemory
 from kvtierd.pool.meta_check import check_meta as check_meta_service
 from kvtierd.pool.rank_release import RankRelease
 from kvtierd.units.backend import UnitProcess
+from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 
@@ -62,6 +63,13 @@ class Gates:
     def problems(self) -> list[str]:
         """What the cards and doctor's checks have found."""
         return self.cards.problems() + self.start_checks.problems()
+
+    def is_blocked(self, view: UnitView) -> bool:
+        """Whether a unit's start waits for something that only an operator can mend."""
+        if view.state is not UnitState.PLANNED:
+            return False
+        lacks_pages = view.kind == "pool" and bool(self._node.hugepages.problem)
+        return view.port_held or lacks_pages or self.start_checks.blocks(view.kind, view.id)
 
     async def close(self) -> None:
         await self.start_checks.close()

@@ -56,6 +56,7 @@ class NodeState:
     notes: Sequence[str] = ()
     automatic_restarts: Mapping[str, int] = dataclasses.field(default_factory=dict)
     suspended_units: Collection[str] = ()
+    blocked_units: Collection[str] = ()
     other_parts: Mapping[str, Mapping[str, PartRun | None]] = dataclasses.field(default_factory=dict)
     pending_restarts: Collection[str] = ()
     halted_restarts: Mapping[str, str] = dataclasses.field(default_factory=dict)
@@ -91,6 +92,7 @@ def _unit_in_status(view: UnitView, state: NodeState) -> pb.Unit:
     unit = unit_message(view, state.remarks.get(view.id, ""))
     unit.automatic_restarts = state.automatic_restarts.get(view.id, 0)
     unit.suspended = view.state is UnitState.STOPPED and view.id in state.suspended_units
+    unit.blocked = view.id in state.blocked_units
     unit.other_parts.extend(part_messages(state.other_parts.get(view.id, {})))
     return unit
 
@@ -330,13 +332,37 @@ def _clients(
     ]
 
 
-def unit_problems(views: Sequence[UnitView]) -> list[str]:
-    """Describes unhealthy units: failed ones first, then blocked, restarting and degraded ones."""
-    failed = [f"{v.id} has failed for good: {v.reason}" for v in views if v.state is UnitState.FAILED]
-    held = [f"{v.id} cannot start: {v.reason}" for v in views if v.port_held]
-    words = {UnitState.BACKOFF: "has ended and will be tried again", UnitState.DEGRADED: "is degraded"}
-    unhealthy = [f"{v.id} {words[v.state]}: {v.reason}" for v in views if v.state in words]
-    return failed + held + unhealthy
+def unit_problems(views: Sequence[UnitView], down_by_change: Collection[str] = ()) -> list[str]:
+    """Describes unhealthy units: failed ones first, then blocked, restarting and degraded ones.
+
+    Units with the same trouble share a line. ``down_by_change`` names those that have not served since a change.
+    """
+    troubles = (
+        ("has failed for good", "have failed for good", lambda v: v.state is UnitState.FAILED),
+        ("cannot start", "cannot start", lambda v: v.port_held),
+        ("has ended and will be tried again", "have ended and will be tried again", lambda v: v.state is UnitState.BACKOFF),
+        ("is degraded", "are degraded", lambda v: v.state is UnitState.DEGRADED),
+    )  # fmt: skip
+    problems = []
+    for singular, plural, has_trouble in troubles:
+        by_reason: dict[str | None, list[UnitView]] = {}
+        for view in filter(has_trouble, views):
+            by_reason.setdefault(view.reason, []).append(view)
+        for reason, alike in by_reason.items():
+            names = listed([view.id for view in alike], len(alike))
+            problem = f"{names} {plural if len(alike) > 1 else singular}: {reason}"
+            problems.append("; ".join(filter(None, (problem, _advice(alike[0], down_by_change)))))
+    return problems
+
+
+def _advice(view: UnitView, down_by_change: Collection[str]) -> str:
+    """Returns the best command for a unit that has ended; "" if its reason has one already."""
+    has_ended = view.state in {UnitState.FAILED, UnitState.BACKOFF}
+    if not has_ended or view.advised or "kvtierctl " in (view.reason or ""):
+        return ""
+    if view.id in down_by_change:
+        return "kvtierctl rollback takes back the change that it was started with"
+    return f"kvtierctl logs {view.id} shows its output"
 
 
 def partly_stopped(views: Sequence[UnitView]) -> list[str]:

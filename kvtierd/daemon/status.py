@@ -8,7 +8,7 @@ from collections.abc import Callable, Container, Sequence
 from kvtierd.base.clock import unix_seconds
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.tasks import TaskFailure, repeated_failures
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import counted, listed
 from kvtierd.daemon.component_table import ComponentTable
 from kvtierd.daemon.report import (
     Decisions,
@@ -30,7 +30,10 @@ from kvtierd.plan.resize import pending_notes
 from kvtierd.plan.upgrade import upgrade_notes
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.ssd.report import ssd_problems
+from kvtierd.rollout.attempts import Attempts
+from kvtierd.rollout.halts import HALT_ADVICE
 from kvtierd.rollout.restart_record import RestartRecord
+from kvtierd.units.views import UnitView
 
 MAX_FAILING_TASKS = 5
 MAX_ERROR_CHARS = 200
@@ -50,6 +53,7 @@ class StatusCollector:
     settings_watch: SettingsWatch
     multi_host: MultiHostEngines
     decisions: Callable[[], Decisions]
+    is_blocked: Callable[[UnitView], bool]
     started_unix_seconds: float = dataclasses.field(default_factory=unix_seconds)
 
     def read(self) -> NodeState:
@@ -79,6 +83,7 @@ class StatusCollector:
             automatic_restarts=self.restart_record.automatic_restarts(),
             snapshot=observed,
             suspended_units={view.id for view in views if node.supervisor.is_suspended(view.id)},
+            blocked_units={view.id for view in views if self.is_blocked(view)},
             other_parts={view.id: self.multi_host.others(view.id) for view in views},
             pending_restarts={restart.unit for restart in node.restarts.requests if restart.pending},
             halted_restarts={restart.unit: restart.detail for restart in node.restarts.halted()},
@@ -119,16 +124,33 @@ def plan_problems(node: Node, backend_note: str) -> list[str]:
     return problems
 
 
-def supervision_problems(node: Node) -> list[str]:
+def supervision_problems(node: Node, attempts: Attempts) -> list[str]:
     """Describes the units that do not run as planned."""
     views = node.supervisor.views()
     unsuspended = [view for view in views if not node.supervisor.is_suspended(view.id)]
-    return [*unit_problems(views), *partly_stopped(unsuspended)]
+    down_by_change = {view.id for view in views if view.pid is None and _has_new_settings(attempts, view.id)}
+    return [*unit_problems(views, down_by_change), *partly_stopped(unsuspended)]
+
+
+def _has_new_settings(attempts: Attempts, unit: str) -> bool:
+    """Whether the unit is started with other settings than those with which it last served."""
+    history = attempts.history.find(unit)
+    planned = attempts.planned(unit)
+    if history.good is None or planned is None or history.runs_old:
+        return False
+    # Weights and image are left out: a rollback does not take them back.
+    return history.change_to(planned.model_copy(update={"contents": history.good.contents})) is not None
 
 
 def held_up_restarts(node: Node) -> list[str]:
     """Says why restarts wait that will not get their turn by themselves."""
-    return [f"the restart of {r.unit} waits: {r.detail}" for r in node.restarts.held_up()]
+    halted = node.restarts.halted()
+    problems = []
+    for cause in dict.fromkeys(restart.detail for restart in halted):
+        units = list(dict.fromkeys(restart.unit for restart in halted if restart.detail == cause))
+        problems.append(f"{cause}, so the change is halted for {listed(units, len(units))}; {HALT_ADVICE}")
+    others = [restart for restart in node.restarts.held_up() if restart not in halted]
+    return problems + [f"the restart of {r.unit} waits: {r.detail}" for r in others]
 
 
 def waiting_restarts(node: Node, units: Container[str] | None = None) -> list[str]:

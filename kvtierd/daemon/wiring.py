@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 
@@ -33,6 +34,7 @@ from kvtierd.daemon.verbs.history import HistoryVerbs
 from kvtierd.daemon.verbs.logs import LogVerbs
 from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.daemon.verbs.service import NodeVerbs
+from kvtierd.doctor.changed_gateway import gateway_refusals
 from kvtierd.engines.keys import KeyKeeper
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.load_check import LoadCheck
@@ -156,6 +158,7 @@ class Wiring:
             gateway.refresh,
             self.changes.preview,
             self.changes.with_edited_options,
+            functools.partial(gateway_refusals, access.view) if access.checks_before_starts else None,
         )
         self.restart_record = RestartRecord(node, applier.restart_changed)
         self.storage = StorageWatch(node)
@@ -194,8 +197,10 @@ class Wiring:
             settings_watch=self.settings_watch,
             multi_host=self.multi_host,
             decisions=policy.decisions,
+            is_blocked=self.gates.is_blocked,
         )
         cluster = ClusterVerbs(node, pool, mastership, self.switchover)
+        self.logs = LogVerbs(node, cluster.events)
         self.cluster_status = ClusterStatusVerbs(status, cluster.peers, self.attempts.history)
         self.metrics_server = MetricsServer(
             node, status.read, lambda: observer.snapshot, self._action_counts, self._surroundings
@@ -247,7 +252,7 @@ class Wiring:
             preview=self.applier.preview,
         )
         history = HistoryVerbs(self.node, self.history, self.applier)
-        return units, cluster, policy, history, LogVerbs(self.node, cluster.events)
+        return units, cluster, policy, history, self.logs
 
     # -- the control socket
 
@@ -346,6 +351,7 @@ class Wiring:
             switchover_step=self.switchover.take,
             drain_pool=self.pool.drains.take,
             events=node.events.last,
+            logs=self.logs.output_for_peers,
             summary=self.cluster_status.summary,
             change_holders=None if node.witness else self._change_holders,
             report_workers=self.gateway.local.accept_from_peer,

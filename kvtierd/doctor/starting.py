@@ -64,6 +64,10 @@ class StartChecks:
         """One status line for each failed check."""
         return [f"doctor {result.check.id}: {result.outcome.found}" for result in self._failed]
 
+    def blocks(self, kind: str, unit_id: str) -> bool:
+        """Whether a check that failed in the last run keeps this unit from starting."""
+        return any(_blocks(result, kind, unit_id) for result in self._failed)
+
     def why_not(self, kind: str, unit_id: str = "") -> str | None:
         """Why this unit may not start now; asks for a new run when the last one is old."""
         if kind not in self._kinds:

@@ -40,7 +40,7 @@ def prepare_tls(
     """
     directory = Path(tls.directory)
     libraries = directory / OPENSSL
-    openssl_files = find_openssl((tls.openssl,) if tls.openssl else (directories or _system_directories()))
+    openssl_files = _openssl_for(tls, directories)
     # Another user must be able to enter kvtierd's directories. The modes of the copies keep them private.
     mode = 0o700 if owner is None else 0o755
     make_directory(str(directory), mode=mode)
@@ -54,6 +54,16 @@ def prepare_tls(
     ]
     copies.append((Path(tls.key), directory / KEY, 0o400))
     return [str(target) for source, target, mode in copies if _copy(source, target, mode, owner)]
+
+
+def check_tls(tls: MemcacheTls) -> None:
+    """Raises the ``HostError`` that ``prepare_tls`` would raise for its sources. Changes nothing."""
+    for source in (*_openssl_for(tls, None), tls.ca, tls.cert, tls.key):
+        _read_source(Path(source))
+
+
+def _openssl_for(tls: MemcacheTls, directories: Iterable[str] | None) -> tuple[Path, Path]:
+    return find_openssl((tls.openssl,) if tls.openssl else (directories or _system_directories()))
 
 
 def find_openssl(directories: Iterable[str]) -> tuple[Path, Path]:
@@ -81,7 +91,7 @@ def _system_directories() -> tuple[str, ...]:
     return (*((f"/usr/lib/{multiarch}",) if multiarch else ()), *SYSTEM_DIRECTORIES)
 
 
-def _copy(source: Path, target: Path, mode: int, owner: tuple[int, int] | None) -> bool:
+def _read_source(source: Path) -> bytes:
     try:
         with open(source, "rb", opener=opener) as stream:
             data = stream.read(MAX_BYTES + 1)
@@ -93,6 +103,11 @@ def _copy(source: Path, target: Path, mode: int, owner: tuple[int, int] | None) 
         ) from error
     if len(data) > MAX_BYTES:
         raise HostError(f"{source} is too large for a certificate, key or library", code="tls.unreadable")
+    return data
+
+
+def _copy(source: Path, target: Path, mode: int, owner: tuple[int, int] | None) -> bool:
+    data = _read_source(source)
     if holds(target, data, mode=mode, owner=owner):
         return False
     write_atomic(target, data, mode=mode, owner=owner)

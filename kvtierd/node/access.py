@@ -25,7 +25,7 @@ class HostAccess:
         grpc_api: Makes the server and the channels of the peer network.
         control_server: Makes the server of the control socket.
         rng: Spreads the delays of restarts.
-        checks_before_starts: Whether doctor's checks may block a start.
+        checks_before_starts: Whether doctor's checks may block a start, or refuse a change.
         owns_process: Whether the daemon is alone in its process, and so may tune the garbage collector.
     """
 

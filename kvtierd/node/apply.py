@@ -20,12 +20,12 @@ from kvtierd.base.tasks import write_in_thread
 from kvtierd.base.wording import counted
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import KvtierError, PlanError
-from kvtierd.host.hosts_file import check_writable
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.node.adjusted import adjustments_file, read_adjustments, write_adjustments
 from kvtierd.node.applied_settings import SettingsSnapshot
 from kvtierd.node.assembly import prepare_emulation
 from kvtierd.node.carry_out import (
+    check_host,
     make_directories,
     reserve_hugepages,
     save_plan,
@@ -44,7 +44,7 @@ from kvtierd.node.state import Node, PlanState
 from kvtierd.node.witness import is_witness
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.inventory import Inventory
-from kvtierd.plan.model import NodePlan, PoolPlan
+from kvtierd.plan.model import NodePlan, PoolPlan, Refusal
 from kvtierd.plan.pool_wait import without_pool
 from kvtierd.plan.units import META_ID, engine_id
 from kvtierd.plan.upgrade import accept_earlier_forms
@@ -61,6 +61,7 @@ HALT_CHECK_SECONDS = 10.0
 EDITED = "edited"  # stands in for the digest of an engine whose ``config`` file has changed
 
 WhyHalted = Callable[[Settings, NodePlan, list[str]], Awaitable[dict[str, str]]]
+ChangeRefusals = Callable[[Settings, Inventory, NodePlan, NodePlan | None], Awaitable[list[Refusal]]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -89,6 +90,7 @@ class SettingsApplier:
         refresh_workers: Brings that view up to date.
         why_halted: Returns, for those of the given units whose restart into a plan would be halted, the reason.
         with_edited_options: Returns the engines of a plan whose ``config`` file has changed since their start.
+        change_refusals: Returns what doctor has against a plan that is to replace another.
 
     Attributes:
         seen_dies: How many NPUs the last attempt found; ``None`` before the first, and in emulation.
@@ -102,7 +104,9 @@ class SettingsApplier:
         refresh_workers: Callable[[], Awaitable[None]] | None = None,
         why_halted: WhyHalted | None = None,
         with_edited_options: Callable[[NodePlan], Awaitable[set[str]]] | None = None,
+        change_refusals: ChangeRefusals | None = None,
     ) -> None:
+        self._change_refusals = change_refusals
         self._with_edited_options = with_edited_options
         self.node = node
         self._on_plan = on_plan
@@ -176,7 +180,7 @@ class SettingsApplier:
                 # One may have been installed meanwhile.
                 node.plugins = await asyncio.to_thread(node.access.load_plugins)
                 self._requested, self._requested_copies = await self._read_settings()
-                if node.witness and await asyncio.to_thread(is_witness, self._requested):
+                if await self._stays_witness(self._requested):
                     changed = differences(node.settings, self._requested)
                     node.settings = self._requested  # it has no plan, but follows the list of peers
                     node.settings_copies = self._requested_copies
@@ -199,6 +203,9 @@ class SettingsApplier:
         async with self._reload_lock:
             plugins = await asyncio.to_thread(self.node.access.load_plugins)
             settings, _ = await self._read_settings(copies)
+            if await self._stays_witness(settings):
+                changed = differences(self.node.settings, settings)
+                return pb.ReloadReply(changed_settings=setting_messages(changed), dry_run=True)
             new = await self._new_plan(settings, plugins, None, restart_changed=True)
             new = await self._with_edited_engines(new)
             await self._check(new, restart_changed=True)
@@ -207,6 +214,9 @@ class SettingsApplier:
             reply.dry_run = True
         await self._add_halted_restarts(new, reply)
         return reply
+
+    async def _stays_witness(self, settings: Settings) -> bool:
+        return self.node.witness and await asyncio.to_thread(is_witness, settings)
 
     async def _add_halted_restarts(self, new: _Candidate, reply: pb.ReloadReply) -> None:
         """Call it without the lock: it asks the peers, and may read weights from a mount that hangs."""
@@ -253,7 +263,8 @@ class SettingsApplier:
         try:
             yield
         except KvtierError as error:
-            self.failed(error.message, needs_apply=error.stable_code == "plan.needs-apply")
+            problem = "; ".join(filter(None, (error.message, error.hint)))
+            self.failed(problem, needs_apply=error.stable_code == "plan.needs-apply")
             raise
         self.node.plan_problem = ""
 
@@ -460,14 +471,17 @@ class SettingsApplier:
 
     async def _check(self, new: _Candidate, *, restart_changed: bool) -> None:
         plan = new.plan
-        if plan.direct is not None and plan.direct.alias:
-            await asyncio.to_thread(check_writable)
-        if plan.refusals:
+        refusals = list(plan.refusals)
+        # Not for the first plan: at a boot the other units must start, and each unit reports what it lacks.
+        if self.accepted and self._change_refusals is not None:
+            refusals += await self._change_refusals(new.settings, new.inventory, plan, self.node.plan)
+        if refusals:
             raise PlanError(
-                "the plan is refused: " + redact("; ".join(r.message for r in plan.refusals)),
-                hint=redact("; ".join(dict.fromkeys(r.hint for r in plan.refusals if r.hint))),
+                "the plan is refused: " + redact("; ".join(r.message for r in refusals)),
+                hint=redact("; ".join(dict.fromkeys(r.hint for r in refusals if r.hint))),
                 code="plan.refused",
             )
+        await asyncio.to_thread(check_host, new.settings, plan)
         self._refuse_breakage(new.settings, plan, restart_changed=restart_changed)
         refuse_gateway_without_engines(self.node, new.settings)
 

@@ -15,9 +15,11 @@ from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import HUGEPAGES, PLAN
 from kvtierd.base.tasks import suppressed
 from kvtierd.errors import KvtierError
+from kvtierd.host.hosts_file import check_writable
 from kvtierd.host.hugepage_files import HugepageFiles
 from kvtierd.host.hugepages import Hugepages
 from kvtierd.host.ledger import Ledger
+from kvtierd.host.memcache_tls import check_tls
 from kvtierd.node.stored_plan import restore_plan
 from kvtierd.node.write_as import write_as
 from kvtierd.plan.model import SECRET_MARK, FileSpec, HugepagePlan, NodePlan
@@ -31,6 +33,22 @@ class HugepageState:
 
     got_pages: int | None = None
     problem: str = ""
+
+
+def check_host(settings: Settings, plan: NodePlan) -> None:
+    """Raises what applying the plan would raise for something that this host lacks. Changes nothing.
+
+    Raises:
+        HostError: an unknown user, a hosts file that cannot be written, or missing files for MemCache's TLS.
+    """
+    for user in dict.fromkeys(
+        [settings.meta.user, *(u.user for u in plan.units), *(f.user for f in plan.files)]
+    ):
+        file_owner(user)
+    if plan.direct is not None and plan.direct.alias:
+        check_writable()
+    if plan.tls is not None:
+        check_tls(plan.tls)
 
 
 def sync_files(files: tuple[FileSpec, ...], *, dry_run: bool = False) -> list[str]:

@@ -177,11 +177,20 @@ class NodeContext:
                 f"it is not known whether {self.python} has MemCache{why}",
                 "try again when the host is less busy, and check the file system that the interpreter is on",
             )
-        elif meta.runtime == "wheel":
+        elif install is not None and install.interpreter_fault is not None:
             self.remarks.refuse(
                 "memcache.missing",
-                f"MemCache was not found in {self.python}{why}",
-                f"{self.python} -m pip install memcache-hybrid; or name its interpreter: [meta] python",
+                f"MemCache was not found{why}",
+                "correct [meta] python: it must name a Python that has memcache-hybrid",
+            )
+        elif meta.runtime == "wheel":
+            # The inventory's problem may end with the command that mends it, and that belongs into the hint.
+            found, _, command = why.partition("; run: ")
+            command = command or f"{self.python} -m pip install memcache-hybrid"
+            self.remarks.refuse(
+                "memcache.missing",
+                f"MemCache was not found in {self.python}{found}",
+                f"{command}; or name its interpreter: [meta] python",
             )
         else:
             self.remarks.refuse(

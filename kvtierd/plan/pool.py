@@ -347,16 +347,6 @@ def check_memory(
     are kvtierd's own from an earlier start: they are not somebody else's even when they are in use.
     ``ssd_bytes`` is the memory of the SSD tier.
     """
-    shm_bytes = inventory.shm_total_bytes
-    in_shm = planned.protocol == SHARED_MEMORY_PROTOCOL and not hugepages.pages
-    if in_shm and shm_bytes is not None and shm_bytes < total_bytes(planned):
-        # Else the kernel kills the first process that writes beyond what fits, long after the start.
-        remarks.refuse(
-            "memory.shm",
-            f"the pool's {format_size(total_bytes(planned))} do not fit into /dev/shm, which has {format_size(shm_bytes)}",
-            f"lower [pool] dram, or mount -o remount,size={total_bytes(planned)} /dev/shm;"
-            " in a container: docker run --shm-size",
-        )
     host_bytes = inventory.memory_total_bytes
     reserve_bytes = host_reserve_bytes(pool, inventory.memory_total_bytes)
     reserve_source = "[pool] host_reserve" if pool.host_reserve is not None else "max(16 GiB, 10 % of memory)"
@@ -372,6 +362,9 @@ def check_memory(
     bound_bytes = existing_huge_bytes + new_huge_bytes + ordinary_pool_bytes + ssd_bytes
     left_bytes = host_bytes - bound_bytes
     lower = "lower [pool] dram or ssd_memory" if ssd_bytes else "lower [pool] dram"
+    fitting_bytes = total_bytes(planned) + left_bytes - reserve_bytes
+    if fitting_bytes >= GIB and not ssd_bytes:
+        lower += f" to {fitting_bytes // GIB}GiB or less"
     buffers = f", SSD buffers ({format_size(ssd_bytes)})" if ssd_bytes else ""
     advice = (
         f'{lower}, or state what this host can spare: host_reserve = "{max(1, left_bytes // GIB)}GiB"'
@@ -386,7 +379,17 @@ def check_memory(
             f" less than {format_size(reserve_bytes)} ({reserve_source})",
             advice,
         )
-        return
+        return  # a larger /dev/shm would not help
+    shm_bytes = inventory.shm_total_bytes
+    in_shm = planned.protocol == SHARED_MEMORY_PROTOCOL and not hugepages.pages
+    if in_shm and shm_bytes is not None and shm_bytes < total_bytes(planned):
+        # Else the kernel kills the first process that writes beyond what fits, long after the start.
+        remarks.refuse(
+            "memory.shm",
+            f"the pool's {format_size(total_bytes(planned))} do not fit into /dev/shm, which has {format_size(shm_bytes)}",
+            f"lower [pool] dram, or mount -o remount,size={total_bytes(planned)} /dev/shm;"
+            " in a container: docker run --shm-size",
+        )
     if pool.dram_max is not None and pool.dram_max - total_bytes(planned) > left_bytes - reserve_bytes:
         most_bytes = total_bytes(planned) + left_bytes - reserve_bytes
         remarks.refuse(

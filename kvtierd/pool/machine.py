@@ -66,7 +66,7 @@ State = Literal["down", "meta_up", "pool_ready", "joinable"]
 Phase = Literal["fresh", "recovering", "serving"]
 _DESCRIPTIONS: dict[State, str] = {
     "down": "the pool is down",
-    "meta_up": "the MetaService is up, but the pool is not ready",
+    "meta_up": "the pool is not ready",
     "pool_ready": "the pool is ready, but accepts no new clients",
     "joinable": "the pool accepts clients",
 }

@@ -217,18 +217,13 @@ def _rival_with_change(rollout: Rollout) -> Attempt | None:
 
 
 def why_halted(rollout: Rollout) -> str:
-    """Names the failure that halts the unit's change, and the ways out; "" if there is none."""
+    """Names the failure that halts the unit's change; "" if there is none."""
     halting = halting_failures(rollout)
     if not halting:
         return ""
     failure = halting[-1]
     taken_back = ", which was taken back there" if failure.stage == Stage.TAKEN_BACK else ""
-    return (
-        f"{_unit_and_node(failure)} did not come back from a change{taken_back} ({failure.cause});"
-        f" make the change work on {failure.node}, or correct it here, or take it back here (kvtierctl rollback,"
-        f" or restore the weights' link or the image's tag); only if it will work here, go ahead with"
-        f" kvtierctl restart --ignore-halt {unit_name(rollout.unit)}"
-    )
+    return f"{_unit_and_node(failure)} did not come back from a change{taken_back} ({failure.cause})"
 
 
 def halting_failures(rollout: Rollout) -> list[Attempt]:

@@ -10,9 +10,25 @@ failed unit serves with a correction. Taking the change back there releases nobo
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from kvtierd.base.wording import unit_name
 from kvtierd.cluster.peers.facts import Attempt
 from kvtierd.rollout.revision import UNREADABLE, Change, Values
 from kvtierd.rollout.turn import Stage
+
+HALT_ADVICE = "kvtierctl rollback takes the change back here (other ways: kvtierctl why)"
+
+
+def ways_out(units: Sequence[str]) -> list[str]:
+    """Returns all that an operator can do about the halted restarts of these units, the safest first."""
+    names = " ".join(map(unit_name, units))
+    return [
+        "give the change up: kvtierctl rollback; put a link to the weights, an image's tag or a config file back yourself",
+        "correct it: edit the settings, and run kvtierctl apply, first where it has failed",
+        "keep it: remove the cause where it has failed, and restart that unit; the others follow by themselves",
+        f"only if it will work here, go ahead: kvtierctl restart --ignore-halt {names}",
+    ]
 
 
 def has_values(target: Values, values: Values) -> bool:

@@ -13,6 +13,10 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 def test_two_hosts_and_an_operator() -> None:
     with Cluster(2, STATIC, {"cluster": {"relay_processes": 1}}) as lab:
         assert lab.wait_well(120) == "a"
+        first_line = lab["b"].kvtierctl("logs", "ref").stdout.splitlines()[0]
+        assert lab["a"].kvtierctl("logs", "ref", "--node", "b").stdout.startswith(first_line)
+        assert "standby" in lab["b"].kvtierctl("restart", "meta", "--wait").stdout
+        assert not lab["b"].status().pending_restarts
         assert lab["b"].kvtierctl("promote").returncode != 0, "not without --force"
         with FaultRun(lab, "static: switchover") as run:
             done = lab["a"].kvtierctl("switchover", "b")

@@ -61,7 +61,8 @@ def test_changes_of_the_engine_and_of_the_gateway(capsys):
             code, output = apply({"engine": {"ref": {"args": {"max-model-len": 64}}}}, "--rollback")
             print(output)
             assert (code, "verdict: bad" in output) == (1, True)
-            assert (output.splitlines()[-1], node.settings.read_text()) == ("verdict: ready", good)
+            assert output.splitlines()[-1].startswith("the rollback is finished")
+            assert node.settings.read_text() == good
             complete("127.0.0.1", port, model="refengine", prompt="one prefix " * 30, max_tokens=1)
         finally:
             stop.set()
@@ -73,8 +74,18 @@ def test_changes_of_the_engine_and_of_the_gateway(capsys):
 def test_a_gateway_that_fails_to_restart_or_is_left_to_nobody_is_taken_back_before_the_timeout():
     with GatewayNode(engine=ENGINE, count=1) as node:
         good = node.settings.read_text()
-        missing_key = {"api_key_file": str(node.directory / "missing.key")}
-        for gateway, why in [(missing_key, "keeps its old settings"), ({"nodes": ["other"]}, "was removed")]:
+        node.configure({"gateway": {"api_key_file": str(node.directory / "missing.key")}})
+        for verb in (["plan"], ["apply", "--dry-run"], ["apply"]):
+            refused = node.kvtierctl(*verb)
+            assert (refused.returncode, "missing.key does not exist" in refused.stdout + refused.stderr) == (
+                1,
+                True,
+            )
+        node.settings.write_text(good)
+
+        (garbage := node.directory / "garbage.pem").write_text("no certificate")
+        bad_tls = {"tls_cert_file": str(garbage), "tls_key_file": str(garbage)}
+        for gateway, why in [(bad_tls, "keeps its old settings"), ({"nodes": ["other"]}, "was removed")]:
             node.configure({"gateway": gateway})
             done = node.kvtierctl(
                 "apply", "--wait", "--rollback", "--window", "0", "--timeout", "90", "--json"

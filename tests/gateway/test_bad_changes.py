@@ -208,8 +208,9 @@ class TestBehindAGateway:
             for node in halted:
                 status = node.kvtierctl("status")
                 assert status.returncode == 1
-                for words in (f"{ENGINE} on {first.name}", cause, "kvtierctl rollback", "--ignore-halt"):
+                for words in (f"{ENGINE} on {first.name}", cause, "kvtierctl rollback"):
                     assert words in " ".join(status.stdout.split())
+                assert "--ignore-halt" in node.kvtierctl("why").stdout
 
             if settings is None:
                 assert_still_halted(lab, halted, before)

@@ -90,7 +90,15 @@ def test_a_new_port_stops_and_starts_it(node) -> None:
 
 def test_without_the_package_the_old_server_stays_and_a_start_fails_for_good(node, tmp_path) -> None:
     venv.create(tmp_path, symlinks=True)
-    node.configure({"gateway": {"python": tmp_path / "bin" / "python"}})
+    bare_python = tmp_path / "bin" / "python"
+    node.configure({"gateway": {"python": bare_python}})
+    assert "cannot import SMG" in node.kvtierctl("apply", "--yes").stderr
+
+    # As if the package were removed between apply's check and the start.
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\n[ "$2" = "import smg.router" ] || exec {bare_python} "$@"\n')
+    python.chmod(0o755)
+    node.configure({"gateway": {"python": python}})
     kvtierctl(node, "apply", "--yes")
     wait_until(lambda: "pip install smg" in node.unit(GATEWAY).reason, 60, "the failure is shown")
     assert (node.unit(GATEWAY).state, node.unit(GATEWAY).stale) == ("degraded", True)

@@ -46,17 +46,21 @@ def check_units(
             return RolloutCheck(
                 "units", RolloutResult.FAIL, f"{unit.id} keeps its old settings: {unit.reason}"
             )
-        # A gateway is replaced in place and keeps its pid.
-        old_process = unit.id in change.stale_units and unit.pid == old.pid and unit.kind != "gateway"
         if unit.state != "ready":
             waiting.append(state_sentence(unit.id, unit.state, unit.reason))
         elif unit.id in change.removed_units:
             waiting.append(f"{unit.id} has not stopped")
-        elif unit.stale or old_process or unit.id in now.pending_restarts:
+        elif _needs_restart(unit, old, change) or unit.id in now.pending_restarts:
             waiting.append(f"{unit.id} has a restart pending")
     if waiting:
         return RolloutCheck("units", RolloutResult.UNKNOWN, "; ".join(waiting))
     return RolloutCheck("units", RolloutResult.PASS, f"{len(units)} ready")
+
+
+def _needs_restart(unit: pb.Unit, old: pb.Unit, change: pb.ReloadReply) -> bool:
+    # A gateway is replaced in place and keeps its pid.
+    is_old_process = unit.id in change.stale_units and unit.pid == old.pid and unit.kind != "gateway"
+    return unit.stale or is_old_process
 
 
 def _has_failed_in_place(unit: pb.Unit, now: pb.StatusReply) -> bool:
@@ -90,7 +94,38 @@ def check_routing(engines: set[str], now: pb.StatusReply) -> RolloutCheck:
     return RolloutCheck("gateway", RolloutResult.PASS, f"routes to {', '.join(sorted(engines))}")
 
 
-def has_lost_gateway(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> bool:
+def dead_end(
+    before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply, waits_for: RolloutCheck
+) -> str | None:
+    """Says why ``waits_for`` cannot pass without an operator, or returns ``None``.
+
+    A status can look like this for a moment, as when a gateway moves or a daemon starts, so see that it lasts.
+    """
+    if waits_for.name == "gateway":
+        if not _has_lost_gateway(before, change, now):
+            return None
+        return f"this node's gateway was removed, and no other has taken over: {waits_for.detail}"
+    earlier = {u.id: u for u in before.units}
+    # An older daemon may say neither which units are suspended nor which restarts are pending.
+    tells_all = all(u.HasField("suspended") for u in now.units)
+    lacking = [u for u in now.units if tells_all and u.kind in {"endpoint", "meta"} and _stays_down(u)]
+    is_quiet = not now.pending_restarts and all(u.state in {"ready", "stopped", "failed"} for u in now.units)
+    for unit in watched_units(before, change, now):
+        if unit.blocked:
+            return f"{unit.id} cannot start: {unit.reason}"
+        if lacking and unit.kind == "pool" and unit.state == "planned":
+            return f"{unit.id} cannot start: {state_sentence(lacking[0].id, lacking[0].state)}"
+        is_left = unit.state == "ready" and _needs_restart(unit, earlier.get(unit.id, pb.Unit()), change)
+        if tells_all and is_left and is_quiet and not now.planning:
+            return f"{unit.id} was not restarted, and no restart is pending; kvtierctl why {unit.id} says why"
+    return None
+
+
+def _stays_down(unit: pb.Unit) -> bool:
+    return unit.state in {"stopped", "failed"} and not unit.suspended
+
+
+def _has_lost_gateway(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> bool:
     """Whether the change has removed this node's gateway, and no other gateway lists one of this node's engines."""
     was_removed = any(unit.kind == "gateway" and unit.id in change.removed_units for unit in before.units)
     is_replaced = any(unit.kind == "gateway" and unit.id not in change.removed_units for unit in now.units)

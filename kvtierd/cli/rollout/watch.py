@@ -15,8 +15,8 @@ from kvtierd.cli.rollout.readiness import (
     check_routing,
     check_units,
     crashed,
+    dead_end,
     halted,
-    has_lost_gateway,
     watched_units,
 )
 from kvtierd.cli.rollout.verdict import (
@@ -45,7 +45,7 @@ from kvtierd.plugins import load_plugins
 POLL_SECONDS = 0.5
 SCRAPE_SECONDS = 10.0
 DAEMON_RESTART_SECONDS = 30.0
-OTHER_GATEWAY_SECONDS = 20.0  # for a gateway that is being started on another node, in place of this node's
+DEAD_END_SECONDS = 20.0  # for what ends by itself, such as the start of a gateway on another node
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -121,7 +121,7 @@ class RolloutWatch:
         """Polls until the checks are decided, or a restart is halted. Any other UNKNOWN becomes FAIL at the timeout."""
         deadline = time.monotonic() + self._limits.timeout_seconds
         workers = set(plan.gateway.workers if plan.gateway else ())
-        without_gateway_since: float | None = None
+        dead_end_since: float | None = None
         while True:
             status = self._status()
             checks = [check_units(self._before, self._change, status, [u.id for u in plan.units])]
@@ -133,13 +133,12 @@ class RolloutWatch:
                 return status, checks
             if not_tried := halted(self._before, self._change, status):
                 return status, [not_tried]
-            if last.name != "gateway" or not has_lost_gateway(self._before, self._change, status):
-                without_gateway_since = None
-            elif without_gateway_since is None:
-                without_gateway_since = time.monotonic()
-            elif time.monotonic() - without_gateway_since >= OTHER_GATEWAY_SECONDS:
-                detail = f"this node's gateway was removed, and no other has taken over: {last.detail}"
-                return status, [*checks[:-1], RolloutCheck(last.name, RolloutResult.FAIL, detail)]
+            if (why := dead_end(self._before, self._change, status, last)) is None:
+                dead_end_since = None
+            elif dead_end_since is None:
+                dead_end_since = time.monotonic()
+            elif time.monotonic() - dead_end_since >= DEAD_END_SECONDS:
+                return status, [*checks[:-1], RolloutCheck(last.name, RolloutResult.FAIL, why)]
             if time.monotonic() >= deadline:
                 detail = f"after {self._limits.timeout_seconds:g} s, {last.detail}"
                 return status, [*checks[:-1], RolloutCheck(last.name, RolloutResult.FAIL, detail)]

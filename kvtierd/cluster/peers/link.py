@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 from collections import Counter
@@ -17,6 +18,7 @@ from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.events import events_from_wire
 from kvtierd.cluster.peers.facts import ClockOffset, Farewell, NodeFacts, PoolDrain
+from kvtierd.cluster.peers.logs import line_from_wire
 from kvtierd.cluster.peers.refusals import Refusals
 from kvtierd.cluster.peers.security import PeerSecurity
 from kvtierd.cluster.peers.wire import (
@@ -245,6 +247,42 @@ class PeerLink:
         reply = await self._call("Events", request, pb.PeerEventsReply, timeout_seconds)
         return self._read(events_from_wire, reply)
 
+    async def logs(
+        self, unit: str, lines: int, timeout_seconds: float, *, follow: bool
+    ) -> AsyncGenerator[str]:
+        """The output of a unit there. With ``follow`` there is no time limit: close it (``aclosing``) to disconnect."""
+        request = pb.PeerLogsRequest(
+            cluster=self._cluster, sender=self._node, unit=unit, lines=lines, follow=follow
+        )
+        methods = await self._stub()
+        call = methods.Logs(request, timeout=None if follow else timeout_seconds, metadata=self._metadata)
+        self.calls["Logs"] += 1
+        try:
+            async for line in call:
+                if line.code:
+                    raise _refused(line)
+                yield self._read(line_from_wire, line)
+        except grpc.aio.AioRpcError as error:
+            if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+                raise ClusterError(
+                    f"the kvtierd on {self.name} is too old to send logs",
+                    hint=f"run kvtierctl logs {unit} there",
+                    code="cluster.no-logs",
+                ) from None
+            raise self._failed("Logs", error, timeout_seconds) from None
+        except asyncio.CancelledError:
+            # gRPC raises this too when the channel is closed under the call, as for a renewed certificate.
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise
+            raise ClusterError(
+                f"the link to {self.name} was closed",
+                hint="run the command again",
+                code="cluster.unreachable",
+            ) from None
+        finally:
+            call.cancel()
+
     async def report_workers(
         self,
         request: pb.ReportWorkersRequest,
@@ -444,7 +482,8 @@ def _refused(
     | pb.PrepareReply
     | pb.SwitchoverStepReply
     | pb.ChangeHoldersReply
-    | pb.DrainPoolReply,
+    | pb.DrainPoolReply
+    | pb.PeerLogLine,
 ) -> ClusterError:
     """The error in a peer's reply."""
     return ClusterError(

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import dataclasses
 import random
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from typing import Any, NoReturn, TypeVar
 
 import grpc
@@ -27,6 +27,7 @@ from kvtierd.cluster.peers.facts import NodeFacts, PoolDrain
 from kvtierd.cluster.peers.handshakes import Handshakes
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import PeerLink
+from kvtierd.cluster.peers.logs import MAX_LINES, MAX_LOG_STREAMS, ReadLogs, line_to_wire
 from kvtierd.cluster.peers.refusals import Refusals
 from kvtierd.cluster.peers.security import PeerSecurity
 from kvtierd.cluster.peers.wire import (
@@ -66,6 +67,7 @@ _Reply = TypeVar(
     pb.SwitchoverStepReply,
     pb.ChangeHoldersReply,
     pb.DrainPoolReply,
+    pb.PeerLogLine,
 )
 _log = structlog.get_logger(__name__)
 
@@ -103,6 +105,7 @@ class RpcHandlers:
     prepare: Callable[[str, int, float], Awaitable[None]] | None = None
     switchover_step: Callable[[str, int, str, str], Awaitable[None]] | None = None
     events: Callable[[], Sequence[Event]] = tuple
+    logs: ReadLogs | None = None
     summary: Callable[[], pb.NodeSummary | None] = lambda: None
     change_holders: Callable[[HolderChange], Awaitable[tuple[str, int]]] | None = None
     report_workers: Callable[[str, pb.ReportWorkersRequest], Awaitable[pb.ReportWorkersReply]] | None = None
@@ -174,6 +177,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         self._handshakes = handshakes
         self._now = now
         self._buckets: dict[str, _TokenBucket] = {}
+        self._log_streams = 0
         # By peer, an event for each open stream, oldest first. Setting it ends the stream before its next write.
         self.streams: dict[str, list[asyncio.Event]] = {}
 
@@ -261,6 +265,37 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
     async def Events(self, request: pb.PeerEventsRequest, context: Context) -> pb.PeerEventsReply:  # noqa: N802
         await self._admit(context, request.sender, request.cluster)
         return events_to_wire(self._handlers.events(), request.last, request.after_id)
+
+    async def Logs(self, request: pb.PeerLogsRequest, context: Context) -> None:  # noqa: N802
+        peer = await self._admit(context, request.sender, request.cluster)
+        link = self._links[peer]
+        try:
+            async with contextlib.aclosing(self._log_lines(request)) as lines:
+                async for line in lines:
+                    if self._links.get(peer) is not link:  # a reload has removed the peer
+                        return
+                    await context.write(line_to_wire(line))
+        except KvtierError as error:
+            await context.write(_refusal(pb.PeerLogLine, error))
+
+    async def _log_lines(self, request: pb.PeerLogsRequest) -> AsyncGenerator[str]:
+        if self._handlers.logs is None:
+            raise ClusterError("that node has no units", code="cluster.no-logs")
+        if self._log_streams >= MAX_LOG_STREAMS:
+            raise ClusterError(
+                f"that node serves {MAX_LOG_STREAMS} readers of its logs already",
+                hint="end one of them, or run kvtierctl logs there",
+                code="cluster.logs-busy",
+            )
+        unit = text("unit", request.unit)
+        output = self._handlers.logs(unit, min(request.lines, MAX_LINES), follow=request.follow)
+        self._log_streams += 1
+        try:
+            async with contextlib.aclosing(output):
+                async for line in output:
+                    yield line
+        finally:
+            self._log_streams -= 1
 
     async def ChangeHolders(  # noqa: N802
         self, request: pb.ChangeHoldersRequest, context: Context

@@ -74,6 +74,11 @@ class PeersStub:
                 request_serializer=kvtierd_dot_v1_dot_peers__pb2.PeerEventsRequest.SerializeToString,
                 response_deserializer=kvtierd_dot_v1_dot_peers__pb2.PeerEventsReply.FromString,
                 _registered_method=True)
+        self.Logs = channel.unary_stream(
+                '/kvtierd.v1.Peers/Logs',
+                request_serializer=kvtierd_dot_v1_dot_peers__pb2.PeerLogsRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_peers__pb2.PeerLogLine.FromString,
+                _registered_method=True)
         self.ChangeHolders = channel.unary_unary(
                 '/kvtierd.v1.Peers/ChangeHolders',
                 request_serializer=kvtierd_dot_v1_dot_peers__pb2.ChangeHoldersRequest.SerializeToString,
@@ -150,6 +155,13 @@ class PeersServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Logs(self, request, context):
+        """A unit's output without secrets and logged requests, for `kvtierctl logs --node`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ChangeHolders(self, request, context):
         """The master adds or removes a pool holder on the node. The reply comes when that has succeeded or failed.
         """
@@ -213,6 +225,11 @@ def add_PeersServicer_to_server(servicer, server):
                     servicer.Events,
                     request_deserializer=kvtierd_dot_v1_dot_peers__pb2.PeerEventsRequest.FromString,
                     response_serializer=kvtierd_dot_v1_dot_peers__pb2.PeerEventsReply.SerializeToString,
+            ),
+            'Logs': grpc.unary_stream_rpc_method_handler(
+                    servicer.Logs,
+                    request_deserializer=kvtierd_dot_v1_dot_peers__pb2.PeerLogsRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_peers__pb2.PeerLogLine.SerializeToString,
             ),
             'ChangeHolders': grpc.unary_unary_rpc_method_handler(
                     servicer.ChangeHolders,
@@ -446,6 +463,33 @@ class Peers:
             '/kvtierd.v1.Peers/Events',
             kvtierd_dot_v1_dot_peers__pb2.PeerEventsRequest.SerializeToString,
             kvtierd_dot_v1_dot_peers__pb2.PeerEventsReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Logs(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/kvtierd.v1.Peers/Logs',
+            kvtierd_dot_v1_dot_peers__pb2.PeerLogsRequest.SerializeToString,
+            kvtierd_dot_v1_dot_peers__pb2.PeerLogLine.FromString,
             options,
             channel_credentials,
             insecure,

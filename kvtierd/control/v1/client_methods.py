@@ -44,6 +44,9 @@ class ClientMethods:
     def logs(self, unit: str | None = None, lines: int | None = None, follow: bool | None = None) -> Iterator[pb.LogLine]:
         return self._stream("Logs", pb.LogsRequest(unit=unit, lines=lines, follow=follow))
 
+    def node_logs(self, node: str | None = None, unit: str | None = None, lines: int | None = None, follow: bool | None = None) -> Iterator[pb.LogLine]:
+        return self._stream("NodeLogs", pb.NodeLogsRequest(node=node, unit=unit, lines=lines, follow=follow))
+
     def control_unit(self, unit: str | None = None, action: pb.ControlUnitRequest.Action | str | None = None, wait_seconds: float | None = None, force: bool | None = None, now: bool | None = None, ignore_halt: bool | None = None) -> pb.ControlUnitReply:
         return self._call("ControlUnit", pb.ControlUnitRequest(unit=unit, action=action, wait_seconds=wait_seconds, force=force, now=now, ignore_halt=ignore_halt))
 

@@ -64,7 +64,7 @@ class ActionEntry(_message.Message):
     def __init__(self, id: _Optional[int] = ..., at: _Optional[float] = ..., ended: _Optional[float] = ..., rule: _Optional[str] = ..., target: _Optional[str] = ..., what: _Optional[str] = ..., why: _Optional[str] = ..., precondition: _Optional[str] = ..., state: _Optional[str] = ..., outcome: _Optional[str] = ..., undo: _Optional[str] = ..., node: _Optional[str] = ..., step: _Optional[str] = ...) -> None: ...
 
 class WhyReply(_message.Message):
-    __slots__ = ("unit", "rules", "actions", "events", "state", "reason", "restarts", "workers", "settings_changes")
+    __slots__ = ("unit", "rules", "actions", "events", "state", "reason", "restarts", "workers", "settings_changes", "ways_out")
     UNIT_FIELD_NUMBER: _ClassVar[int]
     RULES_FIELD_NUMBER: _ClassVar[int]
     ACTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -74,6 +74,7 @@ class WhyReply(_message.Message):
     RESTARTS_FIELD_NUMBER: _ClassVar[int]
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_CHANGES_FIELD_NUMBER: _ClassVar[int]
+    WAYS_OUT_FIELD_NUMBER: _ClassVar[int]
     unit: str
     rules: _containers.RepeatedCompositeFieldContainer[Explanation]
     actions: _containers.RepeatedCompositeFieldContainer[ActionEntry]
@@ -83,7 +84,8 @@ class WhyReply(_message.Message):
     restarts: _containers.RepeatedScalarFieldContainer[str]
     workers: _containers.RepeatedCompositeFieldContainer[GatewayWorker]
     settings_changes: _containers.RepeatedCompositeFieldContainer[SettingsChange]
-    def __init__(self, unit: _Optional[str] = ..., rules: _Optional[_Iterable[_Union[Explanation, _Mapping]]] = ..., actions: _Optional[_Iterable[_Union[ActionEntry, _Mapping]]] = ..., events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., restarts: _Optional[_Iterable[str]] = ..., workers: _Optional[_Iterable[_Union[GatewayWorker, _Mapping]]] = ..., settings_changes: _Optional[_Iterable[_Union[SettingsChange, _Mapping]]] = ...) -> None: ...
+    ways_out: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, unit: _Optional[str] = ..., rules: _Optional[_Iterable[_Union[Explanation, _Mapping]]] = ..., actions: _Optional[_Iterable[_Union[ActionEntry, _Mapping]]] = ..., events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., restarts: _Optional[_Iterable[str]] = ..., workers: _Optional[_Iterable[_Union[GatewayWorker, _Mapping]]] = ..., settings_changes: _Optional[_Iterable[_Union[SettingsChange, _Mapping]]] = ..., ways_out: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PolicyRequest(_message.Message):
     __slots__ = ()
@@ -372,7 +374,7 @@ class SsdDevice(_message.Message):
     def __init__(self, name: _Optional[str] = ..., unit: _Optional[str] = ..., size_bytes: _Optional[int] = ..., off: _Optional[str] = ..., written_bytes: _Optional[int] = ..., written_bytes_per_day: _Optional[float] = ..., measured_seconds: _Optional[float] = ..., healthy: _Optional[bool] = ..., wear_used_percent: _Optional[int] = ..., life_left_days: _Optional[float] = ..., health_problem: _Optional[str] = ..., summary: _Optional[str] = ...) -> None: ...
 
 class Unit(_message.Message):
-    __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark", "other_parts", "standby", "automatic_restarts", "suspended", "advised")
+    __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark", "other_parts", "standby", "automatic_restarts", "suspended", "advised", "blocked")
     ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -391,6 +393,7 @@ class Unit(_message.Message):
     AUTOMATIC_RESTARTS_FIELD_NUMBER: _ClassVar[int]
     SUSPENDED_FIELD_NUMBER: _ClassVar[int]
     ADVISED_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_FIELD_NUMBER: _ClassVar[int]
     id: str
     kind: str
     name: str
@@ -409,7 +412,8 @@ class Unit(_message.Message):
     automatic_restarts: int
     suspended: bool
     advised: bool
-    def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ..., other_parts: _Optional[_Iterable[_Union[OtherPart, _Mapping]]] = ..., standby: _Optional[bool] = ..., automatic_restarts: _Optional[int] = ..., suspended: _Optional[bool] = ..., advised: _Optional[bool] = ...) -> None: ...
+    blocked: bool
+    def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ..., other_parts: _Optional[_Iterable[_Union[OtherPart, _Mapping]]] = ..., standby: _Optional[bool] = ..., automatic_restarts: _Optional[int] = ..., suspended: _Optional[bool] = ..., advised: _Optional[bool] = ..., blocked: _Optional[bool] = ...) -> None: ...
 
 class OtherPart(_message.Message):
     __slots__ = ("node", "state", "reason")
@@ -795,6 +799,18 @@ class LogsRequest(_message.Message):
     lines: int
     follow: bool
     def __init__(self, unit: _Optional[str] = ..., lines: _Optional[int] = ..., follow: _Optional[bool] = ...) -> None: ...
+
+class NodeLogsRequest(_message.Message):
+    __slots__ = ("node", "unit", "lines", "follow")
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    UNIT_FIELD_NUMBER: _ClassVar[int]
+    LINES_FIELD_NUMBER: _ClassVar[int]
+    FOLLOW_FIELD_NUMBER: _ClassVar[int]
+    node: str
+    unit: str
+    lines: int
+    follow: bool
+    def __init__(self, node: _Optional[str] = ..., unit: _Optional[str] = ..., lines: _Optional[int] = ..., follow: _Optional[bool] = ...) -> None: ...
 
 class LogLine(_message.Message):
     __slots__ = ("text",)

@@ -79,6 +79,11 @@ class ControlStub:
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.LogsRequest.SerializeToString,
                 response_deserializer=kvtierd_dot_v1_dot_control__pb2.LogLine.FromString,
                 _registered_method=True)
+        self.NodeLogs = channel.unary_stream(
+                '/kvtierd.v1.Control/NodeLogs',
+                request_serializer=kvtierd_dot_v1_dot_control__pb2.NodeLogsRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_control__pb2.LogLine.FromString,
+                _registered_method=True)
         self.ControlUnit = channel.unary_unary(
                 '/kvtierd.v1.Control/ControlUnit',
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.ControlUnitRequest.SerializeToString,
@@ -218,6 +223,13 @@ class ControlServicer:
 
     def Logs(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def NodeLogs(self, request, context):
+        """Logs of any node. It is no field of Logs, since an older daemon would ignore that and send its own lines.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -370,6 +382,11 @@ def add_ControlServicer_to_server(servicer, server):
             'Logs': grpc.unary_stream_rpc_method_handler(
                     servicer.Logs,
                     request_deserializer=kvtierd_dot_v1_dot_control__pb2.LogsRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_control__pb2.LogLine.SerializeToString,
+            ),
+            'NodeLogs': grpc.unary_stream_rpc_method_handler(
+                    servicer.NodeLogs,
+                    request_deserializer=kvtierd_dot_v1_dot_control__pb2.NodeLogsRequest.FromString,
                     response_serializer=kvtierd_dot_v1_dot_control__pb2.LogLine.SerializeToString,
             ),
             'ControlUnit': grpc.unary_unary_rpc_method_handler(
@@ -690,6 +707,33 @@ class Control:
             target,
             '/kvtierd.v1.Control/Logs',
             kvtierd_dot_v1_dot_control__pb2.LogsRequest.SerializeToString,
+            kvtierd_dot_v1_dot_control__pb2.LogLine.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def NodeLogs(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/kvtierd.v1.Control/NodeLogs',
+            kvtierd_dot_v1_dot_control__pb2.NodeLogsRequest.SerializeToString,
             kvtierd_dot_v1_dot_control__pb2.LogLine.FromString,
             options,
             channel_credentials,

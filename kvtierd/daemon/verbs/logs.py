@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
 from kvtierd.base.events import Event
+from kvtierd.base.secrets.redact import Redactor, secrets_in
 from kvtierd.cluster.events import ClusterEvents
 from kvtierd.control.handlers import verb
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.errors import ClusterError, UsageError
 from kvtierd.node.state import Node
+from kvtierd.units.client_text import without_client_text
 
 DEFAULT_LINES = 20
+PEER_SECONDS = 20.0  # for another node's past lines; kvtierctl waits for 30
 
 
 class LogVerbs:
@@ -45,16 +50,73 @@ class LogVerbs:
 
     @verb("Logs")
     async def logs(self, unit: str, lines: int, *, follow: bool) -> AsyncIterator[pb.LogLine]:
-        backend = self._node.backend
+        async with contextlib.aclosing(
+            self._output(self._node.resolve(unit), lines, follow=follow)
+        ) as output:
+            async for line in output:
+                yield pb.LogLine(text=line)
+
+    @verb("NodeLogs")
+    async def node_logs(self, node: str, unit: str, lines: int, *, follow: bool) -> AsyncIterator[pb.LogLine]:
+        if node in {self._node.name, self._node.membership.name}:
+            output = self._output(self._node.resolve(unit), lines, follow=follow)
+        else:
+            output = self._output_of_peer(node, unit, lines, follow=follow)
+        async with contextlib.aclosing(output):
+            async for line in output:
+                yield pb.LogLine(text=line)
+
+    async def output_for_peers(self, unit: str, lines: int, *, follow: bool) -> AsyncGenerator[str]:
+        """Yields a unit's output as the status shows it: without secrets, log tags and logged requests."""
         unit_id = self._node.resolve(unit)
+        async with contextlib.aclosing(self._output(unit_id, lines, follow=follow)) as output:
+            run = self._node.supervisor.instance(unit_id)
+            secrets = self._secrets_of(unit_id)
+            redact = Redactor(secrets)
+            async for line in output:
+                # A stream outlasts restarts, which may bring other secrets.
+                if self._node.supervisor.instance(unit_id) != run:
+                    run = self._node.supervisor.instance(unit_id)
+                    secrets |= self._secrets_of(unit_id)
+                    redact = Redactor(secrets)
+                for shown in without_client_text([line]):
+                    yield await asyncio.to_thread(redact, shown)
+
+    def _secrets_of(self, unit_id: str) -> set[str]:
+        planned = self._node.plan.unit(unit_id) if self._node.plan else None
+        specs = (planned, self._node.supervisor.running_spec(planned)) if planned else ()
+        return {secret for spec in specs for secret in secrets_in((spec.argv, spec.env))}
+
+    async def _output(self, unit_id: str, lines: int, *, follow: bool) -> AsyncGenerator[str]:
+        backend = self._node.backend
         lines = lines or DEFAULT_LINES
         if not follow:
             for line in await backend.tail(unit_id, lines):
-                yield pb.LogLine(text=line)
+                yield line
             return
         async with contextlib.aclosing(backend.follow(unit_id, lines)) as stream:  # type: ignore[type-var]
             async for line in stream:
-                yield pb.LogLine(text=line)
+                yield line
+
+    async def _output_of_peer(self, name: str, unit: str, lines: int, *, follow: bool) -> AsyncGenerator[str]:
+        membership = self._node.membership
+        links = membership.network.links if membership.clustered else {}
+        if name not in links:
+            names = ", ".join([membership.name or self._node.name, *links])
+            raise ClusterError(
+                f"there is no node {name!r}", hint=f"nodes: {names}", code="cluster.no-such-node"
+            )
+        try:
+            async with contextlib.aclosing(
+                links[name].logs(unit, lines, PEER_SECONDS, follow=follow)
+            ) as output:
+                async for line in output:
+                    yield line
+        except ClusterError as error:
+            if error.stable_code != "unit.unknown":
+                raise
+            # The same exit code as for a unit of this node.
+            raise UsageError(f"on {name}, {error.message}", hint=error.hint, code="unit.unknown") from None
 
 
 def event_message(event: Event, node: str = "") -> pb.Event:

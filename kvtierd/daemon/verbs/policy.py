@@ -24,6 +24,7 @@ from kvtierd.policy.decider import Decider, Explanation
 from kvtierd.policy.finding import FindingState
 from kvtierd.policy.journal import JournaledAction
 from kvtierd.policy.proposals import POOL
+from kvtierd.rollout.halts import ways_out
 
 MAX_ENTRIES = 500
 MAX_EVENTS = 20
@@ -79,6 +80,8 @@ class PolicyVerbs:
             events = [e for e in node.events.last(0) if e.unit == unit_id][-MAX_EVENTS:]
             reply.events.extend(map(event_message, events))
         reply.restarts.extend(r.describe() for r in node.restarts.requests if reply.unit in {"", r.unit})
+        if halted := [r.unit for r in node.restarts.halted() if reply.unit in {"", r.unit}]:
+            reply.ways_out.extend(ways_out(list(dict.fromkeys(halted))))
         reply.workers.extend(self._gateway.explain(reply.unit))
         now = boottime_seconds()
         about = _targets(reply.unit)

@@ -30,11 +30,13 @@ from kvtierd.plan.engine import API_VERSION
 from kvtierd.plan.memcache_limits import why_meta_restart_empties
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.link import PoolLink
+from kvtierd.rollout.halts import HALT_ADVICE
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 POLL_SECONDS = 0.05
 STOP_WAIT_SECONDS = 60.0
+BLOCKED_SECONDS = 20.0  # for the checks before a start to see that an operator has just removed the cause
 
 
 class _Action(enum.StrEnum):
@@ -174,7 +176,8 @@ class NodeVerbs:
         # Taken before the request, so that ``_is_outcome`` can tell its result from the earlier state.
         before = node.view(unit_id)
         restart = None
-        if action == _Action.START:
+        # A follower's MetaService has no process to replace, and a request for that would stay under way.
+        if action == _Action.START or (action == _Action.RESTART and self._is_standby(unit_id)):
             self._operations.start(unit_id)
             if before is not None and before.ready:
                 await node.supervisor.refresh_lines()
@@ -182,7 +185,8 @@ class NodeVerbs:
             await self._operations.stop(unit_id)
         else:
             restart = self._operations.restart(unit_id, now=now, ignore_halt=ignore_halt)
-        deadline = monotonic_seconds() + wait_seconds
+        asked_seconds = monotonic_seconds()
+        deadline = asked_seconds + wait_seconds
         if restart is not None and restart.successor:
             successor = restart.successor
             await wait_until(lambda: node.view(successor) is not None, wait_seconds, POLL_SECONDS)
@@ -198,18 +202,22 @@ class NodeVerbs:
             is_halted = restart in node.restarts.halted()
             # Waiting does not help a unit whose port is taken or that only the master runs, so both end the wait.
             port_is_taken = view.port_held and action != _Action.STOP and not is_queued
-            standby = (
-                action == _Action.START and view.state is UnitState.STOPPED and self._is_standby(unit_id)
-            )
+            is_on_standby = view.state is UnitState.STOPPED and self._is_standby(unit_id)
+            standby = action == _Action.START and is_on_standby
+            cannot_restart = action == _Action.RESTART and is_on_standby
+            had_time = monotonic_seconds() - asked_seconds >= BLOCKED_SECONDS
+            stays_blocked = had_time and action != _Action.STOP and self._status.is_blocked(view)
             is_old_process = view.state is UnitState.READY and not _is_outcome(action, before, view)
             was_given_up = restart is not None and restart.state == "failed" and is_old_process
-            waits_in_vain = port_is_taken or standby or was_given_up or is_halted
+            waits_in_vain = (
+                port_is_taken or standby or cannot_restart or stays_blocked or was_given_up or is_halted
+            )
             if settled or waits_in_vain or monotonic_seconds() >= deadline:
                 if restart is not None and is_queued and restart.detail:
                     raise UnitError(
                         f"{unit_id} has not been restarted yet",
                         why=restart.detail,
-                        hint="the restart stays queued"
+                        hint=f"the restart stays queued; {HALT_ADVICE}"
                         if is_halted
                         else f"the restart stays queued; kvtierctl restart --now {unit_id} does it now",
                         code="unit.restart-waits",

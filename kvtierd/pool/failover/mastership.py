@@ -517,7 +517,9 @@ class Mastership:
         if self._meta_crash is not None and keeper.view.state == "down":
             what = "has crashed" if published_state == "down" else "has only just started after a crash"
             return one_line(f"the MetaService {what}: {self._meta_crash}")
-        if keeper.view.state != published_state:
+        meta = self._node.view(META_ID)
+        is_stopped = meta is not None and meta.state is UnitState.STOPPED
+        if keeper.view.state != published_state and not is_stopped:
             return "the MetaService has only just started"  # the keeper's reasons are from before that
         return one_line("; ".join(keeper.view.reasons))
 

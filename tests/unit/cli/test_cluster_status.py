@@ -83,8 +83,24 @@ def test_five_hundred_nodes_fit_a_screen_or_two_and_the_one_in_trouble_is_on_it(
     assert len(lines) < 50
 
 
-def test_it_cannot_be_watched(run):
-    assert run(healthy_peers(), healthy_summaries(), "--watch") == (2, [])
+def test_it_can_be_watched(run, monkeypatch):
+    monkeypatch.setattr("os.isatty", lambda _: False)
+    monkeypatch.setattr("time.sleep", mock.Mock(side_effect=[None, KeyboardInterrupt]))
+    code, lines = run(healthy_peers(), healthy_summaries(), "--watch")
+    assert (code, lines.count("engines: 6 of 6 ready")) == (130, 2)
+
+
+def test_a_cause_comes_first_and_once(run):
+    cause = "exit 1: Fatal Python error: unknown allocator"
+    summaries = healthy_summaries()
+    for name in ("n1", "n2"):
+        summaries[name].problems.append(f"engine-a on n3 did not come back ({cause}), so it is halted")
+    summaries["n3"].problems.append(f"engine-a has ended: {cause}; kvtierctl rollback")
+    _, lines = run(healthy_peers(), summaries)
+    assert lines[-2:] == [
+        f"! n3: engine-a has ended: {cause}; kvtierctl rollback",
+        "! n1 and n2: engine-a on n3 did not come back (see above), so it is halted",
+    ]
 
 
 def test_the_samples_do_not_depend_on_the_terminal(monkeypatch):

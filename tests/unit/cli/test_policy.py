@@ -354,7 +354,7 @@ def test_watch_into_a_pipe_is_one_whole_status_after_the_other(run, monkeypatch)
             return super().status()
 
     slept = []
-    monkeypatch.setattr(cli_status.time, "sleep", slept.append)
+    monkeypatch.setattr("time.sleep", slept.append)
     monkeypatch.setattr(os, "isatty", lambda _: False)
     code, out, err = run(Ends(status_reply()), "status", "--watch")
     assert code == 3

@@ -15,6 +15,7 @@ from structlog.testing import capture_logs
 from kvtierd.base.files import DirectoryLock
 from kvtierd.cli import main
 from kvtierd.cli.rollback import leftovers
+from kvtierd.cli.rollback.steps import Rollback
 from kvtierd.cli.rollout.verdict import RolloutVerdict
 from kvtierd.cli.rollout.watch import RolloutWatch
 from kvtierd.control.handlers import handlers_of
@@ -577,3 +578,32 @@ def test_large_settings_displace_all_but_the_newest_good_ones():
     for digest in "abc":
         history = history.with_applied(RecentSettings(at_unix_seconds=0, digest=digest, files=(copy,)))
     assert [kept.digest for kept in (*history.entries, *history.recent)] == ["good", "b", "c"]
+
+
+@pytest.mark.parametrize("verdict", [RolloutVerdict.UNCHANGED, RolloutVerdict.READY, RolloutVerdict.BAD])
+async def test_a_rollback_ends_with_its_result_and_not_with_a_verdict(lab, verdict):
+    await lab.apply(80)
+    with mock.patch.object(RolloutWatch, "wait", return_value=(verdict, [])):
+        code, output = await lab.text("--wait")
+        assert "verdict" not in output
+        assert (code, "the rollback is finished" in output) == ((1, False) if verdict == "bad" else (0, True))
+        assert (await lab.rollback("--wait", code=code))["verdict"] == verdict
+
+
+@pytest.mark.parametrize(
+    ("step", "remains"),
+    [("__init__", "the rollback has not begun"), ("restore_files", "the rollback is not finished")],
+)
+async def test_ctrl_c_after_a_bad_verdict_names_the_command_that_rolls_back(lab, step, remains):
+    write_settings(lab.file, high=80)
+    with (
+        mock.patch.object(RolloutWatch, "wait", return_value=(RolloutVerdict.BAD, [])),
+        mock.patch.object(Rollback, step, side_effect=KeyboardInterrupt),
+        mock.patch("kvtierd.cli.interruption.print_text") as said,
+    ):
+        code, _ = await lab.text("--wait", "--rollback", "--window", "0", verb="apply")
+    *_, what, advice = said.call_args.args
+    assert (code, remains in what, lab.high) == (130, True, 80)
+    with mock.patch.object(RolloutWatch, "wait", return_value=(RolloutVerdict.READY, [])):
+        await lab.rollback(*advice.partition("kvtierctl rollback")[2].split())
+    assert lab.high == 90

@@ -81,3 +81,20 @@ def test_hit_rates_say_what_they_are_a_share_of():
     assert any("tiers above missed" in line for line in lines(node(1, 1)))
     only_l1 = pb.StatusReply(tiers=[pb.Tier(name="L1", hit_rate=0.5)])
     assert not any("tiers above" in line for line in lines(only_l1))
+
+
+def test_an_error_stands_once_and_before_what_follows_from_it():
+    error = "exit 1: ModuleNotFoundError: No module named 'memcache_hybrid'"
+    reply = node(1, 1)
+    reply.units[1].state = "backoff"
+    reply.units[1].reason = error
+    assert "\n".join(lines(reply)).count(error) == 1, "without a problem the unit's row has it"
+    reply.problems.extend(
+        [f"the pool is down: the MetaService has crashed: {error}", f"meta-main has ended: {error}"]
+    )
+    shown = lines(reply)
+    assert "\n".join(shown).count(error) == 1
+    assert shown[-2:] == [
+        f"! meta-main has ended: {error}",
+        "! the pool is down: the MetaService has crashed: see above",
+    ]

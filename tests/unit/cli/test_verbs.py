@@ -422,3 +422,10 @@ def test_promote_without_force_says_what_it_would_mean(capsys):
 
     with pytest.raises(UsageError, match="without asking the old one"):
         promote()
+
+
+@pytest.mark.parametrize("verb", ["status", "apply", "l3 detach"])
+def test_help_has_the_options_before_the_json_fields(run, verb):
+    _, out, _ = run(*verb.split(), "--help")
+    assert out.index("Options:") < out.index("JSON: ")
+    assert out.count("JSON: ") == 1

@@ -270,6 +270,42 @@ async def test_what_happened_is_told_to_a_peer_and_to_nobody_else(secure):
     assert await status_of(caller.stub.Events(request, timeout=PATIENCE_SECONDS)) == DENIED
 
 
+async def test_logs_go_to_a_few_readers_among_the_peers_and_to_nobody_else(secure, monkeypatch):
+    monkeypatch.setattr("kvtierd.cluster.peers.server.MAX_LOG_STREAMS", 1)
+    closed = asyncio.Event()
+
+    async def logs(unit, lines, *, follow):
+        if unit != "e":
+            raise ClusterError("there is no such unit", hint="units: e", code="unit.unknown")
+        yield f"{lines} lines\x1b"
+        if follow:
+            try:
+                await asyncio.Future()
+            finally:
+                closed.set()
+
+    async def read(unit):
+        return [line async for line in link.logs(unit, 10**6, PATIENCE_SECONDS, follow=False)]
+
+    secure.network.handlers.logs = logs
+    link = secure.link_of("b").links["a"]
+    assert await read("e") == ["10000 lines\\x1b"]
+    with pytest.raises(ClusterError) as raised:
+        await read("f")
+    assert (raised.value.stable_code, raised.value.hint) == ("unit.unknown", "units: e")
+
+    follower = link.logs("e", 1, PATIENCE_SECONDS, follow=True)
+    await anext(follower)
+    with pytest.raises(ClusterError, match="readers of its logs"):
+        await read("e")
+    await follower.aclose()
+    await closed.wait()
+    assert await read("e")
+
+    request = pb.PeerLogsRequest(cluster=CLUSTER, sender="x", unit="e")
+    assert await status_of(secure.caller("x").stub.Logs(request, timeout=PATIENCE_SECONDS).read()) == DENIED
+
+
 async def test_a_node_without_elections_refuses_them(secure):
     caller = secure.caller("b")
     assert await status_of(caller.stub.Elect(election_to_wire(QUERY), timeout=PATIENCE_SECONDS)) == DENIED

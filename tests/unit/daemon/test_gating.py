@@ -116,3 +116,17 @@ def test_no_holder_starts_before_the_cut_that_brings_a_role_back(node, role, why
     gates._pool.endpoint = object()
     gates._pool.recovery.meta = MetaServiceState(ranks={0: PoolRank(0, role)})
     assert gates.why_not(unit("pool"), {}) == why
+
+
+def test_a_start_is_blocked_only_by_what_needs_an_operator(node: Node) -> None:
+    def is_blocked(failed_check: bool = False, **fields: Any) -> bool:
+        node.supervisor.show("kvtier-pool-0", **{"state": "planned"} | fields)
+        checks = SimpleNamespace(blocks=lambda *_: failed_check)
+        return gates_of(node, checks=checks).is_blocked(node.view("kvtier-pool-0"))
+
+    assert not is_blocked()
+    assert is_blocked(port_held=True)
+    assert is_blocked(failed_check=True)
+    assert not is_blocked(failed_check=True, state="ready")
+    node.hugepages = HugepageState(problem="too few")
+    assert is_blocked()

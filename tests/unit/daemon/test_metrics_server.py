@@ -69,6 +69,7 @@ class ServerDriver:
             settings_watch=SettingsWatch(self.node),
             multi_host=SimpleNamespace(others=lambda _: {}),
             decisions=Decisions,
+            is_blocked=lambda _: False,
         )
         self.metrics_server = MetricsServer(
             self.node, self.status.read, lambda: None, lambda: {("pool-small", "done"): 2}

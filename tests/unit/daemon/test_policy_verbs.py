@@ -15,6 +15,7 @@ from kvtierd.daemon.verbs import policy as policy_verbs
 from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.errors import ActionError, UsageError
 from kvtierd.gateway.membership import GatewayMembership
+from kvtierd.node.restart_queue import Restart, Wait
 from kvtierd.node.state import Node
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
 from kvtierd.policy.decider import Decider
@@ -195,3 +196,12 @@ async def test_status_has_the_last_decision_and_the_next(
     set_settings(node, policy={"dry_run": True})
     reply = status_message(node_state(decisions=verbs.decisions()))
     assert reply.dry_run
+
+
+async def test_why_has_all_ways_out_of_a_halt(node: Node, controller: Any) -> None:
+    verbs = PolicyVerbs(node, GatewayMembership(node, str), lambda: controller)
+    node.restarts.ask(Restart(ONE, "settings", "changed")).wait(Wait.HALT, "it has failed on b")
+    for unit in ("", "e1"):
+        ways_out = " ".join((await verbs.why(unit, 1)).ways_out)
+        assert ways_out == InOrder("kvtierctl rollback", "kvtierctl apply", "--ignore-halt engine-e1")
+    assert not (await verbs.why("e10", 1)).ways_out

@@ -6,9 +6,11 @@ from types import SimpleNamespace
 import pytest
 
 from kvtierd.base.events import EventLog
-from kvtierd.daemon.report import partly_stopped
+from kvtierd.daemon.report import partly_stopped, unit_problems
+from kvtierd.daemon.status import held_up_restarts
 from kvtierd.daemon.storage import StorageWatch
-from tests.support.mentions import Mentions
+from kvtierd.node.restart_queue import Restart, Wait
+from tests.support.mentions import InOrder, Mentions
 from tests.support.node_lab import make_node
 
 POOL, A, B = "kvtier-pool-0", "kvtier-engine-a", "kvtier-engine-b"
@@ -55,3 +57,27 @@ async def test_a_directory_without_blocks_or_inodes_is_full(tmp_path, monkeypatc
     watch = StorageWatch(make_node(tmp_path))
     await watch.check()
     assert any("the logs directory" in problem for problem in watch.problems()) == full
+
+
+@pytest.mark.parametrize(
+    ("changed", "command"), [({A, B}, "kvtierctl rollback"), (set(), f"kvtierctl logs {A}")]
+)
+def test_units_with_one_error_share_a_problem_with_one_command(tmp_path, changed, command):
+    supervisor = make_node(tmp_path, POOL, A, B).supervisor
+    for unit in (A, B):
+        supervisor.show(unit, "backoff", pid=None, reason="out of memory")
+    supervisor.show(POOL, "failed", pid=None, reason="no such file; then kvtierctl start pool-0")
+    of_holder, of_engines = unit_problems(supervisor.views(), changed)
+    assert of_engines == InOrder(A, B, "have ended", "out of memory", command)
+    assert (of_holder.count("kvtierctl"), of_engines.count("kvtierctl")) == (1, 1)
+
+
+def test_a_halt_is_one_short_problem_that_begins_with_its_cause(tmp_path):
+    node = make_node(tmp_path, A, B)
+    cause = "engine-a on n2 did not come back from a change (out of memory)"
+    for unit in (A, B):
+        node.restarts.ask(Restart(unit, "settings", "changed")).wait(Wait.HALT, cause)
+    (problem,) = held_up_restarts(node)
+    assert problem.startswith(cause)
+    assert problem == InOrder(A, B, "kvtierctl rollback", "kvtierctl why")
+    assert "--ignore-halt" not in problem

@@ -61,3 +61,16 @@ async def test_an_old_process_that_is_still_ready_is_no_restart(tmp_path, state,
         await verbs.control_unit(unit, restart, wait_seconds, force=False)
     without_waiting = await verbs.control_unit(unit, restart, 0, force=False)
     assert without_waiting.unit.state == "ready"
+
+
+async def test_a_start_that_only_an_operator_can_unblock_is_not_waited_for(tmp_path, monkeypatch):
+    monkeypatch.setattr("kvtierd.daemon.verbs.service.BLOCKED_SECONDS", 0)
+    unit = "kvtier-pool-0"
+    node = make_node(tmp_path, unit)
+    node.supervisor.show(unit, "planned", pid=None, reason="too few hugepages")
+    parts = {name: mock.Mock() for name in ("pool", "gateway", "operations", "l3", "reload", "preview")}
+    is_blocked = mock.Mock(side_effect=[False, False, True])
+    status = mock.Mock(settings_watch=mock.AsyncMock(note=""), is_blocked=is_blocked)
+    verbs = NodeVerbs(node, status=status, **parts)
+    reply = await verbs.control_unit(unit, pb.ControlUnitRequest.ACTION_START, 3600, force=False)
+    assert (reply.unit.reason, is_blocked.call_count) == ("too few hugepages", 3)

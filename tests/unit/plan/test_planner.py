@@ -9,7 +9,7 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
 from kvtierd.plan.engine import EngineLaunch, HttpCall
-from kvtierd.plan.inventory import Inventory, NpuProcess, PortOwner
+from kvtierd.plan.inventory import Inventory, MemcacheInstall, NpuProcess, PortOwner
 from kvtierd.plan.model import FileSpec, NodePlan, Note, Refusal, StopPolicy
 from kvtierd.plan.ports import PortPlan
 from kvtierd.plan.remarks import Remarks
@@ -614,6 +614,34 @@ def test_memcache_that_is_not_there_is_refused_with_the_command():
     refusal = next(r for r in made.refusals if r.code == "memcache.missing")
     assert "/nowhere/python" in refusal.message
     assert "pip install memcache-hybrid" in refusal.hint
+
+
+@pytest.mark.parametrize(
+    ("found", "pip_commands"),
+    [
+        ({"problem": "the interpreter /a/python is not installed", "interpreter_fault": "missing"}, 0),
+        ({"problem": "memcache_hybrid not installed; run: /a/python -m pip install memcache-hybrid"}, 1),
+    ],
+)
+def test_only_an_interpreter_that_runs_is_to_run_pip_and_that_is_said_once(found, pip_commands):
+    install = MemcacheInstall(runtime="wheel", python="/a/python", **found)
+    inventory = host("a2-2cards").model_copy(update={"memcache": (install,)})
+    (refusal,) = plan(configured(meta={"python": "/a/python"}), inventory).refusals
+    assert (refusal.message.count("-m pip"), refusal.hint.count("-m pip")) == (0, pip_commands)
+    assert "[meta] python" in refusal.hint
+
+
+def test_a_pool_larger_than_the_host_gets_one_advice_that_works():
+    inventory = host("emulated-small", memory_total_bytes=24 * GIB, shm_total_bytes=24 * GIB)
+
+    def refusals(dram):
+        return plan(
+            configured(node={"series": "emulated"}, pool={"dram": dram, "host_reserve": "1GiB"}), inventory
+        ).refusals
+
+    (refusal,) = refusals("128GiB")
+    assert refusal.hint == "lower [pool] dram to 23GiB or less"
+    assert (refusals("23GiB"), len(refusals("24GiB"))) == ((), 1)
 
 
 def test_a_further_key_that_the_version_does_not_know_is_refused():

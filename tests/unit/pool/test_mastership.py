@@ -380,6 +380,7 @@ async def test_a_follower_learns_why_the_masters_meta_service_keeps_crashing(tmp
 
     # Without a crash, followers turn to a new master while its MetaService starts.
     assert await tier_at_follower("starting", reason="") == ("meta_up", InOrder("only just started"))
+    assert await tier_at_follower("stopped", pid=None) == ("meta_up", InOrder("it does not answer"))
     crashing = ("down", InOrder("on the master a", "has crashed", "no module memcache"))
     assert await tier_at_follower("backoff", pid=None, reason="no module memcache") == crashing
     assert await tier_at_follower("starting", reason="") == crashing

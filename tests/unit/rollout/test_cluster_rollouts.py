@@ -153,9 +153,7 @@ async def test_force_goes_ahead(make_world):
     waiting = b.apply("bad")
     assert await world.settle() == ["bad", "old", "old"]
     assert b.node.restarts.held_up() == [waiting]
-    assert waiting.detail == Mentions(
-        "engine-e on a", "(out of memory)", "rollback", "--ignore-halt engine-e"
-    )
+    assert waiting.detail == Mentions("engine-e on a", "(out of memory)")
     b.restart(urgent=True, ignores_halt=True)
     assert await world.settle() == ["bad", "bad", "old"]
 

@@ -205,7 +205,7 @@ def test_a_unit_that_had_failed_before():
     [(["g"], "out", "bad"), (["g"], "joining", "ready"), ([], "out", "ready")],
 )
 def test_only_a_removed_gateway_that_nobody_replaces_ends_the_wait(monkeypatch, removed, state, expected):
-    monkeypatch.setattr("kvtierd.cli.rollout.watch.OTHER_GATEWAY_SECONDS", 0)
+    monkeypatch.setattr("kvtierd.cli.rollout.watch.DEAD_END_SECONDS", 0)
     monkeypatch.setattr("kvtierd.cli.rollout.watch.POLL_SECONDS", 0)
     before, waiting, routed = status(), status(), status()
     before.units.add(id="g", kind="gateway", state="ready")
@@ -254,3 +254,33 @@ def test_options_are_checked_before_the_daemon_is_asked(tmp_path, options, code)
     with pytest.raises(SystemExit) as ended:
         main(["apply", "--socket", str(tmp_path / "none"), *options.split()])
     assert ended.value.code == code
+
+
+HOLDER = {"id": "p", "kind": "pool", "state": "planned", "suspended": False}
+META = {"id": "m", "kind": "meta", "state": "stopped"}
+
+
+@pytest.mark.parametrize(
+    ("unit", "others", "pending", "words"),
+    [
+        ({"state": "planned", "blocked": True, "reason": "port 80 is taken"}, [], [], "port 80 is taken"),
+        ({"state": "planned", "reason": "waits for the pool"}, [], [], None),
+        ({"stale": True}, [], [], "no restart is pending"),
+        ({"stale": True}, [], ["e"], None),
+        ({"pid": 2}, [HOLDER, META | {"suspended": False}], [], "m is stopped"),
+        ({"pid": 2}, [HOLDER, META | {"suspended": True}], [], None),
+    ],
+)
+def test_the_wait_ends_when_only_an_operator_could_help(monkeypatch, unit, others, pending, words):
+    monkeypatch.setattr("kvtierd.cli.rollout.watch.DEAD_END_SECONDS", 0)
+    monkeypatch.setattr("kvtierd.cli.rollout.watch.POLL_SECONDS", 0)
+    waiting = status(suspended=False, **unit)
+    waiting.MergeFrom(pb.StatusReply(units=others, pending_restarts=pending))
+    client = mock.Mock()
+    client.status.side_effect = [status(), *[waiting] * 5, status(pid=2)]
+    client.reload.return_value = pb.ReloadReply(stale_units=["e"])
+    client.get_plan().plan_json = NodePlan(node="a", master="a", series="emulated").model_dump_json()
+    watch = RolloutWatch(client, dataclasses.replace(LIMITS, window_seconds=0), print)
+    watch.apply()
+    verdict, (check,) = watch.wait()
+    assert (verdict, (words or "1 ready") in check.detail) == ("bad" if words else "ready", True)

@@ -1,0 +1,44 @@
+"""Arranges problems for the screen: the cause first, and its words only once. Pure. JSON has every problem in full."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+MIN_CAUSE_CHARS: Final = 30  # a shorter text is quicker to read again than to look up
+ABOVE: Final = "see above"
+BELOW: Final = "see below"
+
+
+def said_once(problems: Sequence[str]) -> dict[str, str]:
+    """Maps each problem to the text to show, in the order to show them.
+
+    A problem that quotes the cause of another comes after that one, and refers to it instead of repeating it.
+    """
+    causes = {problem: _cause(problem) for problem in problems}
+
+    def is_consequence(problem: str) -> bool:
+        return any(cause and cause in problem and cause != causes[problem] for cause in causes.values())
+
+    shown = {}
+    said: list[str] = []
+    for problem in sorted(causes, key=is_consequence):
+        text = problem
+        for cause in sorted(said, key=len, reverse=True):
+            text = text.replace(cause, ABOVE)
+        shown[problem] = text
+        if causes[problem]:
+            said.append(causes[problem])
+    return shown
+
+
+def reason_beside(reason: str, problems: Iterable[str]) -> str:
+    """Returns a table's cell for a reason, which points to the problems if one of them has it."""
+    is_repeated = len(reason) >= MIN_CAUSE_CHARS and any(reason in problem for problem in problems)
+    return BELOW if is_repeated else reason
+
+
+def _cause(problem: str) -> str:
+    """Returns what stands between the first colon and the command to run; "" if that is short."""
+    cause = problem.partition(": ")[2].partition("; kvtierctl ")[0]
+    return cause if len(cause) >= MIN_CAUSE_CHARS else ""
