@@ -27,6 +27,7 @@ from kvtierd.cli.common import (
     print_text,
 )
 from kvtierd.cli.completion import unit_names
+from kvtierd.cli.interruption import if_interrupted
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import StateError, UsageError
 from kvtierd.quantities import format_duration, format_size
@@ -65,7 +66,8 @@ def why(
     It also names the settings that were changed last.
 
     JSON: unit, state, reason; rules [{rule, about, state, sees, verdict, next_in_seconds, would}]; actions [{id, at, ended,
-    rule, target, what, why, precondition, state, outcome, undo, node, step}]; events; restarts; workers as in status;
+    rule, target, what, why, precondition, state, outcome, undo, node, step}]; events; restarts; ways_out (of a halt);
+    workers as in status;
     settings_changes [{at, settings [{key, old, new}]}].
     """
     with connect(settings, socket) as client:
@@ -118,6 +120,8 @@ def why_lines(reply: pb.WhyReply, *, all_rules: bool) -> list[str]:
         lines.append("")
     if reply.restarts:
         lines += ["restarts:", *(f"  {repeats.shortened(line)}" for line in reply.restarts), ""]
+    if reply.ways_out:
+        lines += ["ways out of the halt:", *(f"  {way}" for way in reply.ways_out), ""]
     shown = [r for r in reply.rules if all_rules or r.state in {"holds", "between"}]
     lines.append("what the rules see now:")
     for rule in shown:
@@ -205,6 +209,9 @@ def reset(settings: SettingsOption = None, socket: SocketOption = None, as_json:
     JSON: undone, problems.
     """
     with connect(settings, socket) as client:
+        if_interrupted(
+            "kvtierd goes on taking the adjustments back", "kvtierctl policy show lists those that are left"
+        )
         reply = client.reset_policy()
     if as_json:
         print_json({"undone": list(reply.undone), "problems": list(reply.problems)})
