@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvtierd.base.readable import readable
 from kvtierd.cli.apply_text import cost_lines, dry_run_lines, outcome_lines
 from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_json, print_text, warn
 from kvtierd.cli.interruption import if_interrupted
@@ -20,7 +21,7 @@ from kvtierd.errors import DaemonUnreachableError, KvtierError, UsageError
 if TYPE_CHECKING:
     from kvtierd.cli.rollback.own_change import OwnChange
     from kvtierd.cli.rollback.steps import Rollback
-    from kvtierd.cli.rollout.verdict import Thresholds
+    from kvtierd.cli.rollout.verdict import RolloutCheck, RolloutVerdict, Thresholds
     from kvtierd.control.client import ControlClient
     from kvtierd.control.v1 import control_pb2 as pb
 
@@ -28,6 +29,14 @@ _WAIT_PANEL = "With --wait"
 _DAY_SECONDS = 86400
 _FAILED_VERDICTS = {"bad", "unproven"}
 _WITH_SECONDS = "--wait SECONDS also sets --timeout."
+RetireOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--retire",
+        metavar="NAME",
+        help="A served name in use that is meant to lose its last engine; repeatable.",
+    ),
+]
 
 
 def _wait_option(metavar: str, text: str, low: float, high: float) -> Any:
@@ -40,7 +49,8 @@ def apply(
     settings: SettingsOption = None,
     socket: SocketOption = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before emptying the pool.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    retire: RetireOption = None,
     wait: Annotated[
         bool, typer.Option("--wait", help=f"Wait until the node is proven good or not. {_WITH_SECONDS}")
     ] = False,
@@ -70,16 +80,17 @@ def apply(
     """Apply the settings to this host, restarting the units that changed.
 
     First shows which settings changed, which units restart, whether cached blocks are lost and which requests fail. It
-    returns while the restarts go on. On a terminal it asks before the pool is emptied,
-    unless --yes or --json is given; exit 1 when the answer is no.
+    returns while the restarts go on. On a terminal it asks before the pool is emptied, or a name in use loses its last
+    engine, unless --yes or --json is given; exit 1 when the answer is no.
 
     With --wait it measures the traffic, applies, waits for the units and compares failed requests, TTFT and hit rate with
-    before. Exit 1 when the verdict is "bad" or "unproven"; the new settings stay in force, unless --rollback takes
-    bad ones back. --rollback takes back only this command's change, and nothing once other settings were applied.
+    before. Losing a name in use is "bad" without --retire. Exit 1 when the verdict is "bad" or "unproven"; the new
+    settings stay in force, unless --rollback takes bad ones back. --rollback takes back only this command's change, and
+    nothing once other settings were applied.
 
     JSON: changed_files, new_units, removed_units, stale_units (restarted now), changed_down_units, cached_blocks ("kept",
     "partly_lost", "lost"), cached_blocks_why, pool_before_bytes, pool_after_bytes, failing_requests,
-    changed_settings [{key, old, new}], key_changes, other_engines, halted_restarts, not_serving, notes,
+    changed_settings [{key, old, new}], key_changes, other_engines, halted_restarts, not_serving, lost_names, notes,
     known_notes (those that the earlier plan had too), dry_run. With --wait also
     verdict ("good", "bad", "unproven", "ready", "unchanged"), why, checks [{name, result, detail, before, after, limit}],
     thresholds. After a rollback also rollback: what rollback --wait prints, or {error}.
@@ -89,8 +100,9 @@ def apply(
     with connect(settings, socket, needs_settings=True) as client:
         own_change = _prepare_way_back(settings, socket) if take_back else None
         announced_lines: list[str] = []
+        retired_names = list(retire or ())
         if not dry_run and not as_json:
-            announced_lines = _announce(client, may_ask=not yes and _on_terminal())
+            announced_lines = _announce(client, retired_names, may_ask=not yes and _on_terminal())
         if wait:
             from kvtierd.cli.rollout.verdict import Thresholds
 
@@ -98,8 +110,16 @@ def apply(
             limits = Thresholds(
                 timeout, window, warmup, min_requests, max_failure_increase, max_ttft_ratio, max_hit_rate_drop
             )
-            report = _apply_and_wait(
-                client, limits, announced_lines, as_json=as_json, record=True, own_change=own_change
+            report = _judge_beforehand(
+                client, limits, retired_names, own_change, as_json=as_json
+            ) or _apply_and_wait(
+                client,
+                limits,
+                announced_lines,
+                retired_names,
+                as_json=as_json,
+                record=True,
+                own_change=own_change,
             )
             if not as_json:
                 print_text(f"verdict: {report['verdict']}")
@@ -114,7 +134,11 @@ def apply(
             if_interrupted(
                 "kvtierd goes on applying the settings", "kvtierctl apply --wait waits for the units"
             )
-        reply = client.preview_apply() if dry_run else client.reload(restart_changed=True)
+        reply = (
+            client.preview_apply()
+            if dry_run
+            else client.reload(restart_changed=True, retired_names=retired_names)
+        )
     if as_json:
         print_json(message_dict(reply))
     elif dry_run:
@@ -128,17 +152,26 @@ def apply(
             )
 
 
-def reload(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
+def reload(
+    settings: SettingsOption = None,
+    socket: SocketOption = None,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    retire: RetireOption = None,
+    as_json: JsonOption = False,
+) -> None:
     """Reload the settings; units that changed are marked stale but not restarted.
 
-    A running pool keeps its size until apply.
+    A running pool keeps its size until apply. On a terminal it asks before a name in use loses its last engine.
 
     JSON: changed_files, new_units, removed_units, stale_units (waiting for a restart), notes, pool_pending (a new size waits
     for apply), and the other fields of apply.
     """
     with connect(settings, socket, needs_settings=True) as client:
+        retired_names = list(retire or ())
+        if not yes and not as_json and _on_terminal():
+            _confirm_lost_names(_try_preview(client), retired_names)
         if_interrupted("kvtierd goes on reloading the settings", "kvtierctl reload says what is left to do")
-        reply = client.reload(restart_changed=False)
+        reply = client.reload(restart_changed=False, retired_names=retired_names)
     if as_json:
         print_json(message_dict(reply))
         return
@@ -240,10 +273,43 @@ def _check_usage(context: typer.Context) -> None:
         raise UsageError("--window must be 0, or at least 1 second")
 
 
+def _try_preview(client: ControlClient) -> pb.ReloadReply:
+    """Returns what apply would do; nothing if it would be refused. The change itself then reports the refusal."""
+    from kvtierd.control.v1 import control_pb2
+
+    try:
+        return client.preview_apply()
+    except KvtierError:
+        return control_pb2.ReloadReply()
+
+
+def _judge_beforehand(
+    client: ControlClient,
+    limits: Thresholds,
+    retired_names: list[str],
+    own_change: OwnChange | None,
+    *,
+    as_json: bool,
+) -> dict[str, Any] | None:
+    """Returns the fields for --json of a change that is sure to be rolled back, and so is not applied at all."""
+    from kvtierd.cli.rollout.readiness import check_lost_names
+    from kvtierd.cli.rollout.verdict import RolloutVerdict
+
+    if own_change is None:
+        return None
+    preview = _try_preview(client)
+    loss = check_lost_names(preview, retired_names)
+    if loss is None:
+        return None
+    own_change.withhold()
+    return _report_verdict(preview, RolloutVerdict.BAD, [loss], limits, as_json=as_json)
+
+
 def _apply_and_wait(
     client: ControlClient,
     limits: Thresholds,
     announced_lines: list[str],
+    retired_names: list[str],
     *,
     as_json: bool,
     record: bool,
@@ -252,11 +318,10 @@ def _apply_and_wait(
     """Returns the fields for --json. With ``record``, the verdict counts for the history of good settings."""
     from kvtierd.cli.progress import progress
     from kvtierd.cli.rollout.record import change_number, record_verdict
-    from kvtierd.cli.rollout.verdict import RolloutResult, RolloutVerdict
     from kvtierd.cli.rollout.watch import RolloutWatch
 
     with progress(quiet=as_json) as say:
-        watch = RolloutWatch(client, limits, say)
+        watch = RolloutWatch(client, limits, say, retired_names)
         watch.measure_baseline()
         if own_change is not None:
             own_change.begin()  # after the measurement, during which somebody may have applied other settings
@@ -272,7 +337,23 @@ def _apply_and_wait(
             _print_applied(reply, announced_lines)
         verdict, checks = watch.wait()
     if change is not None and watch.has_changed:
-        record_verdict(client, change, verdict)
+        record_verdict(client, change, verdict, watch.refusing_engines)
+    if watch.key_warning:
+        warn(watch.key_warning)
+    return _report_verdict(reply, verdict, checks, limits, as_json=as_json)
+
+
+def _report_verdict(
+    reply: pb.ReloadReply,
+    verdict: RolloutVerdict,
+    checks: list[RolloutCheck],
+    limits: Thresholds,
+    *,
+    as_json: bool,
+) -> dict[str, Any]:
+    """Prints the checks, and returns the fields for --json."""
+    from kvtierd.cli.rollout.verdict import RolloutResult, RolloutVerdict
+
     decisive = RolloutResult.FAIL if verdict == RolloutVerdict.BAD else RolloutResult.UNKNOWN
     why = "; ".join(f"{check.name}: {check.detail}" for check in checks if check.result == decisive)
     if not as_json:
@@ -340,16 +421,19 @@ def _roll_back(
             code="rollback.not-applied",
         )
     announced_lines = cost_lines(way_back.preview)
+    retired_names = list(way_back.preview.lost_names)  # or the outage would advise another rollback
     try:
         if wait_seconds:
             # The traffic before a rollback is no measure, so only the units are waited for.
             limits = Thresholds(wait_seconds, 0, 0, 1, 0, 1, 0)
-            report = _apply_and_wait(client, limits, announced_lines, as_json=as_json, record=False)
+            report = _apply_and_wait(
+                client, limits, announced_lines, retired_names, as_json=as_json, record=False
+            )
             del report["thresholds"]
             if not as_json:
                 print_text(_rollback_result(report["verdict"], way_back.settings_id))
             return report | way_back.report()
-        reply = client.reload(restart_changed=True)
+        reply = client.reload(restart_changed=True, retired_names=retired_names)
     except KvtierError as error:
         error.message = f"the files are restored, but the rollback is not finished: {error.message}"
         error.hint = "; ".join(filter(None, (error.hint, "then run kvtierctl rollback again")))
@@ -380,7 +464,7 @@ def _on_terminal() -> bool:
     return sys.stdin is not None and sys.stdin.isatty() and sys.stdout.isatty()
 
 
-def _announce(client: ControlClient, *, may_ask: bool) -> list[str]:
+def _announce(client: ControlClient, retired_names: list[str], *, may_ask: bool) -> list[str]:
     """Prints the cost and asks for confirmation if needed; returns the lines printed."""
     try:
         preview = client.preview_apply()
@@ -395,4 +479,16 @@ def _announce(client: ControlClient, *, may_ask: bool) -> list[str]:
         print_text(*lines, "")
     if may_ask and preview.cached_blocks == "lost" and not typer.confirm("Empty the pool and apply?"):
         raise KvtierError("not applied: nothing was changed", code="apply.declined")
+    if may_ask:
+        _confirm_lost_names(preview, retired_names)
     return lines
+
+
+def _confirm_lost_names(preview: pb.ReloadReply, retired_names: list[str]) -> None:
+    """Asks about each name in use that would lose its last engine, and adds it to ``retired_names`` if that is meant."""
+    for name in preview.lost_names:
+        if name in retired_names:
+            continue
+        if not typer.confirm(f"Clients use {readable(name)}. Take its last engine away?"):
+            raise KvtierError("not applied: nothing was changed", code="apply.declined")
+        retired_names.append(name)

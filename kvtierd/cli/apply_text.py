@@ -43,6 +43,7 @@ def cost_lines(reply: pb.ReloadReply) -> list[str]:
     rows["cached blocks"] = [_cached_blocks(reply)]
     rows["other engines"] = reply.other_engines
     rows["failed requests"] = reply.failing_requests or [_risk_to_requests(reply)]
+    rows["names in use"] = [f"{name} LOSES ITS LAST ENGINE" for name in reply.lost_names]
     lines = []
     if reply.changed_settings:
         lines += ["changed settings:", *(f"  {line}" for line in setting_lines(reply.changed_settings))]
@@ -76,6 +77,8 @@ def outcome_lines(
         f"unit changed     {unit} (down; its next start uses the new command line and files)"
         for unit in reply.changed_down_units
     ]
+    if not announced_lines:
+        lines += [f"name in use      {name} loses its last engine; kvtierctl rollback keeps it" for name in reply.lost_names]
     if reply.pool_pending:
         lines.append("not in force     the pool's new size; the note says what brings it")
     if not lines:

@@ -48,6 +48,19 @@ class SettingDifference:
     new: str
 
 
+class _Difference(typing.Protocol):
+    """A ``SettingDifference``, or its message."""
+
+    @property
+    def key(self) -> str: ...
+
+    @property
+    def old(self) -> str: ...
+
+    @property
+    def new(self) -> str: ...
+
+
 _NOT_SET = SettingValue("", "", is_default=True)
 _TABLE_IS_SET = SettingValue("(set)", "table")
 
@@ -83,7 +96,7 @@ def difference_lines(found: Iterable[SettingDifference]) -> list[str]:
     return lines
 
 
-def may_restore_key(found: Iterable[SettingDifference], status: str) -> bool:
+def may_restore_key(found: Iterable[_Difference], status: str) -> bool:
     """Whether taking a change back could restore an API key. ``status`` is what its clients get.
 
     Whoever removes or replaces a key may be locking somebody out, so only an operator undoes that.
@@ -98,7 +111,7 @@ def may_restore_key(found: Iterable[SettingDifference], status: str) -> bool:
     return status == "401" and not api_keys  # the key was replaced inside its file
 
 
-def _is_table_removed(difference: SettingDifference) -> bool:
+def _is_table_removed(difference: _Difference) -> bool:
     is_table = difference.key == "gateway" or difference.key.endswith(".plugin")
     return is_table and not difference.new
 

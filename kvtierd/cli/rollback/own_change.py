@@ -24,6 +24,7 @@ class OwnChange:
         self._earlier_id: int | None = None
         self._number: int | None = None
         self._were_files_edited = False
+        self._is_withheld = False
 
     def begin(self) -> None:
         """Notes the settings that the change replaces, and the files that it is made of."""
@@ -32,6 +33,13 @@ class OwnChange:
             self._contents = present_contents(store.main_file)
             last_applied = store.history.last_applied
             self._earlier_id = last_applied.id if last_applied else None
+
+    def withhold(self) -> None:
+        """Takes the place of ``begin`` and ``applied`` for a change that is only in the files, and is to leave them."""
+        self.begin()
+        self._is_withheld = True
+        with open_history(self._settings, self._socket) as store:
+            self._number = store.change_in_force()
 
     def applied(self, number: int | None) -> None:
         """Takes the daemon's number for the settings in force, or ``None`` if the daemon could not say."""
@@ -57,7 +65,7 @@ class OwnChange:
                 hint=OTHERS,
                 code="rollback.no-earlier",
             )
-        if earlier.digest == history.in_force:
+        if earlier.digest == history.in_force and not self._is_withheld:
             raise SettingsError(
                 "nothing was rolled back: these settings had been applied before this command",
                 hint="kvtierctl rollback takes the last change back",

@@ -6,6 +6,7 @@ import dataclasses
 import time
 from typing import Any
 
+from kvtierd.base.wording import listed
 from kvtierd.cli.rollback.leftovers import (
     changed_engines,
     changed_voters,
@@ -74,6 +75,8 @@ class Rollback:
         """What to ask on a terminal first, or ""."""
         if self.preview.cached_blocks == "lost":
             return "Empty the pool and roll back?"
+        if names := self.preview.lost_names:
+            return f"Clients use {listed(names)}. Take the last engine away and roll back?"
         in_force = self._store.history.entry_in_force
         if in_force is not None and in_force.digest != self._entry.digest:
             return f"The settings in force proved good on {_date(in_force)}. Roll back?"

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection
 from typing import Final
 
-from kvtierd.base.wording import state_sentence
-from kvtierd.cli.rollout.verdict import RolloutCheck, RolloutResult
+from kvtierd.base.wording import listed, state_sentence
+from kvtierd.cli.rollout.verdict import CLIENTS, RolloutCheck, RolloutResult
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.settings.difference import may_restore_key
 
 MAX_STARTS: Final = 3
 
@@ -131,6 +133,26 @@ def _has_lost_gateway(before: pb.StatusReply, change: pb.ReloadReply, now: pb.St
     is_replaced = any(unit.kind == "gateway" and unit.id not in change.removed_units for unit in now.units)
     is_listed = any(w.node == now.node and w.state in {"in", "joining"} for w in now.gateway.workers)
     return was_removed and not is_replaced and not is_listed
+
+
+def check_lost_names(change: pb.ReloadReply, retired_names: Collection[str]) -> RolloutCheck | None:
+    """Returns a failed check if a name in use loses its last engine unasked."""
+    names = [name for name in change.lost_names if name not in retired_names]
+    if not names or may_restore_key(change.changed_settings, ""):
+        return None
+    flags = " ".join(f"--retire {shlex.quote(name)}" for name in names)
+    detail = f"clients use {listed(names)}, and this change takes the last engine away; if that is meant, add {flags}"
+    return RolloutCheck(CLIENTS, RolloutResult.FAIL, detail)
+
+
+def new_outage(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> RolloutCheck | None:
+    """Returns a failed check for an outage that has begun with this node's change."""
+    earlier = {outage.model for outage in before.outages}
+    for outage in now.outages:
+        is_own = now.node in outage.changed_nodes and outage.model not in earlier
+        if is_own and not may_restore_key(change.changed_settings, outage.status):
+            return RolloutCheck(CLIENTS, RolloutResult.FAIL, outage.text)
+    return None
 
 
 def crashed(ready: list[pb.Unit], now: pb.StatusReply) -> RolloutCheck | None:

@@ -17,12 +17,14 @@ def change_number(client: ControlClient) -> int | None:
         return None
 
 
-def record_verdict(client: ControlClient, change: int, verdict: RolloutVerdict) -> None:
+def record_verdict(
+    client: ControlClient, change: int, verdict: RolloutVerdict, refusing_engines: list[str]
+) -> None:
     """A verdict that proves nothing leaves an earlier one standing."""
     if verdict in {RolloutVerdict.UNPROVEN, RolloutVerdict.UNCHANGED}:
         return
     try:
-        client.report_verdict(change, bad=verdict == RolloutVerdict.BAD)
+        client.report_verdict(change, bad=verdict == RolloutVerdict.BAD, refusing_engines=refusing_engines)
     except KvtierError as error:
         _warn(error)
 

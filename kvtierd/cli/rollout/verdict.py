@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-import shlex
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from kvtierd.base.wording import listed
 from kvtierd.engines.hangs.probe_filter import MAX_PROBE_TOKENS
 from kvtierd.observe.quantiles import quantile
 from kvtierd.observe.snapshot import sum_known
@@ -125,19 +123,12 @@ def gateway_traffic(first: GatewayObservation, last: GatewayObservation) -> Wind
     return WindowTraffic(requests - (failed or 0), failed)
 
 
-def find_turned_away(before: Responses, after: Responses, seconds_before: float, seconds_after: float) -> str:
+def find_turned_away(before: Responses, after: Responses, seconds: float) -> str:
     """Returns the commonest status if clients were served before a change and nearly all are turned away since."""
     if before[SERVED] < MIN_FAILURES:
         return ""
-    usual = Rates(served=before[SERVED] / seconds_before, refused=count_of(before, REFUSALS) / seconds_before)
-    return find_failure(after, seconds_after, usual, is_after_change=True, min_failures=MIN_FAILURES)
-
-
-def check_lost_names(names: Sequence[str]) -> RolloutCheck:
-    """Returns the failed check for names in use that lose their last engine."""
-    flags = " ".join(f"--retire {shlex.quote(name)}" for name in names)
-    detail = f"{listed(names)} is in use, and this takes its last engine away; if that is meant, add {flags}"
-    return RolloutCheck(CLIENTS, RolloutResult.FAIL, detail)
+    usual = Rates(served=before[SERVED] / seconds, refused=count_of(before, REFUSALS) / seconds)
+    return find_failure(after, seconds, usual, is_after_change=True, min_failures=MIN_FAILURES)
 
 
 def sum_traffic(parts: Sequence[WindowTraffic]) -> WindowTraffic:

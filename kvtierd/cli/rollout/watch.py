@@ -7,25 +7,29 @@ import contextlib
 import dataclasses
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 
 from kvtierd.base.http import fetch_text
 from kvtierd.cli.rollout.readiness import (
     changed_units,
+    check_lost_names,
     check_routing,
     check_units,
     crashed,
     dead_end,
     halted,
+    new_outage,
     watched_units,
 )
 from kvtierd.cli.rollout.verdict import (
+    CLIENTS,
     RolloutCheck,
     RolloutResult,
     RolloutVerdict,
     Thresholds,
     WindowTraffic,
     check_failures,
+    find_turned_away,
     gateway_traffic,
     judge_traffic,
     sum_traffic,
@@ -41,7 +45,10 @@ from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
 from kvtierd.plan.model import NodePlan
 from kvtierd.plugins import load_plugins
+from kvtierd.settings.difference import may_restore_key
+from kvtierd.traffic.counts import Responses, engine_responses, gateway_responses, increase
 
+GATEWAY = "the gateway"
 POLL_SECONDS = 0.5
 SCRAPE_SECONDS = 10.0
 DAEMON_RESTART_SECONDS = 30.0
@@ -55,9 +62,27 @@ class _Scrape:
 
 
 class RolloutWatch:
-    """One change of one node: call ``measure_baseline``, ``apply`` and ``wait``. ``say`` receives progress messages."""
+    """One change of one node: call ``measure_baseline``, ``apply`` and ``wait``. ``say`` receives progress messages.
 
-    def __init__(self, client: ControlClient, limits: Thresholds, say: Callable[[str], None]) -> None:
+    Args:
+        retired_names: The served names that are meant to lose their last engine.
+
+    Attributes:
+        refusing_engines: The changed engines that were seen to turn nearly all clients away.
+        key_warning: Says that clients are turned away after a key has changed. No verdict follows from that.
+    """
+
+    def __init__(
+        self,
+        client: ControlClient,
+        limits: Thresholds,
+        say: Callable[[str], None],
+        retired_names: Sequence[str] = (),
+    ) -> None:
+        self.refusing_engines: list[str] = []
+        self.key_warning = ""
+        self._retired_names = list(retired_names)
+        self._responses_before: dict[str, Responses] = {}
         self._client = client
         self._limits = limits
         self._say = say
@@ -79,12 +104,13 @@ class RolloutWatch:
             last = self._scrape(plan)
             self._baseline = self._traffic(first, last)
             self._gateway_baseline = gateway_traffic(first.gateway, last.gateway)
+            self._responses_before = _responses_between(first, last)
             # Taken again, so that what happened to units during the measurement is not blamed on the change.
             self._before = self._status()
 
     def apply(self) -> pb.ReloadReply:
         """Applies the settings."""
-        self._change = self._client.reload(restart_changed=True)
+        self._change = self._client.reload(restart_changed=True, retired_names=self._retired_names)
         return self._change
 
     @property
@@ -94,6 +120,8 @@ class RolloutWatch:
 
     def wait(self) -> tuple[RolloutVerdict, list[RolloutCheck]]:
         """The verdict and its checks."""
+        if loss := check_lost_names(self._change, self._retired_names):
+            return RolloutVerdict.BAD, [loss]
         plan = self._plan()
         status, checks = self._wait_ready(plan)
         if verdict_of(checks) != RolloutVerdict.GOOD or not _changes(self._change):
@@ -109,8 +137,8 @@ class RolloutWatch:
             return RolloutVerdict.UNPROVEN, [RolloutCheck("units", RolloutResult.UNKNOWN, detail)]
         ready = watched_units(self._before, self._change, status)
         traffic = self._compare(plan, ready)
-        if ended := crashed(ready, self._status()):
-            return RolloutVerdict.BAD, [ended]
+        if failure := self._find_failure(ready):
+            return RolloutVerdict.BAD, [failure]
         if verdict_of(traffic) != RolloutVerdict.BAD:
             _, checks = self._wait_ready(plan)  # a unit may have become degraded meanwhile
         return verdict_of(
@@ -184,16 +212,41 @@ class RolloutWatch:
                 # Failures are counted over all windows, as for the engines.
                 after = gateway_traffic(start.gateway, last.gateway)
                 checks.append(check_failures("gateway_failures", self._gateway_baseline, after, limits))
+            judged = (engines & changed) | ({GATEWAY} if gateway else set())
+            checks += self._check_clients(_responses_between(first, last), judged)
             final = final or verdict_of(checks) == RolloutVerdict.BAD
         return checks
 
+    def _check_clients(self, responses: dict[str, Responses], units: Collection[str]) -> list[RolloutCheck]:
+        """Returns a failed check for each of these units that has served clients, and now turns nearly all away."""
+        checks = []
+        for unit in sorted(responses.keys() & self._responses_before.keys() & set(units)):
+            status = find_turned_away(
+                self._responses_before[unit], responses[unit], self._limits.window_seconds
+            )
+            if not status:
+                continue
+            detail = f"{unit} has served clients, and now nearly all get {status}"
+            if may_restore_key(self._change.changed_settings, status):
+                self.key_warning = f"{detail}; give them the key, or run kvtierctl rollback"
+                continue
+            checks.append(RolloutCheck(CLIENTS, RolloutResult.FAIL, detail))
+            if unit != GATEWAY:
+                self.refusing_engines.append(unit)
+        return checks
+
+    def _find_failure(self, ready: list[pb.Unit]) -> RolloutCheck | None:
+        """Returns a failed check if one of these units has crashed, or the daemon puts an outage down to the change."""
+        status = self._status()
+        return crashed(ready, status) or new_outage(self._before, self._change, status)
+
     def _watch_window(self, ready: list[pb.Unit]) -> RolloutCheck | None:
-        """Waits for one window. Returns early, with the failed check, if one of these units crashes."""
+        """Waits for one window. Returns early, with the failed check, if a unit crashes or an outage begins."""
         deadline = time.monotonic() + self._limits.window_seconds
         while (left_seconds := deadline - time.monotonic()) > 0:
             time.sleep(min(POLL_SECONDS, left_seconds))
-            if ended := crashed(ready, self._status()):
-                return ended
+            if failure := self._find_failure(ready):
+                return failure
         return None
 
     def _plan_if_changing(self) -> NodePlan | None:
@@ -237,6 +290,16 @@ class RolloutWatch:
             unit: traffic_between(first.engines[unit], last.engines[unit], self._limits.window_seconds)
             for unit in first.engines.keys() & last.engines.keys()
         }
+
+
+def _responses_between(first: _Scrape, last: _Scrape) -> dict[str, Responses]:
+    """Returns the responses of each engine, and those of the gateway under ``GATEWAY``."""
+    responses = {
+        unit: increase(engine_responses(first.engines[unit]), engine_responses(last.engines[unit]))
+        for unit in first.engines.keys() & last.engines.keys()
+    }
+    responses[GATEWAY] = increase(gateway_responses(first.gateway), gateway_responses(last.gateway))
+    return responses
 
 
 def _changes(change: pb.ReloadReply) -> bool:

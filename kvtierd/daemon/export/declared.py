@@ -151,7 +151,7 @@ def _served_models(state: ExporterState) -> Items[pb.ModelTraffic]:
 
 
 def _known(row: pb.ModelTraffic, field: str) -> float | None:
-    return getattr(row, field) if row.HasField(field) else None  # type: ignore[arg-type]
+    return getattr(row, field) if row.HasField(field) else None
 
 
 def _failures(row: pb.ModelTraffic) -> Value:
