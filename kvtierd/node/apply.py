@@ -605,8 +605,9 @@ class SettingsApplier:
         """Queues a restart of each unit that runs, or was last started, with other settings than those of the plan."""
         node = self.node
         # A start may be under way with the old settings, or leave the new ones out while another engine tries them.
-        digests = node.supervisor.digests_of_down_units() | self._running_digests(plan)
-        digests |= dict.fromkeys(digests.keys() & edited, EDITED)
+        digests = node.supervisor.digests_of_down_units()
+        digests |= {unit: {digest} for unit, digest in self._running_digests(plan).items()}
+        digests |= {unit: {EDITED} for unit in edited if digests.get(unit)}
         # One cause for the whole plan: the other pool holders are then spared if the first does not serve again.
         cause = " ".join(u.digest for u in plan.units)
         together = node.incompatible_members(plan)  # one at a time, the first could not join again
@@ -620,7 +621,7 @@ class SettingsApplier:
             if unit.id in together:
                 reason = "the pool is set up anew"
                 node.queue_restart(Restart(unit.id, "settings", reason, urgent=True, ignores_halt=True))
-            elif not unit.accepts(digests.get(unit.id, unit.digest)):
+            elif not all(map(unit.accepts, digests.get(unit.id, ()))):
                 must_go = unit.id in oversized and self._group_waits_for(unit.id, plan)
                 reason = "its settings changed"
                 node.queue_restart(

@@ -244,13 +244,15 @@ class Supervisor:
         unit = self._units[unit_id]
         return unit.process is not None and not unit.spec.accepts(unit.process.spec_digest)
 
-    def digests_of_down_units(self) -> dict[str, str]:
-        """Unit id -> the digest of its last start or of the one under way, for units that should run and do not."""
+    def digests_of_down_units(self) -> dict[str, set[str]]:
+        """Returns, for the units that should run and do not, the digests of the last start and of the one under way.
+
+        Both count: a start that is still being prepared may yet choose the last one's specification.
+        """
         digests = {}
         for unit_id, unit in self._units.items():
-            spec = unit.preparing or unit.started_spec
-            if spec is not None and not unit.running and self._wanted(unit):
-                digests[unit_id] = spec.digest
+            if not unit.running and self._wanted(unit):
+                digests[unit_id] = {spec.digest for spec in (unit.preparing, unit.started_spec) if spec}
         return digests
 
     def view(self, unit_id: str) -> UnitView | None:

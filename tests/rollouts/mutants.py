@@ -17,6 +17,7 @@ from kvtierd.rollout.renames import Renames
 from kvtierd.rollout.restart_record import RestartRecord
 from kvtierd.rollout.scheduler import RestartScheduler
 from kvtierd.rollout.starts import UnitStarts
+from kvtierd.units.supervisor import Supervisor
 
 
 class Mutant(NamedTuple):
@@ -113,6 +114,8 @@ MUTANTS = (
            RestartRecord._resume, "in interrupted.requests or ():", "in ():"),
     Mutant("a request lasts until its change is in force", "apply_during_a_start_is_kept",
            outcomes._lacks_change, "progress.runs_old_revision or started_too_early", "False"),
+    Mutant("a start in preparation may keep the last revision", "apply_during_a_preparation_is_kept",
+           Supervisor.digests_of_down_units, ", unit.started_spec)", " or unit.started_spec,)"),
     Mutant("a restart beside a rival's try is only put off", "restart_of_a_hung_engine_still_brings_its_change",
            RestartScheduler._begin, "and why_halted(rollout)", ""),
     Mutant("a request that waits again is read again", "edit_during_a_restart_makes_no_loop",
