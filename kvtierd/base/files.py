@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from pathlib import Path
     from typing import BinaryIO
 
+LOCK_NAME = "kvtierd.lock"
+
 
 def write_atomic(
     path: Path | str,
@@ -175,7 +177,7 @@ class DirectoryLock:
     """
 
     def __init__(self, directory: Path) -> None:
-        self._path = directory / "kvtierd.lock"
+        self._path = directory / LOCK_NAME
         self._descriptor: int | None = None
 
     def acquire(self) -> None:

@@ -132,6 +132,11 @@ RESTARTS = StateFormat(
     holds="the automatic restarts of each unit, and whether an apply has restarts left",
     when_lost="the counts begin at 0, and remaining restarts wait for another apply",
 )
+BOOT = StateFormat(
+    "boot.json",
+    holds="that a daemon has started since the boot, and whether it runs earlier settings in place of an invalid file",
+    when_lost="the next start with an invalid file fails",
+)
 STARTED_SPEC = StateFormat(
     "started-*.json",
     holds="the specification that a unit was started with",

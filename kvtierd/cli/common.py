@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
 DEFAULT_SETTINGS = Path("/etc/kvtierd/kvtierd.toml")
 DEFAULT_SOCKET = Path("/run/kvtierd/kvtierd.sock")
 UNLIMITED_COLUMNS = 1_000_000
+_NOT_VALID = "the settings are not valid"
+_RESTORE = "restore the last good settings with kvtierctl rollback --last-good, or correct the file"
 
 SettingsOption = Annotated[
     Path | None,
@@ -78,7 +81,7 @@ def socket_path(settings: Path | None, socket: Path | None, *, needs_settings: b
 
     if runtime := validated_runtime_dir(file, os.environ):
         return runtime / DEFAULT_SOCKET.name
-    from kvtierd.settings.load import InvalidSettingsError
+    from kvtierd.settings.load import InvalidSettingsError, summarize_problems
     from kvtierd.settings.sources import private_drop_ins
 
     try:
@@ -90,15 +93,29 @@ def socket_path(settings: Path | None, socket: Path | None, *, needs_settings: b
         problems = [problem for problem in error.problems if problem.file not in private]
         if runtime is not None and not problems:
             return runtime / DEFAULT_SOCKET.name
+        if runtime is not None and _is_absent(runtime / DEFAULT_SOCKET.name):
+            error.why = f"kvtierd does not run either: there is no control socket in {runtime}"
+            error.hint = f"{_RESTORE}; then systemctl start kvtierd"
         if needs_settings or runtime is None or not os.access(runtime / DEFAULT_SOCKET.name, os.F_OK):
             raise
-        # A misspelled key is also a missing one; the unknown name shows the typo.
         # The verb goes on with a warning, so that a typo in the settings does not cut the operator off from the daemon.
-        first, *others = sorted(problems, key=lambda problem: problem.code != "unknown-key")
-        more = f" (and {len(others)} more: kvtierctl conf check {file})" if others else ""
-        text = "; ".join(line.strip() for line in str(first).splitlines())
-        final_warnings.add(f"the settings are not valid: {text}{more}")
+        more = f"; kvtierctl conf check {file} lists all" if len(problems) > 1 else ""
+        final_warnings.add(f"{_NOT_VALID}: {summarize_problems(problems)}{more}")
         return runtime / DEFAULT_SOCKET.name
+
+
+def drop_repeated_warning(problems: Iterable[str]) -> None:
+    """Drops the warning of invalid settings if the daemon has them among its problems."""
+    if any(problem.startswith(_NOT_VALID) for problem in problems):
+        final_warnings.clear()
+
+
+def _is_absent(socket: Path) -> bool:
+    """Whether there surely is no socket, and not just no permission to see it."""
+    try:
+        return not socket.exists()
+    except OSError:
+        return False
 
 
 def names_a_node(settings: Path | None, socket: Path | None) -> bool:

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text, warn
+from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text, settings_path, warn
 from kvtierd.quantities import format_size
 
 
@@ -33,7 +33,7 @@ def hugepages(
     reserve: asked_pages, got_pages, short_pages, page_size_bytes, complete, text; release: given_back_bytes,
     still_in_use_bytes. Exit 1 when fewer pages were granted than asked.
     """
-    loaded = load(settings)
+    loaded = _settings_of_daemon(settings) if action is HugepagesAction.RESERVE else load(settings)
     if action is HugepagesAction.SHOW:
         answer, text = _show(loaded)
     elif action is HugepagesAction.RESERVE:
@@ -47,6 +47,16 @@ def hugepages(
     # Only the answer of reserve has this key.
     if not answer.get("complete", True):
         raise typer.Exit(1)
+
+
+def _settings_of_daemon(option: Path | None) -> Any:
+    """Returns the settings that a daemon would start with now. During a boot, this runs before the network is up."""
+    from kvtierd.rollout.boot_settings import choose_settings
+
+    settings, fallback = choose_settings(settings_path(option)[0].absolute(), has_network=False)
+    if fallback is not None:
+        warn(f"the settings are not valid: {fallback.mistake}; going by {fallback.which}")
+    return settings
 
 
 def _show(settings: Any) -> tuple[dict[str, Any], str]:

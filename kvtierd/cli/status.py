@@ -9,7 +9,14 @@ from typing import Annotated, Any
 import typer
 
 from kvtierd.cli.cluster_status import cluster_status
-from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_json
+from kvtierd.cli.common import (
+    JsonOption,
+    SettingsOption,
+    SocketOption,
+    connect,
+    drop_repeated_warning,
+    print_json,
+)
 from kvtierd.control.messages import message_dict
 
 WATCH_SECONDS = 1.0
@@ -61,6 +68,7 @@ def status(
             _watch(client, in_full=in_full)
             return
         reply = client.status()
+        drop_repeated_warning(reply.problems)
         if as_json:
             print_json(message_dict(reply))
         else:

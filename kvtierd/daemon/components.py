@@ -56,6 +56,12 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             is_safeguard=True,
             cancel=parts.attempts.cancel,
         ),
+        Component(
+            name="unapplied-edits",
+            step=lambda _: parts.edits.round(),
+            topic=Topic.PLAN,
+            problems=parts.edits.problems,
+        ),
         Component(name="pool-fit", step=lambda _: parts.fit.round(), cancel=parts.fit.job.cancel),
         Component(
             name="cards",
@@ -185,6 +191,7 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
 def _components_without_steps(parts: Wiring) -> list[Component]:
     node = parts.node
     return [
+        Component(name="fallback", topic=Topic.PLAN, problems=parts.settings_watch.problems),
         Component(
             name="plan",
             topic=Topic.PLAN,

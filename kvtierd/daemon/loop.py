@@ -26,6 +26,7 @@ from kvtierd.memcache import traces
 from kvtierd.node import homes
 from kvtierd.node.access import HostAccess
 from kvtierd.node.carry_out import last_plan
+from kvtierd.node.state import Fallback
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.settings import Settings
 from kvtierd.units.choice import Choice
@@ -50,8 +51,10 @@ class NodeDaemon:
         *,
         witness: bool = False,
         access: HostAccess | None = None,
+        fallback: Fallback | None = None,
     ) -> None:
-        self.parts = Wiring(settings_file, settings, choice, access or HostAccess(), witness=witness)
+        access = access or HostAccess()
+        self.parts = Wiring(settings_file, settings, choice, access, witness=witness, fallback=fallback)
         self.parts.table.fill(list_components(self.parts))
         self.node = self.parts.node
 
@@ -88,9 +91,13 @@ class NodeDaemon:
             "daemon.started",
             f"kvtierd {__version__} started, {counted(len(adopted), 'running unit')} found",
         )
+        for problem in self.parts.settings_watch.problems():
+            node.events.add("error", "daemon.fallback", problem)
         service.ready()
         self._watch_files()
-        if not node.witness:
+        if node.witness:
+            self.parts.tasks.start("keep the settings", self._keep_settings_of_witness())
+        else:
             # In the background: a hung npu-smi must block neither the watchdog nor supervision.
             self.parts.tasks.start("plan", self._plan())
 
@@ -105,6 +112,11 @@ class NodeDaemon:
     def _stop(self) -> None:
         self.parts.stopping.set()
         self.node.supervisor.wake()
+
+    async def _keep_settings_of_witness(self) -> None:
+        """Accepts the settings, as a node's first plan does, so that a later boot or rollback can return to them."""
+        with suppressed("read the settings", KvtierError):  # it is in status
+            await self.parts.applier.reload(False, is_first=True)
 
     async def _plan(self) -> None:
         await self.parts.replanner.first(

@@ -18,17 +18,19 @@ from kvtierd.daemon.notify import ServiceManager, configure_logging
 from kvtierd.errors import KvtierError
 from kvtierd.node.assembly import DEFAULT_SETTINGS
 from kvtierd.node.witness import is_witness
-from kvtierd.settings import Settings, load_settings
+from kvtierd.rollout.boot_settings import StartSettings, choose_settings
 from kvtierd.units.choice import choose_backend
 
 
 async def _run(
-    settings_file: Path, settings: Settings, service: ServiceManager, *, witness: bool = False
+    settings_file: Path, start: StartSettings, service: ServiceManager, *, witness: bool = False
 ) -> None:
+    settings = start.settings
     paths = settings.paths
     choice = await choose_backend(settings.daemon.backend, Path(paths.runtime), Path(paths.logs))
     async with kept_connections():
-        await NodeDaemon(settings_file, settings, choice, witness=witness).run(service)
+        daemon = NodeDaemon(settings_file, settings, choice, witness=witness, fallback=start.fallback)
+        await daemon.run(service)
 
 
 def argument_parser() -> argparse.ArgumentParser:
@@ -60,7 +62,8 @@ def main() -> None:
     file = arguments.settings.absolute()
     service = ServiceManager()
     try:
-        settings = load_settings(file)
+        start = choose_settings(file)
+        settings = start.settings
         witness = is_witness(settings, required=arguments.witness)
         configure_logging(settings.daemon.log_level, settings.daemon.log_format)
         with contextlib.ExitStack() as locks:
@@ -68,7 +71,8 @@ def main() -> None:
                 lock = DirectoryLock(Path(directory))
                 locks.callback(lock.release)
                 lock.acquire()
-            asyncio.run(_run(file, settings, service, witness=witness))
+            start.record()
+            asyncio.run(_run(file, start, service, witness=witness))
     except KvtierError as error:
         print(readable_lines(f"kvtierd: {error}"), file=sys.stderr)
         sys.exit(error.exit_code)

@@ -53,7 +53,7 @@ from kvtierd.node.pool_fit import PoolFit
 from kvtierd.node.replanning import Replanner
 from kvtierd.node.restart_queue import Restart, RestartQueue
 from kvtierd.node.settings_watch import SettingsWatch
-from kvtierd.node.state import Node
+from kvtierd.node.state import Fallback, Node
 from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.engine import EngineDriver
@@ -80,6 +80,7 @@ from kvtierd.rollout.restart_record import RestartRecord
 from kvtierd.rollout.scheduler import RestartScheduler
 from kvtierd.rollout.settings_keeper import SettingsKeeper
 from kvtierd.rollout.starts import UnitStarts
+from kvtierd.rollout.unapplied_edits import UnappliedEdits
 from kvtierd.settings import Settings
 from kvtierd.settings.runtime_dir import record_validated
 from kvtierd.units.backend import UnitProcess
@@ -111,6 +112,7 @@ class Wiring:
         access: HostAccess,
         *,
         witness: bool = False,
+        fallback: Fallback | None = None,
     ) -> None:
         self.table = ComponentTable()
         self.tasks = Background()
@@ -118,6 +120,7 @@ class Wiring:
         self.backend_note = choice.note
         self.controller: PolicyController | None = None
         self.node = node = self._make_node(settings_file, settings, choice, access, witness=witness)
+        node.fallback = fallback
 
         self.pool = pool = PoolLink(node)
         self.mastership = mastership = Mastership(node, pool)
@@ -132,8 +135,9 @@ class Wiring:
         self.attempts = Attempts(node, identities, self._is_suspect)
         self.changes = PendingChanges(node, self.attempts, identities)
         self.renames = Renames(node, self.attempts)
-        self.starts = UnitStarts(node, self.attempts, identities)
         self.history = SettingsKeeper(node, self.attempts.history)
+        self.edits = UnappliedEdits(node, self.attempts, self.history.edited_files)
+        self.starts = UnitStarts(node, self.attempts, identities, self.edits)
 
         probes = EngineProbes(self._driver)
         self.proof = GenerationProof(probes, self._warn_of_embedding_with_pool)
@@ -157,7 +161,7 @@ class Wiring:
             self.changes.preview,
             self.changes.with_edited_options,
         )
-        self.restart_record = RestartRecord(node, applier.restart_changed)
+        self.restart_record = RestartRecord(node, applier.restart_changed, self.edits.left_out)
         self.storage = StorageWatch(node)
         self.settings_watch = SettingsWatch(node)
         self.replanner = Replanner(node, applier, self.join_cluster)
@@ -269,6 +273,8 @@ class Wiring:
         self.tasks.start("record the validated settings", self.record_validated())
         await self.settings_watch.refresh()
         reply = await self.applier.reload(restart_changed)
+        if restart_changed:
+            self.edits.record_apply()
         self.replanner.stop_waiting()
         if self.node.planned:
             self.join_cluster()  # the first plan may have failed, or been standalone

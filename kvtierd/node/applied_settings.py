@@ -60,6 +60,11 @@ class AppliedSettings:
         self._stored = self._file.load(_Stored.from_stored, _Stored())
         self._saved = self._stored
 
+    @property
+    def in_force(self) -> SettingsSnapshot | None:
+        """The settings that a daemon has last accepted."""
+        return self._stored.in_force
+
     def differences(self, new: SettingsSnapshot, running: Mapping[str, str]) -> list[SettingDifference]:
         """What ``new`` changes for the daemon or for a running unit. Of several old values, the oldest is named."""
         in_force = self._stored.in_force

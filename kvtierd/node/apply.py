@@ -34,7 +34,7 @@ from kvtierd.node.carry_out import (
 )
 from kvtierd.node.ceilings import running_ceilings
 from kvtierd.node.container_check import despite_docker
-from kvtierd.node.early_hugepages import fitting_last_plan, page_refusals
+from kvtierd.node.early_hugepages import can_spare_pages, fitting_last_plan, page_refusals
 from kvtierd.node.gateway_model import refuse_gateway_without_engines
 from kvtierd.node.host_plan import plan_this_host
 from kvtierd.node.open_programs import OPEN_PROGRAM, writable_program_warnings
@@ -53,6 +53,7 @@ from kvtierd.quantities import format_size
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy, load_and_copy, load_copies
 from kvtierd.settings.difference import differences
+from kvtierd.settings.load import InvalidSettingsError
 from kvtierd.units.unit_state import UnitState
 
 # Must list every ``UnitKind`` of ``plan.model``: ``restart_changed`` looks each unit's kind up here.
@@ -164,8 +165,10 @@ class SettingsApplier:
             return new.plan.dies > plan.dies
         return new.gaps < self._gaps
 
-    async def reload(self, restart_changed: bool) -> pb.ReloadReply:
+    async def reload(self, restart_changed: bool, *, is_first: bool = False) -> pb.ReloadReply:
         """Reads the settings, makes a plan and applies it; a refused plan changes nothing.
+
+        ``is_first``: the daemon has just started, so its fallback, if any, is read in place of the file.
 
         Raises:
             KvtierError: the settings are wrong, the plan is refused, or applying it failed.
@@ -175,11 +178,14 @@ class SettingsApplier:
             with self._shown_in_status():
                 # One may have been installed meanwhile.
                 node.plugins = await asyncio.to_thread(node.access.load_plugins)
-                self._requested, self._requested_copies = await self._read_settings()
+                if is_first:
+                    await self._prepare_stored_emulation()
+                copies = node.fallback.copies if is_first and node.fallback is not None else ()
+                self._requested, self._requested_copies = await self._read_settings(copies)
                 if node.witness and await asyncio.to_thread(is_witness, self._requested):
                     changed = differences(node.settings, self._requested)
                     node.settings = self._requested  # it has no plan, but follows the list of peers
-                    node.settings_copies = self._requested_copies
+                    node.put_copies(self._requested_copies)
                     return pb.ReloadReply(changed_settings=setting_messages(changed))
                 new = await self._new_plan(
                     self._requested, node.plugins, None, restart_changed=restart_changed
@@ -253,7 +259,10 @@ class SettingsApplier:
         try:
             yield
         except KvtierError as error:
-            self.failed(error.message, needs_apply=error.stable_code == "plan.needs-apply")
+            # The fallback's own problem names the mistake.
+            is_shown = self.node.fallback is not None and isinstance(error, InvalidSettingsError)
+            if not is_shown:
+                self.failed(error.message, needs_apply=error.stable_code == "plan.needs-apply")
             raise
         self.node.plan_problem = ""
 
@@ -267,6 +276,7 @@ class SettingsApplier:
         try:
             if new.plan.refusals:
                 await self._reserve_early(new)
+                await self._reserve_for_stored_plan(new)
             await self._check(new, restart_changed=restart_changed)
             reply = await self._apply_plan(new, restart_changed=restart_changed)
         finally:
@@ -289,6 +299,24 @@ class SettingsApplier:
         if plan is not None and plan.hugepages.pages:
             self._reserved_early = True
             await self._reserve(new.settings, plan)
+
+    async def _reserve_for_stored_plan(self, new: _Candidate) -> None:
+        """Reserves the hugepages of the stored plan, whose units start after a boot although ``new`` is refused."""
+        stored = self.node.plan
+        if self.accepted or self._reserved_early or stored is None or self._running_pool():
+            return
+        has_its_cards = new.plan.dies >= stored.dies  # until then, ``new`` may be refused only for the cards
+        if not has_its_cards or not stored.hugepages.pages:
+            return
+        if await can_spare_pages(new.settings, stored, new.inventory):
+            self._reserved_early = True
+            await self._reserve(new.settings, stored)
+
+    async def _prepare_stored_emulation(self) -> None:
+        """Prepares the emulation, which a boot has removed, for the stored plan: the first new one may be refused."""
+        stored = self.node.plan
+        if stored is not None and stored.emulated:
+            await asyncio.to_thread(prepare_emulation, self.node.settings)
 
     async def _reserve(self, settings: Settings, plan: NodePlan) -> None:
         node = self.node
@@ -561,7 +589,7 @@ class SettingsApplier:
             node.only_reloaded = not restart_changed
         node.settings = settings
         if settings is self._requested:  # an adjustment keeps the settings, also after a refused reload
-            node.settings_copies = self._requested_copies
+            node.put_copies(self._requested_copies)
         node.put_plan(plan)
         self._last_applied = plan
         node.adjusted = new.adjusted

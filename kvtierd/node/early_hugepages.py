@@ -1,4 +1,4 @@
-"""Decides which hugepages can be reserved before the NPUs appear, while memory is not yet fragmented."""
+"""Decides which hugepages can be reserved before a plan is accepted, while memory is not yet fragmented."""
 
 from __future__ import annotations
 
@@ -37,7 +37,16 @@ async def fitting_last_plan(settings: Settings, inventory: Inventory) -> NodePla
         version=last.memcache_version,
         earlier=last.hugepages,
     )
+    asks_for_the_same = pages == last.hugepages and not remarks.refusals
+    return last if asks_for_the_same and await can_spare_pages(settings, last, inventory) else None
+
+
+async def can_spare_pages(settings: Settings, last: NodePlan, inventory: Inventory) -> bool:
+    """Whether the host has the memory for the last plan's pool and hugepages now."""
+    remarks = Remarks()
     owned = await owned_pages(settings, inventory.default_hugepage_size_bytes)
     ssd_bytes = last.ssd.memory_bytes if last.ssd else 0
-    check_memory(pool, last.pool, pages, inventory, remarks, owned_pages=owned, ssd_bytes=ssd_bytes)
-    return last if pages == last.hugepages and not remarks.refusals else None
+    pool = settings.pool
+    check_memory(pool, last.pool, last.hugepages, inventory, remarks, owned_pages=owned, ssd_bytes=ssd_bytes)
+    # A ``dram_max`` that is too large may be the very mistake, and reserves nothing.
+    return all(refusal.code == "memory.dram-max" for refusal in remarks.refusals)

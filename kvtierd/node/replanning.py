@@ -109,7 +109,7 @@ class Replanner:
         node = self._node
         try:
             if first:
-                await self._applier.reload(False)
+                await self._applier.reload(False, is_first=True)
                 self._on_plan()
             # While all members of the pool wait, a MetaService of the last plan may be replaced.
             elif await self._applier.retry(restart_changed=self.why_wait() is not None):

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+from kvtierd.base.secrets.redact import redact
 from kvtierd.base.tasks import Job, suppressed
 from kvtierd.errors import KvtierError
 from kvtierd.node.state import Node
 from kvtierd.settings import Settings, load_settings
+from kvtierd.settings.load import InvalidSettingsError
 from kvtierd.settings.runtime_dir import fingerprint_of
 
 READ_SECONDS = 1.0
@@ -22,11 +24,25 @@ class SettingsWatch:
         self._job = Job("read the settings")
         self._fingerprint = ""
         self._written: Settings | None = node.settings  # None: they are not valid
+        self._mistake = node.fallback.mistake if node.fallback is not None else ""
+
+    def problems(self) -> list[str]:
+        """Says that the node runs its fallback, what is wrong with the file now, and the ways out."""
+        fallback = self._node.fallback
+        if fallback is None:
+            return []
+        if not self._mistake:
+            state = f"{self._node.settings_file} is valid again, but not in force"
+            ways_out = "kvtierctl apply puts the file in force"
+        else:
+            state = f"the settings are not valid: {redact(self._mistake)}"
+            ways_out = f"{fallback.command} restores the file; or correct it and run kvtierctl apply"
+        return [f"{state}; since its boot this node runs {fallback.which}; {ways_out}"]
 
     @property
     def note(self) -> str:
         """What the operator has yet to do about the file as it was at the last ``refresh``, or ""."""
-        if self._written == self._node.settings or self._node.plan_problem:
+        if self._written == self._node.settings or self._node.plan_problem or self._node.fallback:
             return ""
         if self._written is None:
             return (
@@ -48,7 +64,13 @@ class SettingsWatch:
         if fingerprint == self._fingerprint:
             return self._written
         self._fingerprint = fingerprint
-        return await asyncio.to_thread(load_settings, self._node.settings_file)
+        try:
+            written = await asyncio.to_thread(load_settings, self._node.settings_file)
+        except InvalidSettingsError as error:
+            self._mistake = error.summary()
+            return None
+        self._mistake = ""
+        return written
 
     async def _read(self) -> None:
         node = self._node

@@ -48,6 +48,22 @@ class PlanState(enum.Enum):
         return self in {PlanState.INCOMPLETE, PlanState.COMPLETE}
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class Fallback:
+    """Earlier settings that a daemon has started with, because its file was invalid after a boot.
+
+    Attributes:
+        mistake: What was wrong with the file then.
+        which: Describes these settings to an operator.
+        command: Restores their files.
+    """
+
+    copies: tuple[FileCopy, ...]
+    mistake: str
+    which: str
+    command: str
+
+
 @dataclasses.dataclass(slots=True)
 class Node:
     """The running node. Only code in this package assigns to its attributes, but for the two of ``rollout.renames``.
@@ -55,6 +71,7 @@ class Node:
     Attributes:
         settings_file, settings: Where the settings are, and what was last accepted.
         settings_copies: The files that ``settings`` were made from; none until this daemon has accepted any.
+        fallback: What it runs in place of the file, until it has accepted settings from there.
         only_reloaded: The settings in force came without the restarts that ``apply`` brings.
         restarts: The queue of restart requests.
         witness: It only votes for a master; it has no plan and runs nothing.
@@ -82,6 +99,7 @@ class Node:
     witness: bool = False
     access: HostAccess = dataclasses.field(default_factory=HostAccess)
     settings_copies: tuple[FileCopy, ...] = ()
+    fallback: Fallback | None = None
     only_reloaded: bool = True
     plan: NodePlan | None = None
     extend_plan: Callable[[NodePlan], NodePlan] = lambda plan: plan
@@ -121,6 +139,12 @@ class Node:
     def put_plan(self, plan: NodePlan | None) -> None:
         """Puts a plan in force. The host must be ready for it, as for the stored one or the same for another master."""
         self.plan = self.extend_plan(plan) if plan is not None else None
+
+    def put_copies(self, copies: tuple[FileCopy, ...]) -> None:
+        """Records the files of the settings that have been accepted. Any but the fallback's end the fallback."""
+        self.settings_copies = copies
+        if self.fallback is not None and copies is not self.fallback.copies:
+            self.fallback = None
 
     def engine_settings(self) -> list[EngineSettings]:
         """Returns the settings of all engines. One that awaits its rename is there under both names."""

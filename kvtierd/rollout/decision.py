@@ -179,6 +179,19 @@ def why_start_keeps_revision(
     return _why_not_yet(rival) if rival is not None and can_wait else ""
 
 
+def why_edit_is_left_out(history: UnitHistory, planned_settings_id: str) -> str:
+    """Returns why a start gets the last good revision in place of an edit that nobody has applied, or "".
+
+    Unlike ``why_start_keeps_revision``, this also holds for an engine that has no others to spare.
+    """
+    edit = history.edit
+    if edit is None or not edit.failure or edit.settings_id != planned_settings_id:
+        return ""
+    if history.applied == planned_settings_id or edit.secrets:
+        return ""
+    return f"it has failed on an edit that nobody applied ({edit.failure})"
+
+
 # -- which revision
 
 

@@ -8,6 +8,7 @@ from pydantic import BaseModel, Field
 
 from kvtierd.cluster.peers.facts import MAX_DISPROVED, MAX_FAILED_VALUES, Attempt
 from kvtierd.rollout import halts
+from kvtierd.rollout.edits import UnappliedEdit
 from kvtierd.rollout.revision import Change, Revision, Values, change_between
 from kvtierd.rollout.turn import KEEPS_REVISION, Stage
 
@@ -29,6 +30,8 @@ class UnitHistory(BaseModel):
         failed: The attempts that have failed.
         first_values: By the id of another unit's failure; see ``halts.resembles``.
         held: By the id of such a failure, the revision that it has last halted. This is how 0.4.0 keeps a halt.
+        applied: The ``edits.settings_id`` that an operator has asked for, until the unit serves with the planned revision.
+        edit: What its last start has brought or left out without being asked for.
     """
 
     good: Revision | None = None
@@ -42,6 +45,8 @@ class UnitHistory(BaseModel):
     failed: list[Attempt] = Field(default_factory=list)
     first_values: dict[str, dict[str, str]] = Field(default_factory=dict)
     held: dict[str, str] = Field(default_factory=dict)
+    applied: str = ""
+    edit: UnappliedEdit | None = None
 
     @property
     def attempts(self) -> list[Attempt]:
@@ -133,10 +138,21 @@ class UnitHistory(BaseModel):
         self.release_turn()
         if attempt is None or attempt.stage != Stage.TRYING or not attempt.revision:
             return
-        printable = "".join(filter(str.isprintable, cause))[:MAX_CAUSE_CHARS]
-        self.failed = [*self.failed, dataclasses.replace(attempt, stage=Stage.FAILED, cause=printable)]
+        failure = dataclasses.replace(attempt, stage=Stage.FAILED, cause=_printable(cause))
+        self.failed = [*self.failed, failure]
         if len(self.failed) > MAX_FAILED:
             del self.failed[1]  # the first is the one for which others most likely wait
+
+    def record_applied(self, settings_id: str) -> None:
+        self.applied = settings_id
+
+    def record_edit(self, edit: UnappliedEdit | None) -> None:
+        self.edit = edit
+
+    def record_failed_edit(self, cause: str) -> None:
+        """Records the first failure of its edit, if it has one."""
+        if self.edit is not None and not self.edit.failure:
+            self.edit = self.edit.model_copy(update={"failure": _printable(cause) or "it has ended"})
 
     def record_ready(self, revision: Revision, instance: str | None) -> None:
         """Records that a new run serves."""
@@ -153,6 +169,9 @@ class UnitHistory(BaseModel):
         self.good_instance = instance
         earlier = [served for served in self.served if served != revision.id]
         self.served = [*earlier, revision.id][-MAX_SERVED:]
+        if not self.runs_old:
+            self.applied = ""
+            self.edit = None
         self.starting = None
 
     def replace_good(self, good: Revision, completed: Revision) -> None:
@@ -189,6 +208,10 @@ def attempt_with(attempt: Attempt, stage: Stage, change: Change | None) -> Attem
         # With only some of them, a failure halts more changes, never fewer.
         values=dict(sorted(change.values.items())[:MAX_FAILED_VALUES]),
     )
+
+
+def _printable(cause: str) -> str:
+    return "".join(filter(str.isprintable, cause))[:MAX_CAUSE_CHARS]
 
 
 def _is_same_try(failure: Attempt, tried: Attempt) -> bool:

@@ -53,9 +53,13 @@ class RestartRecord:
 
     Args:
         restart_changed: Queues the restarts that ``apply`` makes for a plan.
+        gone_back: Returns the engines that have gone back from an edit, which an apply would bring again.
     """
 
-    def __init__(self, node: Node, restart_changed: Callable[[NodePlan], None]) -> None:
+    def __init__(
+        self, node: Node, restart_changed: Callable[[NodePlan], None], gone_back: Callable[[], set[str]] = set
+    ) -> None:
+        self._gone_back = gone_back
         self._node = node
         self._restart_changed = restart_changed
         self._file = StateFile(node.runtime / RESTARTS.name, RESTARTS, node.events.damaged)
@@ -137,7 +141,8 @@ class RestartRecord:
         notes = []
         if under_way:
             notes.append(f"restarts are under way: {listed(sorted(under_way))}")
-        if stale := [view.id for view in views if view.stale and view.id not in under_way | halted]:
+        explained = under_way | halted | self._gone_back()
+        if stale := [view.id for view in views if view.stale and view.id not in explained]:
             notes.append(
                 f"changed settings are not in force for {listed(stale)}; kvtierctl apply restarts what changed"
             )

@@ -133,10 +133,7 @@ def change_between(old: Revision, new: Revision) -> Change | None:
     """Returns what differs, or ``None`` if nothing does that could be tried on one unit alone."""
     if new.spec.kind in POOL_KINDS and old.pool != new.pool:
         return None  # the first of the pool's units could not work with the others
-    before = _named_values(old)
-    after = _named_values(new)
-    changed_keys = [key for key in before | after if before.get(key) != after.get(key)]
-    differing = {key: after.get(key) for key in changed_keys if _is_known(key, old, new)}
+    differing = differing_values(old, new)
     has_other_options = any(key.startswith(_OPTIONS) for key in differing)
     if old.id == new.id and not has_other_options:
         return None
@@ -148,9 +145,17 @@ def change_between(old: Revision, new: Revision) -> Change | None:
         fingerprint=short_hash(differing) if differing else "",
         services=old.services | new.services,
         values=_shortened(shared or differing),
-        target=_shortened(after),
+        target=new.all_values,
         readable=new.contents.readable,
     )
+
+
+def differing_values(old: Revision, new: Revision) -> dict[str, str | None]:
+    """Returns the hashes of the new revision's values that differ, by name; ``None`` for one that was removed."""
+    before = _named_values(old)
+    after = _named_values(new)
+    changed_keys = [key for key in before | after if before.get(key) != after.get(key)]
+    return {key: after.get(key) for key in changed_keys if _is_known(key, old, new)}
 
 
 def _is_known(key: str, old: Revision, new: Revision) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from pathlib import Path
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.state_file import StateFile
@@ -12,6 +13,7 @@ from kvtierd.base.tasks import Job, suppressed, write_in_thread
 from kvtierd.errors import StateError
 from kvtierd.node.state import Node
 from kvtierd.plan.model import UnitSpec
+from kvtierd.rollout.boot_record import BootRecord
 from kvtierd.rollout.good_settings import (
     GoodSettings,
     Loaded,
@@ -22,6 +24,7 @@ from kvtierd.rollout.good_settings import (
 )
 from kvtierd.rollout.history import ChangeHistory
 from kvtierd.rollout.revision import UNREADABLE
+from kvtierd.settings.copies import contents_of
 from kvtierd.units.unit_state import UnitState
 
 RETRY_SECONDS = 10.0  # after a write has failed
@@ -45,10 +48,14 @@ class SettingsKeeper:
         self._writing = asyncio.Lock()
         self._seen: object = None
         self._retry_at_seconds = 0.0
+        self._has_accepted_file = False
 
     def round(self) -> None:
         """Updates the history if the node has changed, and saves it in the background."""
         node = self._node
+        if not self._has_accepted_file and node.settings_copies and node.fallback is None:
+            self._has_accepted_file = True
+            BootRecord(node.runtime).end_fallback()
         units = [(view.id, view.state, view.instance, view.stale) for view in node.supervisor.views()]
         recorded_runs = [engine.good_instance for engine in self._changes.engines.values()]
         # All that ``_observe`` reads and that can change.
@@ -58,6 +65,13 @@ class SettingsKeeper:
             self._seen = seen
         if self.history is not self._saved and monotonic_seconds() >= self._retry_at_seconds:
             self.job.start(self._try_to_save)
+
+    def edited_files(self) -> list[Path]:
+        """Returns the files in which the settings in force differ from the last good ones."""
+        main_file = self._node.settings_file
+        good = contents_of(main_file, self.history.entries[-1].files) if self.history.entries else {}
+        in_force = contents_of(main_file, self._node.settings_copies)
+        return [path for path in in_force | good if in_force.get(path) != good.get(path)]
 
     async def update(
         self, change: Callable[[SettingsHistory], SettingsHistory] = lambda history: history

@@ -10,20 +10,23 @@ from kvtierd.node.state import Node
 from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec, Worker
 from kvtierd.plan.pool_wait import without_pool
 from kvtierd.rollout.attempts import Attempts, is_alone
-from kvtierd.rollout.decision import Rollout, halting_failures, why_start_keeps_revision
+from kvtierd.rollout.decision import Rollout, halting_failures, why_edit_is_left_out, why_start_keeps_revision
+from kvtierd.rollout.edits import settings_id
 from kvtierd.rollout.old_start import OldStart, redirected_keys
 from kvtierd.rollout.reader import prepare_old_start, with_contents
 from kvtierd.rollout.revision import Change, Revision
 from kvtierd.rollout.turn import Stage
+from kvtierd.rollout.unapplied_edits import LEFT_OUT, UnappliedEdits
 
 
 class UnitStarts:
     """Before each start, the supervisor calls ``choose`` and then ``redirect`` with its result."""
 
-    def __init__(self, node: Node, attempts: Attempts, identities: Identities) -> None:
+    def __init__(self, node: Node, attempts: Attempts, identities: Identities, edits: UnappliedEdits) -> None:
         self._node = node
         self._attempts = attempts
         self._identities = identities
+        self._edits = edits
         self._old_starts: dict[str, OldStart] = {}
         # By unit, why its last start could not have the old revision.
         self._fallback_errors: dict[str, str] = {}
@@ -33,9 +36,13 @@ class UnitStarts:
         history = self._attempts.history.find(spec.id)
         good = history.good
         planned = self._attempts.planned(spec.id)
-        if spec.kind != "engine" or good is None or planned is None or is_alone(self._node):
+        if spec.kind != "engine" or good is None or planned is None:
             return spec
         if good.spec.id != spec.id or planned.spec.accepts(good.spec.digest):
+            return spec
+        if why_edit_is_left_out(history, settings_id(planned)):
+            return self._old_spec(spec, good)
+        if is_alone(self._node):
             return spec
         # Weights and image are not read here. They change neither ports nor cards.
         change = history.change_to(planned.model_copy(update={"contents": good.contents}))
@@ -52,21 +59,31 @@ class UnitStarts:
         self._old_starts.pop(spec.id, None)
         self._fallback_errors.pop(spec.id, None)
         history = self._attempts.history.of(spec.id)
-        if spec.kind == "engine" and is_alone(node):  # so its start need not wait for a read
+        is_only_engine = spec.kind == "engine" and is_alone(node)
+        if is_only_engine:
             history.release_turn()
+        if is_only_engine and not self._may_bring_edit(planned):  # so its start need not wait for a read
             history.record_unread_start()
+            self._attempts.stopped.discard(spec.id)
             return spec
 
         revision = await self._read(planned)
         change = history.change_to(revision)
-        why_old = await self._why_old_revision(spec, change) if change and spec.kind == "engine" else ""
+        shared_change = None if is_only_engine else change  # the turn and the halts are for this
+        why_held = why_left_out = ""
+        if spec.kind == "engine":
+            why_held = await self._why_old_revision(spec, shared_change) if shared_change else ""
+            self._edits.record_start(revision, change)
+            why_left_out = why_edit_is_left_out(history, settings_id(revision))
+        why_old = why_left_out or why_held
         last_instance = node.supervisor.instance(spec.id)
         if why_old and history.good and await self._prepare_old(history.good, plan, spec.id, why_old):
             history.record_old_start(last_instance)
-            self._ask_for_change(spec.id)
+            if not why_left_out:
+                self._ask_for_change(spec.id)
             spec = self._old_spec(spec, history.good)
         else:
-            tried = self._attempts.new(spec.id, Stage.TRYING, change) if change else None
+            tried = self._attempts.new(spec.id, Stage.TRYING, change) if shared_change else None
             history.record_start(revision, tried, last_instance)
         self._attempts.stopped.discard(spec.id)
         self._attempts.publish()  # before the process exists, so that the next daemon knows what it runs with
@@ -96,6 +113,16 @@ class UnitStarts:
             for unit, text in self._fallback_errors.items()
             if self._node.view(unit)
         ]
+
+    def _may_bring_edit(self, planned: Revision) -> bool:
+        """Whether the start may bring an edit that nobody has applied. If not, any earlier one is forgotten."""
+        history = self._attempts.history.of(planned.spec.id)
+        good = history.good
+        may_be_edited = good is not None and (good.values != planned.values or bool(planned.option_file))
+        if may_be_edited and not self._edits.is_applied(planned):
+            return True
+        history.record_edit(None)
+        return False
 
     def _old_revision(self, unit: str) -> Revision | None:
         engine = self._attempts.history.engines.get(unit)
@@ -143,7 +170,7 @@ class UnitStarts:
     def _ask_for_change(self, unit: str) -> None:
         """Queues a restart for the change that a boot or an operator's start should have brought."""
         if not self._has_crashed(unit) and not self._is_change_asked_for(unit):
-            self._node.queue_restart(Restart(unit, "settings", "it was started without its change"))
+            self._node.queue_restart(Restart(unit, "settings", LEFT_OUT))
 
     def _requests_for(self, unit: str) -> list[Restart]:
         return [restart for restart in self._node.restarts.pending() if restart.unit == unit]

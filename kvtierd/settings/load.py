@@ -10,7 +10,7 @@ import dataclasses
 import difflib
 import os
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -73,6 +73,18 @@ class InvalidSettingsError(SettingsError):
         what = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
         super().__init__(f"the settings have {what}:\n" + "\n".join(str(p) for p in problems))
         self.problems = problems
+
+    def summary(self) -> str:
+        """Describes the first problem in one line, and counts the others."""
+        return summarize_problems(self.problems)
+
+
+def summarize_problems(problems: Sequence[SettingsProblem]) -> str:
+    """Describes the first of some problems in one line, and counts the others."""
+    # A misspelled key is also a missing one; the unknown name shows the typo.
+    first, *others = sorted(problems, key=lambda problem: problem.code != "unknown-key")
+    text = "; ".join(line.strip() for line in str(first).splitlines())
+    return f"{text} (and {len(others)} more)" if others else text
 
 
 def load_settings(file: Path, environment: Mapping[str, str] | None = None) -> Settings:

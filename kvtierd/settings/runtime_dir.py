@@ -1,4 +1,4 @@
-"""Finds ``[paths] runtime`` without the settings model: quickly, and also in settings that are not valid.
+"""Finds ``[paths]`` and the node's name without the settings model: quickly, and also in settings that are not valid.
 
 kvtierctl warns of invalid settings, but building the model is slow. So the daemon records which files it has found
 valid, and kvtierctl validates only files that differ from that record.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import difflib
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
 from kvtierd.errors import StateError
@@ -75,6 +75,30 @@ def find_directory(
                     directory = "."  # a full-width sign or an invisible character hides the value
     directory = override or directory
     return Path(directory) if directory.startswith("/") else None
+
+
+def find_node_value(file: Path, name: str, environment: Mapping[str, str]) -> str | None:
+    """The value that these settings intend for a key of ``[node]``, as far as it can be read."""
+    value = None
+    for path in (file, *drop_ins(file)):
+        with contextlib.suppress(OSError), path.open(encoding="utf-8-sig", errors="replace") as stream:
+            # The first one: if a header is lost, a later one belongs to another table.
+            value = next(_node_values(stream.read(MAX_FILE_BYTES).splitlines(), name), value)
+    return environment.get(f"KVTIERD_NODE__{name.upper()}") or value or None
+
+
+def _node_values(lines: list[str], name: str) -> Iterator[str]:
+    section = ""
+    for line in lines:
+        if header := _HEADER.match(line):
+            section = header[1] or header[2]
+            continue
+        is_inline = not section and line.lstrip().startswith("node")  # node.name = "a", node = { name = "a" }
+        if not is_inline and not _resembles(section, "node"):
+            continue
+        for key, *forms in _PAIR.findall(line.partition("#")[0]):
+            if _resembles(key, name) and key != "rdma_address":
+                yield "".join(forms)
 
 
 def record_validated(file: Path, runtime: Path) -> None:

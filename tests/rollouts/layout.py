@@ -77,6 +77,7 @@ class HostSettings:
     names: dict[str, str]
     values: dict[str, str] = dataclasses.field(default_factory=lambda: dict.fromkeys("XYPCW", "0"))
     gateway_model: str = ""
+    api_key: str = ""
 
     def as_toml(self, directory):
         lines = ["[node]", 'series = "emulated"', f'name = "{self.host}"', "[observe]", 'exporter = "off"']
@@ -113,6 +114,7 @@ class HostSettings:
             f"port = {FIRST_PORT + self.layout.engines_by_host[self.host].index(engine)}",
             *(f'env.{key} = "{self.values[key]}"' for key in "XY"),
         ]
+        lines += [f'env.API_KEY = "{self.api_key}"'] if self.api_key else []
         lines += [f"nodes = {list(hosts)}", "args.spans-hosts = true"] if len(hosts) > 1 else []
         lines += [f'group = "{engine[0]}"'] if "group" in features else []
         lines += [f'args.config = "{OPTION_FILE}"'] if "config" in features else []

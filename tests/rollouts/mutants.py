@@ -11,12 +11,14 @@ from typing import NamedTuple
 from kvtierd.policy import limits
 from kvtierd.rollout import decision, halts, outcomes, reader, revision, successors, turn
 from kvtierd.rollout.attempts import Attempts
+from kvtierd.rollout.boot_record import BootRecord
 from kvtierd.rollout.history import UnitHistory
 from kvtierd.rollout.pending_changes import PendingChanges
 from kvtierd.rollout.renames import Renames
 from kvtierd.rollout.restart_record import RestartRecord
 from kvtierd.rollout.scheduler import RestartScheduler
 from kvtierd.rollout.starts import UnitStarts
+from kvtierd.rollout.unapplied_edits import UnappliedEdits
 
 
 class Mutant(NamedTuple):
@@ -108,6 +110,21 @@ MUTANTS = (
            reader._find_old_start, "moved |= revision.copied_paths", "pass"),
     Mutant("a change that a start has left out follows", "apply_reaches_an_engine_that_was_down",
            UnitStarts._ask_for_change, "if not self._has_crashed(unit) and", "if False and"),
+    # -- edits that nobody applied
+    Mutant("an unapplied edit that fails is left out", "unapplied_edit_goes_back_after_a_power_loss",
+           decision.why_edit_is_left_out, "if edit is None or", "if True or"),
+    Mutant("the only engine goes back from an unapplied edit", "unapplied_edit_of_the_only_engine_goes_back",
+           UnitStarts._may_bring_edit, "if may_be_edited and", "if False and"),
+    Mutant("an applied change is no unapplied edit", "applied_change_stays_after_a_reboot",
+           UnitHistory.record_applied, "self.applied = settings_id", "pass"),
+    Mutant("an unapplied edit keeps its key", "unapplied_edit_keeps_its_key",
+           decision.why_edit_is_left_out, " or edit.secrets", ""),
+    Mutant("a late mount is no failure of an unapplied edit", "unapplied_edit_outlasts_a_late_mount",
+           UnappliedEdits._record_failure, "if not tried.contents.readable:", "if False:"),
+    Mutant("parts go back from an unapplied edit together", "unapplied_edit_takes_all_parts_back",
+           UnappliedEdits._failure_of_partner, "halts.repeats(change, failure)", "False"),
+    Mutant("a fallback outlives its daemon", "invalid_file_at_a_boot_runs_the_good_settings",
+           BootRecord.allows_fallback, "stored.has_fallen_back or ", ""),
     # -- requests
     Mutant("a request outlives its daemon", "restart_outlives_its_daemon",
            RestartRecord._resume, "in interrupted.requests or ():", "in ():"),

@@ -47,6 +47,17 @@ class Steps:
         for host in self._hosts(hosts):
             self.operator.write(host, **dict(assignment.split("=") for assignment in assignments))
 
+    def write_key(self, hosts, key):
+        """Writes the engines' API key, and does not tell the daemon."""
+        for host in self._hosts(hosts):
+            host.settings.api_key = key
+            self.edit(host.name)
+
+    def misspell(self, hosts):
+        """Makes the settings file invalid, until the next step that writes it."""
+        for host in self._hosts(hosts):
+            host.settings_file.write_text(host.settings_file.read_text().replace("series =", "serise ="))
+
     async def apply(self, hosts, *assignments):
         for host in self._hosts(hosts):
             self.edit(host.name, *assignments)
@@ -166,6 +177,11 @@ class Steps:
         for host in self._hosts(hosts):
             host.weights_read_seconds = float(seconds)
 
+    def unmount(self, hosts, seconds):
+        """Takes the weights away for so long. Engines that start meanwhile fail."""
+        for host in self._hosts(hosts):
+            host.mounted_seconds = self._world.now_seconds + float(seconds)
+
     def slow_network(self, longest_seconds):
         """Delays each message by up to so long, so that messages overtake each other."""
         self._world.network.latency_range_seconds = (0.0, float(longest_seconds))
@@ -246,3 +262,8 @@ class Steps:
         for host in self._hosts(hosts):
             status = text_format.MessageToString(await self.operator.status(host))
             self._expect(" ".join(words) in status, f"the status of {host.name} lacks {' '.join(words)!r}")
+
+    async def expect_problems(self, hosts, count):
+        for host in self._hosts(hosts):
+            problems = (await self.operator.status(host)).problems
+            self._expect(len(problems) == int(count), f"the problems of {host.name} are {problems}")

@@ -28,6 +28,7 @@ TEST_OF_STEP = {
     "wanted-units": _ROUND + "test_an_engine_that_has_started_without_the_pool_is_a_problem",
     "supervisor": _ROUND + "test_a_planned_unit_starts",
     "attempts": _HALT,
+    "unapplied-edits": "tests/rollouts/test_rollouts.py::test_transcript[unapplied_edit_of_the_only_engine_goes_back]",
     "pool-fit": _POOL + "test_a_pool_outgrows_its_old_ceilings_when_all_its_units_have_stopped",
     "cards": _ROUND + "test_a_card_that_fails_while_nothing_starts_is_a_problem",
     "load-check": _ROUND + "test_an_engine_whose_weights_change_during_its_start_is_restarted",

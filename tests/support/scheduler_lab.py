@@ -9,6 +9,7 @@ from kvtierd.rollout.earlier_releases import EarlierReleases
 from kvtierd.rollout.pending_changes import PendingChanges
 from kvtierd.rollout.scheduler import RestartScheduler
 from kvtierd.rollout.starts import UnitStarts
+from kvtierd.rollout.unapplied_edits import UnappliedEdits
 
 
 class SchedulerLab:
@@ -21,7 +22,7 @@ class SchedulerLab:
         self.node = node
         self.attempts = Attempts(node, identities, is_suspect)
         self.changes = PendingChanges(node, self.attempts, identities)
-        self.starts = UnitStarts(node, self.attempts, identities)
+        self.starts = UnitStarts(node, self.attempts, identities, UnappliedEdits(node, self.attempts))
         earlier = EarlierReleases(node, gateway)
         self.scheduler = RestartScheduler(node, self.attempts, self.changes, gateway, earlier, **options)
 

@@ -13,10 +13,11 @@ from kvtierd.cli.rollback.leftovers import (
     refuse_wrong_weights_id,
 )
 from kvtierd.cli.rollback.restore import file_changes, restore
-from kvtierd.cli.rollback.store import BY_HAND, HistoryStore
+from kvtierd.cli.rollback.store import HistoryStore
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import DaemonUnreachableError, KvtierError, SettingsError
 from kvtierd.rollout.good_settings import GoodSettings, RecentSettings
+from kvtierd.rollout.history_file import BY_HAND
 from kvtierd.settings import check_settings
 from kvtierd.settings.copies import load_copies, present_contents
 from kvtierd.settings.difference import difference_lines, differences

@@ -54,7 +54,8 @@ class SimulatedBackend:
     async def _load(self, run):
         world = self._world
         await asyncio.sleep(LOAD_SECONDS[run.kind])
-        if run.has_bad_value or run.slot in self.broken_slots:
+        lacks_weights = run.kind == "engine" and run.started_seconds < self._host.mounted_seconds
+        if run.has_bad_value or lacks_weights or run.slot in self.broken_slots:
             retries = "retries" in world.layout.features
             self.end(run, "exit", 1 if retries else FATAL_EXIT_CODE)
         while run.is_active and not (self._join_pool(run) and self._join_partners(run)):

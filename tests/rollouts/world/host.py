@@ -15,7 +15,7 @@ from kvtierd.control.handlers import grpc_service
 from kvtierd.daemon.loop import NodeDaemon
 from kvtierd.host.view import HostView
 from kvtierd.node.access import HostAccess
-from kvtierd.settings import load_settings
+from kvtierd.rollout.boot_settings import choose_settings
 from kvtierd.units.choice import Choice
 from tests.rollouts.layout import OPTION_FILE, HostSettings, model_path
 from tests.rollouts.world.backend import SimulatedBackend
@@ -57,6 +57,7 @@ class NoServiceManager:
 class Host:
     """Attributes:
     daemon_loop: The loop of the present or last daemon.
+    mounted_seconds: From when on the weights are there.
     writes_until_kill: The daemon is killed when it has replaced so many more files; 0: it is not.
     """
 
@@ -72,6 +73,7 @@ class Host:
         self.backend = SimulatedBackend(world, self)
         self.plugin_release = 1
         self.weights_read_seconds = 0.05
+        self.mounted_seconds = 0.0
         self.writes_until_kill = 0
         self.daemon_loop = None
         self.daemon_started_seconds = 0.0
@@ -86,6 +88,10 @@ class Host:
     @property
     def settings_file(self):
         return self.directory / "kvtierd.toml"
+
+    @property
+    def has_weights(self):
+        return self.world.now_seconds >= self.mounted_seconds
 
     def write_settings(self):
         self.settings_file.write_text(self.settings.as_toml(self.directory))
@@ -142,8 +148,12 @@ class Host:
             owns_process=False,
         )
         try:
-            settings = load_settings(self.settings_file)
-            daemon = NodeDaemon(self.settings_file, settings, Choice(self.backend, ""), access=access)
+            start = choose_settings(self.settings_file)
+            start.record()
+            choice = Choice(self.backend, "")
+            daemon = NodeDaemon(
+                self.settings_file, start.settings, choice, access=access, fallback=start.fallback
+            )
             await daemon.run(NoServiceManager())
         except Exception as error:
             self.world.report_error("the daemon has crashed", error)

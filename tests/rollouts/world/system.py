@@ -88,13 +88,13 @@ class SimulatedSystem:
         text = self._host.read_file(path)
         if text is not None:
             return PathAnswer(0, 0, text if with_text else "", path, is_file=True)
-        if self._host.real_path(path).startswith("/weights/"):
+        if self._host.has_weights and self._host.real_path(path).startswith("/weights/"):
             return PathAnswer(0, 0, "", self._host.real_path(path))
         return PathAnswer(errno.ENOENT, 0, "", "")
 
     async def sample_weights(self, files, cache, user, version):
         await asyncio.sleep(self._host.weights_read_seconds * self._host.world.noise.uniform(0.5, 1))
-        for path, fingerprints in files.items():
+        for path, fingerprints in files.items() if self._host.has_weights else ():
             fingerprints["model.safetensors"] = self._host.real_path(path)
 
     # -- processes. A process has one listening socket for each of its ports, whose inode is the process's id.

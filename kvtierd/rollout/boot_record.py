@@ -1,0 +1,57 @@
+"""Keeps ``boot.json``, from which a starting daemon learns whether it may fall back to earlier settings."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from kvtierd.base.clock import kernel_boot_id
+from kvtierd.base.files import LOCK_NAME
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import BOOT
+from kvtierd.base.tasks import suppressed
+from kvtierd.errors import StateError
+from kvtierd.plan.record import Record
+
+
+class _Stored(Record):
+    """Written by each daemon. ``has_fallen_back``: one has, and no settings from the file were accepted since."""
+
+    boot_id: str
+    has_fallen_back: bool
+
+
+class BootRecord:
+    """What the daemons of this boot have done. Only the holder of the runtime directory's lock writes it."""
+
+    def __init__(self, runtime: Path) -> None:
+        self._runtime = runtime
+        self._file = StateFile(runtime / BOOT.name, BOOT)
+
+    def allows_fallback(self) -> bool:
+        """Whether no daemon has started since the boot, or a fallback is still in force."""
+        stored = self._load()
+        if stored is None:
+            return not (self._runtime / LOCK_NAME).exists()  # all that a daemon before 0.5.0 leaves
+        # The runtime directory may be on a disk, and so outlast a reboot.
+        return stored.has_fallen_back or stored.boot_id != kernel_boot_id()
+
+    def record_start(self, *, falls_back: bool) -> None:
+        """Records a daemon's start. A valid file does not end a fallback yet, since its plan may be refused."""
+        self._save(has_fallen_back=falls_back or self._has_fallen_back())
+
+    def end_fallback(self) -> None:
+        """Records that the daemon has accepted the settings in the file."""
+        if self._has_fallen_back():
+            self._save(has_fallen_back=False)
+
+    def _has_fallen_back(self) -> bool:
+        stored = self._load()
+        return stored is not None and stored.has_fallen_back and stored.boot_id == kernel_boot_id()
+
+    def _load(self) -> _Stored | None:
+        return self._file.load(_Stored.from_stored, None)
+
+    def _save(self, *, has_fallen_back: bool) -> None:
+        stored = _Stored(boot_id=kernel_boot_id(), has_fallen_back=has_fallen_back)
+        with suppressed("save the record of this boot", StateError):  # the status reports a full directory
+            self._file.write(stored.model_dump(mode="json"))

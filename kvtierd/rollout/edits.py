@@ -1,0 +1,94 @@
+"""Describes edits that nobody has applied, and finds what kvtierd must not take back by itself. Pure.
+
+Above all that is an API key or another secret: whoever replaces or removes one may be locking somebody out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from kvtierd.base.secrets.files import MASK
+from kvtierd.base.secrets.redact import secrets_in
+from kvtierd.base.secrets.rules import means_secret
+from kvtierd.plan.keys import short_hash
+from kvtierd.plan.record import Record
+from kvtierd.rollout.revision import Change, Revision, differing_values
+from kvtierd.settings.difference import SettingValue, value_differences
+
+_KEY_FILES = ("key_file", "tls.key")  # how the settings end that name a file with a key
+_OPTION_PREFIX = ".config."
+
+
+class UnappliedEdit(Record):
+    """An edit of the settings or the ``config`` file that a boot or a crash has brought to an engine.
+
+    Attributes:
+        change: ``Change.fingerprint``.
+        settings_id: See ``settings_id``.
+        settings, options: The names of what was edited, in the settings and in the ``config`` file.
+        secrets: The names of those among them that have or name a key.
+        failure: Why the engine has failed with it; "" while it has not.
+    """
+
+    change: str
+    settings_id: str
+    settings: tuple[str, ...] = ()
+    options: tuple[str, ...] = ()
+    secrets: tuple[str, ...] = ()
+    failure: str = ""
+
+
+def settings_id(revision: Revision) -> str:
+    """Identifies a revision's settings. Unlike its id, this needs no read and outlasts an upgrade of a plugin."""
+    return short_hash(revision.values)
+
+
+def find_edit(old: Revision, new: Revision, change: Change) -> UnappliedEdit | None:
+    """Returns the edit between two revisions; ``None`` if only weights, an image or the software differ."""
+    keys = sorted(key for key in differing_values(old, new) if key.startswith("."))
+    if not keys:
+        return None
+    return UnappliedEdit(
+        change=change.fingerprint,
+        settings_id=settings_id(new),
+        settings=tuple(_shown(key) for key in keys if not key.startswith(_OPTION_PREFIX)),
+        options=tuple(_shown(key) for key in keys if key.startswith(_OPTION_PREFIX)),
+        secrets=tuple(_changed_secrets(old, new, keys)),
+    )
+
+
+def _changed_secrets(old: Revision, new: Revision, changed_keys: list[str]) -> list[str]:
+    # ``changed_keys`` has no options if the file has been removed, and that removes its key too.
+    options = set((old.contents.options or {}).items()) ^ set((new.contents.options or {}).items())
+    keys = {*changed_keys, *(key for key, _ in options)}
+    names = sorted(_shown(key) for key in keys if _is_about_secret(key))
+    if not names and secrets_in(old.spec.argv) != secrets_in(new.spec.argv):
+        return ["a secret in its command"]  # as in ``docker_args``
+    return names
+
+
+def _is_about_secret(key: str) -> bool:
+    # More names mean a secret when they are options: --openai-key.
+    is_option = key.startswith((_OPTION_PREFIX, ".engine.args."))
+    names = [f"--{name}" if is_option else name for name in key.split(".")]
+    return key.endswith(_KEY_FILES) or any(map(means_secret, names))
+
+
+def _shown(key: str) -> str:
+    return key.removeprefix(_OPTION_PREFIX).removeprefix(".engine").removeprefix(".")
+
+
+def guarded_settings(earlier: Mapping[str, SettingValue], in_force: Mapping[str, SettingValue]) -> list[str]:
+    """Names the differing settings that only an operator may take back. The arguments come from ``setting_values``."""
+    guarded = []
+    for difference in value_differences(earlier, in_force):
+        key = difference.key
+        is_secret = MASK in difference.old + difference.new or key.endswith(_KEY_FILES)
+        # The engine's own copy of its key may be in that file.
+        key_setting = f"{key.removesuffix('.args.config')}.api_key_file"
+        may_hold_key = key_setting in earlier or key_setting in in_force
+        # The link may lead to other weights by now, which would get the blocks of the earlier ones.
+        is_weights_id = key.endswith(".weights_id") and bool(difference.old)
+        if is_secret or may_hold_key or is_weights_id:
+            guarded.append(key)
+    return guarded
