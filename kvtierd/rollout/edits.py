@@ -57,6 +57,27 @@ def find_edit(old: Revision, new: Revision, change: Change) -> UnappliedEdit | N
     )
 
 
+def is_edit_to_blame(good: Revision, tried: Revision, *, has_given_up: bool) -> bool:
+    """Whether a start has failed on its edit, and not because a mount or docker was late."""
+    before = good.contents
+    now = tried.contents
+    has_same_names = (tried.weights, tried.image, tried.option_file) == (
+        good.weights,
+        good.image,
+        good.option_file,
+    )
+    lacks_options = bool(tried.option_file) and now.options is None and before.options is not None
+    if not has_same_names:
+        # A new path that is missing may also be mistyped, which shows when the retries run out.
+        new_paths = set(tried.weights.weights) - set(good.weights.weights)
+        is_complete = now.readable and not lacks_options and new_paths <= now.real_paths.keys()
+        return is_complete or has_given_up
+    # Without its mount, a path is missing or leads to an empty directory. A switched link leads elsewhere.
+    is_link_switched = not now.real_paths.items() <= before.real_paths.items()
+    has_weights = is_link_switched or (now.weights, now.real_paths) == (before.weights, before.real_paths)
+    return now.readable and has_weights and not lacks_options
+
+
 def _changed_secrets(old: Revision, new: Revision, changed_keys: list[str]) -> list[str]:
     # ``changed_keys`` has no options if the file has been removed, and that removes its key too.
     options = set((old.contents.options or {}).items()) ^ set((new.contents.options or {}).items())

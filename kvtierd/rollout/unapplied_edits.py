@@ -16,7 +16,7 @@ from kvtierd.node.state import Node
 from kvtierd.rollout import halts
 from kvtierd.rollout.attempts import Attempts
 from kvtierd.rollout.decision import why_edit_is_left_out
-from kvtierd.rollout.edits import UnappliedEdit, find_edit, settings_id
+from kvtierd.rollout.edits import UnappliedEdit, find_edit, is_edit_to_blame, settings_id
 from kvtierd.rollout.history import UnitHistory
 from kvtierd.rollout.revision import Change, Revision
 from kvtierd.rollout.turn import Stage
@@ -121,12 +121,8 @@ class UnappliedEdits:
         good = history.good
         if tried is None or good is None:
             return
-        if not tried.contents.readable:
-            # A mount or docker may be late. A new path may also be mistyped, which shows when the retries run out.
-            has_new_names = (tried.weights, tried.image) != (good.weights, good.image)
-            if not has_new_names or view.state is not UnitState.FAILED:
-                return
-        history.record_failed_edit(without_advice(view.reason))
+        if is_edit_to_blame(good, tried, has_given_up=view.state is UnitState.FAILED):
+            history.record_failed_edit(without_advice(view.reason))
 
     def _start_again(self, unit: str, history: UnitHistory, planned: Revision) -> None:
         edit = history.edit

@@ -98,7 +98,7 @@ def _node_values(lines: list[str], name: str) -> Iterator[str]:
             continue
         for key, *forms in _PAIR.findall(line.partition("#")[0]):
             if _resembles(key, name) and key != "rdma_address":
-                yield "".join(forms)
+                yield "".join(forms).strip()
 
 
 def record_validated(file: Path, runtime: Path) -> None:

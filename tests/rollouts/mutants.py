@@ -120,7 +120,7 @@ MUTANTS = (
     Mutant("an unapplied edit keeps its key", "unapplied_edit_keeps_its_key",
            decision.why_edit_is_left_out, " or edit.secrets", ""),
     Mutant("a late mount is no failure of an unapplied edit", "unapplied_edit_outlasts_a_late_mount",
-           UnappliedEdits._record_failure, "if not tried.contents.readable:", "if False:"),
+           UnappliedEdits._record_failure, "if is_edit_to_blame(", "if True or is_edit_to_blame("),
     Mutant("parts go back from an unapplied edit together", "unapplied_edit_takes_all_parts_back",
            UnappliedEdits._failure_of_partner, "halts.repeats(change, failure)", "False"),
     Mutant("a fallback outlives its daemon", "invalid_file_at_a_boot_runs_the_good_settings",

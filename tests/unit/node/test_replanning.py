@@ -144,6 +144,30 @@ async def test_hugepages_come_early_from_a_last_plan_that_fits(host, dram, chang
     assert host.reserved == ([pages] if fits else [])
 
 
+@pytest.mark.parametrize(("changes", "fits"), [({}, True), ({"memory_total_bytes": 70 * GIB}, False)])
+async def test_a_boot_with_a_refused_plan_reserves_the_pages_of_the_stored_one(host, changes, fits):
+    await host.boot(WHOLE)
+    pages = host.node.plan.hugepages
+    host.write("64TiB")
+    await host.boot(WHOLE.model_copy(update=changes))
+    await host.wait(10)
+    assert host.node.plan_problem
+    assert host.reserved == ([pages] if fits else [])
+
+
+async def test_it_also_prepares_the_emulation_of_the_stored_one(host, monkeypatch):
+    prepare = mock.Mock()
+    monkeypatch.setattr(applier, "prepare_emulation", prepare)
+    host.write("64MiB", "emulated")
+    await host.boot(read_inventory(RECORDED / "emulated-small.json").model_copy(update={"ports_in_use": ()}))
+    assert not host.node.plan_problem
+    prepare.reset_mock()
+    host.write("64TiB", "emulated")
+    await host.boot(host.inventory)
+    assert host.node.plan_problem
+    prepare.assert_called_once()
+
+
 def test_the_boot_service_goes_by_the_last_plan_too(host, monkeypatch):
     asyncio.run(host.boot(WHOLE))
     host.inventory = NO_CARDS
