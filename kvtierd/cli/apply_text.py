@@ -78,7 +78,10 @@ def outcome_lines(
         for unit in reply.changed_down_units
     ]
     if not announced_lines:
-        lines += [f"name in use      {name} loses its last engine; kvtierctl rollback keeps it" for name in reply.lost_names]
+        lines += [
+            f"name in use      {name} loses its last engine; kvtierctl rollback keeps it"
+            for name in reply.lost_names
+        ]
     if reply.pool_pending:
         lines.append("not in force     the pool's new size; the note says what brings it")
     if not lines:

@@ -8,7 +8,7 @@ from tests.rollouts.world.driver import PLUGIN
 
 OPTION_FILE = "/etc/engine.yaml"
 FIRST_PORT = 8100
-FEATURES = frozenset({"group", "pool", "gateway", "config", "flush", "retries"})
+FEATURES = frozenset({"group", "pool", "gateway", "config", "flush", "retries", "clients"})
 
 
 @dataclasses.dataclass(frozen=True)
@@ -77,6 +77,10 @@ class HostSettings:
     names: dict[str, str]
     values: dict[str, str] = dataclasses.field(default_factory=lambda: dict.fromkeys("XYPCW", "0"))
     gateway_model: str = ""
+    api_key: str = ""
+    served_name: str = ""
+    gateway_key: str = ""
+    gateway_node: str = ""
 
     def as_toml(self, directory):
         lines = ["[node]", 'series = "emulated"', f'name = "{self.host}"', "[observe]", 'exporter = "off"']
@@ -87,8 +91,13 @@ class HostSettings:
             lines += ["[pool]", 'dram = "64MiB"', "[meta]", f'python = "{python_path(self.values["P"])}"']
         if "gateway" in self.layout.features:
             lines.append("[gateway]")
-            lines += [f'nodes = ["{self.layout.master}"]'] if len(self.layout.engines_by_host) > 1 else []
+            lines += (
+                [f'nodes = ["{self.gateway_node or self.layout.master}"]']
+                if len(self.layout.engines_by_host) > 1
+                else []
+            )
             lines += [f'model = "{self.gateway_model}"'] if self.gateway_model else []
+            lines += [f'api_key_file = "/etc/{self.gateway_key}.key"'] if self.gateway_key else []
         for engine in self.names:
             lines += self._engine_lines(engine)
         return "\n".join(lines) + "\n"
@@ -113,8 +122,21 @@ class HostSettings:
             f"port = {FIRST_PORT + self.layout.engines_by_host[self.host].index(engine)}",
             *(f'env.{key} = "{self.values[key]}"' for key in "XY"),
         ]
+        lines += [f'env.API_KEY = "{self.api_key}"'] if self.api_key else []
         lines += [f"nodes = {list(hosts)}", "args.spans-hosts = true"] if len(hosts) > 1 else []
         lines += [f'group = "{engine[0]}"'] if "group" in features else []
         lines += [f'args.config = "{OPTION_FILE}"'] if "config" in features else []
+        lines += [f'args.served-name = "{self.served_name}"'] if self.served_name else []
         lines += ["args.flush = true"] if "flush" in features else []
         return lines
+
+
+# What leaves every unit ready, and turns the clients away. Each edits a host's settings.
+MISTAKES = {
+    "cut-off": lambda settings: settings.names.clear(),
+    "served-name": lambda settings: setattr(settings, "served_name", "typo"),
+    "short-context": lambda settings: settings.values.update(X="short"),
+    "server-errors": lambda settings: settings.values.update(X="faulty"),
+    "gateway-key": lambda settings: setattr(settings, "gateway_key", settings.gateway_key + "new"),
+    "gateway-node": lambda settings: setattr(settings, "gateway_node", "b"),
+}

@@ -72,13 +72,15 @@ class Operator:
     async def reload(self, host):
         return await self.call(host, "Reload", pb.ReloadRequest())
 
-    async def apply(self, host):
+    async def apply(self, host, retired_names=()):
         def ask():
             for slot in filter(lambda slot: self._may_be_stale(host, slot), self.slots_on(host)):
                 self._judge.wish(host, slot).asked_seconds = self._world.now_seconds
 
         ask()  # a daemon that starts meanwhile acts on a rename by itself
-        reply = await self.call(host, "Reload", pb.ReloadRequest(restart_changed=True), ask)
+        reply = await self.call(
+            host, "Reload", pb.ReloadRequest(restart_changed=True, retired_names=retired_names), ask
+        )
         if isinstance(reply, pb.ReloadReply):
             for slot in self.slots_on(host):
                 self._judge.wish(host, slot).owe_values(host, "XYCP")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tests.rollouts.judge.progress import members_of, slots_of, unfinished_work
+from tests.rollouts.judge.service import watch_status
 from tests.rollouts.judge.wishes import NOTICE_SECONDS
 from tests.rollouts.steps import Steps
 from tests.rollouts.world.runs import is_bad
@@ -22,6 +23,7 @@ async def play(world, script):
         return
     await asyncio.sleep(NOTICE_SECONDS)
     world.judge.least_serving = {model: world.judge.count_serving(model) for model in "mnw"}
+    world.loop.start(watch_status(world, steps.operator))
     for line in script.steps:
         await steps.run(line)
     await _end_faults(world, steps, script)

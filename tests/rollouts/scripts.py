@@ -9,6 +9,7 @@ from tests.rollouts.layout import Layout
 
 STEPS_PER_SCRIPT = 8
 PAUSES_SECONDS = (0, 0, 1, 3, 6, 10, 15, 25)
+MISTAKE_EVERY = 5  # seeds
 MAX_HANGS = 2  # more would meet the budget of repairs
 # Each kind of step with its weight.
 _KINDS = {
@@ -41,6 +42,8 @@ class Script:
 
 def draw_script(seed):
     rng = random.Random(seed)
+    if seed % MISTAKE_EVERY == 0:
+        return _draw_mistake(rng, seed)
     layout = _draw_layout(rng)
     drawer = _StepDrawer(rng, layout)
     steps = []
@@ -49,6 +52,30 @@ def draw_script(seed):
         if pause_seconds := rng.choice(PAUSES_SECONDS):
             steps.append(f"wait {pause_seconds}")
     return Script(layout, tuple(steps), seed, f"seed {seed}")
+
+
+def _draw_mistake(rng, seed):
+    """Draws a script with clients: harmless steps, one mistake, more harmless steps, and the advised way back."""
+    hosts = "abc"[: rng.choice((1, 2, 2, 3))]
+    engines = {host: rng.choice((("m1",), ("m1",), ("m1", "m2"), ("m1", "n2"))) for host in hosts}
+    features = {"clients", "pool", *rng.choice(((), ("gateway",), ("gateway",)))}
+    kinds = ["cut-off", "served-name", "short-context", "server-errors"]
+    kinds += ["gateway-key"] if "gateway" in features else []
+    kinds += ["gateway-node"] if "gateway" in features and len(hosts) > 1 else []
+    kind = rng.choice(kinds)
+
+    def harmless_step(*more):
+        host = rng.choice(hosts)
+        choices = [f"restart {host} m1", f"kill-daemon {host} 3", f"restart-daemon {host}", f"ask {host}"]
+        return [rng.choice([*choices, *more]), f"wait {rng.choice(PAUSES_SECONDS)}"]
+
+    steps = ["wait 20", *harmless_step(f"apply {hosts} Y=1", "crash a m1", f"reboot {hosts[-1]}"), "wait 50"]
+    steps += [
+        f"mistake {'a' if kind.startswith('gateway') else hosts} {kind}",
+        f"wait {rng.choice(PAUSES_SECONDS)}",
+    ]
+    steps += [*harmless_step(), "wait 110", f"follow-first-advice {hosts}", "wait 50", "expect-some-served m"]
+    return Script(Layout(engines, frozenset(features)), (*steps, f"rollback {hosts}"), seed, f"seed {seed}")
 
 
 def _draw_layout(rng):

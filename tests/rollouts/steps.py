@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import copy
+import json
+import re
 
 from google.protobuf import text_format
 
 from kvtierd.control.v1 import control_pb2 as pb
 from tests.rollouts.judge.progress import members_of, unfinished_work
+from tests.rollouts.layout import MISTAKES, model_path
 from tests.rollouts.operator import Operator
 from tests.rollouts.world.driver import FAILED_LOAD_LINE
 from tests.rollouts.world.old_release import strip_newer_fields
@@ -22,6 +26,7 @@ class Steps:
         self.operator = Operator(world)
         self._world = world
         self._judge = world.judge
+        self._before_mistake = {}  # by host: its settings
 
     async def run(self, line):
         self._world.trace(f"> {line}")
@@ -46,6 +51,17 @@ class Steps:
         """Writes values such as ``X=1``, and does not tell the daemon."""
         for host in self._hosts(hosts):
             self.operator.write(host, **dict(assignment.split("=") for assignment in assignments))
+
+    def write_key(self, hosts, key):
+        """Writes the engines' API key, and does not tell the daemon."""
+        for host in self._hosts(hosts):
+            host.settings.api_key = key
+            self.edit(host.name)
+
+    def misspell(self, hosts):
+        """Makes the settings file invalid, until the next step that writes it."""
+        for host in self._hosts(hosts):
+            host.settings_file.write_text(host.settings_file.read_text().replace("series =", "serise ="))
 
     async def apply(self, hosts, *assignments):
         for host in self._hosts(hosts):
@@ -85,6 +101,42 @@ class Steps:
         for host in self._hosts(hosts):
             host.settings.gateway_model = model
             await self.apply(host.name)
+
+    async def mistake(self, hosts, kind, *options):
+        """Writes and applies one of ``MISTAKES``. An option is ``retire``, or ``restart-daemon`` in place of the apply."""
+        for host in self._hosts(hosts):
+            self._before_mistake.setdefault(host, copy.deepcopy(host.settings))
+            MISTAKES[kind](host.settings)
+            for slot in self._world.layout.engines_by_host[host.name]:
+                if slot not in host.settings.names:
+                    self._judge.wish(host, slot).is_stopped = True
+                    self._judge.turns.end((host.name, slot))
+            self.edit(host.name)
+            if "restart-daemon" in options:
+                await self.restart_daemon(host.name)
+            else:
+                await self.operator.apply(host, [model_path("m")] if "retire" in options else [])
+
+    async def rollback(self, hosts):
+        """Restores and applies the settings from before the mistake, as the command does."""
+        for host in self._hosts(hosts):
+            if host not in self._before_mistake:
+                continue
+            removed = self._before_mistake[host].names.keys() - host.settings.names.keys()
+            host.settings = self._before_mistake.pop(host)
+            for slot in removed:
+                self._judge.wish(host, slot).is_stopped = False
+                self._judge.wish(host, slot).starts_freely = True
+            await self.apply(host.name)
+
+    async def follow_first_advice(self, hosts):
+        """Runs the rollback that each host's first problem advises, on the nodes that the advice names."""
+        firsts = [(host, (await self.operator.status(host)).problems[:1]) for host in self._hosts(hosts)]
+        for host, problems in firsts:
+            for nodes in re.findall(
+                r"kvtierctl rollback(?: on ([abc](?:(?:, | and )[abc])*)\b)?", "".join(problems)
+            ):
+                await self.rollback("".join(re.findall(r"\b[abc]\b", nodes)) or host.name)
 
     async def start(self, hosts, slot):
         for host in self._hosts(hosts, slot):
@@ -166,6 +218,11 @@ class Steps:
         for host in self._hosts(hosts):
             host.weights_read_seconds = float(seconds)
 
+    def unmount(self, hosts, seconds):
+        """Takes the weights away for so long. Engines that start meanwhile fail."""
+        for host in self._hosts(hosts):
+            host.mounted_seconds = self._world.now_seconds + float(seconds)
+
     def slow_network(self, longest_seconds):
         """Delays each message by up to so long, so that messages overtake each other."""
         self._world.network.latency_range_seconds = (0.0, float(longest_seconds))
@@ -235,6 +292,25 @@ class Steps:
                 starts += 1
             self._expect(starts == int(count), f"{slot} on {name} has been started {starts} times")
 
+    def expect_clients(self, model, *statuses):
+        """Expects these statuses, and no others, in the answers of the last five seconds."""
+        answers = self._world.clients.answers[model]
+        got = {status for at_seconds, status in answers if self._world.now_seconds - at_seconds <= 5}
+        self._expect(
+            got == {s.replace("-", " ") for s in statuses}, f"the clients of {model} get {sorted(got)}"
+        )
+
+    def expect_some_served(self, model):
+        statuses = [status for _, status in self._world.clients.answers[model][-20:]]
+        self._expect("200" in statuses, f"the clients of {model} get {sorted(set(statuses))}")
+
+    def expect_proved(self, hosts, answer):
+        """Expects that the settings in force have proved good ("yes"), or have not."""
+        for host in self._hosts(hosts):
+            history = json.loads((host.directory / "state/good-settings.json").read_text())
+            has_proved = any(entry["digest"] == history["in_force"] for entry in history["entries"])
+            self._expect(has_proved == (answer == "yes"), f"proved good on {host.name}: {has_proved}")
+
     def expect_done(self):
         work = unfinished_work(self._world)
         self._expect(not work, "; ".join(work))
@@ -246,3 +322,8 @@ class Steps:
         for host in self._hosts(hosts):
             status = text_format.MessageToString(await self.operator.status(host))
             self._expect(" ".join(words) in status, f"the status of {host.name} lacks {' '.join(words)!r}")
+
+    async def expect_problems(self, hosts, count):
+        for host in self._hosts(hosts):
+            problems = (await self.operator.status(host)).problems
+            self._expect(len(problems) == int(count), f"the problems of {host.name} are {problems}")

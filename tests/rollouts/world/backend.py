@@ -7,6 +7,7 @@ import dataclasses
 
 from kvtierd.errors import UnitError
 from kvtierd.units.backend import ProcessExit, UnitProcess
+from tests.rollouts.world.clients import start_counting
 from tests.rollouts.world.driver import FATAL_EXIT_CODE, READY_LINE
 from tests.rollouts.world.runs import Run, read_values
 
@@ -54,7 +55,8 @@ class SimulatedBackend:
     async def _load(self, run):
         world = self._world
         await asyncio.sleep(LOAD_SECONDS[run.kind])
-        if run.has_bad_value or run.slot in self.broken_slots:
+        lacks_weights = run.kind == "engine" and run.started_seconds < self._host.mounted_seconds
+        if run.has_bad_value or lacks_weights or run.slot in self.broken_slots:
             retries = "retries" in world.layout.features
             self.end(run, "exit", 1 if retries else FATAL_EXIT_CODE)
         while run.is_active and not (self._join_pool(run) and self._join_partners(run)):
@@ -124,6 +126,8 @@ class SimulatedBackend:
         run = Run(self._host, spec, slot, process, values, world.now_seconds, self.last_runs.get(slot))
         self.runs[spec.id] = self.last_runs[slot] = run
         world.trace(f"  {run} starts {' '.join(f'{key}={value}' for key, value in values.items())}")
+        if spec.kind == "gateway":
+            start_counting(run)
         world.judge.unit_started(run)
         world.loop.start(self._load(run))
         self._changes += 1

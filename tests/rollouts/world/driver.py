@@ -46,6 +46,7 @@ class SimulatedDriver:
         option_file = context.args.get("config", "")
         argv = [context.python, "--model", context.model, "--identity", IDENTITY_MARK]
         argv += ["--config", option_file] if option_file else []
+        argv += ["--served-name", context.args["served-name"]] if "served-name" in context.args else []
         argv += ["--pool", "on"] if context.local_conf_path else []
         argv += ["--node-rank", str(context.node_index)] if spans_hosts else []
         probe = LogProbe(contains=READY_LINE) if is_follower else HttpProbe(url=f"{context.url}/health")
@@ -70,7 +71,7 @@ class SimulatedDriver:
         return EngineObservation(failed_loads=1) if line.startswith(FAILED_LOAD_LINE) else None
 
     def served_names(self, model, args):
-        return (model,)
+        return (args.get("served-name", model),)
 
     def generation(self, context):
         return HttpCall(path="/v1/completions", body={"model": context.model})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import re
 from pathlib import Path
@@ -35,6 +36,7 @@ class Run:
         previous: The run before this one in the same slot.
         ended_by: "stop" or "kill" from the daemon, or "exit", "crash", "partner" or "reboot".
         has_wrong_blocks: Its caches hold blocks from an ignored failed load.
+        responses, model_responses: Its answers to clients by status, and a gateway's by model and status.
     """
 
     host: object
@@ -54,6 +56,9 @@ class Run:
     rank: int | None = None
     has_wrong_blocks: bool = False
     partners: tuple[Run, ...] = ()
+    responses: collections.Counter = dataclasses.field(default_factory=collections.Counter)
+    model_responses: collections.Counter = dataclasses.field(default_factory=collections.Counter)
+    asks_for_key: bool = False
 
     def __str__(self):
         return f"{self.spec.name if self.kind == 'engine' else self.kind} on {self.host.name}"

@@ -6,7 +6,12 @@ import asyncio
 import json
 from urllib.parse import urlsplit
 
-FIRST_PLACEHOLDER_PORT = 40_000
+from tests.rollouts.world.clients import (
+    FIRST_PLACEHOLDER_PORT,
+    gateway_metrics,
+    listed_workers,
+    placeholder_port,
+)
 
 
 async def answer_request(run, path):
@@ -21,7 +26,12 @@ async def answer_request(run, path):
 
 async def _answer_as_engine(run, path):
     if path == "/metrics":
-        return {"running": int(run.is_stuck), "waiting": 0, "progress": run.generated_tokens}
+        return {
+            "running": int(run.is_stuck),
+            "waiting": 0,
+            "progress": run.generated_tokens,
+            "responses": run.responses,
+        }
     if path == "/flush" and not run.is_stuck:
         run.host.world.trace(f"  {run} is flushed")
         for part in (run, *run.partners):
@@ -36,15 +46,14 @@ async def _answer_as_engine(run, path):
 def _answer_as_gateway(run, path):
     """Answers as SMG does. It routes to each listed worker that listens."""
     if path == "/metrics":
-        return "smg_admission_inflight 0\n"
+        return gateway_metrics(run)
     if path != "/workers":
         return {}
-    listed = json.loads((run.host.directory / "state/gateway/workers.json").read_text())["workers"]
     workers = [
         worker
         | {"labels": {"smg.ai/discovery-id": worker["id"]}, "load": 0}
         | {"status": "ready" if _passes_health_check(run.host, worker["url"]) else "pending"}
-        for worker in listed
+        for worker in listed_workers(run)
     ]
     return {"workers": workers}
 
@@ -60,4 +69,4 @@ def _passes_health_check(gateway_host, url):
 
 def open_placeholders(names):
     """Returns the launcher's answer: a port for each model."""
-    return json.dumps({name: FIRST_PLACEHOLDER_PORT + ord(name[-1]) for name in names}).encode()
+    return json.dumps({name: placeholder_port(name) for name in names}).encode()

@@ -19,6 +19,7 @@ from kvtierd.node.assembly import read_inventory
 from kvtierd.node.option_files import with_option_files
 from kvtierd.units.procfs import Stat
 from tests.rollouts.world import servers
+from tests.rollouts.world.clients import start_counting
 from tests.rollouts.world.event_loop import SimulatedLoop
 
 INVENTORY_FILE = Path(__file__).parents[2] / "fixtures/inventory/emulated-small.json"
@@ -88,13 +89,13 @@ class SimulatedSystem:
         text = self._host.read_file(path)
         if text is not None:
             return PathAnswer(0, 0, text if with_text else "", path, is_file=True)
-        if self._host.real_path(path).startswith("/weights/"):
+        if self._host.has_weights and self._host.real_path(path).startswith("/weights/"):
             return PathAnswer(0, 0, "", self._host.real_path(path))
         return PathAnswer(errno.ENOENT, 0, "", "")
 
     async def sample_weights(self, files, cache, user, version):
         await asyncio.sleep(self._host.weights_read_seconds * self._host.world.noise.uniform(0.5, 1))
-        for path, fingerprints in files.items():
+        for path, fingerprints in files.items() if self._host.has_weights else ():
             fingerprints["model.safetensors"] = self._host.real_path(path)
 
     # -- processes. A process has one listening socket for each of its ports, whose inode is the process's id.
@@ -130,9 +131,13 @@ class SimulatedSystem:
 
     async def ask_main_process(self, pid, purpose, request, max_answer_bytes):
         await asyncio.sleep(0.001)
-        if not any(run.process.pid == pid and run.listens for run in self._host.backend.running("gateway")):
+        gateway = next((run for run in self._host.backend.running("gateway") if run.process.pid == pid), None)
+        if gateway is None or not gateway.listens:
             raise ConnectionRefusedError
-        return servers.open_placeholders(request) if purpose == "placeholders" else b"ok"
+        if purpose == "placeholders":
+            return servers.open_placeholders(request)
+        start_counting(gateway)
+        return b"ok"
 
     # -- HTTP
 

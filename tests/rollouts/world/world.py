@@ -12,6 +12,7 @@ import traceback
 
 import structlog
 
+from tests.rollouts.world.clients import Clients
 from tests.rollouts.world.event_loop import Scheduler, SimulatedLoop
 from tests.rollouts.world.grpc_wire import Network
 from tests.rollouts.world.host import Host
@@ -45,6 +46,7 @@ class World:
         self.loop = SimulatedLoop(self.scheduler, contextvars.Context())
         self.network = Network(self.scheduler, self.loop)
         self.pool = SimulatedPool(self)
+        self.clients = Clients(self)
         self.hosts = {name: Host(self, name) for name in layout.engines_by_host}
         self.master = self.hosts[layout.master]
 
@@ -68,6 +70,8 @@ class World:
         while True:
             await asyncio.sleep(TRAFFIC_SECONDS)
             self.pool.carry_traffic()
+            if "clients" in self.layout.features:
+                self.clients.send_requests()
 
     # -- the trace
 

@@ -1,0 +1,52 @@
+"""Invariants 8 and 9: the status is not green while a model's clients all fail, and no outage is made up."""
+
+from __future__ import annotations
+
+import asyncio
+
+from tests.rollouts.judge.progress import members_of
+
+OUTAGE_SECONDS = 60.0
+MIN_REQUESTS = 20  # in that time
+MIN_FAILURES = 10  # of a model's real clients, before any outage may be reported
+CHECK_SECONDS = 5.0
+
+
+async def watch_status(world, operator):
+    """Asks all nodes for their status whenever a model's clients have all failed for a minute."""
+    while True:
+        await asyncio.sleep(CHECK_SECONDS)
+        for model in world.clients.answers:
+            if not _have_all_failed(world, model) or not _have_daemons_run(world):
+                continue
+            statuses = [await operator.status(host) for host in members_of(world)]
+            if not any(status.problems for status in statuses):
+                world.violate(
+                    "8", f"all clients of {model} have failed for a minute, and no node has a problem"
+                )
+
+
+def check_outage(world):
+    """Is called when a daemon reports an outage."""
+    failures = [
+        status for model in world.clients.answers for status in _recent(world, model, 1.5 * OUTAGE_SECONDS)
+    ]
+    if sum(status.isdigit() and status != "200" for status in failures) < MIN_FAILURES:
+        world.violate("9", "an outage was reported, although only the scanner was turned away")
+
+
+def _recent(world, model, seconds):
+    answers = world.clients.answers[model]
+    return [status for at_seconds, status in answers if world.now_seconds - at_seconds <= seconds]
+
+
+def _have_all_failed(world, model):
+    statuses = _recent(world, model, OUTAGE_SECONDS)
+    was_served = any(status == "200" for _, status in world.clients.answers[model])
+    return was_served and len(statuses) >= MIN_REQUESTS and "200" not in statuses
+
+
+def _have_daemons_run(world):
+    """Whether every daemon has been there to see the last minute."""
+    hosts = members_of(world)
+    return all(h.has_daemon and world.now_seconds - h.daemon_started_seconds >= OUTAGE_SECONDS for h in hosts)

@@ -1,0 +1,129 @@
+"""The clients of each model, a scanner, and what gateway and engines count of them."""
+
+from __future__ import annotations
+
+import collections
+import itertools
+import json
+from urllib.parse import urlsplit
+
+from tests.rollouts.layout import FIRST_PORT, model_path
+from tests.rollouts.world.runs import option_of
+
+FIRST_PLACEHOLDER_PORT = 40_000
+NO_CONNECTION = "no connection"
+MADE_UP_NAME = "made-up"
+SCANNER_PAUSE_TICKS = 3
+_ERROR_TYPES = {"400": "validation_error", "404": "no_workers"}
+
+
+class Clients:
+    """Each model's client sends a request in each tick: to the gateway, or without one to each engine's address.
+
+    Attributes:
+        answers: By model, the time and the status of each request.
+    """
+
+    def __init__(self, world):
+        self.answers = collections.defaultdict(list)
+        self.has_key = False
+        self._world = world
+        self._ticks = itertools.count()
+
+    def send_requests(self):
+        world = self._world
+        tick = next(self._ticks)
+        for model, send in self._routes(tick):
+            self.answers[model].append((world.now_seconds, send(model_path(model))))
+            if tick % SCANNER_PAUSE_TICKS == 0:
+                send(MADE_UP_NAME)
+
+    def _routes(self, tick):
+        """Yields each model with a function that sends a request under a name, and returns the status."""
+        layout = self._world.layout
+        if "gateway" in layout.features:
+            for model in sorted(
+                {engine[0] for engines in layout.engines_by_host.values() for engine in engines}
+            ):
+                yield model, lambda name: self._ask_gateway(name, tick)
+            return
+        for host, engines in layout.engines_by_host.items():
+            for index, engine in enumerate(engines):
+                run = self._world.hosts[host].listener_on(FIRST_PORT + index)
+                yield engine[0], lambda name, run=run: _ask_engine(run, name)
+
+    def _ask_gateway(self, name, tick):
+        """Routes as SMG does: by the names that the listed workers serve."""
+        gateway = next((run for run in self._world.master.backend.running("gateway") if run.listens), None)
+        if gateway is None:
+            return NO_CONNECTION
+        if gateway.asks_for_key and not self.has_key:
+            gateway.responses["401"] += 1
+            return "401"
+        workers = listed_workers(gateway)
+        engines = [run for run in map(self._engine_at, workers) if run and served_name(run) == name]
+        has_placeholder = any(urlsplit(worker["url"]).port == placeholder_port(name) for worker in workers)
+        if engines:
+            status = _ask_engine(engines[tick % len(engines)], name)
+        else:
+            status = "503" if has_placeholder else "404"
+        gateway.responses[status] += 1
+        gateway.model_responses[name if engines or has_placeholder else "other", status] += 1
+        return status
+
+    def _engine_at(self, worker):
+        address = urlsplit(worker["url"])
+        hosts = self._world.hosts.values()
+        host = next((host for host in hosts if host.address == address.hostname), self._world.master)
+        return host.listener_on(address.port)
+
+
+def _ask_engine(run, name):
+    if run is None or not run.serves:
+        return NO_CONNECTION
+    status = "200"
+    if name != served_name(run):
+        status = "404"
+    elif run.values["X"].startswith("short"):
+        status = "400"
+    elif run.values["X"].startswith("faulty"):
+        status = "500"
+    run.responses[status] += 1
+    run.generated_tokens += status == "200"
+    return status
+
+
+def served_name(run):
+    return option_of(run.spec, "--served-name") or option_of(run.spec, "--model")
+
+
+def placeholder_port(name):
+    return FIRST_PLACEHOLDER_PORT + ord(name[-1])
+
+
+def listed_workers(gateway):
+    return json.loads((gateway.host.directory / "state/gateway/workers.json").read_text())["workers"]
+
+
+def start_counting(gateway):
+    """Begins a new process of SMG, which reads its options."""
+    options = json.loads(gateway.host.read_file(gateway.spec.argv[-1]))
+    gateway.asks_for_key = bool(options["api_key_file"])
+    gateway.responses.clear()
+    gateway.model_responses.clear()
+
+
+def gateway_metrics(gateway):
+    """Returns SMG's metrics. It counts no error for a model if the status is one that it retries."""
+    lines = ["smg_admission_inflight 0"]
+    for status, count in gateway.responses.items():
+        lines.append(f'smg_http_responses_total{{path="/v1/completions",status_code="{status}"}} {count}')
+    for (name, status), count in gateway.model_responses.items():
+        lines.append(f'smg_router_requests_total{{model="{name}",part="{status}"}} {count}')
+        if status == "200":
+            lines.append(f'smg_router_request_duration_seconds_count{{model="{name}"}} {count}')
+        elif error_type := _ERROR_TYPES.get(status):
+            lines.append(
+                f'smg_router_request_errors_total{{model="{name}",error_type="{error_type}"}} {count}'
+            )
+    return "\n".join(lines) + "\n"
