@@ -19,15 +19,15 @@ def gateway_outage(record: ServiceRecord, gateway_node: str, *, engines: int, ca
     if record.model and not engines:
         cause = f"its last engine was removed or renamed on {nodes or 'its node'}"
         advice = f"{rollback if nodes else 'kvtierctl rollback there'}; {_if_meant(record.model)}"
+    elif record.model and not can_serve:
+        cause = "none of its engines is ready"
+        advice = f"kvtierctl why on {gateway_node} names what each waits for"
     elif record.failure == "401":
         cause = "they lack the key that is asked for since a change"
         advice = f"{rollback}, or give them the key"
     elif record.failure not in SERVER_FAILURES:
         cause = f"they are refused since a change on {nodes}"
         advice = rollback
-    elif record.model and not can_serve:
-        cause = "none of its engines is ready"
-        advice = f"kvtierctl why on {gateway_node} names what each waits for"
     elif record.failure == "429":
         cause = f"the queue of the gateway on {gateway_node} is full, and no request ends"
         advice = "kvtierctl why shows whether an engine hangs"
@@ -37,9 +37,11 @@ def gateway_outage(record: ServiceRecord, gateway_node: str, *, engines: int, ca
     return f"{_what_clients_get(record)}: {cause}; {advice}"
 
 
-def engine_outage(record: ServiceRecord, unit: str, served_name: str) -> str:
+def engine_outage(record: ServiceRecord, unit: str, served_name: str, *, is_ready: bool) -> str:
     """Describes an outage that one of this node's engines has seen."""
     name = unit_name(unit)
+    if not is_ready:
+        return _still_starting(record.model)
     if served_name != record.model:
         cause = f"{name} serves {served_name} since its change"
         advice = f"kvtierctl rollback; {_if_meant(record.model)}"
@@ -52,12 +54,20 @@ def engine_outage(record: ServiceRecord, unit: str, served_name: str) -> str:
     return f"{_what_clients_get(record)}: {cause}; {advice}"
 
 
-def lost_address(model: str, url: str, *, is_gateway: bool) -> str:
+def lost_address(model: str, url: str, *, is_gateway: bool, is_starting: bool) -> str:
     """Describes a gateway or an engine that was removed while it served clients."""
+    if is_starting:
+        return _still_starting(model)
     what = "the gateway" if is_gateway else "its last engine"
     return (
         f"clients of {model} cannot connect: {what} at {url} was removed while in use;"
         f" kvtierctl rollback; {_if_meant(model)}"
+    )
+
+
+def _still_starting(model: str) -> str:
+    return (
+        f"clients of {model} are not served yet: its engine is being started again; kvtierctl status --watch"
     )
 
 

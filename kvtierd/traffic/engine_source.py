@@ -48,11 +48,11 @@ class EngineSource:
                 row.ttft_bounds_seconds.extend(bounds)
                 row.ttft_counts.extend(first_tokens[bound] for bound in bounds)
         record = watch.record
-        if record.failure and watch.is_ready:
+        if record.failure:
             traffic.outages.add(
                 model=record.model,
                 failure=record.failure,
-                text=causes.engine_outage(record, self.unit, self.model),
+                text=causes.engine_outage(record, self.unit, self.model, is_ready=watch.is_ready),
                 changed_nodes=record.changed_nodes,
                 change_age_seconds=max(0.0, now_unix_seconds - record.changed_unix_seconds),
                 is_current=watch.has_failing_clients(now_seconds),

@@ -26,6 +26,7 @@ from kvtierd.traffic.engine_source import EngineSource
 from kvtierd.traffic.figures import model_rows, sendable_traffic
 from kvtierd.traffic.gateway_source import GatewaySource, engines_by_model, has_all_roles
 from kvtierd.traffic.outage import FORGET_SECONDS, ServiceRecord
+from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import placeholder_spec
 
 UPDATE_SECONDS: Final = 0.9  # so that a daemon at rest updates in each round, and a busy one no more often
@@ -93,7 +94,7 @@ class TrafficMonitor:
         self._gateway.retired_names = tuple(self._retired)
         self._follow_engines(plan, now)
         self._follow_gateway(plan, now)
-        self._lost = [lost for lost in self._lost if not self._is_replaced(lost)][-MAX_MODELS:]
+        self._lost = [lost for lost in self._lost if not self._may_forget(lost)][-MAX_MODELS:]
         self._record_events()
         if now >= self._next_save_seconds and (stored := self._stored()) != self._saved:
             self._next_save_seconds = now + SAVE_SECONDS
@@ -141,6 +142,8 @@ class TrafficMonitor:
             # An adopted engine counts as starting for a moment, and that is no change.
             run = view.instance if view is not None and view.pid is not None else None
             is_ready = view is not None and view.serving
+            if view is not None and view.state is UnitState.STARTING:
+                source.watch.record_no_connection(now_seconds)
             source.watch.update(now_seconds, unix_seconds(), model, {node.name: run or ""}, is_ready=is_ready)
 
     def _engine_specs(self, plan: NodePlan) -> Iterator[UnitSpec]:
@@ -185,12 +188,18 @@ class TrafficMonitor:
             )
             self._lost.append(lost)
 
-    def _is_replaced(self, lost: _LostAddress) -> bool:
-        """Whether the clients of a removed gateway or engine have somewhere to go, or are no longer expected."""
-        if lost.model in self._retired or unix_seconds() - lost.at_unix_seconds >= FORGET_SECONDS:
+    def _may_forget(self, lost: _LostAddress) -> bool:
+        age_seconds = unix_seconds() - lost.at_unix_seconds
+        if lost.model in self._retired or age_seconds >= FORGET_SECONDS:
             return True
+        # Hosts that remove their engines at once each take the others' for the replacement, until they hear otherwise.
+        return age_seconds >= PEER_SECONDS and self._is_replaced(lost)
+
+    def _is_replaced(self, lost: _LostAddress) -> bool:
+        """Whether the clients of a removed gateway or engine have somewhere to go."""
         if not lost.is_gateway:
-            roles = {source.role for source in self._engines.values() if source.model == lost.model}
+            sources = [source for source in self._engines.values() if source.model == lost.model]
+            roles = {source.role for source in sources if source.watch.is_ready}
             return has_all_roles(roles | self._roles_elsewhere(lost.model))
         rows = (row for traffic in self._gateway.traffic().values() for row in traffic.models)
         is_served = any(row.model == lost.model and row.responses.get(SERVED) for row in rows)
@@ -235,10 +244,15 @@ class TrafficMonitor:
             if source.unit:
                 source.add_figures(traffic, monotonic_seconds(), unix_seconds())
         for lost in self._lost:
+            if self._is_replaced(lost):
+                continue
+            is_starting = not lost.is_gateway and any(s.model == lost.model for s in self._engines.values())
             traffic.outages.add(
                 model=lost.model,
-                text=causes.lost_address(lost.model, lost.url, is_gateway=lost.is_gateway),
-                changed_nodes=[self._node.name],
+                text=causes.lost_address(
+                    lost.model, lost.url, is_gateway=lost.is_gateway, is_starting=is_starting
+                ),
+                changed_nodes=[] if is_starting else [self._node.name],
                 change_age_seconds=max(0.0, unix_seconds() - lost.at_unix_seconds),
                 is_current=True,
             )

@@ -106,6 +106,11 @@ class ServiceWatch:
         if count_of(responses, FAILURES if self.record.changed_nodes else SERVER_FAILURES):
             self._failed_seconds = at_seconds
 
+    def record_no_connection(self, now_seconds: float) -> None:
+        """Records that clients cannot even connect, so that their silence does not end an outage."""
+        if self.record.failure:
+            self._failed_seconds = now_seconds
+
     def update(
         self,
         now_seconds: float,

@@ -114,8 +114,11 @@ class Steps:
             self.edit(host.name)
             if "restart-daemon" in options:
                 await self.restart_daemon(host.name)
+            elif "retire" in options:
+                self._world.clients.retired_models.add("m")
+                await self.operator.apply(host, [model_path("m")])
             else:
-                await self.operator.apply(host, [model_path("m")] if "retire" in options else [])
+                await self.operator.apply(host)
 
     async def rollback(self, hosts):
         """Restores and applies the settings from before the mistake, as the command does."""
@@ -124,6 +127,8 @@ class Steps:
                 continue
             removed = self._before_mistake[host].names.keys() - host.settings.names.keys()
             host.settings = self._before_mistake.pop(host)
+            for slot in self.operator.slots_on(host):
+                self._judge.wish(host, slot).owe_nothing()  # a halted restart is dropped with its change
             for slot in removed:
                 self._judge.wish(host, slot).is_stopped = False
                 self._judge.wish(host, slot).starts_freely = True

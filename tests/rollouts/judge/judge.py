@@ -7,7 +7,7 @@ import dataclasses
 
 from tests.rollouts.judge.contact import DECISION_SECONDS, Contact
 from tests.rollouts.judge.failures import Failures
-from tests.rollouts.judge.service import check_outage
+from tests.rollouts.judge.service import CHECK_OUTAGE_SECONDS, check_outage
 from tests.rollouts.judge.turns import Turns
 from tests.rollouts.judge.wishes import NOTICE_SECONDS, Wish
 
@@ -64,7 +64,8 @@ class Judge:
     def event_logged(self, host, kind):
         self.event_counts[kind] += 1
         if kind == "clients.outage":
-            check_outage(self._world)
+            world = self._world
+            world.loop.call_later(CHECK_OUTAGE_SECONDS, check_outage, world, context=world.loop.context)
 
     def _message_arrived(self, sender, receiver, method, sent_seconds):
         hosts = self._world.hosts

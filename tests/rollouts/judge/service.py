@@ -10,13 +10,14 @@ OUTAGE_SECONDS = 60.0
 MIN_REQUESTS = 20  # in that time
 MIN_FAILURES = 10  # of a model's real clients, before any outage may be reported
 CHECK_SECONDS = 5.0
+CHECK_OUTAGE_SECONDS = 10.0
 
 
 async def watch_status(world, operator):
     """Asks all nodes for their status whenever a model's clients have all failed for a minute."""
     while True:
         await asyncio.sleep(CHECK_SECONDS)
-        for model in world.clients.answers:
+        for model in world.clients.answers.keys() - world.clients.retired_models:
             if not _have_all_failed(world, model) or not _have_daemons_run(world):
                 continue
             statuses = [await operator.status(host) for host in members_of(world)]
@@ -27,11 +28,11 @@ async def watch_status(world, operator):
 
 
 def check_outage(world):
-    """Is called when a daemon reports an outage."""
-    failures = [
+    """Is called ``CHECK_OUTAGE_SECONDS`` after a daemon has reported an outage, since a removal is reported at once."""
+    statuses = [
         status for model in world.clients.answers for status in _recent(world, model, 1.5 * OUTAGE_SECONDS)
     ]
-    if sum(status.isdigit() and status != "200" for status in failures) < MIN_FAILURES:
+    if sum(status != "200" for status in statuses) < MIN_FAILURES:
         world.violate("9", "an outage was reported, although only the scanner was turned away")
 
 

@@ -22,11 +22,12 @@ class Clients:
 
     Attributes:
         answers: By model, the time and the status of each request.
+        retired_models: Those whose clients the operator has given up.
     """
 
     def __init__(self, world):
         self.answers = collections.defaultdict(list)
-        self.has_key = False
+        self.retired_models = set()
         self._world = world
         self._ticks = itertools.count()
 
@@ -57,7 +58,7 @@ class Clients:
         gateway = next((run for run in self._world.master.backend.running("gateway") if run.listens), None)
         if gateway is None:
             return NO_CONNECTION
-        if gateway.asks_for_key and not self.has_key:
+        if gateway.asks_for_key:
             gateway.responses["401"] += 1
             return "401"
         workers = listed_workers(gateway)
