@@ -544,6 +544,21 @@ tests:
               summary: 'the master a:9476 has not heard of the memory of host-b for 1m 40s'
               description: "A node has not reported its memory for a minute, so the master adds no pool holder there. See `kvtierctl peers`."
               runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdpeersilent
+  - name: 'KvtierdClientsNotServed'
+    interval: 15s
+    input_series:
+      - { series: 'kvtierd_model_outage{instance="a:9476",model="chat"}', values: '0x7 1x40' }
+      - { series: 'kvtierd_model_outage{instance="a:9476",model="code"}', values: '0x48' }
+    alert_rule_test:
+      - { eval_time: 90s, alertname: KvtierdClientsNotServed, exp_alerts: [] }
+      - eval_time: 3m
+        alertname: KvtierdClientsNotServed
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', model: 'chat', severity: 'critical' }
+            exp_annotations:
+              summary: 'a:9476 sees nearly all clients of chat turned away'
+              description: "Requests keep coming, and for half a minute nearly none was served. `kvtierctl status` names the likely cause and the command that ends it; after a change that is `kvtierctl rollback`."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdclientsnotserved
   - name: 'KvtierdGatewayDown'
     interval: 15s
     input_series:

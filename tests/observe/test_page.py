@@ -79,7 +79,11 @@ async def test_it_shows_tiers_units_history_and_events(tmp_path):
         assert heights[0] > heights[-1], "a rising rate goes up"
         assert await page.run("return document.querySelectorAll('polyline.evicted').length") == 1
         assert await page.complaints() == []
-        assert (await page.texts("section:not([hidden]) h2"))[:2] == ["PROBLEMS", "UNITS"]
+        assert (await page.texts("section:not([hidden]) h2"))[:3] == [
+            "PROBLEMS",
+            "CLIENTS, LAST MINUTE",
+            "UNITS",
+        ]
         assert "kvtier-" not in text, "units are named as in kvtierctl status"
         sizes = await page.run(
             "return [...document.querySelectorAll('svg')].map(s => [s.clientWidth, s.clientHeight])"
@@ -91,6 +95,25 @@ async def test_it_shows_tiers_units_history_and_events(tmp_path):
         screenshot.write_bytes(await page.screenshot())
         assert screenshot.stat().st_size > 20_000
         assert await page.run("return document.documentElement.scrollWidth <= innerWidth")
+
+
+async def test_an_outage_stands_out_in_red(tmp_path):
+    failures = [{"status": "404", "requests": 231}]
+    models = [
+        pb.ModelTraffic(model="chat", ready_engines=0, engines=0, requests=0, outage=True),
+        pb.ModelTraffic(model=EVIL, engines=1, ready_engines=1),
+        pb.ModelTraffic(gateway="host-0", requests=231, failures=failures),
+    ]
+    state = full(models=models, problems=("clients of chat get 404: its last engine was removed or renamed",))
+    async with serving(lambda: state) as (_, url), browser(tmp_path) as page:
+        await page.open(url)
+        await page.until("return document.querySelectorAll('#models tr').length")
+        (Path(os.environ.get("KVTIERD_SCREENSHOTS", tmp_path)) / "outage.png").write_bytes(
+            await page.screenshot()
+        )
+        assert await page.texts("#models .bad") == ["chat", "0", "OUTAGE"]
+        assert (await page.texts("#models td"))[7] == EVIL
+        assert (await page.texts("#models tr"))[2].endswith("404: 231")
 
 
 async def test_words_of_engines_stay_words(tmp_path):
@@ -188,6 +211,9 @@ async def test_a_cluster_in_trouble_with_two_models(tmp_path, width):
             await page.screenshot()
         )
         assert await page.texts("#well:not([hidden]), #problems li") == [
+            f"n2: {summaries['n2'].problems[0]}",
+            "n3: there is no route to it",
+            "n4: kvtierd 0.2.0 is too old to tell its status; run kvtierctl status there",
             "the gateway has no engine for code",
             "other nodes need attention: n2, n3, n4 (see Nodes)",
         ]

@@ -91,11 +91,8 @@ class HostSettings:
             lines += ["[pool]", 'dram = "64MiB"', "[meta]", f'python = "{python_path(self.values["P"])}"']
         if "gateway" in self.layout.features:
             lines.append("[gateway]")
-            lines += (
-                [f'nodes = ["{self.gateway_node or self.layout.master}"]']
-                if len(self.layout.engines_by_host) > 1
-                else []
-            )
+            is_cluster = len(self.layout.engines_by_host) > 1
+            lines += [f'nodes = ["{self.gateway_node or self.layout.master}"]'] if is_cluster else []
             lines += [f'model = "{self.gateway_model}"'] if self.gateway_model else []
             lines += [f'api_key_file = "/etc/{self.gateway_key}.key"'] if self.gateway_key else []
         for engine in self.names:

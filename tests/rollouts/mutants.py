@@ -12,6 +12,7 @@ from kvtierd.policy import limits
 from kvtierd.rollout import decision, halts, outcomes, reader, revision, successors, turn
 from kvtierd.rollout.attempts import Attempts
 from kvtierd.rollout.boot_record import BootRecord
+from kvtierd.rollout.good_settings import SettingsHistory
 from kvtierd.rollout.history import UnitHistory
 from kvtierd.rollout.pending_changes import PendingChanges
 from kvtierd.rollout.renames import Renames
@@ -19,6 +20,8 @@ from kvtierd.rollout.restart_record import RestartRecord
 from kvtierd.rollout.scheduler import RestartScheduler
 from kvtierd.rollout.starts import UnitStarts
 from kvtierd.rollout.unapplied_edits import UnappliedEdits
+from kvtierd.traffic.gateway_source import GatewaySource
+from kvtierd.traffic.monitor import TrafficMonitor
 from kvtierd.units.supervisor import Supervisor
 
 
@@ -126,6 +129,16 @@ MUTANTS = (
            UnappliedEdits._failure_of_partner, "halts.repeats(change, failure)", "False"),
     Mutant("a fallback outlives its daemon", "invalid_file_at_a_boot_runs_the_good_settings",
            BootRecord.allows_fallback, "stored.has_fallen_back or ", ""),
+    # -- clients
+    Mutant("a changed engine keeps the turn for its clients", "change_that_turns_clients_away_is_halted",
+           outcomes.follow, " and not progress.awaits_clients", ""),
+    Mutant("readiness does not lift the clients' verdict", "change_that_turns_clients_away_is_halted",
+           Attempts._disprove_failures, "failure.turns_clients_away and not has_served_clients", "False"),
+    Mutant("settings that turn clients away lose their proof", "gateway_key_that_clients_lack",
+           SettingsHistory.without_proof_since, "if entry is None or is_known_good", "if True or is_known_good"),
+    Mutant("the status sees the clients", "typo_in_the_served_name", TrafficMonitor.problems, "outage.is_current", "False"),
+    Mutant("a name can be retired from its clients", "retired_name_is_no_outage",
+           GatewaySource.update, "model in retired or ", ""),
     # -- requests
     Mutant("a request outlives its daemon", "restart_outlives_its_daemon",
            RestartRecord._resume, "in interrupted.requests or ():", "in ():"),

@@ -29,6 +29,8 @@ TEST_OF_STEP = {
     "supervisor": _ROUND + "test_a_planned_unit_starts",
     "attempts": _HALT,
     "unapplied-edits": "tests/rollouts/test_rollouts.py::test_transcript[unapplied_edit_of_the_only_engine_goes_back]",
+    "traffic": "tests/rollouts/test_rollouts.py::test_transcript[gateway_key_that_clients_lack]",
+    "client-verdicts": "tests/rollouts/test_rollouts.py::test_transcript[change_that_turns_clients_away_is_halted]",
     "pool-fit": _POOL + "test_a_pool_outgrows_its_old_ceilings_when_all_its_units_have_stopped",
     "cards": _ROUND + "test_a_card_that_fails_while_nothing_starts_is_a_problem",
     "load-check": _ROUND + "test_an_engine_whose_weights_change_during_its_start_is_restarted",

@@ -139,7 +139,13 @@ def full(*, notes=("the settings have changed",), gateway=None, **more):
         "emulated": False,
         "endpoint": EndpointStatus(gate={"on": True}),
     }  # fmt: skip
-    state = ExporterState(**(figures | more))
+    models = [
+        pb.ModelTraffic(
+            model="chat", ready_engines=2, engines=2, source="gateway", requests=2400,
+            failures=[{"status": "400", "requests": 3}], ttft_p50_seconds=0.08, ttft_p95_seconds=0.9,
+        ),
+    ]  # fmt: skip
+    state = ExporterState(**({"models": models} | figures | more))
 
     def status():
         observed = state.snapshot or Snapshot(NOW, "")
@@ -152,6 +158,7 @@ def full(*, notes=("the settings have changed",), gateway=None, **more):
             problems=state.problems,
             notes=notes,
             gateway=gateway,
+            models=state.models,
         )
         return status_message(node)
 

@@ -118,6 +118,7 @@ class Load:
     ) -> None:
         self.answers: list[Answer] = []
         self.pause_seconds = pause_seconds
+        self.headers: Mapping[str, str] = {}
         self._url, self._model = url, model
         self._questions = itertools.cycle(expected.items())
         self._stopping = False
@@ -143,7 +144,7 @@ class Load:
         async with session(keep_alive=keep_alive) as client:
             while not self._stopping:
                 prompt, text = next(self._questions)
-                answer = await stream(client, self._url, prompt, model=self._model)
+                answer = await stream(client, self._url, prompt, model=self._model, headers=self.headers)
                 if not answer.error and answer.text != text:
                     answer.error = f"wrong text, expected {text!r}"
                 self.answers.append(answer)

@@ -24,6 +24,7 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.verbs.history import HistoryVerbs
 from kvtierd.errors import SettingsError
 from kvtierd.node import host_plan
+from kvtierd.rollout.client_verdicts import ClientVerdicts
 from kvtierd.rollout.good_settings import (
     MAX_CONTENT_BYTES,
     MAX_ENTRIES,
@@ -61,7 +62,7 @@ class Lab:
         self.changes = ChangeHistory()
         self.applier = make_applier(node)
         self.keeper = SettingsKeeper(node, self.changes)
-        handlers = handlers_of(HistoryVerbs(node, self.keeper, self.applier)) | {
+        handlers = handlers_of(HistoryVerbs(node, self.keeper, self.applier, mock.Mock(ClientVerdicts))) | {
             "Reload": self.applier.reload,
             "Status": pb.StatusReply,
         }
@@ -259,9 +260,11 @@ async def test_what_proves_settings(lab):
 async def test_a_bad_verdict_lasts_until_a_good_one(lab):
     await lab.apply(80)
     change = lab.keeper.history.change
-    await HistoryVerbs(lab.node, lab.keeper, lab.applier).report_verdict(change, bad=True)
+    await HistoryVerbs(lab.node, lab.keeper, lab.applier, mock.Mock(ClientVerdicts)).report_verdict(
+        change, bad=True
+    )
     lab.keeper = SettingsKeeper(lab.node, lab.changes)  # the next daemon
-    verbs = HistoryVerbs(lab.node, lab.keeper, lab.applier)
+    verbs = HistoryVerbs(lab.node, lab.keeper, lab.applier, mock.Mock(ClientVerdicts))
     lab.drop_in.write_text("# a comment makes them no better\n")
     await lab.apply()
     assert lab.ids == [1]

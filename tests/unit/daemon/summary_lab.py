@@ -16,6 +16,7 @@ def verbs_of(node, problems=(), engines=(), keys=(), history=None):
         node=node,
         keys=SimpleNamespace(own=keys),
         change_notes=list,
+        traffic=SimpleNamespace(gateway_figures=lambda: None, engine_figures=lambda: None),
         read=lambda: SimpleNamespace(
             plan=node.plan, views=node.supervisor.views(), problems=problems, tiers=tiers
         ),

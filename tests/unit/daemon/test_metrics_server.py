@@ -68,6 +68,7 @@ class ServerDriver:
             restart_record=RestartRecord(self.node, print),
             settings_watch=SettingsWatch(self.node),
             multi_host=SimpleNamespace(others=lambda _: {}),
+            traffic=SimpleNamespace(table=list, outages=list),
             decisions=Decisions,
             is_blocked=lambda _: False,
         )

@@ -1,0 +1,130 @@
+"""From the metrics of gateways and engines to the table of the models."""
+
+import io
+
+import pytest
+
+from kvtierd.cli.console import Console
+from kvtierd.cli.model_table import model_table
+from kvtierd.cluster.peers.wire import checked_traffic
+from kvtierd.cluster.v1.peers_pb2 import Traffic
+from kvtierd.errors import ClusterError
+from kvtierd.gateway.smg import SmgDriver
+from kvtierd.plan.engine import EngineObservation
+from kvtierd.plan.gateway import GatewayObservation
+from kvtierd.settings.difference import SettingDifference, may_restore_key
+from kvtierd.traffic.counts import engine_responses, increase, responses_by_model
+from kvtierd.traffic.figures import model_rows, sendable_traffic
+
+# As SMG 1.13 counted 4 good requests, 3 too long ones, 11 without an engine, and 14 that named no served model.
+SMG = """smg_http_responses_total{path="/v1/completions",status_code="400",error_code="missing_required_parameter"} 1
+smg_http_responses_total{path="/v1/completions",status_code="503",error_code=""} 9
+smg_http_responses_total{path="/v1/completions",status_code="404",error_code="model_not_found"} 5
+smg_http_responses_total{path="/v1/completions",status_code="401",error_code=""} 7
+smg_http_responses_total{path="other",status_code="404",error_code="unknown_url"} 1
+smg_http_responses_total{path="/v1/completions",status_code="503",error_code="no_available_workers"} 2
+smg_http_responses_total{path="/v1/completions",status_code="200",error_code=""} 4
+smg_http_responses_total{path="/v1/completions",status_code="400",error_code=""} 3
+smg_http_responses_total{path="/v1/models",status_code="200",error_code=""} 50
+smg_router_request_errors_total{model="other",error_type="no_workers"} 5
+smg_router_request_errors_total{model="chat",error_type="unavailable"} 2
+smg_router_request_errors_total{model="chat",error_type="validation_error"} 3
+smg_router_requests_total{model="other",streaming="true"} 5
+smg_router_requests_total{model="chat",streaming="true"} 16
+smg_router_requests_total{model="chat",streaming="false"} 2
+smg_router_request_duration_seconds_count{model="chat"} 4
+"""
+
+
+@pytest.mark.parametrize("models", [["chat"], ["idle", "chat"]])
+def test_smgs_responses_go_to_their_model_and_made_up_names_share_one_row(models):
+    rows = responses_by_model(GatewayObservation(), SmgDriver().observe(SMG), models)
+    assert rows.pop("idle", {}) == {}
+    assert rows == {"chat": {"served": 4, "400": 3, "5xx": 11}, "": {"400": 1, "401": 7, "404": 6}}
+
+
+def test_a_gateway_of_a_plugin_that_knows_no_models_has_one_row():
+    rows = responses_by_model(
+        GatewayObservation(), GatewayObservation(requests=9, failed=2, rejected=1), ["chat"]
+    )
+    assert rows == {"": {"served": 6, "5xx": 2, "429": 1}}
+
+
+def test_an_engine_without_statuses_is_counted_by_its_first_tokens_or_not_at_all():
+    observation = EngineObservation(ttft_buckets={1.0: 3, float("inf"): 5}, failed_requests=2)
+    assert engine_responses(observation) == {"served": 5, "unknown": 2}
+    assert engine_responses(EngineObservation(running=1)) is None
+
+
+def test_a_restart_counts_from_zero_and_a_torn_read_counts_nothing():
+    assert increase({"served": 100}, {"served": 3}) == {"served": 3}
+    assert increase({"served": 100}, {"served": 99}) == {}
+
+
+def engine(served, bucket):
+    counts = [served * (bound >= bucket) for bound in (0.1, 1.0, 10.0)]
+    row = {
+        "model": "chat",
+        "engines": 1,
+        "ready_engines": 1,
+        "has_responses": True,
+        "responses": {"served": served},
+    }
+    return Traffic(models=[row | {"ttft_bounds_seconds": [0.1, 1.0, 10.0], "ttft_counts": counts}])
+
+
+def gateway(**unnamed):
+    row = {"model": "chat", "engines": 3, "ready_engines": 2, "has_responses": True}
+    unnamed_row = {"has_responses": True, "responses": {name[1:]: count for name, count in unnamed.items()}}
+    return Traffic(models=[unnamed_row, row | {"responses": {"served": 40, "5xx": 1}}])
+
+
+def lines_of(rows):
+    console = Console()
+    console.file = io.StringIO()
+    console.print(model_table(rows))
+    return [" ".join(line.split()) for line in console.file.getvalue().splitlines()[1:]]
+
+
+def test_requests_are_counted_at_the_gateways_once_and_ttft_over_all_engines():
+    rows = model_rows({"a": gateway(), "b": gateway(_401=7)}, [engine(60, 0.1), engine(20, 10.0)])
+    assert lines_of(rows) == [
+        "chat 2 of 3 82 67 ms 8.2 s 2 with 5xx",
+        "(no served model, at b) - 7 - - 7 with 401",
+    ]
+
+
+def test_without_a_gateway_the_engines_are_summed_and_the_unknown_is_shown():
+    silent = Traffic(models=[{"model": "embed", "engines": 1}])
+    rows = model_rows({}, [engine(60, 0.1), engine(20, 0.1), silent])
+    assert lines_of(rows) == ["chat 2 of 2 80 50 ms 95 ms none", "embed 0 of 1 ? ? ? ?"]
+
+
+@pytest.mark.parametrize(
+    "traffic",
+    [
+        Traffic(models=[{"model": "a\x1b[2J"}]),
+        Traffic(models=[{"model": f"m{number}"} for number in range(200)]),
+        Traffic(outages=[{"text": "x" * 9000, "changed_nodes": [f"n{number}" for number in range(99)]}]),
+    ],
+)
+def test_what_a_peer_would_refuse_is_cut_before_it_is_sent(traffic):
+    with pytest.raises(ClusterError):
+        checked_traffic(traffic)
+    assert checked_traffic(sendable_traffic(traffic)) is traffic
+
+
+@pytest.mark.parametrize(
+    ("differences", "status", "is_key"),
+    [
+        ([("gateway.api_key_file", "", '"/new"')], "401", False),
+        ([("gateway.api_key_file", '"/old"', '"/new"')], "401", True),
+        ([("engine.a.args.api-key", "***", ""), ("engine.a.args.max-model-len", "", "64")], "400", True),
+        ([("engine.a.env.VLLM_API_KEY", "***", "***")], "4xx", True),
+        ([("engine.a.plugin", '"vllm"', ""), ("engine.a.api_key_file", '"/old"', "")], "404", False),
+        ([("gateway.policy", "a", "b")], "401", True),
+        ([("engine.a.args.max-model-len", "", "64")], "400", False),
+    ],
+)
+def test_a_removed_or_replaced_key_is_recognised(differences, status, is_key):
+    assert may_restore_key([SettingDifference(*each) for each in differences], status) == is_key

@@ -1,0 +1,119 @@
+"""When failures are an outage. The whole daemon's part is in the transcripts of tests/rollouts."""
+
+import random
+
+import pytest
+
+from kvtierd.traffic.counts import SERVED, Responses
+from kvtierd.traffic.outage import ServiceRecord, ServiceWatch
+
+
+class Model:
+    """A watch with a clock, which gets one scrape a second."""
+
+    def __init__(self):
+        self.now = 0.0
+        self.setup = {"a": "run 0"}
+        self.watch = ServiceWatch(ServiceRecord(model="chat"), self.now)
+
+    def run(self, seconds, per_second=None, *, is_ready=True):
+        for _ in range(seconds):
+            self.now += 1
+            self.watch.add(self.now, Responses(per_second() if callable(per_second) else per_second))
+            self.watch.update(self.now, self.now, "chat", self.setup, is_ready=is_ready)
+        return self.watch.record.failure if self.watch.has_failing_clients(self.now) else ""
+
+    def change(self, node="a"):
+        self.setup = self.setup | {node: f"run {self.now}"}
+
+
+@pytest.fixture
+def model():
+    model = Model()
+    assert model.run(70, {SERVED: 4}) == ""
+    return model
+
+
+@pytest.mark.parametrize("status", ["5xx", "429"])
+def test_server_errors_are_an_outage_without_a_change_and_end_with_the_successes(model, status):
+    assert model.run(20, {status: 4}) == ""
+    assert model.run(15, {status: 4}) == status
+    assert model.run(3, {SERVED: 4}) == status
+    assert model.run(10, {SERVED: 4}) == ""
+    assert model.run(60, {SERVED: 4}) == ""
+
+
+@pytest.mark.parametrize("status", ["400", "401", "404", "4xx", "unknown"])
+@pytest.mark.parametrize("is_changed", [True, False])
+def test_refusals_count_only_after_a_change(model, status, is_changed):
+    if is_changed:
+        model.change("b")
+    assert model.run(45, {status: 4}) == (status if is_changed else "")
+    assert model.watch.record.changed_nodes == (("b",) if is_changed else ())
+
+
+def test_refusals_after_a_long_load_are_still_put_down_to_the_change(model):
+    model.change()
+    model.run(1200, is_ready=False)
+    assert model.run(45, {"400": 4}) == "400"
+
+
+def test_a_few_short_prompts_that_get_through_do_not_hide_an_outage(model):
+    model.change()
+    rng = random.Random(1)
+    assert model.run(55, lambda: Responses(rng.choices([SERVED, "400"], [3, 97], k=4))) == "400"
+
+
+@pytest.mark.parametrize("status", ["400", "5xx"])
+def test_a_broken_client_beside_good_ones_is_no_outage(model, status):
+    model.change()
+    assert not any(model.run(1, {SERVED: 4, status: 400}) for _ in range(200))
+
+
+def test_a_scanner_on_an_idle_node_is_no_outage(model):
+    model.run(70)
+    model.change()
+    assert model.run(100, {"404": 20}) == ""
+
+
+def test_a_scanner_that_goes_on_when_the_clients_leave_at_a_change_is_no_outage():
+    model = Model()
+    rng = random.Random(2)
+    model.run(70, lambda: {SERVED: 4, "404": rng.randint(0, 10)})
+    model.change()
+    assert not any(model.run(1, lambda: {"404": rng.randint(0, 10)}) for _ in range(600))
+
+
+def test_a_scanner_long_after_a_change_is_no_outage(model):
+    model.change()
+    assert model.run(130) == ""
+    assert model.run(100, {"404": 20}) == ""
+
+
+def test_few_requests_take_the_longer_window(model):
+    for _ in range(13):
+        model.run(4)
+        failure = model.run(1, {"5xx": 1})
+    assert failure == "5xx"
+
+
+def test_an_outage_is_silent_while_no_request_comes_and_returns_with_the_first(model):
+    model.change()
+    model.run(45, {"401": 4})
+    assert model.run(70) == ""
+    assert model.run(1, {"401": 1}) == "401"
+
+
+def test_the_next_daemon_goes_on_with_the_record(model):
+    model.watch = ServiceWatch(
+        ServiceRecord.from_stored(model.watch.record.model_dump(mode="json")), model.now
+    )
+    model.change()
+    assert model.run(35, {"401": 4}) == "401"
+
+
+def test_steady_traffic_does_not_change_the_record(model):
+    rng = random.Random(3)
+    record = model.watch.record
+    model.run(300, lambda: {SERVED: rng.randint(3, 5)})
+    assert model.watch.record is record
