@@ -12,7 +12,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.engines.connector_lab import BLOCK_TOKENS, READY_SECONDS, ConnectorLab, Wanted, prompt
+from tests.engines.connector_lab import (
+    BLOCK_TOKENS,
+    READY_SECONDS,
+    ConnectorLab,
+    RequestError,
+    Wanted,
+    prompt,
+)
 from tests.engines.connector_load import BLOCKS, ask_right, stored_prompt, wait_for_whole_hit
 from tests.engines.reference_model import Reference
 from tests.support.demo_node import kvtierctl
@@ -27,6 +34,27 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]
 def lab() -> Iterator[ConnectorLab]:
     with ConnectorLab([Wanted(name, connector) for name, connector in CONNECTORS.items()]) as started:
         yield started
+
+
+def test_the_status_counts_the_requests_as_their_client_does(lab: ConnectorLab) -> None:
+    def figures() -> tuple[int, int]:
+        rows = lab.node.status().models
+        return sum(row.requests for row in rows), sum(f.requests for row in rows for f in row.failures)
+
+    wait_until(lambda: {row.source for row in lab.node.status().models} == {"engines"}, what="a first scrape")
+    wait_until(lambda: figures() == (0, 0), 90, "a minute without requests")
+    for engine in lab.engines.values():
+        for _ in range(3):
+            engine.ask(prompt(uuid.uuid4().hex, 1))
+        for _ in range(2):
+            with pytest.raises(RequestError, match="HTTP 400"):
+                engine.ask([1] * 100_000)
+        with pytest.raises(RequestError, match="HTTP 40"):
+            engine.request("POST", "/wp-login.php", {})
+
+    # Each engine may have had one of kvtierd's idle probes in the same scrape as a request.
+    wait_until(lambda: figures() in {(10, 4), (11, 4), (12, 4)}, what=figures)
+    assert all(row.ttft_p50_seconds > 0 for row in lab.node.status().models)
 
 
 @pytest.mark.parametrize("name", CONNECTORS)

@@ -6,6 +6,7 @@ import dataclasses
 
 from kvtierd.base.events import Event
 from kvtierd.cluster.membership import ClusterState
+from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.export.declared import GROUPS, ExporterState
 from kvtierd.daemon.report import NodeState, status_message, tier_messages
 from kvtierd.node.carry_out import HugepageState
