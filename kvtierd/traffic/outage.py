@@ -26,6 +26,7 @@ JUDGED_SECONDS: Final = 30.0  # the shortest time without service that is an out
 MIN_FAILURES: Final = 10
 MIN_SERVED: Final = 5  # in a minute, for a model to count as served
 SERVED_SHARE: Final = 0.1  # of the requests, and of the usual rate; up to this, nearly all are turned away
+RECOVERED_SHARE: Final = 0.3  # well above that, so that a few lucky requests end nothing
 REFUSAL_MARGIN: Final = 1.5  # a scanner's rate varies
 RECOVERY_SECONDS: Final = 10.0
 QUIET_SECONDS: Final = 120.0  # without a failure; later refusals are no longer put down to a change
@@ -66,6 +67,7 @@ def find_failure(
     *,
     is_after_change: bool,
     min_failures: int = MIN_FAILURES,
+    share: float = SERVED_SHARE,
 ) -> str:
     """Returns the commonest class of failure if nearly all clients were turned away in this window, else ""."""
     classes: tuple[str, ...] = SERVER_FAILURES
@@ -76,8 +78,8 @@ def find_failure(
     failures = count_of(responses, classes)
     served = responses.get(SERVED, 0)
     # Both must hold: a broken client beside good ones lowers the share, but not the rate.
-    is_small_share = served <= SERVED_SHARE * (served + failures)
-    is_low_rate = served <= SERVED_SHARE * (usual.served if usual else 0.0) * seconds
+    is_small_share = served <= share * (served + failures)
+    is_low_rate = served <= share * (usual.served if usual else 0.0) * seconds
     if failures < min_failures or not (is_small_share and is_low_rate):
         return ""
     return max(classes, key=lambda name: responses.get(name, 0))
@@ -147,7 +149,12 @@ class ServiceWatch:
         start_seconds = max(now_seconds - RECOVERY_SECONDS, self._changed_seconds)
         recent = self._responses.since(start_seconds)
         is_failing = find_failure(
-            recent, now_seconds - start_seconds, self.record.usual, is_after_change=True, min_failures=1
+            recent,
+            now_seconds - start_seconds,
+            self.record.usual,
+            is_after_change=True,
+            min_failures=1,
+            share=RECOVERED_SHARE,
         )
         return recent[SERVED] > 0 and not is_failing
 

@@ -38,7 +38,7 @@ def model():
 def test_server_errors_are_an_outage_without_a_change_and_end_with_the_successes(model, status):
     assert model.run(20, {status: 4}) == ""
     assert model.run(15, {status: 4}) == status
-    assert model.run(3, {SERVED: 4}) == ""
+    assert model.run(5, {SERVED: 4}) == ""
     assert model.run(60, {SERVED: 4}) == ""
 
 
