@@ -25,6 +25,7 @@ from kvtierd.rollout.reader import with_contents, with_options
 from kvtierd.rollout.revision import (
     KINDS_WITH_REVISIONS,
     OPTION_FILE_KEY,
+    POOL_SERVICE,
     Change,
     Contents,
     Revision,
@@ -117,6 +118,13 @@ class Attempts:
         """
         if self._node.membership.clustered:
             self._hear(await self._node.membership.network.heartbeat.ask_facts())
+
+    def is_unrivalled(self, unit: str) -> bool:
+        """Whether an engine's change needs no check: there is no other engine, and no removed one has failed."""
+        if not is_alone(self._node):
+            return False
+        failures = [failure for failure in self._open_failures() if failure.services != (POOL_SERVICE,)]
+        return all((failure.node, failure.unit) == (self._node.name, unit) for failure in failures)
 
     def new(self, unit: str, stage: Stage, change: Change | None) -> Attempt:
         """Makes an attempt of one of this node's units."""

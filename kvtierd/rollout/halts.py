@@ -32,8 +32,14 @@ def repeats(change: Change, attempt: Attempt) -> bool:
 
 
 def own_values(change: Change, failure: Attempt) -> Values:
-    """Returns the change's values for the keys that have failed, or for all if those are not known."""
-    return {key: value for key, value in change.values.items() if key in failure.values or not failure.values}
+    """Returns the change's values for the keys that have failed, or for all if those are not known.
+
+    A value that the failed unit has served with is no mistake, and is left out.
+    """
+    values = {
+        key: value for key, value in change.values.items() if key in failure.values or not failure.values
+    }
+    return {key: value for key, value in values.items() if failure.earlier_values.get(key) != value}
 
 
 def resembles(change: Change, failure: Attempt, first_values: Values | None) -> bool:

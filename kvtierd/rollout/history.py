@@ -179,7 +179,7 @@ class UnitHistory(BaseModel):
 def attempt_with(attempt: Attempt, stage: Stage, change: Change | None) -> Attempt:
     """Returns the attempt at this stage, with this change or with none."""
     if change is None:
-        return dataclasses.replace(attempt, stage=stage, revision="", change="", values={})
+        return dataclasses.replace(attempt, stage=stage, revision="", change="", values={}, earlier_values={})
     return dataclasses.replace(
         attempt,
         stage=stage,
@@ -188,6 +188,7 @@ def attempt_with(attempt: Attempt, stage: Stage, change: Change | None) -> Attem
         change=change.fingerprint,
         # With only some of them, a failure halts more changes, never fewer.
         values=dict(sorted(change.values.items())[:MAX_FAILED_VALUES]),
+        earlier_values=dict(sorted(change.earlier.items())[:MAX_FAILED_VALUES]),
     )
 
 

@@ -11,7 +11,7 @@ from kvtierd.node.identities import Identities
 from kvtierd.node.restart_queue import Restart, RestartTarget, Wait
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan
-from kvtierd.rollout.attempts import Attempts, is_alone
+from kvtierd.rollout.attempts import Attempts
 from kvtierd.rollout.decision import Rollout, why_halted
 from kvtierd.rollout.reader import can_start_again, read_options, with_contents
 from kvtierd.rollout.revision import POOL_KINDS, Change, Revision, planned_revision
@@ -110,7 +110,7 @@ class PendingChanges:
             return None
         if planned.spec.kind in POOL_KINDS:
             return None if planned.id == good.id else planned
-        return None if is_alone(self._node) else planned
+        return None if self._attempts.is_unrivalled(restart.unit) else planned
 
     def _is_current(self, restart: Restart, reading: _Reading) -> bool:
         # A start has left out a change that this reading lacked. Deciding by it again would restart without end.

@@ -16,6 +16,7 @@ from kvtierd.settings import EngineSettings, Settings
 
 UNREADABLE: Final = "unreadable"
 POOL_KINDS: Final = frozenset({"pool", "meta"})
+POOL_SERVICE: Final = "pool"
 KINDS_WITH_REVISIONS: Final = POOL_KINDS | {"engine"}
 # These differ between the engines of a model, and would keep two equal changes from being recognised.
 _OWN_KEYS: Final = frozenset({".engine.name", ".engine.port", ".engine.devices"})
@@ -92,7 +93,7 @@ class Revision(Record):
     def services(self) -> frozenset[str]:
         """Units that have one of these in common are of one model and role, or make up the pool."""
         if self.spec.kind in POOL_KINDS:
-            return frozenset({"pool"})
+            return frozenset({POOL_SERVICE})
         names = {self.model or self.served_name or f"plugin {self.spec.plugin}", self.served_name}
         if self.spec.group:
             names.add(f"group {self.spec.group}")
@@ -118,6 +119,7 @@ class Change:
         services: Those of both revisions.
         values: The changed ones; none if no key explains the change, as after an upgrade.
         target: All values of the new revision.
+        earlier: The values that the changed keys had before.
         readable: Whether the new weights and image could be read.
     """
 
@@ -127,6 +129,7 @@ class Change:
     values: Values
     target: Values
     readable: bool = True
+    earlier: Values = dataclasses.field(default_factory=dict)
 
 
 def change_between(old: Revision, new: Revision) -> Change | None:
@@ -150,6 +153,7 @@ def change_between(old: Revision, new: Revision) -> Change | None:
         values=_shortened(shared or differing),
         target=_shortened(after),
         readable=new.contents.readable,
+        earlier=_shortened({key: before.get(key) for key in shared or differing}),
     )
 
 

@@ -9,7 +9,7 @@ from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec, Worker
 from kvtierd.plan.pool_wait import without_pool
-from kvtierd.rollout.attempts import Attempts, is_alone
+from kvtierd.rollout.attempts import Attempts
 from kvtierd.rollout.decision import Rollout, halting_failures, why_start_keeps_revision
 from kvtierd.rollout.old_start import OldStart, redirected_keys
 from kvtierd.rollout.reader import prepare_old_start, with_contents
@@ -33,7 +33,7 @@ class UnitStarts:
         history = self._attempts.history.find(spec.id)
         good = history.good
         planned = self._attempts.planned(spec.id)
-        if spec.kind != "engine" or good is None or planned is None or is_alone(self._node):
+        if spec.kind != "engine" or good is None or planned is None or self._attempts.is_unrivalled(spec.id):
             return spec
         if good.spec.id != spec.id or planned.spec.accepts(good.spec.digest):
             return spec
@@ -52,7 +52,7 @@ class UnitStarts:
         self._old_starts.pop(spec.id, None)
         self._fallback_errors.pop(spec.id, None)
         history = self._attempts.history.of(spec.id)
-        if spec.kind == "engine" and is_alone(node):  # so its start need not wait for a read
+        if spec.kind == "engine" and self._attempts.is_unrivalled(spec.id):  # so it need not wait for a read
             history.release_turn()
             history.record_unread_start()
             return spec

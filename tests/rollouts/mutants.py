@@ -100,6 +100,10 @@ MUTANTS = (
            revision._named_values, "(contents.options or {})", "{}"),
     Mutant("a replaced start has not failed", "replaced_start_has_not_failed",
            UnitHistory.record_start, "trying is not None and tried is None", "trying is not None"),
+    Mutant("a removed engine's failure halts the only one left", "halt_outlasts_the_removal_of_the_failed_engine",
+           Attempts.is_unrivalled, "for failure in failures)", "for failure in ())"),
+    Mutant("a value that has served is no mistake", "value_that_the_failed_engine_has_served_with_is_not_halted",
+           halts.own_values, "failure.earlier_values.get(key) != value", "True"),
     # -- starts
     Mutant("a start obeys a halt", "crash_in_a_halt_keeps_the_revision",
            decision.why_start_keeps_revision, "if why := why_halted(rollout):", 'if why := "":'),

@@ -161,6 +161,7 @@ class Attempt:
     cause: str = ""
     serves_with: str = ""
     values: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    earlier_values: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
 
 class Replica(NamedTuple):

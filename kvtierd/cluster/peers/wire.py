@@ -6,7 +6,7 @@ An authenticated peer may still be faulty, so numbers and strings are validated 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, TypeVar
 
 from kvtierd.cluster.election.messages import (
@@ -340,6 +340,7 @@ def _attempt_to_wire(attempt: Attempt) -> pb.Attempt:
         cause=attempt.cause,
         serves_with=attempt.serves_with,
         values=attempt.values,
+        earlier_values=attempt.earlier_values,
     )
 
 
@@ -487,11 +488,14 @@ def _attempt_from_wire(node: str, wire: pb.Attempt) -> Attempt:
         change=text("change", wire.change),
         cause=text("cause", wire.cause),
         serves_with=text("serves_with", wire.serves_with),
-        values={
-            text("key", key): text("value", value)
-            for key, value in bounded("values", list(wire.values.items()), MAX_FAILED_VALUES)
-        },
+        values=_values_from_wire(wire.values),
+        earlier_values=_values_from_wire(wire.earlier_values),
     )
+
+
+def _values_from_wire(values: Mapping[str, str]) -> dict[str, str]:
+    pairs = bounded("values", list(values.items()), MAX_FAILED_VALUES)
+    return {text("key", key): text("value", value) for key, value in pairs}
 
 
 def _services_from_wire(services: Sequence[str]) -> tuple[str, ...]:

@@ -234,8 +234,15 @@ class Replica(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., serving: _Optional[bool] = ...) -> None: ...
 
 class Attempt(_message.Message):
-    __slots__ = ("id", "unit", "stage", "services", "change", "cause", "serves_with", "values")
+    __slots__ = ("id", "unit", "stage", "services", "change", "cause", "serves_with", "values", "earlier_values")
     class ValuesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class EarlierValuesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -250,6 +257,7 @@ class Attempt(_message.Message):
     CAUSE_FIELD_NUMBER: _ClassVar[int]
     SERVES_WITH_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_VALUES_FIELD_NUMBER: _ClassVar[int]
     id: str
     unit: str
     stage: str
@@ -258,7 +266,8 @@ class Attempt(_message.Message):
     cause: str
     serves_with: str
     values: _containers.ScalarMap[str, str]
-    def __init__(self, id: _Optional[str] = ..., unit: _Optional[str] = ..., stage: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., cause: _Optional[str] = ..., serves_with: _Optional[str] = ..., values: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    earlier_values: _containers.ScalarMap[str, str]
+    def __init__(self, id: _Optional[str] = ..., unit: _Optional[str] = ..., stage: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., cause: _Optional[str] = ..., serves_with: _Optional[str] = ..., values: _Optional[_Mapping[str, str]] = ..., earlier_values: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class Incident(_message.Message):
     __slots__ = ("plugin", "weights", "cause", "number", "opened_by", "healed", "suspects", "hands_over")
