@@ -9,7 +9,7 @@ from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec, Worker
 from kvtierd.plan.pool_wait import without_pool
-from kvtierd.rollout.attempts import Attempts, is_alone
+from kvtierd.rollout.attempts import Attempts
 from kvtierd.rollout.decision import Rollout, halting_failures, why_edit_is_left_out, why_start_keeps_revision
 from kvtierd.rollout.edits import settings_id
 from kvtierd.rollout.old_start import OldStart, redirected_keys
@@ -42,7 +42,7 @@ class UnitStarts:
             return spec
         if why_edit_is_left_out(history, settings_id(planned)):
             return self._old_spec(spec, good)
-        if is_alone(self._node):
+        if self._attempts.is_unrivalled(spec.id):
             return spec
         # Weights and image are not read here. They change neither ports nor cards.
         change = history.change_to(planned.model_copy(update={"contents": good.contents}))
@@ -59,7 +59,7 @@ class UnitStarts:
         self._old_starts.pop(spec.id, None)
         self._fallback_errors.pop(spec.id, None)
         history = self._attempts.history.of(spec.id)
-        is_only_engine = spec.kind == "engine" and is_alone(node)
+        is_only_engine = spec.kind == "engine" and self._attempts.is_unrivalled(spec.id)
         if is_only_engine:
             history.release_turn()
         if is_only_engine and not self._may_bring_edit(planned):  # so its start need not wait for a read
