@@ -139,6 +139,7 @@ def change_between(old: Revision, new: Revision) -> Change | None:
     if new.spec.kind in POOL_KINDS and not differing:
         return None
     shared = {key: value for key, value in differing.items() if key not in _OWN_KEYS}
+    before = _named_values(old)
     return Change(
         revision=new.id,
         fingerprint=short_hash(differing) if differing else "",
