@@ -141,7 +141,7 @@ class Judge:
             self._free_runs.add(run)
         elif run.previous in self._planned_stops:
             self._check_planned_restart(run, self._planned_stops[run.previous], wish)
-        elif run.previous is not None and run.previous.values != run.values:
+        elif run.kind == "engine" and run.previous is not None and run.previous.values != run.values:
             self._check_change_after_fault(run, wish)
 
     def _check_planned_restart(self, run, stop, wish):
