@@ -122,6 +122,7 @@ class SettingsApplier:
         self._requested_copies: tuple[FileCopy, ...] = ()
         self._gaps = 0  # of the plan in force, see _Candidate
         self._reserved_early = False
+        self._reserved_for_stored_plan = False
 
     @property
     def accepted(self) -> bool:
@@ -178,10 +179,10 @@ class SettingsApplier:
             with self._shown_in_status():
                 # One may have been installed meanwhile.
                 node.plugins = await asyncio.to_thread(node.access.load_plugins)
-                if is_first:
-                    await self._prepare_stored_emulation()
                 copies = node.fallback.copies if is_first and node.fallback is not None else ()
                 self._requested, self._requested_copies = await self._read_settings(copies)
+                if is_first:
+                    await self._prepare_stored_emulation()
                 if node.witness and await asyncio.to_thread(is_witness, self._requested):
                     changed = differences(node.settings, self._requested)
                     node.settings = self._requested  # it has no plan, but follows the list of peers
@@ -303,13 +304,13 @@ class SettingsApplier:
     async def _reserve_for_stored_plan(self, new: _Candidate) -> None:
         """Reserves the hugepages of the stored plan, whose units start after a boot although ``new`` is refused."""
         stored = self.node.plan
-        if self.accepted or self._reserved_early or stored is None or self._running_pool():
+        if self.accepted or self._reserved_for_stored_plan or stored is None or self._running_pool():
             return
-        has_its_cards = new.plan.dies >= stored.dies  # until then, ``new`` may be refused only for the cards
-        if not has_its_cards or not stored.hugepages.pages:
+        waits_for_cards = stored.dies > 0 and not new.inventory.npus  # which may be all that ``new`` lacks
+        if waits_for_cards or not stored.hugepages.pages:
             return
         if await can_spare_pages(new.settings, stored, new.inventory):
-            self._reserved_early = True
+            self._reserved_for_stored_plan = True
             await self._reserve(new.settings, stored)
 
     async def _prepare_stored_emulation(self) -> None:

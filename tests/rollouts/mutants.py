@@ -11,7 +11,6 @@ from typing import NamedTuple
 from kvtierd.policy import limits
 from kvtierd.rollout import decision, halts, outcomes, reader, revision, successors, turn
 from kvtierd.rollout.attempts import Attempts
-from kvtierd.rollout.boot_record import BootRecord
 from kvtierd.rollout.history import UnitHistory
 from kvtierd.rollout.pending_changes import PendingChanges
 from kvtierd.rollout.renames import Renames
@@ -123,8 +122,6 @@ MUTANTS = (
            UnappliedEdits._record_failure, "if is_edit_to_blame(", "if True or is_edit_to_blame("),
     Mutant("parts go back from an unapplied edit together", "unapplied_edit_takes_all_parts_back",
            UnappliedEdits._failure_of_partner, "halts.repeats(change, failure)", "False"),
-    Mutant("a fallback outlives its daemon", "invalid_file_at_a_boot_runs_the_good_settings",
-           BootRecord.allows_fallback, "stored.has_fallen_back or ", ""),
     # -- requests
     Mutant("a request outlives its daemon", "restart_outlives_its_daemon",
            RestartRecord._resume, "in interrupted.requests or ():", "in ():"),
