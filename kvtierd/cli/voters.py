@@ -21,6 +21,7 @@ from kvtierd.cluster.election.epoch_store import (
     EpochStore,
     SeenEpochStore,
 )
+from kvtierd.cluster.preflight import stored_voter
 from kvtierd.errors import ClusterError, StateError, UsageError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import ClusterSettings, PeerSettings
@@ -54,7 +55,9 @@ def accept(
     cluster = loaded.cluster
     former: tuple[str, ...] = ()
     with _all_stopped(loaded, node) as directory:
-        has_voted = (directory / VOTER_FILE).exists()
+        # A renamed voter is a new one. Its daemon sets the votes of the old name aside.
+        is_renamed = node in cluster.voters and stored_voter(directory.parent) not in {"", node}
+        has_voted = (directory / VOTER_FILE).exists() and not is_renamed
         if has_voted:
             names = [*(peer.name for peer in cluster.peers), *(removed or ())]
             former = _store(loaded, node, directory).accept_voters(names)

@@ -19,14 +19,19 @@ from kvtierd.cluster.peers.leader_cache import UNCONFIRMED_SECONDS
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.cluster.peers.server import MAX_ADDED_PEERS
 from kvtierd.cluster.peers.wire import SILENCE_SECONDS
+from kvtierd.cluster.preflight import place_of
 from kvtierd.quantities import format_duration
-from kvtierd.settings import ClusterSettings
+from kvtierd.settings import ClusterSettings, Settings
 
 # The minimum interval between extra heartbeats: a base, plus a share per peer.
 HEARTBEAT_SECONDS = 0.1
 HEARTBEAT_PER_PEER_SECONDS = 0.005
 # Keep it above ``heartbeat.ROUND_SECONDS`` plus its jitter of a quarter.
 CONTACT_SECONDS = 15.0  # a peer silent for longer counts as unreachable; heartbeats come every 10 s
+_LIVE_KEYS = frozenset({"peers", "relay_processes"})  # of ``[cluster]``; a running daemon can follow them
+# Two nodes that differ in one of these cannot work together.
+_COMMON_KEYS = frozenset({"name", "port", "endpoint_port", "insecure", "etcd.prefix"})
+_VOTERS = "the voters"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -48,23 +53,23 @@ class Membership:
     """``join`` replaces ``coordinator`` and ``network``, so callers must not keep them.
 
     Args:
-        settings: Returns ``[cluster]`` as it is in force.
+        settings: Returns the settings that were last accepted.
         planned_name: Returns this node's name in its plan, or "" without a plan.
     """
 
-    def __init__(self, settings: Callable[[], ClusterSettings], planned_name: Callable[[], str]) -> None:
+    def __init__(self, settings: Callable[[], Settings], planned_name: Callable[[], str]) -> None:
         self._settings = settings
         self._planned_name = planned_name
-        self._coordination = cluster_of_one(settings)
-        # The ``[cluster]`` that the network runs with. After a reload ``_settings()`` may differ from it.
-        self._joined_with = settings()
+        self._coordination = cluster_of_one(lambda: settings().cluster)
+        # The ``[cluster]`` that the network runs with. After a reload the settings may differ from it.
+        self._joined_with = settings().cluster
         self._max_peers = 0
         self._heartbeats = Job("extra heartbeats")
         self._next_heartbeat_seconds = 0.0
 
     def join(self, coordination: Coordination) -> None:
         """Makes this node a member of a cluster. Nothing connects before ``start``."""
-        self._joined_with = self._settings()
+        self._joined_with = self._settings().cluster
         # The cluster of one that this replaces has opened nothing, so it is not closed.
         self._coordination = coordination
         # The peer server's limit on concurrent calls is fixed when it is made, with room for this many.
@@ -73,33 +78,50 @@ class Membership:
     async def follow_peers(self) -> str:
         """Takes on a changed list of peers, if nothing that needs a restart has changed. Returns what changed, or ""."""
         old = self._joined_with
-        new = self._settings()
-        if not self.clustered or new == old or self._why_restart():
+        new = self.cluster_with(self._settings())
+        if not self.clustered or new.peers == old.peers:
             return ""
         self._joined_with = self._coordination.security.cluster = new
         await self.network.change_peers(new)
         self.send_heartbeats()
         return f"the peers are now {', '.join(peer.name for peer in new.peers)}"
 
-    def _why_restart(self) -> str | None:
-        """Says what has changed in ``[cluster]`` that a running daemon cannot follow, or returns ``None``."""
+    def cluster_with(self, settings: Settings) -> ClusterSettings:
+        """Returns the ``[cluster]`` that applies with these settings: theirs, or all old values until a restart."""
+        return self._joined_with if self._changes_for_restart(settings) else settings.cluster
+
+    @property
+    def cluster(self) -> ClusterSettings:
+        """The ``[cluster]`` that applies now."""
+        return self.cluster_with(self._settings())
+
+    @property
+    def listens_at(self) -> tuple[str, int] | None:
+        """The address and port of this node's peer server; ``None`` before the node has joined."""
+        return place_of(self._joined_with, self.name) if self.clustered else None
+
+    def _changes_for_restart(self, settings: Settings) -> list[str]:
+        """Names what these settings change that a daemon cannot follow once it has joined."""
+        if not self.clustered:
+            return []
         old = self._joined_with
-        new = self._settings()
-        if keys := [key for key, value in new if key != "peers" and value != getattr(old, key)]:
-            return ", ".join(keys)
+        new = settings.cluster
+        changes = [key for key, value in new if key not in _LIVE_KEYS and value != getattr(old, key)]
+        if old.etcd.prefix != new.etcd.prefix:
+            changes[changes.index("etcd")] = "etcd.prefix"
+        if settings.node.name and settings.node.name != self.name:
+            changes.append("[node] name")
+        if old.peers == new.peers:
+            return changes
         old_entry = [peer for peer in old.peers if peer.name == self.name]
         new_entry = [peer for peer in new.peers if peer.name == self.name]
         if old_entry != new_entry:
-            return "this node's entry in peers"
+            changes.append("this node's entry in peers")
         if len(new.peers) > self._max_peers:
-            return f"more than {MAX_ADDED_PEERS} new peers"
-        return "the voters" if self._voters_changed else None
-
-    @property
-    def _voters_changed(self) -> bool:
-        old = self._joined_with
-        new = self._settings()
-        return old.mode == new.mode == "lease" and set(old.voters) != set(new.voters)
+            changes.append(f"more than {MAX_ADDED_PEERS} new peers")
+        if old.mode == new.mode == "lease" and set(old.voters) != set(new.voters):
+            changes.append(_VOTERS)
+        return changes
 
     def start(self, wake: Callable[[], None], events: EventLog) -> None:
         """Opens the peer port and takes part in elections. ``wake`` is called when the master or its view changes."""
@@ -179,17 +201,32 @@ class Membership:
     @property
     def outdated(self) -> str:
         """A note if ``[cluster]`` has changed since the node joined, else ""."""
-        if not self.clustered or self._settings() == self._joined_with:
+        return self.describe_pending_change(self._settings())
+
+    def describe_pending_change(self, settings: Settings) -> str:
+        """Says what of these settings waits for a restart of the daemon, and how to go on; "" if nothing does."""
+        changes = self._changes_for_restart(settings)
+        if not changes:
             return ""
-        if self._voters_changed:
+        if _VOTERS in changes:
             return (
                 "[cluster] has changed its voters; the old values apply until you stop kvtierd on every old and new"
-                " voter, run kvtierctl voters accept on each and start them, which does not affect running units"
+                " voter, run kvtierctl voters accept on each and start them, which does not affect running engines"
             )
-        return (
-            f"[cluster] has changed ({self._why_restart() or 'peers'}); the old values apply until kvtierd is restarted,"
-            " which does not affect running units"
-        )
+        changed = f"[cluster] has changed ({', '.join(changes)}); the old values apply"
+        if "mode" in changes:
+            return (
+                f"{changed} until the cluster is set up anew, as docs/cluster.md#change-other-values describes;"
+                " do not just restart kvtierd. kvtierctl rollback takes the change back"
+            )
+        if _COMMON_KEYS.intersection(changes):
+            return (
+                f"{changed} until you have applied it on every node, stopped kvtierd on all and started them again,"
+                " which interrupts the pool; a node that restarts alone is cut off. kvtierctl rollback takes the change back"
+            )
+        loses_lease = self.is_master and self._joined_with.mode == "etcd"
+        first = "; run kvtierctl switchover first" if loses_lease else ""
+        return f"{changed} until kvtierd is restarted, which may restart the endpoint too{first}"
 
     @property
     def silent_master(self) -> str:

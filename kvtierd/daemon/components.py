@@ -185,6 +185,7 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
 def _components_without_steps(parts: Wiring) -> list[Component]:
     node = parts.node
     return [
+        Component(name="cluster-entry", topic=Topic.PLAN, problems=parts.entry.problems),
         Component(
             name="plan",
             topic=Topic.PLAN,

@@ -25,7 +25,6 @@ from kvtierd.errors import KvtierError
 from kvtierd.memcache import traces
 from kvtierd.node import homes
 from kvtierd.node.access import HostAccess
-from kvtierd.node.carry_out import last_plan
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.settings import Settings
 from kvtierd.units.choice import Choice
@@ -36,6 +35,7 @@ ROUND_SECONDS = 1.0  # in steady state; a change of a unit wakes the loop at onc
 BUSY_ROUND_SECONDS = 0.5  # while a unit or the tier is changing
 RECOVERY_ROUND_SECONDS = 0.1  # while clients are held up because the MetaService died
 STOP_ALL_SECONDS = 60.0
+JOIN_AGAIN_SECONDS = 2.0
 FILES_SECONDS = 4.0  # between two looks at the free space and the settings file
 
 
@@ -75,12 +75,13 @@ class NodeDaemon:
     async def _start(self, service: ServiceManager) -> None:
         """Adopts running units under the saved plan, opens the control socket and begins planning."""
         node = self.node
-        # Each step needs earlier ones: the pool link is built from the plan, and joining the cluster reads
-        # the plan and whether a MetaService was adopted. Readiness is reported once socket and signals work.
+        # Each step needs earlier ones: joining the cluster reads the adopted units and may cut another node's
+        # plan down to them, and the pool link is built from what is left.
+        # Readiness is reported once socket and signals work.
         adopted = await node.supervisor.adopt()
-        node.put_plan(last_plan(node.settings, node.events.damaged))
+        self.parts.entry.restore_plan()
+        await self.parts.join_cluster()  # early, to renew the lease that the previous daemon held
         await self.parts.pool.follow_plan()
-        self.parts.join_cluster()  # early, to renew the lease that the previous daemon held
         await self.parts.open_control_socket()
         self._watch_signals(service)
         node.events.add(
@@ -90,6 +91,8 @@ class NodeDaemon:
         )
         service.ready()
         self._watch_files()
+        if self.parts.entry.is_outside:  # its address or certificate may come later
+            self._repeat("join the cluster", JOIN_AGAIN_SECONDS, self.parts.join_cluster)
         if not node.witness:
             # In the background: a hung npu-smi must block neither the watchdog nor supervision.
             self.parts.tasks.start("plan", self._plan())

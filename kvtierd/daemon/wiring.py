@@ -10,7 +10,6 @@ from pathlib import Path
 
 from kvtierd.base.events import EventLog
 from kvtierd.base.tasks import Background
-from kvtierd.cluster.certificates.identity import own_name
 from kvtierd.cluster.coordination import facts_of, make_coordination
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.server import HolderChange, RpcHandlers
@@ -48,6 +47,7 @@ from kvtierd.node.access import HostAccess
 from kvtierd.node.adjusted import adjustments_file, read_adjustments
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.assembly import SOCKET_NAME
+from kvtierd.node.cluster_entry import ClusterEntry
 from kvtierd.node.identities import Identities, UnprovenLoad
 from kvtierd.node.pool_fit import PoolFit
 from kvtierd.node.replanning import Replanner
@@ -74,6 +74,7 @@ from kvtierd.pool.monitor import TierMonitor
 from kvtierd.pool.ssd.monitor import SsdMonitor
 from kvtierd.rollout.attempts import Attempts
 from kvtierd.rollout.earlier_releases import EarlierReleases
+from kvtierd.rollout.good_settings import SettingsHistory
 from kvtierd.rollout.pending_changes import PendingChanges
 from kvtierd.rollout.renames import Renames
 from kvtierd.rollout.restart_record import RestartRecord
@@ -149,6 +150,7 @@ class Wiring:
             node, self._why_unfit, engines.hangs.suspicion, self.starts.old_worker
         )
 
+        self.entry = ClusterEntry(node, self._forget_history)
         self.applier = applier = SettingsApplier(
             node,
             pool.follow_plan,
@@ -156,6 +158,7 @@ class Wiring:
             gateway.refresh,
             self.changes.preview,
             self.changes.with_edited_options,
+            self.entry,
         )
         self.restart_record = RestartRecord(node, applier.restart_changed)
         self.storage = StorageWatch(node)
@@ -271,12 +274,12 @@ class Wiring:
         reply = await self.applier.reload(restart_changed)
         self.replanner.stop_waiting()
         if self.node.planned:
-            self.join_cluster()  # the first plan may have failed, or been standalone
+            await self.join_cluster()  # the first plan may have failed, or been standalone
         changed = await self.node.membership.follow_peers()
         if changed:
             self.node.events.add("info", "cluster.peers-changed", changed)
             reply.notes.append(changed)
-        if note := self.node.membership.outdated:
+        if self.node.witness and (note := self.node.membership.outdated):  # with a plan, the reply has it
             reply.notes.append(note)
         return reply
 
@@ -330,17 +333,20 @@ class Wiring:
 
     # -- the cluster
 
-    def join_cluster(self) -> None:
-        """Joins the cluster of the settings, once: as soon as there is one and the node knows its own name.
+    async def join_cluster(self) -> None:
+        """Joins the cluster of the settings, once: as soon as the node passes its checks and has a plan.
 
         Raises:
-            ClusterError: the settings are not safe, or a stored epoch is damaged.
+            ClusterError: a stored epoch is damaged.
         """
         node = self.node
-        if node.membership.clustered or node.settings.cluster.mode == "standalone":
-            return
-        if node.plan is None and not node.witness:
-            return
+        name = await self.entry.admit()
+        if name is not None and (node.plan is not None or node.witness):
+            self.join_cluster_as(name)
+
+    def join_cluster_as(self, name: str) -> None:
+        """Opens the peer port and takes part in elections, without any check."""
+        node = self.node
         handlers = RpcHandlers(
             prepare=self.mastership.prepare,
             switchover_step=self.switchover.take,
@@ -351,7 +357,6 @@ class Wiring:
             report_workers=self.gateway.local.accept_from_peer,
             report_accesses=self.curve.accept,
         )
-        name = node.name or own_name(node.settings)
         meta = node.view(META_ID)
         meta_runs = meta is not None and meta.pid is not None
         node.membership.join(
@@ -367,6 +372,10 @@ class Wiring:
         )
         self.mastership.update_fitness()  # before an election can begin
         node.membership.start(node.supervisor.wake, node.events)
+
+    def _forget_history(self) -> None:
+        self.attempts.history.engines.clear()
+        self.history.history = SettingsHistory()
 
     def facts(self) -> NodeFacts:
         """What this node tells its peers with each heartbeat."""

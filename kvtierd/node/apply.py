@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import sys
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 
@@ -16,10 +17,10 @@ from kvtierd.base.accounts import file_owner
 from kvtierd.base.clock import unix_seconds
 from kvtierd.base.events import Severity
 from kvtierd.base.secrets.redact import redact
-from kvtierd.base.tasks import write_in_thread
+from kvtierd.base.tasks import suppressed, write_in_thread
 from kvtierd.base.wording import counted
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.errors import KvtierError, PlanError
+from kvtierd.errors import ClusterError, KvtierError, PlanError
 from kvtierd.host.hosts_file import check_writable
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.node.adjusted import adjustments_file, read_adjustments, write_adjustments
@@ -33,6 +34,7 @@ from kvtierd.node.carry_out import (
     sync_files,
 )
 from kvtierd.node.ceilings import running_ceilings
+from kvtierd.node.cluster_entry import ClusterEntry
 from kvtierd.node.container_check import despite_docker
 from kvtierd.node.early_hugepages import fitting_last_plan, page_refusals
 from kvtierd.node.gateway_model import refuse_gateway_without_engines
@@ -43,6 +45,7 @@ from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node, PlanState
 from kvtierd.node.witness import is_witness
 from kvtierd.plan.adjustments import Adjustments
+from kvtierd.plan.cluster_binding import rebound_units
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, PoolPlan
 from kvtierd.plan.pool_wait import without_pool
@@ -89,6 +92,7 @@ class SettingsApplier:
         refresh_workers: Brings that view up to date.
         why_halted: Returns, for those of the given units whose restart into a plan would be halted, the reason.
         with_edited_options: Returns the engines of a plan whose ``config`` file has changed since their start.
+        entry: Checks a change of ``[cluster]``, and keeps it out of the plan while the daemon has the old values.
 
     Attributes:
         seen_dies: How many NPUs the last attempt found; ``None`` before the first, and in emulation.
@@ -102,7 +106,9 @@ class SettingsApplier:
         refresh_workers: Callable[[], Awaitable[None]] | None = None,
         why_halted: WhyHalted | None = None,
         with_edited_options: Callable[[NodePlan], Awaitable[set[str]]] | None = None,
+        entry: ClusterEntry | None = None,
     ) -> None:
+        self._entry = entry or ClusterEntry(node)
         self._with_edited_options = with_edited_options
         self.node = node
         self._on_plan = on_plan
@@ -177,6 +183,7 @@ class SettingsApplier:
                 node.plugins = await asyncio.to_thread(node.access.load_plugins)
                 self._requested, self._requested_copies = await self._read_settings()
                 if node.witness and await asyncio.to_thread(is_witness, self._requested):
+                    await self._entry.check_change(self._requested, None)
                     changed = differences(node.settings, self._requested)
                     node.settings = self._requested  # it has no plan, but follows the list of peers
                     node.settings_copies = self._requested_copies
@@ -253,7 +260,8 @@ class SettingsApplier:
         try:
             yield
         except KvtierError as error:
-            self.failed(error.message, needs_apply=error.stable_code == "plan.needs-apply")
+            problem = error.one_line() if isinstance(error, ClusterError) else error.message
+            self.failed(problem, needs_apply=error.stable_code == "plan.needs-apply")
             raise
         self.node.plan_problem = ""
 
@@ -268,12 +276,29 @@ class SettingsApplier:
             if new.plan.refusals:
                 await self._reserve_early(new)
             await self._check(new, restart_changed=restart_changed)
+            await self._claim_state(new.settings)
             reply = await self._apply_plan(new, restart_changed=restart_changed)
         finally:
             # Not sooner: units that wait for cards would start under the last plan.
             self.seen_dies = None if new.plan.emulated else new.plan.dies
         self.node.plan_state = PlanState.INCOMPLETE if new.gaps else PlanState.COMPLETE
         return reply
+
+    async def _claim_state(self, settings: Settings) -> None:
+        """Sets another node's state aside before its plan is replaced. ``ClusterEntry.admit`` reports a refusal."""
+        if settings.cluster.mode != "standalone" and not self.node.membership.clustered:
+            with suppressed("claim the state directory", ClusterError):
+                await self._entry.claim_state(settings)
+
+    def _units_that_follow_the_daemon(self, plan: NodePlan) -> list[str]:
+        """Returns the running units that still have the name or ``[cluster]`` of the last daemon.
+
+        This daemon has the new values from its start, so its first plan restarts these units without an ``apply``.
+        """
+        running = self.node.supervisor.running_digests()
+        rebound = [] if self.accepted else rebound_units(self.node.plan, plan)
+        stale = {unit.id for unit in plan.units if not unit.accepts(running.get(unit.id, unit.digest))}
+        return [unit for unit in rebound if unit in stale]
 
     async def _reserve_early(self, new: _Candidate) -> None:
         """Reserves hugepages before all cards have appeared, once, if the number of pages is already known."""
@@ -365,9 +390,10 @@ class SettingsApplier:
             )
         before = {u.id: u.digest for u in self.node.plan.units} if self.node.plan else {}
         running_digests = self.node.supervisor.running_digests()
+        following = self._units_that_follow_the_daemon(plan)
         moved = []
         for spec in plan.units:
-            if spec.kind not in {"meta", "endpoint"} or spec.id not in running:
+            if spec.kind not in {"meta", "endpoint"} or spec.id not in running or spec.id in following:
                 continue
             changed = before.get(spec.id, spec.digest) != spec.digest
             # After a downgrade, a unit differs from the stored plan and yet runs just as the new one says.
@@ -406,9 +432,9 @@ class SettingsApplier:
         adjusted = read_adjustments(self._adjustments) if adjustments is None else adjustments
         if restart_changed and adjustments is None:  # apply tries failed disks again
             adjusted = adjusted.model_copy(update={"ssd_off": {}})
-        plan, inventory = await plan_this_host(
-            settings,
-            plugins,
+        plan_with = functools.partial(
+            plan_this_host,
+            plugins=plugins,
             master=master,
             adjustments=adjusted,
             running=self._running_pool(),
@@ -416,6 +442,12 @@ class SettingsApplier:
             resize=restart_changed,
             earlier=node.plan,
         )
+        settings_now = self._entry.settings_to_plan(settings)
+        name = node.membership.name if node.membership.clustered else None
+        plan, inventory = await plan_with(settings_now, node=name)
+        if settings_now is not settings and self._entry.is_change(settings):
+            next_daemons_plan, _ = await plan_with(settings)
+            plan = plan.model_copy(update={"refusals": next_daemons_plan.refusals or plan.refusals})
         # Docker's faults refuse only a change: at boot it may be late, and each unit reports what it lacks.
         if not self.accepted or (settings == node.settings and not restart_changed):
             plan = despite_docker(plan)
@@ -468,6 +500,7 @@ class SettingsApplier:
                 hint=redact("; ".join(dict.fromkeys(r.hint for r in plan.refusals if r.hint))),
                 code="plan.refused",
             )
+        await self._entry.check_change(new.settings, plan)
         self._refuse_breakage(new.settings, plan, restart_changed=restart_changed)
         refuse_gateway_without_engines(self.node, new.settings)
 
@@ -504,6 +537,7 @@ class SettingsApplier:
             workers=self._workers(),
         )
         reply.notes.extend(f"the config file of {unit} has been edited since its start" for unit in edited)
+        reply.notes.extend(filter(None, [self.node.membership.describe_pending_change(new.settings)]))
         return reply
 
     def _remember_settings(self, new: _Candidate, stale_units: Sequence[str]) -> None:
@@ -539,7 +573,7 @@ class SettingsApplier:
         settings = new.settings
         plan = new.plan
         if plan.emulated:
-            await asyncio.to_thread(prepare_emulation, settings)
+            await asyncio.to_thread(prepare_emulation, self._entry.settings_to_plan(settings))
         # Reserving sets ``node.hugepages``, which the refusal reads. Both come before the files are replaced.
         await self._reserve(settings, plan)
         await self._refuse_growth_without_pages(plan)
@@ -553,7 +587,8 @@ class SettingsApplier:
         await write_in_thread(save_plan, settings, plan)
         reply = self._describe(new, written)  # before the loop acts on the new plan
         # No await from here to ``_on_plan``: other tasks must see settings, plan and adjustments change
-        # together. The first three steps read the old plan, so they come before the assignments.
+        # together. The first four steps read the old plan, so they come before the assignments.
+        following = self._units_that_follow_the_daemon(plan)
         node.joined = node.pool_members()
         self._handle_ssd_changes(new)
         self._remember_settings(new, reply.stale_units)
@@ -584,6 +619,9 @@ class SettingsApplier:
                 node.supervisor.request_start(view.id)
         if restart_changed:
             self.restart_changed(plan, new.edited)
+        else:
+            for unit in following:
+                node.queue_restart(Restart(unit, "settings", "[cluster] or the node's name has changed"))
         return reply
 
     def _handle_ssd_changes(self, new: _Candidate) -> None:

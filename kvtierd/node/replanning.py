@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import structlog
 
@@ -39,14 +39,14 @@ class Replanner:
     """Decides when to plan without an operator, and whether starts wait for cards.
 
     Args:
-        on_plan: Called when a plan has been applied.
+        on_plan: Awaited when a plan has been applied.
     """
 
     def __init__(
         self,
         node: Node,
         applier: SettingsApplier,
-        on_plan: Callable[[], None],
+        on_plan: Callable[[], Awaitable[None]],
         *,
         devices: Callable[[], frozenset[str]] = card_devices,
         now: Callable[[], float] = monotonic_seconds,
@@ -110,11 +110,11 @@ class Replanner:
         try:
             if first:
                 await self._applier.reload(False)
-                self._on_plan()
+                await self._on_plan()
             # While all members of the pool wait, a MetaService of the last plan may be replaced.
             elif await self._applier.retry(restart_changed=self.why_wait() is not None):
                 node.events.add("info", "daemon.replanned", "planned again: the new plan is in force")
-                self._on_plan()
+                await self._on_plan()
         except KvtierError as error:
             self._report(error.stable_code, error.message)
         except Exception as error:

@@ -97,7 +97,7 @@ class Node:
     paused: str | None = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
-        self.membership = Membership(lambda: self.settings.cluster, lambda: self.name)
+        self.membership = Membership(lambda: self.settings, lambda: self.name)
         self.applied = AppliedSettings(self.state, self.events.damaged)
         self.detached = DetachedEngines(self.state / L3_DETACHED.name, self.events.damaged)
         try:
@@ -107,7 +107,7 @@ class Node:
 
     @property
     def name(self) -> str:
-        """This node's name in the plan in force; "" without one."""
+        """This node's name; "" without a plan. ``ClusterEntry`` puts no plan in force under another name."""
         return self.plan.node if self.plan is not None else ""
 
     @property

@@ -151,7 +151,7 @@ class PoolLink:
 
     async def _reload_peers(self) -> None:
         """Has the endpoint read its file again, once for each plan with other peers."""
-        peers = self._node.settings.cluster.nodes
+        peers = self._node.membership.cluster.nodes
         if self.endpoint is None or peers == self._endpoint_peers or not self._node.planned:
             return
         with suppressed("reload the endpoint's peers", KvtierError):  # tried again at the next refresh

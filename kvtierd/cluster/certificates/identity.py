@@ -103,7 +103,7 @@ def check_identity(
     if cluster.mode == "standalone" or cluster.insecure:
         return []
     tls = cluster.tls
-    problems = [p for p in (_unreadable(tls.ca), _unreadable(tls.cert), _unreadable(tls.key)) if p]
+    problems = [p for p in (file_problem(tls.ca), file_problem(tls.cert), file_problem(tls.key)) if p]
     if problems:
         return problems
     now = unix_seconds() if now_unix_seconds is None else now_unix_seconds
@@ -134,7 +134,7 @@ def read_identity(tls: TlsSettings) -> OwnCertificate:
             ``certs.purpose``, ``certs.weak``, ``certs.refused``.
     """
     for path in (tls.ca, tls.cert, tls.key):
-        if problem := _unreadable(path):
+        if problem := file_problem(path):
             raise ClusterError(problem.message, hint=problem.hint, code=problem.code)
     server, client = _contexts(tls)
     try:
@@ -171,7 +171,8 @@ def why_peer_distrusts(cluster: ClusterSettings, peer: PeerSettings) -> str | No
         return None
 
 
-def _unreadable(path: str) -> IdentityProblem | None:
+def file_problem(path: str) -> IdentityProblem | None:
+    """Says whether a certificate or key is missing or cannot be read."""
     try:
         with Path(path).open("rb"):
             return None

@@ -44,7 +44,7 @@ class ClusterVerbs:
     def peers(self) -> pb.PeersReply:
         """The nodes of the cluster as this one sees them."""
         node = self._node
-        cluster = self._node.settings.cluster
+        cluster = self._node.membership.cluster
         reply = pb.PeersReply(cluster=cluster.name, mode=cluster.mode, paused=self._node.paused is not None)
         if not self._node.membership.clustered:
             if cluster.mode != "standalone":

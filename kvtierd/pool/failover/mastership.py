@@ -282,7 +282,9 @@ class Mastership:
     def client_gate(self) -> str | None:
         """Why a pool holder or engine may not connect to the master yet; ``None`` if it may."""
         if not self._membership.clustered:
-            return None  # the units are ordered after the local MetaService
+            # A standalone node's units are ordered after the local MetaService.
+            is_standalone = self._membership.cluster.mode == "standalone"
+            return None if is_standalone else "waits until this node has joined its cluster"
         # An endpoint that has not reported yet counts as not reaching the master.
         reached = self._pool.status is not None and self._pool.status.reachable
         if self._pool.endpoint is not None and not reached:
@@ -487,7 +489,7 @@ class Mastership:
             return
         direct = self.clients.plan is not None
         keeper = self._pool.keeper
-        address = next((p.address for p in self._node.settings.cluster.peers if p.name == plan.node), "")
+        address = next((p.address for p in self._membership.cluster.peers if p.name == plan.node), "")
         self._membership.network.leader_cache.publish(
             ClusterView(
                 epoch=action.epoch,

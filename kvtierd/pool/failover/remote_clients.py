@@ -58,7 +58,7 @@ class RemoteClients:
         """Why another node keeps the pool from outliving a crash. What a lost node has last said still counts."""
         if not self._membership.clustered:
             return None
-        for peer in self._node.settings.cluster.nodes:
+        for peer in self._node.membership.cluster.nodes:
             link = self._membership.network.links.get(peer.name)
             if link is None:
                 continue  # this node

@@ -77,6 +77,9 @@ class SimulatedSystem:
     def prepare_emulation(self, settings):
         pass
 
+    def why_cannot_listen(self, address, port):
+        return None
+
     def card_devices(self):
         return frozenset()
 

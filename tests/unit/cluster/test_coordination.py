@@ -90,7 +90,7 @@ def test_settings_that_differ_are_named_by_key():
 
 def member(chosen):
     """A member that follows the last settings of the list."""
-    membership = Membership(lambda: chosen[-1].cluster, lambda: "host-a")
+    membership = Membership(lambda: chosen[-1], lambda: "host-a")
     membership.join(make_coordination(chosen[0], "host-a", lambda: NodeFacts("host-a"), RpcHandlers()))
     return membership
 
@@ -114,7 +114,9 @@ async def test_other_peers_are_followed_and_links_to_the_rest_are_kept():
     ("change", "said"),
     [
         ({"names": ("host-a", "host-b", "d")}, "kvtierctl voters accept"),
-        ({"port": 5600}, "has changed (port)"),
+        ({"port": 5600}, "a node that restarts alone is cut off"),
+        ({"lease": "9s"}, "has changed (lease); the old values apply until kvtierd is restarted"),
+        ({"mode": "static", "master": "host-a"}, "do not just restart kvtierd"),
     ],
 )
 async def test_what_needs_a_restart_is_named_and_not_followed(change, said):

@@ -8,11 +8,13 @@ from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.membership import CONTACT_SECONDS, Membership
 from kvtierd.cluster.peers.facts import Farewell
 from kvtierd.cluster.peers.wire import SILENCE_SECONDS
+from kvtierd.settings import Settings
 from tests.unit.cluster.peer_lab import Lab, running
 
 
 def membership_of(node):
-    membership = Membership(lambda: node.network.settings, lambda: node.name)
+    settings = Settings(pool={"dram": 1 << 30}, cluster=node.network.settings)
+    membership = Membership(lambda: settings, lambda: node.name)
     security = SimpleNamespace(problem="", own=None, validity_problems=list)
     membership.join(SimpleNamespace(coordinator=node.coordinator, network=node.network, security=security))
     return membership

@@ -107,7 +107,8 @@ class RoundLab:
         usual = {"node": "a", "master": "a", "series": "emulated", "emulated": True, "units": specs}
         self.node.put_plan(NodePlan(**usual | fields))
         self.node.plan_state = PlanState.COMPLETE
-        self.daemon.parts.join_cluster()
+        if self.daemon.parts.entry.is_outside:
+            self.daemon.parts.join_cluster_as("a")
 
     def hear(self, facts):
         """Takes a peer's heartbeat."""

@@ -40,25 +40,35 @@ def test_it_implements_every_rpc(tmp_path):
     assert set(make_daemon(tmp_path).parts.handlers) == set(SERVICE.methods_by_name)
 
 
-def test_a_standalone_node_joins_nothing(tmp_path, started):
+async def test_a_standalone_node_joins_nothing(tmp_path, started):
     daemon = make_daemon(tmp_path)
     daemon.node.put_plan(PLAN)
-    daemon.parts.join_cluster()
+    await daemon.parts.join_cluster()
     assert (started, daemon.node.membership.master, daemon.node.membership.state().role) == ([], "a", "")
 
 
-async def test_a_node_joins_once_when_it_knows_its_name(tmp_path, started):
-    daemon = make_daemon(tmp_path, cluster=CLUSTER)
+async def test_a_node_joins_once_when_it_has_a_plan(tmp_path, started, monkeypatch):
+    monkeypatch.setattr("kvtierd.cluster.preflight.why_cannot_listen", lambda *_: None)
+    daemon = make_daemon(tmp_path, node={"name": "a"}, cluster=CLUSTER | {"insecure": True})
     membership = daemon.node.membership
-    daemon.parts.join_cluster()
+    await daemon.parts.join_cluster()
     assert (started, membership.master, membership.is_master) == ([], "", False)
     daemon.node.put_plan(PLAN)
-    daemon.parts.join_cluster()
-    daemon.parts.join_cluster()
+    await daemon.parts.join_cluster()
+    await daemon.parts.join_cluster()
     assert (started, list(membership.network.links), membership.outdated) == (["a"], ["b", "c"], "")
     assert membership.network.facts().node == "a"
     with raises_code(ActionError, "act.not-yet"):
         await membership.network.handlers.change_holders(HolderChange("b", 1, "token", "why", 1))
+
+
+async def test_no_client_of_the_pool_starts_outside_the_cluster(tmp_path, started):
+    daemon = make_daemon(tmp_path, node={"name": "x"}, cluster=CLUSTER)
+    daemon.node.put_plan(PLAN)
+    await daemon.parts.join_cluster()
+    assert (started, daemon.parts.mastership.may_run_meta) == ([], False)
+    assert "joined its cluster" in daemon.parts.mastership.client_gate()
+    assert "this node (x) is not among the peers" in daemon.parts.table.problems()[0]
 
 
 async def test_the_facts_for_peers_include_the_memory_once_the_policy_runs(tmp_path):

@@ -43,7 +43,7 @@ class Host:
         self.node.plan = last_plan(self.node.settings, pytest.fail)
         self.applier = make_applier(self.node)
         self.replanner = Replanner(
-            self.node, self.applier, lambda: None, devices=lambda: self.devices, now=lambda: self.now
+            self.node, self.applier, mock.AsyncMock(), devices=lambda: self.devices, now=lambda: self.now
         )
         await self.replanner.first(cold=cold)
 
@@ -159,5 +159,5 @@ async def test_looking_for_cards_goes_on_after_a_failure(monkeypatch):
     monkeypatch.setattr("kvtierd.node.replanning.POLL_SECONDS", 0)
     devices = mock.Mock(side_effect=[frozenset(), OSError(), OSError(), asyncio.CancelledError()])
     with pytest.raises(asyncio.CancelledError):
-        await Replanner(None, None, lambda: None, devices=devices).run()
+        await Replanner(None, None, mock.AsyncMock(), devices=devices).run()
     assert [failure.name for failure in tasks.repeated_failures()] == ["look for new cards"]
