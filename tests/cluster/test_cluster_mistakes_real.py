@@ -1,5 +1,6 @@
 """An operator's mistakes with a cluster's hosts and settings: status names the cause, and its first advice helps."""
 
+import concurrent.futures
 import contextlib
 import json
 import shutil
@@ -39,9 +40,9 @@ def first_problem(node):
 
 def wait_for_cause(lab, node, cause):
     """Returns the node's first problem, once that names the cause."""
-    wait_until(lambda: cause in first_problem(node), 60, lab.told, 0.3)
+    problem = wait_until(lambda: cause in (first := first_problem(node)) and first, 60, lab.told, 0.3)
     assert node.kvtierctl("status").returncode == 1
-    return first_problem(node)
+    return problem
 
 
 def wait_until_proved_good(lab):
@@ -208,6 +209,30 @@ def test_tls_is_refused_without_certificates_and_comes_whole_with_them():
         assert pids(lab, "engine-ref") == engines
 
 
+@pytest.mark.release
+def test_a_new_mode_waits_and_comes_by_the_steps_of_the_manual():
+    with Cluster(3, STATIC, ONE_RELAY) as lab:
+        lab.wait_well()
+        kvtierctl(lab["a"], "switchover", "b")  # the new cluster's epochs begin below this one
+        lab.wait_well()
+        lab.configure({"cluster": {"mode": "lease", "master": None}})
+        assert "do not just restart kvtierd" in " ".join(kvtierctl(lab["a"], "apply").split())
+        assert not lab["a"].status().pending_restarts
+
+        for name in "acb":
+            kvtierctl(lab[name], "stop", "--all")
+        for node in lab.nodes.values():
+            node.stop_daemon()
+            shutil.rmtree(node.directory / "state/cluster")
+            (node.directory / "state/endpoint-state.json").unlink()
+        for node in lab.nodes.values():
+            node.start_daemon()
+        lab.master()
+        with concurrent.futures.ThreadPoolExecutor() as threads:
+            list(threads.map(lambda node: kvtierctl(node, "start", "--all"), lab.nodes.values()))
+        wait_until_shared(lab)
+
+
 def test_a_renamed_host_keeps_its_engine_and_rejoins():
     with Cluster(2, STATIC, ONE_RELAY) as lab:
         lab.wait_well()
@@ -234,14 +259,15 @@ def test_followers_name_why_the_masters_interpreter_cannot_run_the_meta_service(
     (site / "broken_meta.pth").write_text("import broken_meta\n")
     with Cluster(2, STATIC, ONE_RELAY) as lab:
         wait_until_proved_good(lab)
-        engines = pids(lab, "engine-ref")
+        spared = [unit.pid for unit in lab["b"].status().units]
         lab["a"].configure({"meta": {"python": python}})
         kvtierctl(lab["a"], "apply", "--yes")
-        print(wait_for_cause(lab, lab["a"], "libmf_smem.so"))
-        wait_until(lambda: "libmf_smem.so" in " ".join(lab["b"].status().problems), 60, lab.told, 0.3)
-        print(lab["a"].kvtierctl("status").stdout, lab["b"].kvtierctl("status").stdout)
-        assert "on the master a" in " ".join(lab["b"].status().problems)
+        wait_for_cause(lab, lab["a"], "libmf_smem.so")
+        assert "on the master a, the MetaService has crashed" in wait_for_cause(
+            lab, lab["b"], "libmf_smem.so"
+        )
+        wait_until(lambda: "kvtierctl rollback" in " ".join(lab["a"].status().problems), 30, lab.told, 0.3)
 
         kvtierctl(lab["a"], "rollback", "--yes")
         wait_until_shared(lab)
-        assert pids(lab, "engine-ref") == engines
+        assert [unit.pid for unit in lab["b"].status().units] == spared

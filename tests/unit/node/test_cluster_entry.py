@@ -2,6 +2,7 @@
 
 import json
 import socket
+from types import SimpleNamespace
 
 import pytest
 import trustme
@@ -177,6 +178,18 @@ async def test_a_node_whose_place_is_not_free_yet_plans_and_joins_later(host):
         assert "write the copy's own [node] name" in host.entry.problems()[0]
     assert await host.entry.admit() == "a"
     assert (host.entry.problems(), host.set_aside()) == ([], set())
+
+
+@pytest.mark.parametrize(("peer", "is_foreign"), [("a", False), ("b", True)])
+async def test_a_name_that_depends_on_a_late_address_is_not_guessed(host, monkeypatch, peer, is_foreign):
+    interfaces = {}
+    monkeypatch.setattr("psutil.net_if_addrs", lambda: interfaces)
+    host.edit(node={"name": None})
+    assert not await host.start()
+    assert (host.node.name, host.set_aside()) == (socket.gethostname(), set())
+    interfaces["eth0"] = [SimpleNamespace(address=host.addresses.address("ab".index(peer) + 1))]
+    assert await host.entry.admit() == peer
+    assert ("epoch.json" in host.set_aside(), host.node.name) == (is_foreign, "" if is_foreign else "a")
 
 
 async def test_a_copy_that_gets_its_name_by_apply_sets_the_state_aside_before_its_plan(host):
