@@ -203,6 +203,7 @@ def _components_without_steps(parts: Wiring) -> list[Component]:
     node = parts.node
     return [
         Component(name="fallback", topic=Topic.PLAN, problems=parts.settings_watch.problems),
+        Component(name="cluster-entry", topic=Topic.PLAN, problems=parts.entry.problems),
         Component(
             name="plan",
             topic=Topic.PLAN,
