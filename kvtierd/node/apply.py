@@ -221,6 +221,7 @@ class SettingsApplier:
             plugins = await asyncio.to_thread(self.node.access.load_plugins)
             settings, _ = await self._read_settings(copies)
             if await self._stays_witness(settings):
+                await self._entry.check_change(settings, None)
                 changed = differences(self.node.settings, settings)
                 return pb.ReloadReply(changed_settings=setting_messages(changed), dry_run=True)
             new = await self._new_plan(settings, plugins, None, restart_changed=True)
