@@ -49,7 +49,7 @@ class FakeNode:
         raise PlanError("no plan is in force", why="because", hint="look", code="plan.none")
 
     @verb("Reload")
-    async def reload(self, *, restart_changed):
+    async def reload(self, *, restart_changed, retired_names):
         self.calls.append(("reload", restart_changed))
         return pb.ReloadReply(changed_files=["/a"])
 
@@ -270,7 +270,7 @@ def test_the_deadline_covers_the_requested_wait(tmp_path):
 async def test_a_reload_finishes_after_its_caller_is_cancelled(tmp_path):
     finished = asyncio.Event()
 
-    async def reload(restart_changed):
+    async def reload(restart_changed, retired_names):
         caller.cancel()
         await asyncio.wait([caller])
         finished.set()
