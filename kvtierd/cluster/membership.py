@@ -219,7 +219,9 @@ class Membership:
                 f"{changed} until the cluster is set up anew, as docs/cluster.md#change-other-values describes;"
                 " do not just restart kvtierd. kvtierctl rollback takes the change back"
             )
-        if _COMMON_KEYS.intersection(changes):
+        # A node that has never heard a peer is cut off already, and its own restart may be the cure.
+        has_heard_a_peer = any(link.facts is not None for link in self.network.links.values())
+        if _COMMON_KEYS.intersection(changes) and has_heard_a_peer:
             return (
                 f"{changed} until you have applied it on every node, stopped kvtierd on all and started them again,"
                 " which interrupts the pool; a node that restarts alone is cut off. kvtierctl rollback takes the change back"

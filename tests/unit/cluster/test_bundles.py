@@ -253,3 +253,12 @@ def test_a_former_voter_forgets_its_votes(hosts, tmp_path):
     hosts.target.write_text(hosts.source.read_text().replace('127.0.77.1"', instead))
     assert hosts.run("voters", "accept", "-s", hosts.target)["voters"] == ["d", "b", "c"]
     assert not (tmp_path / "state/cluster/epoch.json").exists()
+
+
+def test_a_renamed_voter_is_a_new_one(hosts):
+    hosts.target.write_text(hosts.source.read_text())
+    hosts.run("voters", "recover", "--epoch", 7, "-s", hosts.target)
+    for file in (hosts.target, hosts.etc / "conf.d" / "own.toml"):
+        file.write_text(file.read_text().replace('name = "a"', 'name = "x"'))
+    accepted = hosts.run("voters", "accept", "-s", hosts.target)
+    assert (accepted["node"], accepted["former"]) == ("x", [])

@@ -122,10 +122,18 @@ async def test_other_peers_are_followed_and_links_to_the_rest_are_kept():
 async def test_what_needs_a_restart_is_named_and_not_followed(change, said):
     chosen = [cluster_settings(insecure=True)]
     membership = member(chosen)
+    membership.network.links["host-b"].facts = NodeFacts("host-b")
     chosen.append(cluster_settings(insecure=True, **change))
     assert await membership.follow_peers() == ""
     assert list(membership.network.links) == ["host-b", "host-c"]
     assert said in membership.outdated
+
+
+async def test_a_node_that_is_cut_off_is_not_told_to_stop_the_others():
+    chosen = [cluster_settings(insecure=True, port=5600)]
+    membership = member(chosen)
+    chosen.append(cluster_settings(insecure=True))
+    assert "until kvtierd is restarted" in membership.outdated
 
 
 @pytest.mark.parametrize(("days", "notes", "problems"), [(31, 0, 0), (29, 1, 0), (-1, 0, 1)])

@@ -255,6 +255,7 @@ async def test_lost_certificates_keep_no_plan_from_being_made_after_a_boot(host)
 
 
 async def test_the_endpoint_keeps_its_values_as_long_as_the_daemon_does(host):
+    host.node.membership.network.links["b"].facts = NodeFacts("b")
     before = host.endpoint_config()
     put(host.directory, trustme.CA(), "a")
     host.turn_tls_on()
