@@ -68,7 +68,8 @@ class ClusterEntry:
             return None
         self._refusal = None
         # During the checks, a reload may have brought other settings, or joined.
-        return name if self.is_outside and self._node.settings is settings else None
+        is_overtaken = self._node.membership.clustered or self._node.settings is not settings
+        return None if is_overtaken else name
 
     async def claim_state(self, settings: Settings) -> str:
         """Makes the state directory that of the node which these settings name, and returns the name.
