@@ -130,7 +130,8 @@ def _load(name: str) -> Any:
     parent = typer.Typer(add_completion=False, rich_markup_mode=None)
     if isinstance(target, typer.Typer):
         for command in target.registered_commands:
-            command.cls = _Verb
+            if command.cls in {None, TyperCommand}:  # a verb may parse its arguments itself
+                command.cls = _Verb
         parent.add_typer(target, name=name)
         return typer.main.get_group(parent).commands[name]
     parent.command(name, cls=_Verb)(target)

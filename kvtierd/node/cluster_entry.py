@@ -68,8 +68,8 @@ class ClusterEntry:
             return None
         self._refusal = None
         # During the checks, a reload may have brought other settings, or joined.
-        is_current = self._node.settings is settings and not self._node.membership.clustered
-        return name if is_current else None
+        is_overtaken = self._node.membership.clustered or self._node.settings is not settings
+        return None if is_overtaken else name
 
     async def claim_state(self, settings: Settings) -> str:
         """Makes the state directory that of the node which these settings name, and returns the name.

@@ -1,4 +1,4 @@
-"""Follows the clients of one of this node's engines, by its own metrics. Pure."""
+"""Follows the clients of one of this node's engines, by its own metrics."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.traffic import causes
 from kvtierd.traffic.counts import WINDOW_SECONDS, RecentCounts, engine_responses, increase
-from kvtierd.traffic.outage import ServiceRecord, ServiceWatch
+from kvtierd.traffic.outage import OutageWatch, ServiceRecord
 
 
 class EngineSource:
@@ -18,7 +18,7 @@ class EngineSource:
     """
 
     def __init__(self, record: ServiceRecord, now_seconds: float) -> None:
-        self.watch = ServiceWatch(record, now_seconds)
+        self.watch = OutageWatch(record, now_seconds)
         self.unit = ""
         self.model = record.model
         self.role = "both"

@@ -1,4 +1,4 @@
-"""Joins what gateways and engines have measured into one row for each model. Pure."""
+"""Joins what gateways and engines have measured into one row for each model."""
 
 from __future__ import annotations
 

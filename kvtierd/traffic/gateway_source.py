@@ -1,4 +1,4 @@
-"""Follows the clients of this node's gateway, model by model. Pure."""
+"""Follows the clients of this node's gateway, model by model."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvtierd.traffic.counts import (
     Responses,
     responses_by_model,
 )
-from kvtierd.traffic.outage import QUIET_SECONDS, ServiceRecord, ServiceWatch
+from kvtierd.traffic.outage import QUIET_SECONDS, OutageWatch, ServiceRecord
 
 
 @dataclasses.dataclass(slots=True)
@@ -67,7 +67,7 @@ class GatewaySource:
     """
 
     def __init__(self, node: str, records: Iterable[ServiceRecord], now_seconds: float) -> None:
-        self.watches = {record.model: ServiceWatch(record, now_seconds) for record in records}
+        self.watches = {record.model: OutageWatch(record, now_seconds) for record in records}
         self._node = node
         self._models: Mapping[str, ModelEngines] = {}
         self._responses: dict[str, RecentCounts[str]] = {}
@@ -105,7 +105,7 @@ class GatewaySource:
         self._models = models
         for model in (NO_MODEL, *models):
             if model not in self.watches and len(self.watches) < MAX_MODELS:
-                self.watches[model] = ServiceWatch(ServiceRecord(model=model), now_seconds)
+                self.watches[model] = OutageWatch(ServiceRecord(model=model), now_seconds)
         for model, watch in list(self.watches.items()):
             engines = models.get(model, ModelEngines())
             setup = engines.runs | {self._node: short_hash(engines.runs.get(self._node, ""), instance or "")}

@@ -85,7 +85,7 @@ def find_failure(
     return max(classes, key=lambda name: responses.get(name, 0))
 
 
-class ServiceWatch:
+class OutageWatch:
     """Follows one model's responses. Call ``add`` with each scrape, and ``update`` in each round.
 
     Attributes:

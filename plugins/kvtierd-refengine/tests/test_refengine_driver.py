@@ -161,6 +161,7 @@ def test_reads_its_own_engine() -> None:
         prefill_local_tokens=0,
         prefill_l3_tokens=0,
         failed_requests=0,
+        responses={"200": 0},
         progress=0,
         l1_query_tokens=100,
         l1_hit_tokens=64,

@@ -153,3 +153,15 @@ def test_garbage_ends_in_an_answer_or_a_value_error(tail: str) -> None:
 def test_a_label_text_without_an_end_costs_no_time() -> None:
     with pytest.raises(ValueError, match="not a Prometheus sample"):
         read_metrics("vllm:num_requests_running{" + 'a="b",' * 50_000)
+
+
+def test_only_requests_for_the_model_are_responses_and_a_broken_stream_is_a_failure() -> None:
+    text = """http_requests_total{handler="/v1/completions",method="POST",status="2xx"} 90
+http_requests_total{handler="/v1/chat/completions",method="POST",status="4xx"} 4
+http_requests_total{handler="/v1/completions",method="POST",status="5xx"} 1
+http_requests_total{handler="/reset_prefix_cache",method="POST",status="2xx"} 7
+http_requests_total{handler="none",method="POST",status="4xx"} 50
+http_requests_total{handler="/v1/models",method="GET",status="2xx"} 20
+vllm:request_success_total{finished_reason="error"} 3
+"""
+    assert read_metrics(text).responses == {"2xx": 88, "4xx": 4, "5xx": 3}

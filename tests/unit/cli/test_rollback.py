@@ -63,7 +63,7 @@ class Lab:
         self.applier = make_applier(node)
         self.keeper = SettingsKeeper(node, self.changes)
         handlers = handlers_of(HistoryVerbs(node, self.keeper, self.applier, mock.Mock(ClientVerdicts))) | {
-            "Reload": self.applier.reload,
+            "Reload": lambda restart_changed, retired_names: self.applier.reload(restart_changed),
             "Status": pb.StatusReply,
         }
         self.server = ControlServer(handlers, node.runtime / "kvtierd.sock")

@@ -227,8 +227,8 @@ async def test_a_follower_that_goes_away_leaves_nothing_behind(served):
 
 
 def node_verbs(reload=None):
-    parts = dict.fromkeys(("status", "pool", "gateway", "operations", "l3", "preview"))
-    return NodeVerbs(mock.Mock(), reload=reload, **parts)
+    parts = dict.fromkeys(("pool", "gateway", "operations", "l3", "preview"))
+    return NodeVerbs(mock.Mock(), status=mock.Mock(), reload=reload, **parts)
 
 
 async def test_a_request_without_an_action_is_refused(tmp_path):
@@ -270,7 +270,7 @@ def test_the_deadline_covers_the_requested_wait(tmp_path):
 async def test_a_reload_finishes_after_its_caller_is_cancelled(tmp_path):
     finished = asyncio.Event()
 
-    async def reload(restart_changed, retired_names):
+    async def reload(restart_changed):
         caller.cancel()
         await asyncio.wait([caller])
         finished.set()

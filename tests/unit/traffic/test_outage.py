@@ -5,7 +5,7 @@ import random
 import pytest
 
 from kvtierd.traffic.counts import SERVED, Responses
-from kvtierd.traffic.outage import ServiceRecord, ServiceWatch
+from kvtierd.traffic.outage import OutageWatch, ServiceRecord
 
 
 class Model:
@@ -14,7 +14,7 @@ class Model:
     def __init__(self):
         self.now = 0.0
         self.setup = {"a": "run 0"}
-        self.watch = ServiceWatch(ServiceRecord(model="chat"), self.now)
+        self.watch = OutageWatch(ServiceRecord(model="chat"), self.now)
 
     def run(self, seconds, per_second=None, *, is_ready=True):
         for _ in range(seconds):
@@ -104,7 +104,7 @@ def test_an_outage_is_silent_while_no_request_comes_and_returns_with_the_first(m
 
 
 def test_the_next_daemon_goes_on_with_the_record(model):
-    model.watch = ServiceWatch(
+    model.watch = OutageWatch(
         ServiceRecord.from_stored(model.watch.record.model_dump(mode="json")), model.now
     )
     model.change()

@@ -113,10 +113,10 @@ def _failed_requests(samples: Mapping[str, list[Sample]]) -> int | None:
 
 def _responses(samples: Mapping[str, list[Sample]]) -> dict[str, int] | None:
     """Counts the answers to requests for the model. vLLM tells only the class of a status."""
-    if _FINISHED not in samples:
+    if _HTTP not in samples:
         return None
     responses = dict.fromkeys(("2xx", "4xx", "5xx"), 0)
-    for sample in samples.get(_HTTP, ()):
+    for sample in samples[_HTTP]:
         labels = sample.labels
         is_for_model = labels.get("method") == "POST" and labels.get("handler", "").startswith(_MODEL_PATHS)
         if is_for_model and labels.get("status") in responses:
