@@ -245,7 +245,8 @@ def _is_halted_by(failure: Attempt, rollout: Rollout) -> bool:
     is_own = (failure.node, failure.unit) == (rollout.node, rollout.unit)
     has_served_before = change.revision in rollout.history.served
     is_down = rollout.history.tried_change is not None
-    if is_own or has_served_before or is_down or failure.node in rollout.silent_nodes:
+    is_correction = is_own or halts.has_failed_alike(rollout.history.failed, failure)
+    if is_correction or has_served_before or is_down or failure.node in rollout.silent_nodes:
         return False
     return halts.resembles(change, failure, rollout.history.first_values_for(change, failure))
 

@@ -10,6 +10,8 @@ failed unit serves with a correction. Taking the change back there releases nobo
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from kvtierd.cluster.peers.facts import Attempt
 from kvtierd.rollout.revision import UNREADABLE, Change, Values
 from kvtierd.rollout.turn import Stage
@@ -29,6 +31,12 @@ def repeats(change: Change, attempt: Attempt) -> bool:
     is_mended = bool(attempt.serves_with) and attempt.serves_with == change.fingerprint
     is_telling = bool(attempt.change) or attempt.stage != Stage.TAKEN_BACK
     return attempt.change == change.fingerprint and is_telling and not is_mended
+
+
+def has_failed_alike(own_failures: Sequence[Attempt], failure: Attempt) -> bool:
+    """Whether a unit has made its own mistake with these keys already, so that its next values are a correction."""
+    uncorrected = [own for own in own_failures if not own.serves_with]
+    return any(not own.values.keys().isdisjoint(failure.values) for own in uncorrected)
 
 
 def own_values(change: Change, failure: Attempt) -> Values:

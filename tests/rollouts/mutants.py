@@ -104,6 +104,8 @@ MUTANTS = (
            Attempts.is_unrivalled, "for failure in failures)", "for failure in ())"),
     Mutant("a value that has served is no mistake", "value_that_the_failed_engine_has_served_with_is_not_halted",
            halts.own_values, "failure.earlier_values.get(key) != value", "True"),
+    Mutant("a unit that has failed alike brings a correction", "two_failed_engines_do_not_halt_each_others_correction",
+           halts.has_failed_alike, "if not own.serves_with", "if False"),
     # -- starts
     Mutant("a start obeys a halt", "crash_in_a_halt_keeps_the_revision",
            decision.why_start_keeps_revision, "if why := why_halted(rollout):", 'if why := "":'),
