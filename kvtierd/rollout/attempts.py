@@ -141,9 +141,9 @@ class Attempts:
         spec = node.plan.unit(unit) if node.plan is not None else None
         if node.plan is None or spec is None or spec.kind not in KINDS_WITH_REVISIONS:
             return None
-        good = self.history.find(unit).good
-        if unit in node.successors and good is not None and unit not in self._planned:
-            self._planned[unit] = good.model_copy(update={"contents": Contents()})  # the settings lack it
+        last = self.history.find(unit).revision_under(unit)
+        if unit in node.successors and last is not None and unit not in self._planned:
+            self._planned[unit] = last.model_copy(update={"contents": Contents()})  # the settings lack it
         if unit not in self._planned:
             self._planned[unit] = planned_revision(spec, node.plan, node.settings)
         return self._planned[unit]

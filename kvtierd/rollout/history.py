@@ -57,6 +57,11 @@ class UnitHistory(BaseModel):
         """The change of its last start, until it serves. The unit is down by that change."""
         return self.change_to(self.starting) if self.starting else None
 
+    def revision_under(self, unit: str) -> Revision | None:
+        """Returns the good revision, or that of the last start if the unit has not served since it got this name."""
+        is_inherited = self.good is not None and self.good.spec.id != unit
+        return self.starting if is_inherited else self.good
+
     def is_down_by(self, failure: Attempt) -> bool:
         """Whether the unit has been stopped for the values of this failure, and has not served since."""
         if self.starting is not None:

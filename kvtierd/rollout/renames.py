@@ -34,7 +34,7 @@ class Renames:
         ids = {spec.id for spec in planned}
         # A successor needs the ports and cards of its predecessor, also while that is stopping.
         stopping = node.supervisor.running_digests().keys() - ids
-        waiting = {spec.id for spec in planned if stopping and self._predecessor(spec) in stopping}
+        waiting = {spec.id for spec in planned if stopping and self._has_predecessor(spec)}
         waiting.update(node.successors.values())
         if not waiting:
             return planned
@@ -62,11 +62,11 @@ class Renames:
         return plan.model_copy(update={"units": (*applied, *old_units.values()), "gateway": gateway})
 
     def _removed_engines(self, planned: set[str]) -> dict[str, Revision]:
-        """Returns the last good revision of each engine that the settings lack, and whose stop has not begun."""
+        """Returns the revision of each engine that the settings lack, and whose stop has not begun."""
         removed = {}
         for unit, history in sorted(self._history.engines.items()):
-            good = history.good
-            if unit in planned or good is None or good.spec.kind != "engine":
+            revision = history.revision_under(unit)
+            if unit in planned or revision is None or revision.spec.kind != "engine":
                 continue
             view = self._node.view(unit)
             if view is None or view.state is UnitState.STOPPED:
@@ -74,7 +74,7 @@ class Renames:
             is_running = view.pid is not None and view.state is not UnitState.STOPPING
             is_restarting = unit in self._node.successors or history.attempt is not None
             if is_running or is_restarting:
-                removed[unit] = good
+                removed[unit] = revision
         return removed
 
     def _pair(self, removed: Mapping[str, Revision], plan: NodePlan) -> dict[str, str]:
@@ -95,9 +95,10 @@ class Renames:
             pool.rank_bytes(unit) > planned_bytes for (unit, _), pool in members
         )
 
-    def _predecessor(self, spec: UnitSpec) -> str | None:
-        good = self._history.find(spec.id).good
-        return good.spec.id if good is not None else None
+    def _has_predecessor(self, spec: UnitSpec) -> bool:
+        """Whether the unit takes another's place, and has not served yet."""
+        history = self._history.find(spec.id)
+        return history.good is not None and history.good.spec.id != spec.id and history.starting is None
 
     def _is_new(self, unit: str) -> bool:
         history = self._history.find(unit)
