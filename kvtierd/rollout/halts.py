@@ -47,6 +47,12 @@ def repeats(change: Change, attempt: Attempt) -> bool:
     return attempt.change == change.fingerprint and is_telling and not is_mended
 
 
+def has_failed_alike(own_failures: Sequence[Attempt], failure: Attempt) -> bool:
+    """Whether a unit has made its own mistake with these keys already, so that its next values are a correction."""
+    uncorrected = [own for own in own_failures if not own.serves_with]
+    return any(not own.values.keys().isdisjoint(failure.values) for own in uncorrected)
+
+
 def own_values(change: Change, failure: Attempt) -> Values:
     """Returns the change's values for the keys that have failed, or for all if those are not known.
 

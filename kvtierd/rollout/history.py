@@ -68,8 +68,13 @@ class UnitHistory(BaseModel):
 
     @property
     def turns_clients_away(self) -> bool:
-        """Whether it is ready with a change that has failed, and so has nothing to lose."""
+        """Whether it is ready with a change that has failed."""
         return any(own.turns_clients_away and own.stage == Stage.FAILED for own in self.failed)
+
+    def revision_under(self, unit: str) -> Revision | None:
+        """Returns the good revision, or that of the last start if the unit has not served since it got this name."""
+        is_inherited = self.good is not None and self.good.spec.id != unit
+        return self.starting if is_inherited else self.good
 
     def is_down_by(self, failure: Attempt) -> bool:
         """Whether the unit has been stopped for the values of this failure, and has not served since."""
