@@ -1,5 +1,6 @@
 """Mistakes that lie in the settings file when a host reboots: ``status`` tells the truth, and its first advice works."""
 
+import contextlib
 import json
 import os
 import re
@@ -111,6 +112,22 @@ def test_an_unapplied_fatal_edit_and_a_reboot():
         assert problem == InOrder("nobody applied", "gone back", "env.PYTHONMALLOC", str(node.settings))
         assert node.settings.read_bytes() == written
         assert_advice_mends(node, problem)
+
+
+def test_a_witness_with_a_misspelt_key_runs_after_a_reboot():
+    lab = Cluster(3)
+    peers = lab["c"].read_settings()["cluster"]["peers"]
+    peers[2]["witness"] = True
+    lab.configure({"cluster": {"peers": peers}})
+    witness = lab["c"]
+    with contextlib.closing(lab):
+        witness.start_daemon()
+        wait_until(witness.peers, 30, witness.describe)
+        wait_until_proved_good(witness)
+        misspell(witness)
+        reboot(witness)
+        wait_until(witness.peers, 30, witness.describe)
+        assert witness.status().problems[0] == InOrder("drma", "proved good")
 
 
 def test_holders_join_after_a_reboot_with_a_refused_plan():
