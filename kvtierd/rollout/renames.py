@@ -47,7 +47,9 @@ class Renames:
         node = self._node
         included = {spec.id: spec for spec in plan.units if spec is self._old_units.get(spec.id)}
         applied = [spec for spec in plan.units if spec.id not in included]
-        removed = self._removed_engines({spec.id for spec in applied})
+        applied_ids = {spec.id for spec in applied}
+        self._pass_on_unused_names(applied_ids, plan)
+        removed = self._removed_engines(applied_ids)
         node.successors = self._pair(removed, plan) if removed and not is_alone(node) else {}
         old_units = {unit: removed[unit].spec for unit in node.successors}
         if old_units == included:
@@ -60,6 +62,19 @@ class Renames:
             workers |= {unit: worker for unit in old_units if (worker := removed[unit].worker)}
             gateway = gateway.model_copy(update={"workers": workers})
         return plan.model_copy(update={"units": (*applied, *old_units.values()), "gateway": gateway})
+
+    def _pass_on_unused_names(self, planned: set[str], plan: NodePlan) -> None:
+        """Passes the turn on from a successor that is renamed again, or back, before it has started."""
+        for unit, history in list(self._history.engines.items()):
+            good = history.good
+            if unit in planned or good is None or history.revision_under(unit) is not None:
+                continue
+            first_name = good.spec.id
+            successor = (
+                first_name if first_name in planned else self._pair({first_name: good}, plan).get(first_name)
+            )
+            if successor is not None:
+                self._history.record_rename(unit, successor)
 
     def _removed_engines(self, planned: set[str]) -> dict[str, Revision]:
         """Returns the revision of each engine that the settings lack, and whose stop has not begun."""

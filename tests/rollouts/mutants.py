@@ -106,6 +106,8 @@ MUTANTS = (
            halts.own_values, "failure.earlier_values.get(key) != value", "True"),
     Mutant("a unit that has failed alike brings a correction", "two_failed_engines_do_not_halt_each_others_correction",
            halts.has_failed_alike, "if not own.serves_with", "if False"),
+    Mutant("a successor that is renamed again passes the turn on", "second_rename_before_the_start_keeps_the_turn",
+           Renames._pass_on_unused_names, "if successor is not None:", "if False:"),
     # -- starts
     Mutant("a start obeys a halt", "crash_in_a_halt_keeps_the_revision",
            decision.why_start_keeps_revision, "if why := why_halted(rollout):", 'if why := "":'),

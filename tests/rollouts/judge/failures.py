@@ -133,6 +133,15 @@ class Failures:
             for failed in failure.possible_values
         )
 
+    def may_halt_on(self, host, values):
+        """Whether an engine of any model on this host is down, and has failed with some of these values."""
+        return any(
+            failed.items() <= values.items() and not host.backend.last_runs[failure.run.slot].serves
+            for failure in self._failures
+            if failure.run.host is host and failure.run.kind == "engine"
+            for failed in failure.possible_values
+        )
+
     def may_resemble(self, service, host):
         """Whether the host changes a key that has failed elsewhere, and has not been corrected there in the same way."""
         for failure in self._failures:

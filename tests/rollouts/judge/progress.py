@@ -43,7 +43,7 @@ def _is_blocked(world, service, keys):
         has_failed = run is not None and run.has_bad_value
         failures = world.judge.failures
         is_halted = any(map(is_bad, values.values())) or failures.may_halt(service, values)
-        is_halted |= failures.may_resemble(service, host)
+        is_halted |= failures.may_resemble(service, host) or failures.may_halt_on(host, values)
         if (
             has_failed
             or is_halted
