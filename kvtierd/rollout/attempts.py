@@ -12,6 +12,7 @@ from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import CHANGES
 from kvtierd.base.tasks import Job, suppressed
+from kvtierd.cluster.peers.events import one_line
 from kvtierd.cluster.peers.facts import Attempt, NodeFacts, Replica
 from kvtierd.errors import StateError
 from kvtierd.node.identities import Identities
@@ -34,7 +35,7 @@ from kvtierd.rollout.revision import (
 from kvtierd.rollout.turn import HAS_FAILED, HAS_TURN, ReplicaCount, Stage
 from kvtierd.units.lifecycle import without_advice
 from kvtierd.units.unit_state import UnitState
-from kvtierd.units.views import UnitView
+from kvtierd.units.views import UnitView, placeholder_spec
 
 SILENT_SECONDS = 30.0  # longer than the restart of a peer's daemon takes
 MAX_REMOVED_PEERS = 8  # whose failures are kept
@@ -240,7 +241,10 @@ class Attempts:
             if view.kind != "engine" or not (view.serving or is_loading):
                 continue
             if self._nodes_of(view.id)[:1] in {(), (self._node.name,)}:
-                yield Replica(view.id, tuple(sorted(self._services(view.id))), view.serving)
+                spec = self._node.supervisor.running_spec(placeholder_spec(view.id))
+                role = spec.setup.role if spec.setup else "both"
+                services = tuple(sorted(self._services(view.id)))
+                yield Replica(view.id, services, view.serving, one_line(spec.served_name), role)
 
     def _count_replicas(self, unit: str, services: frozenset[str], rivals: list[Attempt]) -> ReplicaCount:
         node = self._node

@@ -35,7 +35,7 @@ class ClientVerdicts:
             record = source.watch.record
             if record.setup.get(self._node.name) != view.instance:
                 continue  # the monitor has yet to see this run
-            if record.failure and record.changed_nodes and source.watch.is_ready:
+            if record.blamed_nodes and source.watch.is_ready:
                 if not self._may_restore_key(record.failure):
                     self.record_turned_away([unit], f"its clients get {record.failure}")
             elif history.clients_instance != view.instance and source.watch.is_served(monotonic_seconds()):

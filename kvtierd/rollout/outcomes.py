@@ -55,7 +55,8 @@ def follow(restart: Restart, progress: UnitProgress | None, now_seconds: float) 
     elif is_new_run and unit.kind == "gateway" and unit.state is UnitState.DEGRADED:
         restart.end("failed", unit.reason)  # a restart in place: the old server still runs
     elif is_new_run and unit.serving:
-        if not progress.is_joining and not progress.awaits_clients:
+        is_overdue = now_seconds - restart.began_seconds >= RESTART_SECONDS
+        if not progress.is_joining and (is_overdue or not progress.awaits_clients):
             restart.end("done", f"ready again after {now_seconds - restart.began_seconds:.0f} s")
     elif has_failed_since or now_seconds - restart.began_seconds >= RESTART_SECONDS:
         restart.end("failed", state_sentence("it", unit.state, unit.reason))

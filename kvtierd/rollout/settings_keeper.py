@@ -23,7 +23,7 @@ from kvtierd.rollout.good_settings import (
     voters_of,
 )
 from kvtierd.rollout.history import ChangeHistory
-from kvtierd.rollout.revision import UNREADABLE
+from kvtierd.rollout.revision import POOL_KINDS, UNREADABLE
 from kvtierd.settings.copies import contents_of
 from kvtierd.units.unit_state import UnitState
 
@@ -136,9 +136,16 @@ class SettingsKeeper:
             self.history = self.history.with_applied(
                 RecentSettings(**dict(settings), took_effect=took_effect)
             )
+        was_pool_down = any(
+            unit.kind in POOL_KINDS for unit in unproved
+        )  # before, or nothing proves good anyway
         if (changed_unix_seconds := self._bad_change_unix_seconds()) is not None:
             self.history = self.history.without_proof_since(changed_unix_seconds - NOTICE_SECONDS)
-        elif is_complete and self._is_pool_up() and all(map(self._was_down_before, unproved)):
+        elif (
+            is_complete
+            and (was_pool_down or self._is_pool_up())
+            and all(map(self._was_down_before, unproved))
+        ):
             self.history = self.history.with_good(settings)
 
     def _follow_down_units(self) -> None:
@@ -184,6 +191,8 @@ class SettingsKeeper:
         if view.state is UnitState.STOPPED:
             is_standby = unit.kind != "engine" and supervisor.is_suspended(unit.id)
             return is_standby or any(self._ran_before(unit, entry) for entry in self.history.entries)
+        if self._changes.find(unit.id).turns_clients_away:
+            return False  # also when the clients have given up
         if unit.kind == "engine" and self._changes.of(unit.id).good_instance != view.instance:
             return False  # the weights of this run are still being read
         # Not ``view.stale``: that is of the old plan until the supervisor's next step.

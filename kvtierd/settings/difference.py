@@ -9,6 +9,7 @@ import typing
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from kvtierd.base.secrets.files import MASK
 from kvtierd.base.secrets.redact import Redactor, secrets_in
 from kvtierd.quantities import MIB, parse_duration, parse_size, size_setting
 
@@ -102,11 +103,14 @@ def may_restore_key(found: Iterable[_Difference], status: str) -> bool:
     Whoever removes or replaces a key may be locking somebody out, so only an operator undoes that.
     """
     by_key = {difference.key: difference for difference in found}
-    removed = [key.removesuffix(".plugin") for key, each in by_key.items() if _is_table_removed(each)]
     api_keys = [each for key, each in by_key.items() if "api_key" in key.lower().replace("-", "_")]
-    if any(
-        each.old and not each.key.startswith(tuple(f"{table}." for table in removed)) for each in api_keys
-    ):
+    secrets = [*api_keys, *(each for each in by_key.values() if MASK in each.old)]
+    # A key that goes with its engine locks nobody out, unless the engine is only renamed and gets another.
+    removed = tuple(
+        f"{key.removesuffix('.plugin')}." for key, each in by_key.items() if _is_table_removed(each)
+    )
+    has_new_key = any(each.new for each in api_keys)
+    if any(each.old and (has_new_key or not each.key.startswith(removed)) for each in secrets):
         return True
     return status == "401" and not api_keys  # the key was replaced inside its file
 

@@ -32,8 +32,12 @@ def gateway_outage(record: ServiceRecord, gateway_node: str, *, engines: int, ca
         cause = f"the queue of the gateway on {gateway_node} is full, and no request ends"
         advice = "kvtierctl why shows whether an engine hangs"
     else:
-        cause = "its engines answer with errors" + (f" since a change on {nodes}" if nodes else "")
-        advice = rollback if nodes else f"kvtierctl logs gateway on {gateway_node} has them"
+        cause = "its engines answer with errors" + (f" since a restart on {nodes}" if nodes else "")
+        advice = (
+            f"{rollback}, if a change came with it"
+            if nodes
+            else f"kvtierctl logs gateway on {gateway_node} has them"
+        )
     return f"{_what_clients_get(record)}: {cause}; {advice}"
 
 
@@ -43,15 +47,15 @@ def engine_outage(record: ServiceRecord, unit: str, served_name: str, *, is_read
     if not is_ready:
         return _still_starting(record.model)
     if served_name != record.model:
-        cause = f"{name} serves {served_name} since its change"
+        cause = f"it serves {served_name} since its change"
         advice = f"kvtierctl rollback; {_if_meant(record.model)}"
     elif record.changed_nodes:
-        cause = f"{name} served them before its last start"
-        advice = "kvtierctl rollback takes the last change back"
+        cause = "they were served before its last start"
+        advice = "kvtierctl rollback, if a change came with that start"
     else:
-        cause = f"{name} is ready, but fails its requests"
+        cause = "it is ready, but fails its requests"
         advice = f"kvtierctl logs {name} says why"
-    return f"{_what_clients_get(record)}: {cause}; {advice}"
+    return f"{_what_clients_get(record)} from {name}: {cause}; {advice}"
 
 
 def lost_address(model: str, url: str, *, is_gateway: bool, is_starting: bool) -> str:

@@ -53,7 +53,7 @@ class EngineSource:
                 model=record.model,
                 failure=record.failure,
                 text=causes.engine_outage(record, self.unit, self.model, is_ready=watch.is_ready),
-                changed_nodes=record.changed_nodes,
+                changed_nodes=record.blamed_nodes,
                 change_age_seconds=max(0.0, now_unix_seconds - record.changed_unix_seconds),
                 is_current=watch.has_failing_clients(now_seconds),
             )

@@ -25,7 +25,8 @@ def model_rows(gateways: Mapping[str, Traffic], engines: Sequence[Traffic]) -> l
     """
     at_gateways = _by_model(gateways.values())
     at_engines = _by_model(engines)
-    failing = {o.model for traffic in (*gateways.values(), *engines) for o in traffic.outages if o.is_current}
+    # While a gateway serves a model, one engine that fails is a problem and no outage.
+    failing = _failing_models(gateways.values()) | (_failing_models(engines) - at_gateways.keys())
     table = []
     for model in sorted((at_gateways.keys() | at_engines.keys() | failing) - {NO_MODEL}):
         row = pb.ModelTraffic(model=model, outage=model in failing)
@@ -48,6 +49,10 @@ def model_rows(gateways: Mapping[str, Traffic], engines: Sequence[Traffic]) -> l
             _add_responses(row, unnamed, "gateway")
             table.append(row)
     return table
+
+
+def _failing_models(sources: Iterable[Traffic]) -> set[str]:
+    return {outage.model for traffic in sources for outage in traffic.outages if outage.is_current}
 
 
 def _by_model(sources: Iterable[Traffic]) -> dict[str, list[Traffic.Model]]:

@@ -42,6 +42,11 @@ def has_all_roles(roles: Collection[str]) -> bool:
     return "both" in roles or ("prefill" in roles and "decode" in roles)
 
 
+def can_replace(roles: Collection[str], role: str) -> bool:
+    """Whether engines of these roles make up for one of that role."""
+    return role in roles or has_all_roles(roles)
+
+
 def engines_by_model(reports: Mapping[str, WorkerReport], routed: Collection[str]) -> dict[str, ModelEngines]:
     """Sorts the nodes' engines by served name. ``routed`` holds the ids of workers."""
     models: dict[str, ModelEngines] = {}
@@ -149,7 +154,7 @@ class GatewaySource:
                 text=causes.gateway_outage(
                     record, self._node, engines=engines.engines, can_serve=engines.can_serve
                 ),
-                changed_nodes=() if is_loading else record.changed_nodes,
+                changed_nodes=() if is_loading else record.blamed_nodes,
                 change_age_seconds=max(0.0, now_unix_seconds - record.changed_unix_seconds),
                 is_current=watch.has_failing_clients(now_seconds),
             )

@@ -17,14 +17,13 @@ from kvtierd.errors import StateError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.gateway.scraper import GatewayScraper
 from kvtierd.node.state import Node
-from kvtierd.plan.keys import short_hash
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.plan.record import Record
 from kvtierd.traffic import causes
 from kvtierd.traffic.counts import SERVED, SERVER_FAILURES, count_of
 from kvtierd.traffic.engine_source import EngineSource
 from kvtierd.traffic.figures import model_rows, sendable_traffic
-from kvtierd.traffic.gateway_source import GatewaySource, engines_by_model, has_all_roles
+from kvtierd.traffic.gateway_source import GatewaySource, can_replace, engines_by_model
 from kvtierd.traffic.outage import FORGET_SECONDS, ServiceRecord
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import placeholder_spec
@@ -42,8 +41,12 @@ class _LostAddress(Record):
 
     model: str
     url: str
-    is_gateway: bool
+    role: str  # an engine's; "" for a gateway
     at_unix_seconds: float
+
+    @property
+    def is_gateway(self) -> bool:
+        return not self.role
 
 
 class _Stored(Record):
@@ -90,7 +93,7 @@ class TrafficMonitor:
         self._next_update_seconds = now + UPDATE_SECONDS
         if not self._is_restored:
             self._restore(now)
-        self._retired = {n: at for n, at in self._retired.items() if unix_seconds() - at < RETIRED_SECONDS}
+        self._expire_retired_names(plan)
         self._gateway.retired_names = tuple(self._retired)
         self._follow_engines(plan, now)
         self._follow_gateway(plan, now)
@@ -107,8 +110,18 @@ class TrafficMonitor:
 
     def retire(self, names: Collection[str]) -> None:
         """Records the served names that an apply or reload gives up, so that their loss is no outage."""
-        self._retired = dict.fromkeys(sorted(names)[:MAX_MODELS], unix_seconds())
+        retired = self._retired | dict.fromkeys(names, unix_seconds())
+        self._retired = dict(list(retired.items())[-MAX_MODELS:])
         self._next_update_seconds = 0.0
+
+    def _expire_retired_names(self, plan: NodePlan) -> None:
+        """Forgets old retirements, and soon those of names that the settings still have, or have again."""
+        for name, at_unix_seconds in list(self._retired.items()):
+            is_planned = any(
+                unit.served_name == name for unit in plan.units if unit.id not in self._node.successors
+            )
+            if unix_seconds() - at_unix_seconds >= (PEER_SECONDS if is_planned else RETIRED_SECONDS):
+                del self._retired[name]
 
     def _restore(self, now_seconds: float) -> None:
         self._is_restored = True
@@ -122,9 +135,9 @@ class TrafficMonitor:
         node = self._node
         specs = {_url_of(spec): spec for spec in self._engine_specs(plan)}
         for url in self._engines.keys() - specs.keys():
-            record = self._engines.pop(url).watch.record
+            removed = self._engines.pop(url)
             if plan.gateway is None:  # a gateway sees what becomes of the clients
-                self._record_lost(record, url, is_gateway=False)
+                self._record_lost(removed.watch.record, url, removed.role)
         for url, spec in specs.items():
             model = _served_name(spec)
             source = self._engines.get(url)
@@ -133,7 +146,7 @@ class TrafficMonitor:
                 source = self._engines[url] = EngineSource(ServiceRecord(model=model), now_seconds)
             source.unit = spec.id
             source.model = model
-            source.role = spec.setup.role if spec.setup else "both"
+            source.role = _role(spec)
             view = node.view(spec.id)
             instance = view.instance if view is not None and view.started else None
             sample = self._engine_scraper.samples.get(spec.id)
@@ -159,9 +172,12 @@ class TrafficMonitor:
         node = self._node
         local = self._gateway.local
         url = plan.gateway.url if plan.gateway is not None and plan.gateway.unit else ""
+        spec = plan.unit(plan.gateway.unit or "") if plan.gateway is not None else None
+        if spec is not None and node.supervisor.running_spec(spec).ports[:1] != spec.ports[:1]:
+            url = self._gateway_url or url  # after a reload, the gateway still listens at its old port
         if _port_of(url) != _port_of(self._gateway_url):
             for watch in self._gateway_source.watches.values() if self._gateway_source else ():
-                self._record_lost(watch.record, self._gateway_url, is_gateway=True)
+                self._record_lost(watch.record, self._gateway_url, "")
             self._gateway_source = GatewaySource(node.name, (), now_seconds) if url else None
         self._gateway_url = url
         source = self._gateway_source
@@ -181,11 +197,9 @@ class TrafficMonitor:
         figures = source.figures(now_seconds, unix_seconds(), is_scraped=observation is not None)
         local.traffic = sendable_traffic(figures) if instance is not None else None
 
-    def _record_lost(self, record: ServiceRecord, url: str, *, is_gateway: bool) -> None:
+    def _record_lost(self, record: ServiceRecord, url: str, role: str) -> None:
         if record.model and record.usual is not None:
-            lost = _LostAddress(
-                model=record.model, url=url, is_gateway=is_gateway, at_unix_seconds=unix_seconds()
-            )
+            lost = _LostAddress(model=record.model, url=url, role=role, at_unix_seconds=unix_seconds())
             self._lost.append(lost)
 
     def _may_forget(self, lost: _LostAddress) -> bool:
@@ -200,7 +214,7 @@ class TrafficMonitor:
         if not lost.is_gateway:
             sources = [source for source in self._engines.values() if source.model == lost.model]
             roles = {source.role for source in sources if source.watch.is_ready}
-            return has_all_roles(roles | self._roles_elsewhere(lost.model))
+            return can_replace(roles | self._roles_elsewhere(lost.model), lost.role)
         rows = (row for traffic in self._gateway.traffic().values() for row in traffic.models)
         is_served = any(row.model == lost.model and row.responses.get(SERVED) for row in rows)
         return is_served or _port_of(lost.url) == _port_of(self._gateway_url)
@@ -286,14 +300,17 @@ class TrafficMonitor:
         Args:
             served_names: By unit, the names of the new plan's engines.
         """
-        own_names = {source.model for source in self._engines.values() if source.watch.is_ready}
-        lost = []
-        for name in sorted(own_names & self._names_in_use()):
-            staying = [unit for unit in plan.units if name in served_names.get(unit.id, ())]
-            roles = {unit.setup.role if unit.setup else "both" for unit in staying}
-            if not has_all_roles(roles | self._roles_elsewhere(name)):
-                lost.append(name)
-        return lost
+        in_use = self._names_in_use()
+        lost = set()
+        for source in self._engines.values():
+            name = source.model
+            if name not in in_use or not source.watch.is_ready:
+                continue
+            staying = [u for u in plan.units if name == _served_name(u) or name in served_names.get(u.id, ())]
+            roles = {_role(unit) for unit in staying if unit.kind == "engine"}
+            if not can_replace(roles | self._roles_elsewhere(name), source.role):
+                lost.add(name)
+        return sorted(lost)
 
     def _names_in_use(self) -> set[str]:
         sources = [self.engine_figures(), *self._gateway.traffic().values()]
@@ -308,9 +325,10 @@ class TrafficMonitor:
         if node.plan is not None and node.plan.gateway is not None:
             workers = [worker for worker in self._gateway.all_workers() if worker.node != node.name]
             return {worker.role for worker in workers if (worker.model, worker.state) == (name, "in")}
-        replicas = [r for facts in node.membership.peer_facts(PEER_SECONDS).values() for r in facts.replicas]
-        services = {service for replica in replicas for service in replica.services}
-        return {role for role in ROLES if short_hash(role, name) in services}
+        peers = node.membership.peer_facts(PEER_SECONDS).values()
+        if any(facts.engine_keys and not facts.takes_turns for facts in peers):
+            return set(ROLES)  # a node before 0.5.0 does not say what its engines serve
+        return {replica.role for facts in peers for replica in facts.replicas if replica.served_name == name}
 
 
 def _url_of(spec: UnitSpec) -> str:
@@ -323,6 +341,10 @@ def _port_of(url: str) -> str:
 
 def _served_name(spec: UnitSpec) -> str:
     return spec.served_name or spec.name
+
+
+def _role(spec: UnitSpec) -> str:
+    return spec.setup.role if spec.setup else "both"
 
 
 def _is_worth_keeping(record: ServiceRecord) -> bool:

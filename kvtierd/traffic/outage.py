@@ -50,6 +50,7 @@ class ServiceRecord(Record):
         changed_nodes: The nodes with a change since which the clients have not been served.
         changed_unix_seconds: When the first of these changes was seen.
         failure: The commonest class of failure in an outage; "" without an outage.
+        has_outlasted_change: The outage was found since the last change, which thus is no mend of it.
     """
 
     model: str
@@ -58,6 +59,12 @@ class ServiceRecord(Record):
     changed_nodes: tuple[str, ...] = ()
     changed_unix_seconds: float = 0.0
     failure: str = ""
+    has_outlasted_change: bool = False
+
+    @property
+    def blamed_nodes(self) -> tuple[str, ...]:
+        """The nodes with whose change, as it runs now, the clients are turned away."""
+        return self.changed_nodes if self.failure and self.has_outlasted_change else ()
 
 
 def find_failure(
@@ -105,7 +112,8 @@ class OutageWatch:
 
     def add(self, at_seconds: float, responses: Responses) -> None:
         self._responses.add(at_seconds, responses)
-        if count_of(responses, FAILURES if self.record.changed_nodes else SERVER_FAILURES):
+        # In an outage single failures do not count, or a scanner would keep it up for ever.
+        if not self.record.failure and count_of(responses, FAILURES):
             self._failed_seconds = at_seconds
 
     def record_no_connection(self, now_seconds: float) -> None:
@@ -131,7 +139,8 @@ class OutageWatch:
         if self.is_served(now_seconds) or self._have_clients_left(now_seconds):
             self._end_suspicion(now_seconds)
         if failure := self._find_failure(now_seconds):
-            self._set(failure=failure)
+            self._set(failure=failure, has_outlasted_change=True)
+            self._failed_seconds = now_seconds
         if is_ready and not self.record.changed_nodes and not self.record.failure:
             self._record_usual(now_seconds, model)
 
@@ -166,7 +175,9 @@ class OutageWatch:
         record = self.record
         nodes = {node for node in (*record.setup, *setup) if record.setup.get(node) != setup.get(node)}
         self._changed_seconds = now_seconds
-        self._set(setup=dict(setup))
+        self._set(setup=dict(setup), has_outlasted_change=False)
+        if record.failure:
+            self._judged_from_seconds = now_seconds  # the change may be the mend
         if record.usual is None:
             return
         if not record.changed_nodes:
@@ -179,6 +190,7 @@ class OutageWatch:
         if not is_first_update:
             # The failures while no engine was there say nothing about the one that has come.
             self._judged_from_seconds = now_seconds
+            self._set(has_outlasted_change=False)
             if self.record.failure in SERVER_FAILURES:
                 self._set(failure="")
 
@@ -206,6 +218,9 @@ class OutageWatch:
         return ""
 
     def _record_usual(self, now_seconds: float, model: str) -> None:
+        recent = self._responses.since(now_seconds - RECOVERY_SECONDS)
+        if count_of(recent, SERVER_FAILURES) > recent[SERVED] and self.record.usual is not None:
+            return  # an outage may be beginning, and must be compared with the time before it
         responses = self.last_minute(now_seconds)
         seconds = min(WINDOW_SECONDS, now_seconds - self._began_seconds)
         if responses[SERVED] >= MIN_SERVED and seconds > 0:

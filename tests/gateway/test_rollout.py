@@ -157,7 +157,7 @@ def test_an_engine_that_does_not_start_stops_the_rollout_at_its_host(lab, tmp_pa
         pytest.param(
             {"preset": "base", "l1": None, "block-size": 512}, "bad", "ttft_p50_seconds:", id="much slower"
         ),
-        pytest.param({"max-model-len": 64}, "bad", "failed_requests:", id="refuses requests"),
+        pytest.param({"max-model-len": 64}, "bad", "clients:", id="refuses requests"),
         pytest.param({"max-queue": 9}, "unproven", "requests: 0 -> 0", id="no traffic"),
         pytest.param(None, None, "kvtierd.toml", id="invalid settings"),
     ],

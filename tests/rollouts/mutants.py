@@ -136,7 +136,7 @@ MUTANTS = (
            UnappliedEdits._failure_of_partner, "halts.repeats(change, failure)", "False"),
     # -- clients
     Mutant("a changed engine keeps the turn for its clients", "change_that_turns_clients_away_is_halted",
-           outcomes.follow, " and not progress.awaits_clients", ""),
+           outcomes.follow, "not progress.awaits_clients", "True"),
     Mutant("readiness does not lift the clients' verdict", "change_that_turns_clients_away_is_halted",
            Attempts._disprove_failures, "failure.turns_clients_away and not has_served_clients", "False"),
     Mutant("settings that turn clients away lose their proof", "gateway_key_that_clients_lack",

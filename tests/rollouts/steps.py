@@ -323,6 +323,10 @@ class Steps:
     def expect_event(self, kind):
         self._expect(self._judge.event_counts[kind], f"there was no event {kind}")
 
+    def expect_event_count(self, kind, count):
+        seen = self._judge.event_counts[kind]
+        self._expect(seen == int(count), f"there were {seen} events {kind}")
+
     async def expect_status(self, hosts, *words):
         for host in self._hosts(hosts):
             status = text_format.MessageToString(await self.operator.status(host))

@@ -7,7 +7,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 BLOCK = re.compile(r"(?ms)^(<!-- sample: ([\w-]+) -->\n```console\n)(.*?)^```$")
 # Ids, times, sizes and rates differ from run to run, and the columns' widths with them.
-_FIGURE = re.compile(r"(?<![\w-])\d[\d.:%hms-]*(?: [KMG]?i?B\b)?|(?<= )-(?=\s)")
+_FIGURE = re.compile(r"(?<![\w-])\d[\d.:%hms-]*(?: [KMG]?i?B\b| m?s\b)?|(?<= )[-?](?=\s)")
 
 
 def pages():

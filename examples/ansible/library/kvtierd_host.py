@@ -182,7 +182,9 @@ class Host:
             timeout = str(self._timeout_seconds())
             report = self._kvtierctl("rollback", "--to", str(settings_id), "--wait", "--timeout", timeout)
         else:
-            report = self._apply(ONLY_READINESS)
+            # The way back may remove a model that the rollout has brought.
+            lost_names = self._kvtierctl("apply", "--dry-run").get("lost_names", [])
+            report = self._apply([*ONLY_READINESS, *(f"--retire={name}" for name in lost_names)])
         if report["verdict"] == "bad":
             raise RolloutError(
                 f"The old settings and weights are back, but the host is not ready: {report['why']}."

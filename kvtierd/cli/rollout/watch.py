@@ -127,7 +127,10 @@ class RolloutWatch:
         if verdict_of(checks) != RolloutVerdict.GOOD or not _changes(self._change):
             # The second argument is the verdict only if all checks have passed.
             return verdict_of(checks, RolloutVerdict.UNCHANGED), checks
-        if not self._limits.window_seconds:
+        if outage := new_outage(self._before, self._change, status):
+            return RolloutVerdict.BAD, [outage]
+        # The clients of a retired name are meant to fail, so the traffic before is no measure.
+        if not self._limits.window_seconds or self._retired_names:
             return RolloutVerdict.READY, checks
         changed = changed_units(self._change)
         if stopped := [

@@ -171,6 +171,8 @@ class Replica(NamedTuple):
     unit: str
     services: tuple[str, ...]
     serving: bool
+    served_name: str = ""
+    role: str = ""
 
 
 class Farewell(enum.StrEnum):

@@ -327,10 +327,7 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         attempts=[_attempt_to_wire(attempt) for attempt in facts.attempts],
         takes_turns=facts.takes_turns,
         disproved_attempts=facts.disproved_attempts,
-        replicas=[
-            pb.Replica(unit=replica.unit, services=replica.services, serving=replica.serving)
-            for replica in facts.replicas[:MAX_ENGINES]
-        ],
+        replicas=[pb.Replica(**replica._asdict()) for replica in facts.replicas[:MAX_ENGINES]],
         incidents=[_incident_to_wire(incident) for incident in facts.incidents],
     )
 
@@ -477,7 +474,13 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
             text("id", name) for name in bounded("disproved attempts", wire.disproved_attempts, MAX_DISPROVED)
         ),
         replicas=tuple(
-            Replica(text("unit", replica.unit), _services_from_wire(replica.services), replica.serving)
+            Replica(
+                text("unit", replica.unit),
+                _services_from_wire(replica.services),
+                replica.serving,
+                text("name", replica.served_name),
+                text("role", replica.role),
+            )
             for replica in bounded("replicas", wire.replicas, MAX_ENGINES)
         ),
         incidents=tuple(map(_incident_from_wire, bounded("incidents", wire.incidents, MAX_INCIDENTS))),

@@ -122,6 +122,15 @@ def test_what_a_peer_would_refuse_is_cut_before_it_is_sent(traffic):
         ([("engine.a.args.api-key", "***", ""), ("engine.a.args.max-model-len", "", "64")], "400", True),
         ([("engine.a.env.VLLM_API_KEY", "***", "***")], "4xx", True),
         ([("engine.a.plugin", '"vllm"', ""), ("engine.a.api_key_file", '"/old"', "")], "404", False),
+        (
+            [
+                ("engine.a.plugin", "v", ""),
+                ("engine.a.api_key_file", "x", ""),
+                ("engine.b.api_key_file", "", "y"),
+            ],
+            "401",
+            True,
+        ),
         ([("gateway.policy", "a", "b")], "401", True),
         ([("engine.a.args.max-model-len", "", "64")], "400", False),
     ],

@@ -96,11 +96,33 @@ def test_few_requests_take_the_longer_window(model):
     assert failure == "5xx"
 
 
-def test_an_outage_is_silent_while_no_request_comes_and_returns_with_the_first(model):
+def test_an_outage_is_silent_when_its_clients_pause_and_a_scanner_does_not_keep_it_up(model):
     model.change()
     model.run(45, {"401": 4})
-    assert model.run(70) == ""
-    assert model.run(1, {"401": 1}) == "401"
+    assert model.run(130) == ""
+    assert model.run(5, {"401": 4}) == "401"
+    for _ in range(20):
+        model.run(59)
+        model.run(1, {"404": 1})
+    assert model.watch.record.failure == ""
+
+
+def test_a_mend_is_not_blamed_for_the_outage_that_it_ends_but_is_if_that_goes_on(model):
+    model.change()
+    model.run(45, {"400": 4})
+    assert model.watch.record.blamed_nodes == ("a",)
+    model.change()
+    model.run(10, is_ready=False)
+    assert model.run(5, {"400": 4}) == "400"
+    assert model.watch.record.blamed_nodes == ()
+    model.run(30, {"400": 4})
+    assert model.watch.record.blamed_nodes == ("a",)
+
+
+def test_a_fall_to_just_below_a_tenth_is_an_outage():
+    model = Model()
+    model.run(70, {SERVED: 100})
+    assert model.run(35, {SERVED: 9, "5xx": 91}) == "5xx"
 
 
 def test_the_next_daemon_goes_on_with_the_record(model):
