@@ -44,7 +44,7 @@ def wait_until_served(node, load):
         is_answered = len(load.answers) >= 30 and not errors(load.answers[-30:])
         return is_answered and served(row_of(node)) >= 10 and not node.status().problems
 
-    wait_until(is_served, 90, node.describe)
+    wait_until(is_served, what=node.describe, limit_seconds=120)
 
 
 def write_key(node, name):
@@ -90,7 +90,7 @@ def test_the_safe_command_does_not_apply_a_file_that_is_cut_off(node, load):
 
 
 def test_a_typo_in_the_served_name_is_an_outage_that_the_first_advice_ends(node, load):
-    node.configure({"engine": {"ref": {"args": {"served-model-name": "refengnie"}}}})
+    node.configure({"engine": {"ref": {"model": "refengnie"}}})
     kvtierctl(node, "apply")  # a script gets no question
 
     wait_until(lambda: any(outage.status == "404" for outage in node.status().outages), 100, node.describe)

@@ -193,7 +193,7 @@ function showCurve(c) {
   fill("curve", [figure]);
 }
 const GOOD = {ready: "ok", joinable: "ok", ok: "ok", in: "ok", failed: "bad", down: "bad", problems: "bad", "no-answer": "bad"};
-const POOL = {down: "The pool is down.", meta_up: "The MetaService is up, but the pool is not ready.",
+const POOL = {down: "The pool is down.", meta_up: "The pool is not ready.",
   pool_ready: "The pool is ready, but accepts no new clients.", joinable: "The pool is ready.", unknown: "The state of the pool is not known."};
 function showSsd(t) {
   $("ssd-box").hidden = !t;
