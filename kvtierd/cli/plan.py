@@ -147,7 +147,7 @@ def _host_refusals(loaded: Settings, inventory: Inventory, node_plan: NodePlan) 
     refusals = asyncio.run(gateway_refusals(HostView(), loaded, inventory, node_plan, earlier))
     if os.geteuid() == 0:  # another user may lack rights that the daemon has
         try:
-            check_host(loaded, node_plan)
+            asyncio.run(check_host(loaded, node_plan))
         except HostError as error:
             refusals.append(
                 Refusal(code=error.stable_code, message=error.message_with_reason(), hint=error.hint)

@@ -481,7 +481,7 @@ class SettingsApplier:
                 hint=redact("; ".join(dict.fromkeys(r.hint for r in refusals if r.hint))),
                 code="plan.refused",
             )
-        await asyncio.to_thread(check_host, new.settings, plan)
+        await check_host(new.settings, plan)
         self._refuse_breakage(new.settings, plan, restart_changed=restart_changed)
         refuse_gateway_without_engines(self.node, new.settings)
 

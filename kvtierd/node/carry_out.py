@@ -35,20 +35,19 @@ class HugepageState:
     problem: str = ""
 
 
-def check_host(settings: Settings, plan: NodePlan) -> None:
+async def check_host(settings: Settings, plan: NodePlan) -> None:
     """Raises what applying the plan would raise for something that this host lacks. Changes nothing.
 
     Raises:
         HostError: an unknown user, a hosts file that cannot be written, or missing files for MemCache's TLS.
     """
-    for user in dict.fromkeys(
-        [settings.meta.user, *(u.user for u in plan.units), *(f.user for f in plan.files)]
-    ):
-        file_owner(user)
+    users = [settings.meta.user, *(unit.user for unit in plan.units), *(file.user for file in plan.files)]
+    for user in dict.fromkeys(filter(None, users)):
+        await asyncio.to_thread(file_owner, user)
     if plan.direct is not None and plan.direct.alias:
-        check_writable()
+        await asyncio.to_thread(check_writable)
     if plan.tls is not None:
-        check_tls(plan.tls)
+        await asyncio.to_thread(check_tls, plan.tls)
 
 
 def sync_files(files: tuple[FileSpec, ...], *, dry_run: bool = False) -> list[str]:
