@@ -21,7 +21,7 @@ from kvtierd.pool.failover.remote_clients import RemoteClients
 )
 def test_blocks_are_kept_only_if_every_other_node_has_agreed(facts, why):
     node = Mock()
-    node.settings.cluster.nodes = [SimpleNamespace(name=name) for name in "ab"]
+    node.membership.cluster.nodes = [SimpleNamespace(name=name) for name in "ab"]
     node.membership.network.links = {
         "b": SimpleNamespace(facts=facts and facts_from_wire(facts_to_wire(facts)))
     }
