@@ -25,6 +25,14 @@ class EngineSource:
         self._first_tokens = RecentCounts[float]()
         self._last: tuple[str, EngineObservation] | None = None
 
+    def follow(self, unit: str, model: str, role: str) -> None:
+        """Takes what runs at the address now."""
+        if model != self.model:
+            self._first_tokens = RecentCounts()
+        self.unit = unit
+        self.model = model
+        self.role = role
+
     def add_scrape(self, at_seconds: float, instance: str, observation: EngineObservation) -> None:
         last = self._last
         self._last = (instance, observation)

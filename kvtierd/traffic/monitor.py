@@ -144,9 +144,7 @@ class TrafficMonitor:
             is_retired = source is not None and source.watch.record.model in self._retired.keys() - {model}
             if source is None or is_retired:
                 source = self._engines[url] = EngineSource(ServiceRecord(model=model), now_seconds)
-            source.unit = spec.id
-            source.model = model
-            source.role = _role(spec)
+            source.follow(spec.id, model, _role(spec))
             view = node.view(spec.id)
             instance = view.instance if view is not None and view.started else None
             sample = self._engine_scraper.samples.get(spec.id)
