@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import psutil
 import pytest
 
 from kvtierd.memcache.rest import MetaClient
@@ -31,10 +32,17 @@ class Twins:
         tier.start_meta(conf=conf)
         self.clients = [tier.client(dram=f"{mib}MB", max_dram="1024GB") for mib in (*RANK_MIBS, 0)]
         assert [client.rank() for client in self.clients] == [0, 1, 2, 3]
+        # A rank maps the memory of a later one in the background. Until then, a write to that rank fails with -2.
+        wait_until(self._have_all_mapped_the_pool, what="each rank has mapped the others' memory")
         self.model = Pool(high, low, rng=random.Random(1))
         for mib in RANK_MIBS:
             self.model.join("a", "holder", mib * MIB)
         self.written = 0
+
+    def _have_all_mapped_the_pool(self) -> bool:
+        mapped = [psutil.Process(client.unit.pid).memory_maps() for client in self.clients]
+        files = [{each.path for each in maps if "memfabric_hybrid_" in each.path} for maps in mapped]
+        return all(len(each) >= len(RANK_MIBS) for each in files)
 
     def write(self, count: int, rank: int, size: int = VALUE_BYTES) -> list[bool]:
         """Writes new keys, which are numbered from 0, and returns which of them were stored."""
