@@ -44,8 +44,11 @@ def test_the_samples_of_the_manual():
 
         def counted():
             prompt = f"topic {next(topics)} " * 50
-            assert not any(ask(url, prompt).error for url in 2 * [*node.engines.values()])
+            urls = [*node.engines.values(), *node.engines.values(), node.url]
+            assert not any(ask(url, prompt).error for url in urls)
             status = node.status()
+            if not any(row.requests for row in status.models):
+                return False
             return len(status.benefits) == 2 and all(tier.hit_tokens for tier in status.tiers)
 
         wait_until(counted, 90, "the hits are counted")
