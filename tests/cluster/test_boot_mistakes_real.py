@@ -121,7 +121,8 @@ def test_a_witness_with_a_misspelt_key_runs_after_a_reboot():
     lab.configure({"cluster": {"peers": peers}})
     witness = lab["c"]
     with contextlib.closing(lab):
-        witness.start_daemon()
+        for node in lab.nodes.values():  # nothing proves good while the cluster has no master
+            node.start_daemon()
         wait_until(witness.peers, 30, witness.describe)
         wait_until_proved_good(witness)
         misspell(witness)
