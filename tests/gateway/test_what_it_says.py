@@ -60,7 +60,7 @@ def test_the_samples_of_the_manual():
         os.kill(node.pid(SECOND), signal.SIGKILL)
         wait_until(lambda: node.unit(SECOND).state == "failed", 60, "the engine has failed")
         sample(node, "status-trouble", "status", code=1)
-        sample(node, "events", "events -u engine-ref2 -n 3")
+        sample(node, "events", "events -u engine-ref2 -n 1")
         sample(node, "why", "why engine-ref2", may_be_longer=True)  # a busy host adds events
 
 
