@@ -354,7 +354,11 @@ class Wiring:
         node = self.node
         has_master = node.settings.cluster.mode == "standalone" or bool(node.membership.master)
         needs_pool = node.settings.has_pool and not node.witness
-        return has_master and not self.entry.is_outside and not (needs_pool and self.pool.tier.state != "joinable")
+        return (
+            has_master
+            and not self.entry.is_outside
+            and not (needs_pool and self.pool.tier.state != "joinable")
+        )
 
     def is_steady(self) -> bool:
         """The tier is healthy and no unit is changing state, so slow polling is enough."""
