@@ -28,13 +28,14 @@ _VERDICTS = {
 def render(reply: pb.StatusReply, *, in_full: bool = False) -> RenderableType:
     """The status for a terminal. Unless ``in_full``, ready units share a row while it would not fit the screen."""
     console = Console()
-    # Each try sums up more kinds of units; the last is used even if it does not fit. Each kind needs a ``_KIND_NOUNS``
-    # key.
+    # Each try sums up more kinds of units. Each kind needs a ``_KIND_NOUNS`` key.
     for summed_up in ((), ("pool",), ("pool", "engine")):
-        text = Group(*_parts(reply, summed_up, in_full=in_full))
+        parts = _parts(reply, summed_up, in_full=in_full)
+        text = Group(*parts)
         if in_full or len(console.render_lines(text, pad=False)) <= SCREEN_LINES:
-            break
-    return text
+            return text
+    # The blank lines between the tables go last. The result is used even if it does not fit.
+    return Group(*(part for part in parts if part != ""))
 
 
 def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) -> list[RenderableType]:

@@ -46,7 +46,11 @@ def lines(reply, **how):
 @pytest.mark.parametrize("columns", [80, 200])
 def test_a_healthy_node_fits_a_screen(monkeypatch, engines, holders, columns):
     monkeypatch.setenv("COLUMNS", str(columns))
-    shown = lines(node(engines, holders))
+    reply = node(engines, holders)
+    reply.models.add(
+        model="chat", engines=engines, ready_engines=engines, requests=2400, ttft_p50_seconds=0.1
+    )
+    shown = lines(reply)
     assert len(shown) <= 24, "\n".join(shown)
     assert sum("cannot tell yet" in line for line in shown) == 1
     assert not any("kvtier-" in line for line in shown)
@@ -83,7 +87,8 @@ def test_hit_rates_say_what_they_are_a_share_of():
     assert not any("tiers above" in line for line in lines(only_l1))
 
 
-def test_an_error_stands_once_and_before_what_follows_from_it():
+def test_an_error_stands_once_and_before_what_follows_from_it(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "200")
     error = "exit 1: ModuleNotFoundError: No module named 'memcache_hybrid'"
     reply = node(1, 1)
     reply.units[1].state = "backoff"

@@ -82,6 +82,7 @@ def gateway(**unnamed):
 def lines_of(rows):
     console = Console()
     console.file = io.StringIO()
+    console.width = 200
     console.print(model_table(rows))
     return [" ".join(line.split()) for line in console.file.getvalue().splitlines()[1:]]
 
