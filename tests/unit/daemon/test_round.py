@@ -23,6 +23,8 @@ from kvtierd.plan.inventory import Disk, Npu
 from kvtierd.plan.model import HugepagePlan, KeyPlan, PoolPlan, SsdDisk, SsdPlan
 from kvtierd.pool.client_recovery import PoolClient
 from kvtierd.pool.failover import switchover
+from kvtierd.pool.link import PoolLink
+from kvtierd.pool.machine import TierView
 from kvtierd.rollout.settings_keeper import SettingsKeeper
 from kvtierd.settings.copies import load_and_copy
 from kvtierd.workload.demo import free_ports
@@ -106,7 +108,11 @@ async def test_settings_are_kept_for_a_rollback_once_their_units_are_ready(make_
     lab = make_lab()
     accept_settings(lab)
     lab.plan(HOLDER)
-    await lab.run_until(lambda: stored_good_settings(lab))
+    await lab.run_until_ready()
+    await lab.round()
+    assert not lab.daemon.parts.history.history.entries, "the lab has no MetaService, so its pool is down"
+    with mock.patch.object(PoolLink, "tier", TierView("joinable", ())):
+        await lab.run_until(lambda: stored_good_settings(lab))
     assert lab.state(HOLDER.id) == "ready"
 
 
