@@ -136,9 +136,8 @@ class SettingsKeeper:
             self.history = self.history.with_applied(
                 RecentSettings(**dict(settings), took_effect=took_effect)
             )
-        was_pool_down = any(
-            unit.kind in POOL_KINDS for unit in unproved
-        )  # before, or nothing proves good anyway
+        # An unproved unit of the pool was down before the change too, or else ``_was_down_before`` refuses below.
+        was_pool_down = any(unit.kind in POOL_KINDS for unit in unproved)
         if (changed_unix_seconds := self._bad_change_unix_seconds()) is not None:
             self.history = self.history.without_proof_since(changed_unix_seconds - NOTICE_SECONDS)
         elif (

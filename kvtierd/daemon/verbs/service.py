@@ -120,9 +120,8 @@ class NodeVerbs:
     @verb("Reload")
     @shielded
     async def reload(self, *, restart_changed: bool, retired_names: Sequence[str] = ()) -> pb.ReloadReply:
-        self._status.traffic.retire(
-            retired_names
-        )  # first, so that the gateways know before the engine leaves
+        # Before the reload, so that the gateways know before the engine leaves.
+        self._status.traffic.retire(retired_names)
         return await self._reload(restart_changed)
 
     @verb("PreviewApply")
@@ -212,9 +211,9 @@ class NodeVerbs:
             stays_blocked = had_time and action != _Action.STOP and self._status.is_blocked(view)
             is_old_process = view.state is UnitState.READY and not _is_outcome(action, before, view)
             was_given_up = restart is not None and restart.state == "failed" and is_old_process
-            waits_in_vain = (
-                port_is_taken or standby or cannot_restart or stays_blocked or was_given_up or is_halted
-            )
+            only_master_runs_unit = standby or cannot_restart
+            needs_operator = port_is_taken or stays_blocked or is_halted
+            waits_in_vain = only_master_runs_unit or needs_operator or was_given_up
             if settled or waits_in_vain or monotonic_seconds() >= deadline:
                 if restart is not None and is_queued and restart.detail:
                     raise UnitError(
