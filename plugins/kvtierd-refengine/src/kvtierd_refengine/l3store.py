@@ -11,6 +11,7 @@ from __future__ import annotations
 import ctypes
 import dataclasses
 import inspect
+import os
 from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
@@ -72,7 +73,10 @@ class MemcacheStore:
 
         if self._store is None:
             self._store = DistributedObjectStore()
-        return int(self._store.init(0))
+        code = int(self._store.init(0))
+        if code != 0:
+            _release_reserved_addresses()
+        return code
 
     def register(self, span: Span) -> int:
         return int(self._store.register_buffer(span.address, span.size_bytes))
@@ -103,3 +107,19 @@ class MemcacheStore:
             close = self._store.close
         close()
         return 0
+
+
+def _release_reserved_addresses() -> None:
+    """Makes MemFabric forget the addresses that a failed ``init`` has reserved.
+
+    Over ``host_shm`` it keeps them if it cannot map the rank's memory. The next ``init`` would then succeed at other
+    addresses than the rest of the pool has, and every copy between the two would fail.
+    """
+    try:
+        library = ctypes.CDLL("libmf_hybm_core.so", mode=os.RTLD_NOLOAD)
+        get_address_manager = library["_ZN3ock2mf13HybmVaManager11GetInstanceEv"]
+        clear_all = library["_ZN3ock2mf13HybmVaManager8ClearAllEv"]
+    except (OSError, AttributeError):
+        return  # MemFabric is not loaded, or is a version without that table
+    get_address_manager.restype = ctypes.c_void_p
+    clear_all(ctypes.c_void_p(get_address_manager()))
