@@ -212,10 +212,18 @@ class TrafficMonitor:
         if not lost.is_gateway:
             sources = [source for source in self._engines.values() if source.model == lost.model]
             roles = {source.role for source in sources if source.watch.is_ready}
-            return can_replace(roles | self._roles_elsewhere(lost.model), lost.role)
+            return can_replace(roles | self._roles_elsewhere(lost.model, only_serving=True), lost.role)
         rows = (row for traffic in self._gateway.traffic().values() for row in traffic.models)
         is_served = any(row.model == lost.model and row.responses.get(SERVED) for row in rows)
         return is_served or _port_of(lost.url) == _port_of(self._gateway_url)
+
+    def _is_replacement_starting(self, lost: _LostAddress) -> bool:
+        """Whether an engine that does not serve yet, on this node or another, will take a removed engine's clients."""
+        if lost.is_gateway:
+            return False
+        if any(source.model == lost.model for source in self._engines.values()):
+            return True
+        return can_replace(self._roles_elsewhere(lost.model), lost.role)
 
     def _record_events(self) -> None:
         """Adds an event when an outage that this node has seen itself begins or ends."""
@@ -258,7 +266,7 @@ class TrafficMonitor:
         for lost in self._lost:
             if self._is_replaced(lost):
                 continue
-            is_starting = not lost.is_gateway and any(s.model == lost.model for s in self._engines.values())
+            is_starting = self._is_replacement_starting(lost)
             traffic.outages.add(
                 model=lost.model,
                 text=causes.lost_address(
@@ -317,8 +325,8 @@ class TrafficMonitor:
         wanted = (SERVED, *SERVER_FAILURES)
         return {row.model for row in rows if count_of(row.responses, wanted) >= MIN_REQUESTS_IN_USE}
 
-    def _roles_elsewhere(self, name: str) -> set[str]:
-        """Returns the roles in which engines of other nodes serve this name."""
+    def _roles_elsewhere(self, name: str, *, only_serving: bool = False) -> set[str]:
+        """Returns the roles in which engines of other nodes serve this name, or load in order to serve it."""
         node = self._node
         if node.plan is not None and node.plan.gateway is not None:
             workers = [worker for worker in self._gateway.all_workers() if worker.node != node.name]
@@ -326,7 +334,8 @@ class TrafficMonitor:
         peers = node.membership.peer_facts(PEER_SECONDS).values()
         if any(facts.engine_keys and not facts.takes_turns for facts in peers):
             return set(ROLES)  # a node before 0.5.0 does not say what its engines serve
-        return {replica.role for facts in peers for replica in facts.replicas if replica.served_name == name}
+        replicas = [replica for facts in peers for replica in facts.replicas if replica.served_name == name]
+        return {replica.role for replica in replicas if replica.serving or not only_serving}
 
 
 def _url_of(spec: UnitSpec) -> str:
