@@ -8,10 +8,11 @@ from kvtierd.base.clock import unix_seconds
 from kvtierd.checks import CheckContext
 from kvtierd.doctor.groups.gateway import GROUP
 from kvtierd.doctor.run import examine
+from kvtierd.host.outside import PRIVATE_DIRECTORIES, is_sandboxed
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, Refusal
-from kvtierd.settings import Settings
+from kvtierd.settings import GatewaySettings, Settings
 
 # A gateway that fails one of these does not start.
 CHECK_IDS: Final = ("gateway.installed", "gateway.files")
@@ -30,6 +31,8 @@ async def gateway_refusals(
     before = earlier.unit(gateway.id) if earlier is not None else None
     if before is not None and before.digest == gateway.digest:
         return []
+    if settings.gateway is not None and _has_private_path(settings.gateway) and is_sandboxed(view):
+        return []  # the gateway sees the host's /tmp, and the daemon does not
 
     async def known_inventory() -> Inventory:
         return inventory
@@ -50,3 +53,8 @@ async def gateway_refusals(
         for result in results
         if result.severity == "fail"
     ]
+
+
+def _has_private_path(gateway: GatewaySettings) -> bool:
+    paths = (gateway.python, gateway.api_key_file, gateway.tls_cert_file, gateway.tls_key_file)
+    return any(path and path.startswith(PRIVATE_DIRECTORIES) for path in paths)

@@ -15,6 +15,7 @@ from kvtierd.host.service_runner import ServiceRunner
 from kvtierd.host.view import CommandResult, HostView
 
 DRIVER_TOOLS = ("npu-smi", "hccn_tool")
+PRIVATE_DIRECTORIES = ("/tmp/", "/var/tmp/")  # noqa: S108 - the sandbox has its own
 # Its bit in the capability masks of /proc/PID/status.
 _CAP_SYS_ADMIN = 21
 

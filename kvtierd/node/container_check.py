@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from kvtierd.errors import HostError
 from kvtierd.host.containers import docker_client
 from kvtierd.host.mounted_paths import look_at
+from kvtierd.host.outside import PRIVATE_DIRECTORIES
 from kvtierd.host.view import HostView
 from kvtierd.plan.model import NodePlan, Note, Refusal
 from kvtierd.plan.units import META_ID, engine_id
@@ -17,7 +18,6 @@ from kvtierd.settings import EngineSettings, MetaSettings, Settings
 
 CODE_PREFIX = "docker."
 NOT_ASKED = "docker.not-asked"
-_PRIVATE_DIRECTORIES = ("/tmp/", "/var/tmp/")  # noqa: S108 - the daemon's sandbox has its own
 # Docker and podman mount these files from a directory that is named after the container.
 _OWN_CONTAINER = re.compile(r"containers/([0-9a-f]{64})/\S* /etc/(?:hostname|hosts|resolv\.conf) ")
 
@@ -77,7 +77,7 @@ async def _missing_source(section: MetaSettings | EngineSettings, view: HostView
             except (HostError, OSError):
                 return None  # a mount that hangs holds up its own unit's start, and refuses no plan
             # No other error counts: docker's daemon may see what this user may not.
-            if answer.missing and not source.startswith(_PRIVATE_DIRECTORIES):
+            if answer.missing and not source.startswith(PRIVATE_DIRECTORIES):
                 hint = f"Create it, or correct {key} in the settings."
                 return HostError(f"{source} of {key} is not on this host", hint=hint, code="docker.no-mount")
     return None

@@ -75,3 +75,12 @@ async def test_a_broken_gateway_holds_up_neither_a_boot_nor_another_change(appli
     write_settings(applier.node.settings_file, high=80, more=broken)
     await applier.reload(True)
     assert applier.node.settings.pool.evict_high == 80
+
+
+async def test_a_key_that_the_sandbox_hides_is_not_called_missing(applier, gateway, monkeypatch):
+    await applier.reload(True)
+    write_settings(applier.node.settings_file, more=gateway + 'api_key_file = "/var/tmp/unseen.key"\n')
+    with pytest.raises(KvtierError, match="does not exist"):
+        await applier.preview()
+    monkeypatch.setattr("kvtierd.doctor.changed_gateway.is_sandboxed", lambda view: True)
+    assert "kvtier-gateway-main" in (await applier.preview()).new_units
