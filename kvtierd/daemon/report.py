@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Final, NamedTuple
 
 from kvtierd import __version__
 from kvtierd.base.wording import listed
@@ -341,25 +342,39 @@ def _clients(
     ]
 
 
+class _Trouble(NamedTuple):
+    """A kind of unhealthy unit, with the words for one such unit and for several."""
+
+    singular: str
+    plural: str
+    applies_to: Callable[[UnitView], bool]
+
+
+_TROUBLES: Final = (
+    _Trouble("has failed for good", "have failed for good", lambda view: view.state is UnitState.FAILED),
+    _Trouble("cannot start", "cannot start", lambda view: view.port_held),
+    _Trouble(
+        "has ended and will be tried again",
+        "have ended and will be tried again",
+        lambda view: view.state is UnitState.BACKOFF,
+    ),
+    _Trouble("is degraded", "are degraded", lambda view: view.state is UnitState.DEGRADED),
+)
+
+
 def unit_problems(views: Sequence[UnitView], down_by_change: Collection[str] = ()) -> list[str]:
     """Describes unhealthy units: failed ones first, then blocked, restarting and degraded ones.
 
     Units with the same trouble share a line. ``down_by_change`` names those that have not served since a change.
     """
-    troubles = (
-        ("has failed for good", "have failed for good", lambda v: v.state is UnitState.FAILED),
-        ("cannot start", "cannot start", lambda v: v.port_held),
-        ("has ended and will be tried again", "have ended and will be tried again", lambda v: v.state is UnitState.BACKOFF),
-        ("is degraded", "are degraded", lambda v: v.state is UnitState.DEGRADED),
-    )  # fmt: skip
     problems = []
-    for singular, plural, has_trouble in troubles:
+    for trouble in _TROUBLES:
         by_reason: dict[str | None, list[UnitView]] = {}
-        for view in filter(has_trouble, views):
+        for view in filter(trouble.applies_to, views):
             by_reason.setdefault(view.reason, []).append(view)
         for reason, alike in by_reason.items():
             names = listed([view.id for view in alike], len(alike))
-            problem = f"{names} {plural if len(alike) > 1 else singular}: {reason}"
+            problem = f"{names} {trouble.plural if len(alike) > 1 else trouble.singular}: {reason}"
             problems.append("; ".join(filter(None, (problem, _advice(alike[0], down_by_change)))))
     return problems
 

@@ -296,7 +296,15 @@ class PoolLink:
         view = membership.view if is_follower else None
         return view if view is not None and view.master != membership.name else None
 
+    def _has_operator_stopped_meta(self, views: Sequence[UnitView]) -> bool:
+        """Whether the MetaService is stopped while other units run, and not because another node is the master."""
+        is_stopped = any(view.kind == "meta" and view.state is UnitState.STOPPED for view in views)
+        others_run = any(view.started for view in views if view.kind != "gateway")
+        return is_stopped and others_run and not self._node.supervisor.is_suspended(META_ID)
+
     def _readiness_problems(self, views: Sequence[UnitView]) -> list[str]:
+        if self._has_operator_stopped_meta(views):
+            return []  # ``report.partly_stopped`` names that cause and its command
         if not self.is_unready:
             return self._reach_problems() if self._same_reachability_seconds >= UNREACHED_SECONDS else []
         plan = self._node.plan

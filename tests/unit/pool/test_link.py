@@ -4,9 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvtierd.daemon.report import partly_stopped
 from kvtierd.plan.units import META_ID
 from kvtierd.pool import link
 from kvtierd.pool.machine import TierView
+from tests.support.mentions import Mentions
 from tests.support.node_lab import make_node, make_pool
 
 LOCAL = {"meta": "127.0.0.1:5001"}
@@ -54,6 +56,15 @@ async def test_a_lasting_gap_is_a_problem_and_only_a_local_silence_is_a_hang(
 
     await lab.run(100, None, target)
     assert (lab.pool.problems([]), lab.pool.ignored_handshakes_seconds) == ([], 0)
+
+
+def test_a_meta_service_that_the_operator_has_stopped_is_one_problem(tmp_path):
+    node = make_node(tmp_path, META_ID, "kvtier-engine-a")
+    pool = make_pool(node, SimpleNamespace(is_busy=False, view=TierView("down")))
+    assert pool.problems(node.supervisor.views()) == [Mentions("the pool is down")]
+    node.supervisor.show(META_ID, "stopped", pid=None)
+    views = node.supervisor.views()
+    assert [*partly_stopped(views), *pool.problems(views)] == [Mentions(f"kvtierctl start {META_ID}")]
 
 
 async def test_a_new_meta_service_does_not_inherit_the_hang(lab):
