@@ -1,15 +1,15 @@
 """The worst transcripts of ``tests/rollouts`` on real daemons, and rollouts beside nodes of release 0.4.0."""
 
-import sys
 import time
 
 import pytest
 
 from tests.cluster.careless_plugin import CARELESS, install_careless_plugin, log_failed_load
+from tests.cluster.mixed_cluster import MixedCluster
 from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.demo_node import kvtierctl
 from tests.support.nodes import RealNode
-from tests.support.releases import CHECKOUT, install, unpack
+from tests.support.releases import CHECKOUT, install
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
@@ -145,30 +145,6 @@ def test_four_engines_heal_within_the_default_budgets(tmp_path, monkeypatch):
         log_failed_load(node)
         wait_until(lambda: has_healed(node), 60, node.describe, 0.3)
         wait_until(lambda: not node.status().problems, 30, node.describe, 0.3)
-
-
-class MixedCluster(Cluster):
-    """Nodes a and b, each with an interpreter of its own, in which a release can be installed as a package is."""
-
-    def __init__(self, directory, *settings):
-        super().__init__(2, STATIC, *settings)
-        self._directory = directory
-        self._sources = {"0.4.0": unpack("0.4.0", directory / "release"), "checkout": CHECKOUT}
-
-    def __enter__(self):
-        return self
-
-    def run_release(self, name, release):
-        """Installs a release on the node, and starts its daemon anew."""
-        node = self[name]
-        if node.alive:
-            node.stop_daemon()
-        python = install(self._sources[release], self._directory / name)
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(sys, "executable", python)
-            patch.chdir("/")
-            node.start_daemon()
-        wait_until(lambda: node.pid("endpoint-main"), 60, self.told)
 
 
 @pytest.mark.parametrize("gateway", [{}, {"gateway": {"nodes": ["a"]}}], ids=["alone", "behind-a-gateway"])
