@@ -29,6 +29,7 @@ from kvtierd.units.unit_state import UnitState
 
 RETRY_SECONDS = 10.0  # after a write has failed
 NOTICE_SECONDS = 15.0  # settings may prove good so long before a gateway sees their change
+LASTING_OUTAGE_SECONDS = 600.0  # well before the traffic monitor forgets an outage
 DOWN_STATES = frozenset({UnitState.FAILED, UnitState.BACKOFF, UnitState.DEGRADED})
 
 
@@ -69,9 +70,9 @@ class SettingsKeeper:
             BootRecord(node.runtime).end_fallback()
         units = [(view.id, view.state, view.instance, view.stale) for view in node.supervisor.views()]
         recorded_runs = [engine.good_instance for engine in self._changes.engines.values()]
-        is_service_up = (self._is_pool_up(), self._bad_change_unix_seconds() is None)
+        service = (self._is_pool_up(), self._bad_change_unix_seconds() is None, self._has_lasting_outage())
         # All that ``_observe`` reads and that can change.
-        seen = (node.settings_copies, node.only_reloaded, node.plan, units, recorded_runs, is_service_up)
+        seen = (node.settings_copies, node.only_reloaded, node.plan, units, recorded_runs, service)
         if seen != self._seen:
             self._observe()
             self._seen = seen
@@ -140,12 +141,21 @@ class SettingsKeeper:
         was_pool_down = any(unit.kind in POOL_KINDS for unit in unproved)
         if (changed_unix_seconds := self._bad_change_unix_seconds()) is not None:
             self.history = self.history.without_proof_since(changed_unix_seconds - NOTICE_SECONDS)
+            # Or the settings would prove good once their clients have given up.
+            if self._has_lasting_outage() and self.history.entry_in_force is None:
+                self.history = self.history.with_verdict(self.history.change, is_bad=True)
         elif (
             is_complete
             and (was_pool_down or self._is_pool_up())
             and all(map(self._was_down_before, unproved))
         ):
             self.history = self.history.with_good(settings)
+
+    def _has_lasting_outage(self) -> bool:
+        changed_unix_seconds = self._bad_change_unix_seconds()
+        if changed_unix_seconds is None:
+            return False
+        return unix_seconds() - changed_unix_seconds >= LASTING_OUTAGE_SECONDS
 
     def _follow_down_units(self) -> None:
         """Updates ``already_down``. A unit that goes down under unproved settings may be their victim, and is not added."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 
 from tests.rollouts.judge.progress import members_of
+from tests.rollouts.world.clients import NO_CONNECTION
 
 OUTAGE_SECONDS = 60.0
 MIN_REQUESTS = 20  # in that time
 MIN_FAILURES = 10  # of a model's real clients, before any outage may be reported
+UNSEEN_SECONDS = 840.0  # clients that cannot connect show in no metric, and are given up after 15 minutes
 CHECK_SECONDS = 5.0
 CHECK_OUTAGE_SECONDS = 10.0
 
@@ -44,7 +46,8 @@ def _recent(world, model, seconds):
 def _have_all_failed(world, model):
     statuses = _recent(world, model, OUTAGE_SECONDS)
     was_served = any(status == "200" for _, status in world.clients.answers[model])
-    return was_served and len(statuses) >= MIN_REQUESTS and "200" not in statuses
+    is_unseen = set(_recent(world, model, UNSEEN_SECONDS)) == {NO_CONNECTION}
+    return was_served and not is_unseen and len(statuses) >= MIN_REQUESTS and "200" not in statuses
 
 
 def _have_daemons_run(world):
