@@ -135,6 +135,11 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
         return is_local and not self.reachable and (self.last_error or "").endswith(NO_HANDSHAKE)
 
     @property
+    def linked_ranks(self) -> tuple[int, ...]:
+        """The ranks that have a link to the present MetaService, and so have finished joining."""
+        return tuple(sorted({c.rank for c in self.clients if c.back and c.rank is not None}))
+
+    @property
     def survivors_missing(self) -> int:
         """How many clients of the previous MetaService have not reconnected yet."""
         return max(0, self.survivors_expected - self.survivors_back)

@@ -56,11 +56,11 @@ class TierMonitor:
         return any(view.kind in {"pool", "engine"} and view.pid for view in self._node.supervisor.views())
 
     def _joined_ranks(self) -> frozenset[int]:
-        """The ranks with a link to the MetaService through this node's endpoint, and those of the peers' started units."""
-        clients = self._pool.status.clients if self._pool.status is not None else ()
-        ranks = {client.rank for client in clients if client.back and client.rank is not None}
-        peer_facts = self._node.membership.peer_facts(self._node.settings.policy.stale)
-        ranks.update(own.rank for facts in peer_facts.values() for own in facts.ranks)
+        """The ranks with a link to the MetaService through any node's endpoint, and those of the peers' started units."""
+        ranks = set(self._pool.status.linked_ranks if self._pool.status is not None else ())
+        for facts in self._node.membership.peer_facts(self._node.settings.policy.stale).values():
+            ranks.update(facts.linked_ranks)
+            ranks.update(own.rank for own in facts.ranks)
         return frozenset(ranks)
 
     def _why_purge(self) -> str | None:

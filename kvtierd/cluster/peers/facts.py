@@ -218,7 +218,8 @@ class NodeFacts:
         survivors_missing: Its processes that knew the MetaService before and are not back yet.
         clean_epoch: The last epoch that it ended as the master in order, with nothing in flight; 0 for none.
         memory: Of its host; ``None``: not known (yet).
-        ranks: Members of the pool there.
+        ranks: The ranks of its units.
+        linked_ranks: The ranks that reach the MetaService through its endpoint, also those of other programs.
         engines: Its engines that use the pool.
         busy_groups: Groups of engines in which its policy does something disruptive now; "*": in the whole pool.
         why_crash_purges: "" if it lets the pool keep its blocks through a crash; ``None`` from a node before 0.4.
@@ -258,6 +259,7 @@ class NodeFacts:
     takes_turns: bool = False
     disproved_attempts: tuple[str, ...] = ()
     replicas: tuple[Replica, ...] = ()
+    linked_ranks: tuple[int, ...] = ()
 
 
 def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:

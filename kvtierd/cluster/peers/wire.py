@@ -328,6 +328,7 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         takes_turns=facts.takes_turns,
         disproved_attempts=facts.disproved_attempts,
         replicas=[pb.Replica(**replica._asdict()) for replica in facts.replicas[:MAX_ENGINES]],
+        linked_ranks=facts.linked_ranks[:MAX_RANKS],
         incidents=[_incident_to_wire(incident) for incident in facts.incidents],
     )
 
@@ -473,6 +474,7 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
         disproved_attempts=tuple(
             text("id", name) for name in bounded("disproved attempts", wire.disproved_attempts, MAX_DISPROVED)
         ),
+        linked_ranks=tuple(bounded("linked ranks", wire.linked_ranks, MAX_RANKS)),
         replicas=tuple(
             Replica(
                 text("unit", replica.unit),

@@ -250,6 +250,7 @@ class Mastership:
             facts,
             endpoint_life=self.clients.instance_id if self.clients.plan is not None else instance or "",
             survivors_missing=self.survivors_missing,
+            linked_ranks=endpoint.linked_ranks if endpoint is not None else (),
             clean_epoch=self.handover.clean_epoch,
             why_crash_purges=self._pool.why_crash_purges() or "",
         )

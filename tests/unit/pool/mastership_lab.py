@@ -6,6 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import EndpointError
@@ -99,4 +100,6 @@ class FakeCluster:
         self.node.membership.coordinator.leadership = leadership
 
     def peer(self, name: str, *, ago: float = 0.5, **facts: Any) -> None:
-        self.links[name] = SimpleNamespace(ago=ago, facts=NodeFacts(name, world_size=16, **facts))
+        self.links[name] = SimpleNamespace(
+            facts_at_seconds=monotonic_seconds() - ago, ago=ago, facts=NodeFacts(name, world_size=16, **facts)
+        )

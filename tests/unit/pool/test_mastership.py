@@ -14,7 +14,7 @@ from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordination import LEASE_EPOCH_FILE, facts_of, held_lease
 from kvtierd.cluster.leadership import ClusterView, LeadershipState, PoolRank
 from kvtierd.cluster.peers.facts import NodeFacts
-from kvtierd.cluster.peers.wire import view_from_wire, view_to_wire
+from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire, view_from_wire, view_to_wire
 from kvtierd.errors import ClusterError
 from kvtierd.plan.units import LEASE_FILE, META_ID
 from kvtierd.pool.client_recovery import MetaServiceState
@@ -23,6 +23,7 @@ from kvtierd.pool.failover.mastership import Mastership
 from kvtierd.pool.failover.reconcile import ClientsTarget, Publish
 from kvtierd.pool.failover.remote_clients import RemoteClients
 from kvtierd.pool.machine import TierView
+from kvtierd.pool.monitor import TierMonitor
 from kvtierd.settings import Settings
 from kvtierd.units.guard_file import read_deadline, write_deadline
 from tests.support.mentions import InOrder, raises_code
@@ -95,6 +96,17 @@ async def test_a_follower_s_endpoint_goes_to_the_master_and_is_opened_by_its_wor
     assert cluster.told.kinds()[-2:] == ["serve", "admit"]
     assert cluster.node.membership.state().master == "b"
     assert cluster.pool.tier.state == "joinable"
+
+
+def test_the_master_learns_that_a_followers_client_has_joined_although_it_is_no_unit(tmp_path: Path) -> None:
+    follower = FakeCluster(tmp_path / "b", LeadershipState("follower", 4, "a"))
+    clients = [{"rank": 5, "joined": True, "back": True}, {"rank": 6, "connected": True}]
+    follower.pool.status = endpoint_status(clients=clients)
+    facts = facts_from_wire(facts_to_wire(follower.mastership.add_facts(NodeFacts("b"))))
+
+    master = FakeCluster(tmp_path / "a")
+    master.peer("b", linked_ranks=facts.linked_ranks)
+    assert TierMonitor(master.node, master.pool, master.mastership)._joined_ranks() == {5}
 
 
 async def test_what_goes_wrong_is_said_once_and_tried_again(tmp_path: Path) -> None:
