@@ -52,6 +52,10 @@ class ContainerWatch:
         self._seen_running = bool(pid)
         containers.remember_pid(self._name, self._docker, pid)
 
+    def first_pid(self) -> int | None:
+        """Returns the container's first process; ``None`` until docker has named it, and after its end."""
+        return containers.remembered_pid(self._name, self._docker)
+
     async def corrected(self, process: UnitProcess) -> UnitProcess:
         """The backend's run, but without its exit for as long as the container may still run."""
         if process.exit is None:
@@ -88,7 +92,7 @@ class ContainerWatch:
 
     async def _remove(self, end: ProcessExit) -> None:
         # A wrapper that ended by itself has seen its container end. That of 0.2.0 gave up on a hung docker.
-        while end.code is None or containers.remembered_pid(self._name, self._docker):
+        while end.code is None or self.first_pid():
             self.problem = self.problem or f"its wrapper has ended ({end.describe()}); stopping its container"
             with surviving(f"removing the container of {self._spec.id}"):
                 if await self._try_removal(end):
@@ -101,7 +105,7 @@ class ContainerWatch:
         try:
             await asyncio.to_thread(self._stop_and_remove, drain=not end.requested)
         except HostError as error:
-            ended = self._seen_running and not containers.remembered_pid(self._name, self._docker)
+            ended = self._seen_running and not self.first_pid()
             if ended or error.stable_code == "docker.no-client":
                 return True
             self.problem = f"its container may still run: {error.message}. {error.hint}".strip()

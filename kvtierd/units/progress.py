@@ -12,7 +12,6 @@ from typing import Final
 
 from kvtierd.base.readable import readable
 from kvtierd.units import procfs
-from kvtierd.units.backend import UnitProcess
 
 USAGE_SECONDS: Final = 5.0  # between two samples of CPU and memory usage
 BUSY_SHARE: Final = 0.1  # of one processor: an engine that only waits takes less
@@ -65,13 +64,13 @@ class Progress:
             self.line = line
             self.at = now
 
-    async def sample(self, process: UnitProcess, now: float) -> None:
-        """Samples CPU and memory usage at intervals, and records progress if either has grown."""
+    async def sample(self, pid: int, now: float) -> None:
+        """Samples the CPU and memory usage of a process tree at intervals, and records progress if either has grown."""
         since = now - self._usage_at
         if since < USAGE_SECONDS:
             return
         before = self._usage
         self._usage_at = now
-        self._usage = await asyncio.to_thread(procfs.usage, process.pid)
+        self._usage = await asyncio.to_thread(procfs.usage, pid)
         if before is not None and has_worked(before, self._usage, since):
             self.at = now

@@ -127,7 +127,9 @@ class Sampler:
             managed.lines_at = self._clock()
             managed.progress.read(process.instance, managed.output, managed.lines_at)
         if process.running and managed.status.state is UnitState.STARTING:
-            await managed.progress.sample(process, self._clock())
+            # A container's processes are docker's children, not those of the unit's wrapper.
+            container_pid = managed.container.first_pid() if managed.container else None
+            await managed.progress.sample(container_pid or process.pid, self._clock())
 
     async def refresh_lines_of(self, managed: Managed) -> None:
         asked_at = self._clock()

@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 
+from kvtierd.host import containers
+from kvtierd.plan.model import UnitSpec
 from kvtierd.units import procfs
-from kvtierd.units.backend import UnitProcess
+from kvtierd.units.backend import UnitBackend, UnitProcess
+from kvtierd.units.container_watch import ContainerWatch
+from kvtierd.units.managed import Managed
+from kvtierd.units.problems import UnitProblems
 from kvtierd.units.progress import GROWN_BYTES, Progress, informative_line
+from kvtierd.units.sampler import Sampler
+from kvtierd.units.unit_state import UnitState, UnitStatus
 
 
 @pytest.mark.parametrize(
@@ -41,11 +50,11 @@ def test_only_new_words_are_progress_and_a_new_run_begins_anew() -> None:
 async def test_processor_time_and_memory_are_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     used = iter([(1.0, 0), (1.1, 0), (3.1, 0), (3.1, GROWN_BYTES), (3.1, GROWN_BYTES)])
     monkeypatch.setattr(procfs, "usage", lambda pid: next(used))
-    progress, process = Progress(), UnitProcess("u", "run-1", 1, 0.0, "")
+    progress = Progress()
     progress.read("run-1", [], 0.0)
     seen = []
     for now in (4.0, 10.0, 20.0, 30.0, 40.0, 50.0):
-        await progress.sample(process, now)
+        await progress.sample(1, now)
         seen.append(progress.at)
     never = float("-inf")
     assert seen == [never, never, never, 30.0, 40.0, 40.0]
@@ -74,6 +83,44 @@ async def test_waiting_for_a_processor_is_progress(monkeypatch: pytest.MonkeyPat
     seen = []
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as starved:
         for now in (10.0, 20.0, 30.0):
-            await progress.sample(UnitProcess("u", "run-1", starved.pid, 0.0, ""), now)
+            await progress.sample(starved.pid, now)
             seen.append(progress.at)
     assert seen == [float("-inf"), float("-inf"), 30.0]
+
+
+@pytest.mark.parametrize("is_container_known", [True, False])
+async def test_the_work_of_a_silent_container_is_progress(monkeypatch, is_container_known):
+    """The unit's own process is docker's client, which only waits."""
+    monkeypatch.setattr(containers, "_first_processes", {})
+    grows = "import sys; input(); kept = b'x' * (1 << 27); print(flush=True); sys.stdin.read()"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+    spec = UnitSpec(id="kvtier-engine-a", kind="engine", name="a", argv=("engine",))
+    managed = Managed(spec, planned=True, status=UnitStatus(state=UnitState.STARTING))
+    managed.container = ContainerWatch(spec, "run-1", on_change=lambda: None)
+    backend = mock.create_autospec(UnitBackend, instance=True)
+    backend.tail.return_value = []
+    now_seconds = 0.0
+    sampler = Sampler(
+        backend=backend,
+        problems=mock.create_autospec(UnitProblems, instance=True),
+        clock=lambda: now_seconds,
+        wake=asyncio.Event(),
+        wanted=lambda _: True,
+        running_units=dict,
+        explain_crash=None,
+        expected=lambda spec: spec,
+    )
+    with (
+        subprocess.Popen(["cat"], **pipes) as client,
+        subprocess.Popen([sys.executable, "-c", grows], **pipes) as engine,
+    ):
+        backend.find.return_value = UnitProcess(spec.id, "run-1", client.pid, 0.0, "")
+        containers.remember_pid("", "", engine.pid if is_container_known else 0)
+        await sampler.sample(managed)
+        now_seconds = 100.0
+        await sampler.sample(managed)
+        engine.stdin.write(b"\n")
+        engine.stdout.readline()
+        now_seconds = 200.0
+        await sampler.sample(managed)
+    assert managed.progress.at == (200.0 if is_container_known else float("-inf"))
