@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 
+from kvtierd.traffic.outage import FORGET_SECONDS
 from tests.rollouts.judge.progress import members_of
 from tests.rollouts.world.clients import NO_CONNECTION
 
 OUTAGE_SECONDS = 60.0
 MIN_REQUESTS = 20  # in that time
 MIN_FAILURES = 10  # of a model's real clients, before any outage may be reported
-UNSEEN_SECONDS = 840.0  # clients that cannot connect show in no metric, and are given up after 15 minutes
+# Clients that cannot connect show in no metric, and are given up. The product's count may begin a minute earlier.
+UNSEEN_SECONDS = FORGET_SECONDS - 60.0
 CHECK_SECONDS = 5.0
 CHECK_OUTAGE_SECONDS = 10.0
 
