@@ -14,7 +14,7 @@ from typer.main import get_command
 
 from kvtierd import __version__
 from kvtierd.cli import common
-from kvtierd.cli.wait_option import TIMEOUT, WAIT, with_wait_seconds, with_wait_switch
+from kvtierd.cli.wait_option import BARE_WAIT, TIMEOUT, WAIT, with_wait_seconds, with_wait_switch
 
 # Heading -> verb -> ("module:function or Typer" in this package, its line in --help).
 GROUPS = {
@@ -85,7 +85,9 @@ class _Verb(TyperCommand):
         }
         with_value = {name for name, option in options.items() if not option.is_flag}
         if WAIT in options and options[WAIT].metavar == "[SECONDS]":
-            args = with_wait_seconds(args, with_value)
+            typed = args
+            args = with_wait_seconds(typed, with_value)
+            ctx.meta[BARE_WAIT] = args != typed
         elif WAIT in options and WAIT not in with_value and TIMEOUT in options:
             args = with_wait_switch(args, with_value)
         return super().parse_args(ctx, args)

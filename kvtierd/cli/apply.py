@@ -10,9 +10,19 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvtierd.base.deadline import WaitLimit
 from kvtierd.base.readable import readable
 from kvtierd.cli.apply_text import cost_lines, dry_run_lines, outcome_lines
-from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_json, print_text, warn
+from kvtierd.cli.common import (
+    JsonOption,
+    SettingsOption,
+    SocketOption,
+    connect,
+    print_json,
+    print_text,
+    warn,
+    was_given,
+)
 from kvtierd.cli.interruption import if_interrupted
 from kvtierd.cli.wait_option import WAIT_SECONDS
 from kvtierd.control.messages import message_dict
@@ -29,6 +39,7 @@ _WAIT_PANEL = "With --wait"
 _DAY_SECONDS = 86400
 _FAILED_VERDICTS = {"bad", "unproven"}
 _WITH_SECONDS = "--wait SECONDS also sets --timeout."
+_TIMEOUT_HELP = "Time for all units to become ready. Unless given, it counts from the end of the last start."
 RetireOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -58,9 +69,7 @@ def apply(
         bool,
         typer.Option("--rollback", help='Roll back if the verdict is "bad".', rich_help_panel=_WAIT_PANEL),
     ] = False,
-    timeout: Annotated[
-        float, _wait_option("SECONDS", "Time for all units to become ready.", 1, _DAY_SECONDS)
-    ] = WAIT_SECONDS,
+    timeout: Annotated[float, _wait_option("SECONDS", _TIMEOUT_HELP, 1, _DAY_SECONDS)] = WAIT_SECONDS,
     window: Annotated[
         float, _wait_option("SECONDS", "Length of one measurement; 0: only wait for the units.", 0, 3600)
     ] = 60,
@@ -106,9 +115,17 @@ def apply(
         if wait:
             from kvtierd.cli.rollout.verdict import Thresholds
 
+            wait_limit = _wait_limit(context, timeout)
             # The arguments are in the order of the fields of ``Thresholds``.
             limits = Thresholds(
-                timeout, window, warmup, min_requests, max_failure_increase, max_ttft_ratio, max_hit_rate_drop
+                timeout,
+                window,
+                warmup,
+                min_requests,
+                max_failure_increase,
+                max_ttft_ratio,
+                max_hit_rate_drop,
+                wait_limit.follows_starts,
             )
             report = _judge_beforehand(
                 client, limits, retired_names, own_change, as_json=as_json
@@ -124,7 +141,7 @@ def apply(
             if not as_json:
                 print_text(f"verdict: {report['verdict']}")
             if own_change is not None and report["verdict"] == "bad":
-                report["rollback"] = _take_back_bad(own_change, settings, socket, timeout, as_json=as_json)
+                report["rollback"] = _take_back_bad(own_change, settings, socket, wait_limit, as_json=as_json)
             elif report["why"] and not as_json:
                 print_text("the settings stay in force; kvtierctl rollback takes the last change back")
             if as_json:
@@ -202,9 +219,7 @@ def rollback(
     wait: Annotated[
         bool, typer.Option("--wait", help=f"Wait until the units are ready. {_WITH_SECONDS}")
     ] = False,
-    timeout: Annotated[
-        float, _wait_option("SECONDS", "Time for all units to become ready.", 1, _DAY_SECONDS)
-    ] = WAIT_SECONDS,
+    timeout: Annotated[float, _wait_option("SECONDS", _TIMEOUT_HELP, 1, _DAY_SECONDS)] = WAIT_SECONDS,
     as_json: JsonOption = False,
 ) -> None:
     """Take back the last change of the settings: restore the files from before it, and apply them.
@@ -248,13 +263,18 @@ def rollback(
         may_ask = not yes and not as_json and _on_terminal()
         if may_ask and way_back.question and not typer.confirm(way_back.question):
             raise KvtierError("not rolled back: nothing was changed", code="rollback.declined")
-        report = _roll_back(way_back, store.client, timeout if wait else 0, as_json=as_json)
+        wait_limit = _wait_limit(context, timeout) if wait else None
+        report = _roll_back(way_back, store.client, wait_limit, as_json=as_json)
     if as_json:
         print_json(report)
     elif way_back.leftovers:
         print_text('the way back is not complete: follow the lines that begin with "not taken back"')
     if way_back.leftovers or report.get("verdict") in _FAILED_VERDICTS:
         raise typer.Exit(1)
+
+
+def _wait_limit(context: typer.Context, timeout_seconds: float) -> WaitLimit:
+    return WaitLimit(timeout_seconds, follows_starts=not was_given(context, "timeout"))
 
 
 def _check_usage(context: typer.Context) -> None:
@@ -383,7 +403,7 @@ def _prepare_way_back(settings: Path | None, socket: Path | None) -> OwnChange:
 
 
 def _take_back_bad(
-    own_change: OwnChange, settings: Path | None, socket: Path | None, wait_seconds: float, *, as_json: bool
+    own_change: OwnChange, settings: Path | None, socket: Path | None, wait_limit: WaitLimit, *, as_json: bool
 ) -> dict[str, Any]:
     from kvtierd.cli.rollback.store import open_history
 
@@ -396,7 +416,7 @@ def _take_back_bad(
             if not as_json:
                 print_text("", *way_back.announcement(cost_lines(way_back.preview)))
             own_change.check_still_in_force(store)  # again, since planning the way back takes seconds
-            return _roll_back(way_back, store.client, wait_seconds, as_json=as_json)
+            return _roll_back(way_back, store.client, wait_limit, as_json=as_json)
     except KvtierError as error:
         if not as_json:
             raise
@@ -404,7 +424,7 @@ def _take_back_bad(
 
 
 def _roll_back(
-    way_back: Rollback, client: ControlClient | None, wait_seconds: float, *, as_json: bool
+    way_back: Rollback, client: ControlClient | None, wait_limit: WaitLimit | None, *, as_json: bool
 ) -> dict[str, Any]:
     """Restores the files and applies them. Returns the fields for --json."""
     from kvtierd.cli.rollout.verdict import Thresholds
@@ -423,9 +443,9 @@ def _roll_back(
     announced_lines = cost_lines(way_back.preview)
     retired_names = list(way_back.preview.lost_names)  # or the outage would advise another rollback
     try:
-        if wait_seconds:
+        if wait_limit is not None:
             # The traffic before a rollback is no measure, so only the units are waited for.
-            limits = Thresholds(wait_seconds, 0, 0, 1, 0, 1, 0)
+            limits = Thresholds(wait_limit.seconds, 0, 0, 1, 0, 1, 0, wait_limit.follows_starts)
             report = _apply_and_wait(
                 client, limits, announced_lines, retired_names, as_json=as_json, record=False
             )

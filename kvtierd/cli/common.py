@@ -13,6 +13,7 @@ import typer
 
 from kvtierd.base.readable import readable
 from kvtierd.base.wording import with_unit_names
+from kvtierd.cli.wait_option import BARE_WAIT
 
 if TYPE_CHECKING:
     from kvtierd.control.client import ControlClient
@@ -46,6 +47,11 @@ def was_given(context: typer.Context, parameter: str) -> bool:
     """Whether the operator has given this option, even if with its default value."""
     source = context.get_parameter_source(parameter)
     return source is not None and source.name != "DEFAULT"
+
+
+def is_wait_bare(context: typer.Context) -> bool:
+    """Whether the operator has written --wait without seconds, and so has set no limit for a start."""
+    return bool(context.meta.get(BARE_WAIT))
 
 
 def settings_path(option: Path | None) -> tuple[Path, bool]:

@@ -15,6 +15,7 @@ from kvtierd.cli.common import (
     SocketOption,
     connect,
     final_warnings,
+    is_wait_bare,
     print_json,
     print_quoted,
     print_text,
@@ -41,12 +42,14 @@ WaitOption = Annotated[
         metavar="[SECONDS]",
         min=0,
         max=3600,
-        help=f"Wait until it has settled, up to 3600; 0: do not wait; without a number: {WAIT_SECONDS}.",
+        help="Wait until it has settled, up to 3600; 0: do not wait; without a number: as long as"
+        f" a start takes, and {WAIT_SECONDS} more.",
     ),
 ]
 
 
 def start(
+    context: typer.Context,
     unit: UnitArgument = "",
     more: MoreUnits = None,
     settings: SettingsOption = None,
@@ -61,19 +64,21 @@ def start(
     standby, automatic_restarts; with several units or --all a list of them.
     """
     _check_usage(unit, all_units=all_units)
+    follows_starts = is_wait_bare(context)
     if not all_units and not more:
-        _control("start", unit, settings, socket, wait, as_json)
+        _control("start", unit, settings, socket, wait, as_json, follows_starts=follows_starts)
         return
     with connect(settings, socket) as client:
         ids = _resolve(client, [unit, *more], wait) if more else _all_units(client, wait)
         _if_start_is_interrupted(" ".join(ids) if more else "--all")
         _start_each(client, ids, 0.0)  # at once, since they wait for one another
         # The second round is there to wait for each unit.
-        units = _as_they_are_now(client, _start_each(client, ids, wait))
+        units = _as_they_are_now(client, _start_each(client, ids, wait, follows_starts=follows_starts))
     _show_all(units, as_json, wanted={"ready"} if wait > 0 else set())
 
 
 def restart(
+    context: typer.Context,
     unit: UnitArgument,
     more: MoreUnits = None,
     settings: SettingsOption = None,
@@ -96,8 +101,9 @@ def restart(
     """
     # A daemon before 0.5.0 knows only ``force``.
     options = {"now": now, "ignore_halt": ignore_halt, "force": force or (now and ignore_halt)}
+    follows_starts = is_wait_bare(context)
     if not more:
-        _control("restart", unit, settings, socket, wait, as_json, **options)
+        _control("restart", unit, settings, socket, wait, as_json, follows_starts=follows_starts, **options)
         return
     units = []
     with connect(settings, socket) as client:
@@ -107,7 +113,9 @@ def restart(
                 # Taken off before the call, so that the warning below names only units that were never tried.
                 unit_id = remaining.pop(0)
                 _if_restart_is_interrupted(unit_id, remaining, options)
-                reply = client.control_unit(unit_id, "ACTION_RESTART", wait, **options)
+                reply = client.control_unit(
+                    unit_id, "ACTION_RESTART", wait, follows_starts=follows_starts, **options
+                )
                 units.append(reply.unit)
                 final_warnings.update(filter(None, [reply.note]))
                 if wait > 0 and units[-1].state != "ready":
@@ -229,12 +237,15 @@ def _if_restart_is_interrupted(unit: str, later_units: list[str], options: dict[
     if_interrupted(remains, hint)
 
 
-def _start_each(client: ControlClient, ids: list[str], wait_seconds: float) -> list[pb.Unit]:
+def _start_each(
+    client: ControlClient, ids: list[str], wait_seconds: float, *, follows_starts: bool = False
+) -> list[pb.Unit]:
     """Starts the units and returns them, without those that a reload has removed from the plan meanwhile."""
     units = []
     for unit_id in ids:
         try:
-            units.append(client.control_unit(unit_id, "ACTION_START", wait_seconds).unit)
+            reply = client.control_unit(unit_id, "ACTION_START", wait_seconds, follows_starts=follows_starts)
+            units.append(reply.unit)
         except KvtierError as error:
             if error.stable_code != "unit.unknown":
                 raise
@@ -303,6 +314,8 @@ def _control(
     socket: Path | None,
     wait: float,
     as_json: bool,
+    *,
+    follows_starts: bool = False,
     **options: bool,
 ) -> None:
     with connect(settings, socket) as client:
@@ -313,7 +326,9 @@ def _control(
             _if_stop_is_interrupted([unit])
         else:
             _if_restart_is_interrupted(unit, [], options)
-        reply = client.control_unit(unit, f"ACTION_{action.upper()}", wait, **options)
+        reply = client.control_unit(
+            unit, f"ACTION_{action.upper()}", wait, follows_starts=follows_starts, **options
+        )
     answer = reply.unit
     final_warnings.update(filter(None, [reply.note]))
     if as_json:

@@ -14,7 +14,8 @@ from kvtierd.errors import UsageError
 
 WAIT: Final = "--wait"
 TIMEOUT: Final = "--timeout"
-WAIT_SECONDS: Final = 1800  # for --wait without seconds: a large model loads for many minutes
+WAIT_SECONDS: Final = 1800  # for --wait without seconds, beside the time that starts take
+BARE_WAIT: Final = "kvtierd.bare_wait"  # a key of the context's ``meta``: whether --wait came without seconds
 _DURATION: Final = re.compile(r"\d+(?:\.\d+)?(?:ms|s|m|h)")
 
 

@@ -9,6 +9,7 @@ from typing import Any, Self
 
 import grpc
 
+from kvtierd.base.deadline import LONGEST_WAIT_SECONDS
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.control.v1 import control_pb2_grpc
 from kvtierd.control.v1.client_methods import ClientMethods
@@ -65,6 +66,8 @@ class ControlClient(ClientMethods):
         if isinstance(request, pb.ControlUnitRequest) and request.action == request.ACTION_DRAIN:
             seconds = DRAIN_STOP_SECONDS
         seconds += max(0.0, getattr(request, "wait_seconds", 0.0), getattr(request, "max_wait_seconds", 0.0))
+        if getattr(request, "follows_starts", False):
+            seconds += LONGEST_WAIT_SECONDS
         try:
             return getattr(self._stub, rpc)(request, timeout=seconds)
         except grpc.RpcError as error:

@@ -61,6 +61,7 @@ class NodeState:
     blocked_units: Collection[str] = ()
     other_parts: Mapping[str, Mapping[str, PartRun | None]] = dataclasses.field(default_factory=dict)
     pending_restarts: Collection[str] = ()
+    awaits_turn: bool = False
     halted_restarts: Mapping[str, str] = dataclasses.field(default_factory=dict)
     units_by_client_pid: Mapping[int, str] = dataclasses.field(default_factory=dict)
     saves_paused: bool = False
@@ -282,6 +283,7 @@ def status_message(state: NodeState) -> pb.StatusReply:
         planning=expects_units and not views,
         halted_restarts=[pb.HaltedRestart(unit=unit, why=why) for unit, why in state.halted_restarts.items()],
         pending_restarts=sorted(state.pending_restarts),
+        awaits_turn=state.awaits_turn,
         clients=_clients(state.endpoint, views, state.units_by_client_pid),
         hugepages=_hugepages(plan, state.hugepages),
         problems=map(_valid_utf8, state.problems),

@@ -88,6 +88,7 @@ class StatusCollector:
             blocked_units={view.id for view in views if self.is_blocked(view)},
             other_parts={view.id: self.multi_host.others(view.id) for view in views},
             pending_restarts={restart.unit for restart in node.restarts.requests if restart.pending},
+            awaits_turn=node.restarts.awaits_turn(),
             halted_restarts={restart.unit: restart.detail for restart in node.restarts.halted()},
             units_by_client_pid={pid: c.unit for c in self.pool.recovery.clients.values() for pid in c.pids},
             saves_paused=self.pool.saves_paused,

@@ -17,7 +17,7 @@ Units = Mapping[str, UnitView]
 Requester = Literal["operator", "settings", "recovery", "policy", "watchdog"]  # the last for a frozen unit
 AUTOMATIC = frozenset({"recovery", "policy", "watchdog"})
 
-RESTART_SECONDS = 1800.0  # until a restarted unit serves: large models load for many minutes
+RESTART_SECONDS = 1800.0  # until a restarted unit is starting; from then on, its ready_within decides
 DISCONNECTED = "engine-unregistered"  # the cause that client recovery and the rule of this name share
 
 
@@ -52,6 +52,7 @@ class Restart:
         successor: The unit that takes the place of a renamed engine.
         detail: Why it waits, or how it ended.
         before: The unit when this was asked for.
+        starting_seconds: When the unit was last seen starting.
         flushed: A flush has replaced the restart.
     """
 
@@ -71,6 +72,7 @@ class Restart:
     detail: str = ""
     before: UnitView | None = None
     began_seconds: float = 0.0
+    starting_seconds: float = 0.0
     flushed: bool = False
 
     @property
@@ -159,6 +161,10 @@ class RestartQueue:
 
     def pending(self) -> list[Restart]:
         return [r for r in self.requests if r.pending]
+
+    def awaits_turn(self) -> bool:
+        """Whether a request waits for another restart or start, on any node."""
+        return any(r.waits_for in {Wait.TURN, Wait.EARLIER_RELEASE} for r in self.requests)
 
     def halted(self) -> list[Restart]:
         """The requests that wait because their change has failed."""

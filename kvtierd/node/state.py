@@ -233,6 +233,11 @@ class Node:
                 oversized.append(unit)
         return oversized
 
+    def awaits_start(self) -> bool:
+        """Whether a unit of this node is starting, or waits for its turn to restart."""
+        is_starting = any(view.state is UnitState.STARTING for view in self.supervisor.views())
+        return is_starting or self.restarts.awaits_turn()
+
     def queue_restart(self, restart: Restart) -> Restart:
         """Queues a restart request and wakes the loop."""
         # Waking first is safe: it only sets an event, and the loop cannot run before the caller next awaits.

@@ -7,6 +7,7 @@ import secrets
 from collections.abc import Callable
 
 from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.deadline import LONGEST_WAIT_SECONDS
 from kvtierd.base.tasks import run_shielded
 from kvtierd.engines.l3 import L3Control
 from kvtierd.errors import ActionError, ClusterError, UnitError
@@ -16,7 +17,7 @@ from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.adjustments import Adjustments
-from kvtierd.policy.holders import RESIZE_RULE, RESIZE_SECONDS
+from kvtierd.policy.holders import RESIZE_RULE
 from kvtierd.policy.interface import PartiallyAppliedError, UnitCondition
 from kvtierd.policy.proposals import Proposal, RestartUnit
 from kvtierd.pool.link import PoolLink
@@ -24,8 +25,7 @@ from kvtierd.units.unit_state import UnitState
 
 STOP_SECONDS = 60.0
 L3_WAIT_SECONDS = 120.0  # for a moment without requests
-# Must exceed ``holders.JOIN_SECONDS``, for which the other node waits before it reports a failure.
-REMOTE_SECONDS = 420.0  # a holder of hundreds of GiB has to be registered there
+REMOTE_REMOVAL_SECONDS = 420.0  # a holder is stopped there, and hundreds of GiB are given back
 POLL_SECONDS = 0.1
 
 
@@ -67,6 +67,7 @@ class NodeActions:
         self._newest = newest
         # Makes request tokens unique even if proposal numbers start again after a restart.
         self._nonce = secrets.token_hex(4)
+        self._remote_changes = 0  # that are under way
 
     @property
     def node(self) -> str:
@@ -103,6 +104,9 @@ class NodeActions:
         if view is None:
             return None
         return UnitCondition(view.state, view.instance if view.pid is not None else None, view.reason or "")
+
+    def awaits_start(self) -> bool:
+        return self._remote_changes > 0 or self._node.awaits_start()
 
     async def stop_unit(self, unit: str) -> None:
         """Stops it and waits until it has ended.
@@ -164,13 +168,19 @@ class NodeActions:
         if node not in network.links:
             raise ClusterError(f"{node} is no other node of this cluster", code="cluster.no-such-node")
         epoch = membership.leadership.epoch
-        return await network.change_holders(
-            node,
-            epoch,
-            f"{epoch}-{self._nonce}-{token}",
-            reason,
-            RESIZE_SECONDS if resize_unit else REMOTE_SECONDS,
-            add_bytes=add_bytes,
-            remove_unit=remove_unit,
-            resize_unit=resize_unit,
-        )
+        # Only the other node knows its ready_within, so it ends the wait for a start. The link's pings notice its loss.
+        timeout_seconds = REMOTE_REMOVAL_SECONDS if remove_unit else LONGEST_WAIT_SECONDS
+        self._remote_changes += 1
+        try:
+            return await network.change_holders(
+                node,
+                epoch,
+                f"{epoch}-{self._nonce}-{token}",
+                reason,
+                timeout_seconds,
+                add_bytes=add_bytes,
+                remove_unit=remove_unit,
+                resize_unit=resize_unit,
+            )
+        finally:
+            self._remote_changes -= 1

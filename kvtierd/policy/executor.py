@@ -15,6 +15,7 @@ from typing import Protocol
 import structlog
 
 from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.deadline import WaitLimit, wait_timeout
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.node.restart_queue import RESTART_SECONDS
 from kvtierd.observe.snapshot import PoolSnapshot, Snapshot
@@ -78,7 +79,7 @@ class Executor:
         actions: The node.
         holders: Its added pool holders.
         record: The journal.
-        deadline_seconds: Of one action; the restart of a unit has at least ``RESTART_SECONDS``.
+        deadline_seconds: Of one action, beside the starts that it waits for; a restart has at least ``RESTART_SECONDS``.
     """
 
     def __init__(
@@ -105,9 +106,11 @@ class Executor:
             seconds = max(seconds, RESTART_SECONDS)
         elif isinstance(proposal.action, ResizeEngine):
             seconds += RESIZE_SECONDS
+        starts_unit = isinstance(proposal.action, AddHolder | Rebalance | ResizeEngine | RestartUnit)
+        limit = WaitLimit(seconds, follows_starts=starts_unit)
         try:
             # The deadline cancels the action, which skips the rollbacks in this class. So it counts as half done.
-            async with asyncio.timeout(seconds):
+            async with wait_timeout(limit, self._actions.awaits_start):
                 text = await self._execute(proposal)
             outcome = ActionOutcome(ActionState.DONE, text)
         # This error and the next are kinds of ``KvtierError``, and must be caught before it.

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.deadline import WaitLimit, wait_timeout
 from kvtierd.base.tasks import run_shielded
 from kvtierd.base.wording import state_sentence
 from kvtierd.cluster.peers.server import HolderChange
@@ -18,7 +19,7 @@ from kvtierd.policy.proposals import Proposal, RestartUnit
 from kvtierd.quantities import format_size
 from kvtierd.units.unit_state import UnitState
 
-# Registering hundreds of GiB is slow on hardware; the unit's own deadline is 300 s.
+# After this time, an added holder gets no further try. A start that is under way ends by its ready_within.
 JOIN_SECONDS = 360.0
 # How long a rollback waits for a plan that is still being applied: reserving hugepages can take minutes.
 ADJUST_SECONDS = 300.0
@@ -175,7 +176,7 @@ class PoolSizer:
             return unit, memory_bytes
 
     async def _restart_engine(self, unit: str, reason: str) -> None:
-        async with asyncio.timeout(RESTART_SECONDS):
+        async with wait_timeout(WaitLimit(RESTART_SECONDS, follows_starts=True), self._actions.awaits_start):
             await self._actions.restart_unit(
                 Proposal(RESIZE_RULE, unit, RestartUnit(unit, drained=True, rolling=True), reason)
             )
@@ -191,7 +192,8 @@ class PoolSizer:
         while (condition := self._actions.unit(unit)) is None or condition.state != UnitState.READY:
             if condition is not None and condition.state == "failed":
                 raise ActionError(f"{unit} has failed", why=condition.reason, code="act.holder-failed")
-            if monotonic_seconds() >= deadline:
+            is_starting = condition is not None and condition.state == UnitState.STARTING
+            if monotonic_seconds() >= deadline and not is_starting:
                 why = (
                     state_sentence("it", condition.state, condition.reason)
                     if condition is not None

@@ -68,6 +68,10 @@ class ActionInterface(Protocol):
         """The unit's current state; ``None`` if there is no such unit."""
         ...
 
+    def awaits_start(self) -> bool:
+        """Whether a unit is starting or waits for its turn, here or for an action on another node."""
+        ...
+
     async def stop_unit(self, unit: str) -> None:
         """Stops it and waits until it has ended."""
         ...

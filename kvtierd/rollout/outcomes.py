@@ -39,6 +39,7 @@ def follow(restart: Restart, progress: UnitProgress | None, now_seconds: float) 
     state_changed = unit.since_unix_seconds != before.since_unix_seconds
     has_failed_since = unit.state is UnitState.FAILED and state_changed
     is_new_run = restart.is_fulfilled_by(unit)
+    is_overdue = _is_overdue(restart, unit, now_seconds)
     if unit.state is UnitState.STOPPED and (state_changed or restart.requester != "operator"):
         restart.end("dropped", "it is stopped")
     elif is_new_run and _lacks_change(restart, progress):
@@ -55,11 +56,20 @@ def follow(restart: Restart, progress: UnitProgress | None, now_seconds: float) 
     elif is_new_run and unit.kind == "gateway" and unit.state is UnitState.DEGRADED:
         restart.end("failed", unit.reason)  # a restart in place: the old server still runs
     elif is_new_run and unit.serving:
-        is_overdue = now_seconds - restart.began_seconds >= RESTART_SECONDS
         if not progress.is_joining and (is_overdue or not progress.awaits_clients):
             restart.end("done", f"ready again after {now_seconds - restart.began_seconds:.0f} s")
-    elif has_failed_since or now_seconds - restart.began_seconds >= RESTART_SECONDS:
+    elif unit.state is UnitState.STARTING:
+        restart.starting_seconds = now_seconds  # the life cycle ends a start that makes no progress
+    elif has_failed_since or is_overdue:
         restart.end("failed", state_sentence("it", unit.state, unit.reason))
+
+
+def _is_overdue(restart: Restart, unit: UnitView, now_seconds: float) -> bool:
+    """Whether a restart has used up its time. The time of a start counts only if that start has failed."""
+    since_seconds = restart.began_seconds
+    if unit.state is not UnitState.BACKOFF:
+        since_seconds = max(since_seconds, restart.starting_seconds)
+    return now_seconds - since_seconds >= RESTART_SECONDS
 
 
 def _lacks_change(restart: Restart, progress: UnitProgress) -> bool:

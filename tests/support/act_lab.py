@@ -97,6 +97,9 @@ class FakeActions:
                 self.units.setdefault(pool_id(holder.name), self.starts_as)
         self.kept = after
 
+    def awaits_start(self) -> bool:
+        return any(unit.state == "starting" for unit in self.units.values())
+
     def shortage(self) -> str:
         return self.short
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import argparse
 import json
+import time
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.kvtierd_record import Record, RolloutError, read_file, read_link, switch_links
 
-DEFAULT_TIMEOUT_SECONDS = 1800  # as for apply --wait
 MAX_RESTART_SECONDS = 3600  # the limit of restart --wait
+POLL_SECONDS = 5
 ONLY_READINESS = ["--window", "0"]
 
 
@@ -120,7 +121,6 @@ class Host:
         """Restarts these runs, since apply does not see what is behind a link."""
         preview = self._kvtierctl("apply", "--dry-run")
         left_to_apply = {*preview["stale_units"], *preview["changed_down_units"], *preview["removed_units"]}
-        wait_seconds = min(self._timeout_seconds(), MAX_RESTART_SECONDS)
         restarted = []
         # Engines that are down go first, because the others would wait for them.
         for engine in sorted(pids.keys() - left_to_apply, key=lambda name: (bool(pids[name]), name)):
@@ -128,7 +128,7 @@ class Host:
             has_followed_partner = unit["pid"] != pids[engine] and unit["state"] not in {"failed", "backoff"}
             if has_followed_partner or unit["state"] == "stopped":
                 continue
-            unit = self._kvtierctl("restart", engine, "--wait", str(wait_seconds))
+            unit = self._restart_and_wait(engine)
             if unit["state"] not in {"ready", "degraded"}:  # apply waits for a degraded one
                 raise RolloutError(f"{engine} does not start: {unit['reason'] or unit['state']}")
             restarted.append(engine)
@@ -179,8 +179,9 @@ class Host:
         settings_id = self._record.latest.old_settings_id
         if self._files_match(settings_id):
             # After a mere apply, a later kvtierctl rollback would return to the change that was taken back.
-            timeout = str(self._timeout_seconds())
-            report = self._kvtierctl("rollback", "--to", str(settings_id), "--wait", "--timeout", timeout)
+            timeout_seconds = self._timeout_seconds()
+            timeout = [] if timeout_seconds is None else ["--timeout", str(timeout_seconds)]
+            report = self._kvtierctl("rollback", "--to", str(settings_id), "--wait", *timeout)
         else:
             # The way back may remove a model that the rollout has brought.
             lost_names = self._kvtierctl("apply", "--dry-run").get("lost_names", [])
@@ -236,9 +237,21 @@ class Host:
         units = self._units() if engines else {}
         return {engine: units[engine]["pid"] for engine in engines if engine in units}
 
-    def _timeout_seconds(self) -> float:
+    def _restart_and_wait(self, engine: str) -> dict:
+        """Restarts an engine, and returns its unit once the start has ended or the operator's time is over."""
+        timeout_seconds = self._timeout_seconds()
+        # Before 0.5.0, restart --wait needs a number.
+        wait_seconds = min(timeout_seconds or MAX_RESTART_SECONDS, MAX_RESTART_SECONDS)
+        unit = self._kvtierctl("restart", engine, "--wait", str(wait_seconds))
+        while timeout_seconds is None and unit["state"] == "starting":  # ready_within ends that state
+            time.sleep(POLL_SECONDS)
+            unit = self._units()[engine]
+        return unit
+
+    def _timeout_seconds(self) -> float | None:
+        """Returns the --timeout that the operator has given, if any."""
         parser = argparse.ArgumentParser()
-        parser.add_argument("--timeout", type=float, default=DEFAULT_TIMEOUT_SECONDS)
+        parser.add_argument("--timeout", type=float)
         options, _ = parser.parse_known_args(self._wait_args)
         return options.timeout
 

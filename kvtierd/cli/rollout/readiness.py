@@ -83,6 +83,11 @@ def halted(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) 
     return RolloutCheck("units", RolloutResult.UNKNOWN, "; ".join(details)) if details else None
 
 
+def awaits_start(now: pb.StatusReply) -> bool:
+    """Whether a unit is starting, or a restart waits for its turn."""
+    return now.awaits_turn or any(unit.state == "starting" for unit in now.units)
+
+
 def check_routing(engines: set[str], now: pb.StatusReply) -> RolloutCheck:
     """Passes when the gateway routes to these engines of this node."""
     workers = {w.unit: w for w in now.gateway.workers if w.node == now.node}

@@ -54,6 +54,7 @@ class Thresholds:
     max_failure_increase: float
     max_ttft_ratio: float
     max_hit_rate_drop: float
+    timeout_follows_starts: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -9,8 +9,10 @@ import json
 import time
 from collections.abc import Callable, Collection, Sequence
 
+from kvtierd.base.deadline import Deadline, WaitLimit
 from kvtierd.base.http import fetch_text
 from kvtierd.cli.rollout.readiness import (
+    awaits_start,
     changed_units,
     check_lost_names,
     check_routing,
@@ -150,7 +152,8 @@ class RolloutWatch:
 
     def _wait_ready(self, plan: NodePlan) -> tuple[pb.StatusReply, list[RolloutCheck]]:
         """Polls until the checks are decided, or a restart is halted. Any other UNKNOWN becomes FAIL at the timeout."""
-        deadline = time.monotonic() + self._limits.timeout_seconds
+        limit = WaitLimit(self._limits.timeout_seconds, self._limits.timeout_follows_starts)
+        deadline = Deadline(limit, time.monotonic())
         workers = set(plan.gateway.workers if plan.gateway else ())
         dead_end_since: float | None = None
         while True:
@@ -170,8 +173,10 @@ class RolloutWatch:
                 dead_end_since = time.monotonic()
             elif time.monotonic() - dead_end_since >= DEAD_END_SECONDS:
                 return status, [*checks[:-1], RolloutCheck(last.name, RolloutResult.FAIL, why)]
-            if time.monotonic() >= deadline:
-                detail = f"after {self._limits.timeout_seconds:g} s, {last.detail}"
+            if awaits_start(status):
+                deadline.extend_for_start(time.monotonic())
+            if deadline.has_passed(time.monotonic()):
+                detail = f"after {limit.seconds:g} s, {last.detail}"
                 return status, [*checks[:-1], RolloutCheck(last.name, RolloutResult.FAIL, detail)]
             self._say(last.detail)
             time.sleep(POLL_SECONDS)

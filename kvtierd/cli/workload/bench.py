@@ -372,6 +372,7 @@ def aisbench_config(
 
 @bench_app.command()
 def compare(
+    context: typer.Context,
     engine: EngineArgument,
     dataset: DatasetOption,
     output: OutputOption,
@@ -387,7 +388,13 @@ def compare(
     api: Annotated[str, typer.Option("--api", help="chat or completions.")] = "chat",
     timeout: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds for one request.")] = 600.0,
     ready: Annotated[
-        float, typer.Option("--wait", "--ready", min=1, help="Seconds for the engine to be ready again.")
+        float,
+        typer.Option(
+            "--wait",
+            "--ready",
+            min=1,
+            help="Seconds for the engine to be ready again. Unless given, its start is extra.",
+        ),
     ] = 600.0,
     api_key_file: KeyFileOption = None,
     yes: Annotated[
@@ -408,7 +415,7 @@ def compare(
     """
     import signal
 
-    from kvtierd.cli.common import settings_path
+    from kvtierd.cli.common import settings_path, was_given
     from kvtierd.workload.compare.sequence import Comparison
     from kvtierd.workload.compare.sequence import compare as run_all
     from kvtierd.workload.load.start import RunRequest, read_api_key, read_sessions
@@ -428,7 +435,8 @@ def compare(
     )
     key = read_api_key(api_key_file)
     _, _, notes = read_sessions(request, "")  # a bad dataset is refused before the first restart
-    comparison = Comparison(engine, settings_path(settings)[0].absolute(), request, ready)
+    follows_starts = not was_given(context, "ready")
+    comparison = Comparison(engine, settings_path(settings)[0].absolute(), request, ready, follows_starts)
     for number in (signal.SIGTERM, signal.SIGHUP):  # like Ctrl-C: the settings are put back
         signal.signal(number, _interrupt)
     with connect(settings, socket) as client, display as say:

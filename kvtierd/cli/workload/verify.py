@@ -13,8 +13,19 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvtierd.base.deadline import Deadline, WaitLimit
 from kvtierd.base.wording import EMULATED_NOTICE, state_sentence
-from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, load, print_json, print_text
+from kvtierd.cli.common import (
+    JsonOption,
+    SettingsOption,
+    SocketOption,
+    connect,
+    is_wait_bare,
+    load,
+    print_json,
+    print_text,
+    was_given,
+)
 from kvtierd.cli.completion import engine_names
 from kvtierd.cli.interruption import forget_interruption, if_interrupted
 from kvtierd.errors import UsageError, WorkloadError
@@ -35,6 +46,7 @@ _STEPS = {
 
 
 def verify(
+    context: typer.Context,
     engine_name: Annotated[
         str,
         typer.Argument(
@@ -63,7 +75,14 @@ def verify(
     length: Annotated[int, typer.Option(min=200, max=2_000_000, help="Characters of the prompt.")] = 3000,
     max_tokens: Annotated[int, typer.Option(min=1, max=4096, help="Tokens to generate.")] = 16,
     model: Annotated[str, typer.Option(help="The model's name; default: the first that is served.")] = "",
-    deadline: Annotated[float, typer.Option(metavar="SECONDS", min=1, help="Overall time limit.")] = 180.0,
+    deadline: Annotated[
+        float,
+        typer.Option(
+            metavar="SECONDS",
+            min=1,
+            help="Overall time limit. Unless given, the start for --restart is extra.",
+        ),
+    ] = 180.0,
     settle: Annotated[
         float,
         typer.Option(
@@ -81,7 +100,12 @@ def verify(
         bool, typer.Option("--yes", "-y", help="Confirm that L1 and L2 may be emptied for all users.")
     ] = False,
     wait: Annotated[
-        float, typer.Option(metavar="SECONDS", min=0, help="How long to wait for an engine that is starting.")
+        float,
+        typer.Option(
+            metavar="[SECONDS]",
+            min=0,
+            help="How long to wait for an engine that is starting; without a number: as long as that takes.",
+        ),
     ] = 0.0,
     handover: Annotated[
         bool,
@@ -127,6 +151,7 @@ def verify(
         max_tokens=max_tokens,
         model=model,
         deadline_seconds=deadline,
+        deadline_follows_starts=not was_given(context, "deadline"),
         settle_seconds=settle,
         yes=yes,
         restart=restart,
@@ -136,11 +161,11 @@ def verify(
         _verify_handover(options, api_key_file, settings, socket, as_json=as_json)
         return
     if wait and engine_name:
-        _wait_for_start(engine_name, settings, socket, wait)
+        _wait_for_start(engine_name, settings, socket, WaitLimit(wait, is_wait_bare(context)))
     subject = (
         _foreign(url, engine, env or [], api_key_file)
         if url
-        else _managed(engine_name, settings, socket, deadline)
+        else _managed(engine_name, settings, socket, options.limit)
     )
     if not url and subject.spec.uses_pool and not answer_only:
         _wait_for_saves(settings, socket)
@@ -206,15 +231,18 @@ def _verify_handover(
         raise typer.Exit(1)
 
 
-def _wait_for_start(name: str, settings: Path | None, socket: Path | None, seconds: float) -> None:
+def _wait_for_start(name: str, settings: Path | None, socket: Path | None, limit: WaitLimit) -> None:
     """Returns when the engine serves, has ended or will not start, or when the time is over."""
+    from kvtierd.cli.rollout.readiness import awaits_start
     from kvtierd.workload.verify.subject import find_engine
 
-    deadline = time.monotonic() + seconds
+    deadline = Deadline(limit, time.monotonic())
     shown_reason = ""
     with connect(settings, socket) as client:
-        while time.monotonic() < deadline:
+        while not deadline.has_passed(time.monotonic()):
             status = client.status()
+            if awaits_start(status):
+                deadline.extend_for_start(time.monotonic())
             unit = find_engine(name, status.units)
             # A daemon that has just started has no units until it has asked the images and planned.
             planning = not status.units and status.at - status.started < PLANNING_SECONDS
@@ -235,7 +263,7 @@ def _wait_for_saves(settings: Path | None, socket: Path | None) -> None:
             time.sleep(0.2)
 
 
-def _managed(name: str, settings: Path | None, socket: Path | None, wait_seconds: float) -> EngineUnderTest:
+def _managed(name: str, settings: Path | None, socket: Path | None, limit: WaitLimit) -> EngineUnderTest:
     from kvtierd.plan.model import NodePlan
     from kvtierd.plugins import load_plugins
     from kvtierd.workload.verify.subject import managed
@@ -251,7 +279,10 @@ def _managed(name: str, settings: Path | None, socket: Path | None, wait_seconds
                 f"kvtierctl why {unit} shows how far it is",
             )
             # 3600 is the daemon's limit for ``wait_seconds``: ``FIELD_LIMITS`` in ``kvtierd.control.handlers``.
-            after = client.control_unit(unit, "ACTION_RESTART", min(wait_seconds, 3600.0)).unit
+            wait_seconds = min(limit.seconds, 3600.0)
+            after = client.control_unit(
+                unit, "ACTION_RESTART", wait_seconds, follows_starts=limit.follows_starts
+            ).unit
         forget_interruption()
         if after.state != "ready":
             raise WorkloadError(

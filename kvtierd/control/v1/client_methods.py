@@ -47,8 +47,8 @@ class ClientMethods:
     def node_logs(self, node: str | None = None, unit: str | None = None, lines: int | None = None, follow: bool | None = None) -> Iterator[pb.LogLine]:
         return self._stream("NodeLogs", pb.NodeLogsRequest(node=node, unit=unit, lines=lines, follow=follow))
 
-    def control_unit(self, unit: str | None = None, action: pb.ControlUnitRequest.Action | str | None = None, wait_seconds: float | None = None, force: bool | None = None, now: bool | None = None, ignore_halt: bool | None = None) -> pb.ControlUnitReply:
-        return self._call("ControlUnit", pb.ControlUnitRequest(unit=unit, action=action, wait_seconds=wait_seconds, force=force, now=now, ignore_halt=ignore_halt))
+    def control_unit(self, unit: str | None = None, action: pb.ControlUnitRequest.Action | str | None = None, wait_seconds: float | None = None, force: bool | None = None, now: bool | None = None, ignore_halt: bool | None = None, follows_starts: bool | None = None) -> pb.ControlUnitReply:
+        return self._call("ControlUnit", pb.ControlUnitRequest(unit=unit, action=action, wait_seconds=wait_seconds, force=force, now=now, ignore_halt=ignore_halt, follows_starts=follows_starts))
 
     def stop_all(self, wait_seconds: float | None = None) -> pb.StopAllReply:
         return self._call("StopAll", pb.StopAllRequest(wait_seconds=wait_seconds))

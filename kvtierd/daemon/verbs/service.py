@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from kvtierd import __version__
 from kvtierd.base.clock import monotonic_seconds
-from kvtierd.base.tasks import wait_until
+from kvtierd.base.deadline import Deadline, WaitLimit
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.operations import UnitOperations
@@ -139,13 +139,15 @@ class NodeVerbs:
         force: bool,
         now: bool = False,
         ignore_halt: bool = False,
+        follows_starts: bool = False,
     ) -> pb.ControlUnitReply:
         if action == pb.ControlUnitRequest.ACTION_DRAIN:
             return await self._drain(unit, wait_seconds)
         if action not in _ACTIONS:
             raise KvtierError("the request names no action", code="control.bad-request")
+        limit = WaitLimit(wait_seconds, follows_starts)
         answer = await self._control(
-            unit, _ACTIONS[action], wait_seconds, now=now or force, ignore_halt=ignore_halt or force
+            unit, _ACTIONS[action], limit, now=now or force, ignore_halt=ignore_halt or force
         )
         if action == pb.ControlUnitRequest.ACTION_STOP:
             return pb.ControlUnitReply(unit=answer)
@@ -165,7 +167,7 @@ class NodeVerbs:
         return f"the pool's cached blocks are lost: {why}" if why else ""
 
     async def _control(
-        self, unit: str, action: _Action, wait_seconds: float, *, now: bool = False, ignore_halt: bool = False
+        self, unit: str, action: _Action, limit: WaitLimit, *, now: bool = False, ignore_halt: bool = False
     ) -> pb.Unit:
         """Starts, stops or restarts a unit, and waits until it has settled.
 
@@ -188,12 +190,14 @@ class NodeVerbs:
         else:
             restart = self._operations.restart(unit_id, now=now, ignore_halt=ignore_halt)
         asked_seconds = monotonic_seconds()
-        deadline = asked_seconds + wait_seconds
+        deadline = Deadline(limit, asked_seconds)
         if restart is not None and restart.successor:
             successor = restart.successor
-            await wait_until(lambda: node.view(successor) is not None, wait_seconds, POLL_SECONDS)
+            while node.view(successor) is None and not deadline.has_passed(monotonic_seconds()):
+                await self._wait_one_poll(deadline)
             if node.view(successor) is not None:
-                return await self._control(successor, _Action.START, deadline - monotonic_seconds())
+                rest = limit._replace(seconds=deadline.ends_at_seconds - monotonic_seconds())
+                return await self._control(successor, _Action.START, rest)
         while True:
             view = node.view(unit_id)
             if view is None:
@@ -214,7 +218,7 @@ class NodeVerbs:
             only_master_runs_unit = standby or cannot_restart
             needs_operator = port_is_taken or stays_blocked or is_halted
             waits_in_vain = only_master_runs_unit or needs_operator or was_given_up
-            if settled or waits_in_vain or monotonic_seconds() >= deadline:
+            if settled or waits_in_vain or deadline.has_passed(monotonic_seconds()):
                 if restart is not None and is_queued and restart.detail:
                     raise UnitError(
                         f"{unit_id} has not been restarted yet",
@@ -225,12 +229,17 @@ class NodeVerbs:
                         code="unit.restart-waits",
                     )
                 # An engine stays ready while it is drained, and every caller would take that for success.
-                if restart is not None and is_old_process and wait_seconds > 0:
+                if restart is not None and is_old_process and limit.seconds > 0:
                     raise _not_restarted_error(restart)
                 answer = unit_message(view, node.remark(view))
                 answer.standby = standby
                 return answer
-            await asyncio.sleep(POLL_SECONDS)
+            await self._wait_one_poll(deadline)
+
+    async def _wait_one_poll(self, deadline: Deadline) -> None:
+        await asyncio.sleep(POLL_SECONDS)
+        if self._node.awaits_start():
+            deadline.extend_for_start(monotonic_seconds())
 
     def _has_settled(self, action: _Action, before: UnitView | None, view: UnitView) -> bool:
         """Whether the action has had its outcome, good or bad. ``before`` is the unit at the time of the request."""
@@ -262,7 +271,7 @@ class NodeVerbs:
             node.events.add(
                 "info" if outcome.complete else "warning", "engine.drained", outcome.describe(), unit=unit_id
             )
-            stopped = await self._control(unit_id, _Action.STOP, STOP_WAIT_SECONDS)
+            stopped = await self._control(unit_id, _Action.STOP, WaitLimit(STOP_WAIT_SECONDS))
         return pb.ControlUnitReply(unit=stopped, note=outcome.describe())
 
     @verb("StopAll")

@@ -38,6 +38,7 @@ class Comparison:
     settings: Path
     request: RunRequest
     ready_seconds: float = 600.0
+    follows_starts: bool = False
 
 
 @dataclasses.dataclass(slots=True)
@@ -193,7 +194,9 @@ def _apply(comparison: Comparison, client: ControlClient, unit_id: str) -> None:
     """Applies the settings, restarts the engine even if they are unchanged, and waits until it is ready."""
     # A restart by the reload would drain engines one by one and not report when it is done.
     client.reload(restart_changed=False)
-    client.control_unit(unit_id, "ACTION_RESTART", comparison.ready_seconds)
+    client.control_unit(
+        unit_id, "ACTION_RESTART", comparison.ready_seconds, follows_starts=comparison.follows_starts
+    )
     unit = next((u for u in client.status().units if u.id == unit_id), None)
     if unit is None or unit.state != "ready" or unit.stale:
         what = "it is gone" if unit is None else state_sentence("it", unit.state, unit.reason)

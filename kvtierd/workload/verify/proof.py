@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable
 from importlib import resources
 
+from kvtierd.base.deadline import WaitLimit, wait_timeout
 from kvtierd.base.http import http_request
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.talk import EngineRefusedError
@@ -72,6 +73,11 @@ class ProofOptions:
     yes: bool = False
     restart: bool = False
     answer_only: bool = False
+    deadline_follows_starts: bool = False
+
+    @property
+    def limit(self) -> WaitLimit:
+        return WaitLimit(self.deadline_seconds, self.deadline_follows_starts)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -98,7 +104,7 @@ async def prove(subject: EngineUnderTest, options: ProofOptions, say: Say) -> Pr
     """
     run = _Verification(subject, options, say)
     try:
-        async with asyncio.timeout(options.deadline_seconds):
+        async with wait_timeout(options.limit, lambda: run.is_restarting):
             await run.run_steps()
     except TimeoutError:
         run.fault = Fault(
@@ -128,6 +134,7 @@ class _Verification:
         self.remarks: list[str] = []
         self.fault: Fault | None = None
         self.doing = "none"
+        self.is_restarting = False
         self.l1_only = False
         self.answered = ""
         self._l1_is_off = False
@@ -329,7 +336,9 @@ class _Verification:
                 )
                 return False
             self._say("restarting the engine: that empties L1 and L2")
+            self.is_restarting = True
             await asyncio.to_thread(subject.restart)
+            self.is_restarting = False
             self._written_before = None  # the new process counts from zero
             return True
         if self._l1_is_off:

@@ -83,3 +83,25 @@ def test_the_verbs_of_settings(verb, arguments, wait, timeout):
 @pytest.mark.parametrize("arguments", ["--wait 60 --timeout 7", "--wait soon", "--wait -1", "--wait nan"])
 def test_wrong_seconds_apply_nothing(requests_of, arguments):
     assert requests_of(f"apply {arguments}") == (2, [])
+
+
+@pytest.mark.parametrize("command", ["start ref", "restart ref", "start ref 7b", "restart ref 7b"])
+@pytest.mark.parametrize(
+    ("option", "follows_starts"), [("--wait", True), ("--wait 1800", False), ("", False)]
+)
+def test_only_a_wait_without_seconds_follows_the_start(requests_of, command, option, follows_starts):
+    reply = pb.ControlUnitReply(unit={"state": "ready"})
+    with mock.patch.object(ControlClient, "control_unit", return_value=reply) as control_unit:
+        requests_of(f"{command} {option}")
+    assert control_unit.call_args.kwargs["follows_starts"] is follows_starts
+
+
+@pytest.mark.parametrize(
+    ("arguments", "follows_starts"),
+    [("--wait", True), ("--wait 1800", False), ("--wait --timeout 1800", False)],
+)
+def test_only_the_default_timeout_follows_starts(requests_of, arguments, follows_starts):
+    with mock.patch("kvtierd.cli.apply._apply_and_wait", return_value={"verdict": "good", "why": ""}) as wait:
+        requests_of(f"apply --json {arguments}")
+    _, limits, *_ = wait.call_args.args
+    assert limits.timeout_follows_starts is follows_starts

@@ -54,7 +54,7 @@ class FakeNode:
         return pb.ReloadReply(changed_files=["/a"])
 
     @verb("ControlUnit")
-    async def control_unit(self, unit, action, wait_seconds, *, force, now, ignore_halt):
+    async def control_unit(self, unit, action, wait_seconds, *, force, now, ignore_halt, follows_starts):
         self.calls.append((unit, pb.ControlUnitRequest.Action.Name(action), wait_seconds))
         return pb.ControlUnitReply(note="done")
 

@@ -1,5 +1,6 @@
 """What an operator's request counts as answered by."""
 
+import asyncio
 import dataclasses
 from unittest import mock
 
@@ -74,3 +75,23 @@ async def test_a_start_that_only_an_operator_can_unblock_is_not_waited_for(tmp_p
     verbs = NodeVerbs(node, status=status, **parts)
     reply = await verbs.control_unit(unit, pb.ControlUnitRequest.ACTION_START, 3600, force=False)
     assert (reply.unit.reason, is_blocked.call_count) == ("too few hugepages", 3)
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize(
+    ("state", "follows_starts", "reported_state"),
+    [("starting", True, "ready"), ("starting", False, "starting"), ("planned", True, "planned")],
+)
+async def test_a_wait_can_follow_a_long_start(tmp_path, monkeypatch, state, follows_starts, reported_state):
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr("kvtierd.daemon.verbs.service.monotonic_seconds", loop.time)
+    unit = "kvtier-engine-e"
+    node = make_node(tmp_path, unit)
+    node.supervisor.show(unit, state)
+    loop.call_later(10, node.supervisor.show, unit, "ready")
+    parts = {name: mock.Mock() for name in ("pool", "gateway", "operations", "l3", "reload", "preview")}
+    parts["gateway"].is_joining.return_value = False
+    verbs = NodeVerbs(node, status=mock.Mock(settings_watch=mock.AsyncMock(note="")), **parts)
+    start = pb.ControlUnitRequest.ACTION_START
+    reply = await verbs.control_unit(unit, start, 1, force=False, follows_starts=follows_starts)
+    assert reply.unit.state == reported_state

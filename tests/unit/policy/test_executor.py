@@ -338,9 +338,18 @@ async def test_what_hangs_is_ended_and_said_to_be_half_done(world: World, action
 
 async def test_a_holder_that_is_out_of_time_is_undone_before_it_is_said(world: World) -> None:
     world.executor.deadline_seconds = 5.0
-    world.actions.starts_as = UnitCondition("starting", "1")
+    world.actions.starts_as = UnitCondition("planned")
     assert not (await world.carry_out(HERE)).ok
     assert world.actions.kept == NO_ADJUSTMENTS
+
+
+async def test_a_holder_may_start_for_longer_than_an_action_may_take(world):
+    actions = world.actions
+    actions.no_snapshot = True
+    actions.starts_as = UnitCondition("starting", "1")
+    ready = {"kvtier-pool-added-0": UnitCondition("ready", "1")}
+    asyncio.get_running_loop().call_later(1000, actions.units.update, ready)
+    assert (await world.carry_out(HERE)).ok
 
 
 async def test_a_daemon_that_ends_writes_down_what_it_leaves(world: World) -> None:

@@ -64,7 +64,7 @@ async def test_hugepages_that_cannot_be_had(actions: FakeActions) -> None:
     ("state", "code", "told"),
     [
         (UnitCondition("failed", reason="no such device"), "act.holder-failed", "has failed"),
-        (UnitCondition("starting", "1", "it registers"), "act.holder-late", "did not join within"),
+        (UnitCondition("backoff", reason="no memory"), "act.holder-late", "did not join within"),
     ],
 )
 async def test_one_that_does_not_come_up_is_taken_away(
@@ -171,7 +171,7 @@ async def test_a_removal_that_stops_half_way_is_half_done(actions: FakeActions, 
 
 
 async def test_one_change_at_a_time(actions: FakeActions) -> None:
-    actions.starts_as = UnitCondition("starting", "1")
+    actions.starts_as = UnitCondition("planned")
     holders = PoolSizer(actions, join_seconds=0.05)
     first, second = asyncio.ensure_future(holders.add(GIB)), asyncio.ensure_future(holders.add(GIB))
     await asyncio.sleep(0.02)

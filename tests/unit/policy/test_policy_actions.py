@@ -162,7 +162,7 @@ async def test_only_the_master_has_holders_changed_elsewhere(services: FakeServi
     assert services.calls == []
     assert await services.actions.change_remote_holder("b", "add-1", "why", add_bytes=GIB) == (UNIT, GIB)
     (name, epoch, token, reason, seconds, more) = services.calls[-1]
-    assert (name, epoch, reason, seconds) == ("b", 4, "why", actions_module.REMOTE_SECONDS)
+    assert (name, epoch, reason, seconds) == ("b", 4, "why", actions_module.LONGEST_WAIT_SECONDS)
     assert more == {"add_bytes": GIB, "remove_unit": "", "resize_unit": ""}
     assert token.startswith("4-")
     assert token.endswith("-add-1")

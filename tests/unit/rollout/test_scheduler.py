@@ -210,6 +210,20 @@ def test_a_restart_has_a_deadline(make_host):
     assert (host.step(), asked.state) == ([], "failed")
 
 
+@pytest.mark.parametrize(
+    ("state", "outcome"), [("ready", "done"), ("degraded", "running"), ("backoff", "failed")]
+)
+def test_a_restart_outlasts_a_long_start(make_host, state, outcome):
+    host = make_host(a=None)
+    asked = host.ask("a")
+    host.step()
+    host.set("a", "starting")
+    host.now += 3 * RESTART_SECONDS
+    assert (host.step(), asked.state) == ([], "running")
+    host.set("a", state)
+    assert (host.step(), asked.state) == ([], outcome)
+
+
 @pytest.mark.parametrize(("limit", "held"), [("pause", {"recovery", "policy"}), ("budget", {"recovery"})])
 @pytest.mark.parametrize("requester", CAUSES)
 def test_pause_and_budget(make_host, requester, limit, held):

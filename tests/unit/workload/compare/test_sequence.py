@@ -75,7 +75,7 @@ class FakeDaemon:
         self.planned = dict(load_settings(self.settings, {}).engine[0].args)
         return SimpleNamespace(stale_units=[])
 
-    def control_unit(self, unit, action, wait_seconds):
+    def control_unit(self, unit, action, wait_seconds, *, follows_starts):
         self._call(action.removeprefix("ACTION_").lower())
         self.args = self.planned
         return SimpleNamespace(state=self.state)

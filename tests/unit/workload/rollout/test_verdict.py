@@ -1,6 +1,7 @@
 """The verdict of apply --wait, from traffic and from the units' states."""
 
 import dataclasses
+import itertools
 import math
 from unittest import mock
 
@@ -284,3 +285,32 @@ def test_the_wait_ends_when_only_an_operator_could_help(monkeypatch, unit, other
     watch.apply()
     verdict, (check,) = watch.wait()
     assert (verdict, (words or "1 ready") in check.detail) == ("bad" if words else "ready", True)
+
+
+@pytest.mark.parametrize(
+    ("state", "awaits_turn", "follows_starts", "expected"),
+    [
+        ("starting", False, True, "ready"),
+        ("ready", True, True, "ready"),
+        ("starting", False, False, "bad"),
+        ("planned", False, True, "bad"),
+    ],
+)
+def test_only_the_operators_timeout_ends_the_wait_for_a_start(
+    monkeypatch, state, awaits_turn, follows_starts, expected
+):
+    clock = mock.Mock(spec=["monotonic", "sleep"])
+    clock.monotonic.side_effect = itertools.count(step=10)
+    monkeypatch.setattr("kvtierd.cli.rollout.watch.time", clock)
+    waiting = status(state=state)
+    waiting.MergeFrom(pb.StatusReply(pending_restarts=["e"], awaits_turn=awaits_turn))
+    client = mock.Mock()
+    client.status.side_effect = [status(), *[waiting] * 200, status(pid=2)]
+    client.reload.return_value = pb.ReloadReply(stale_units=["e"])
+    client.get_plan().plan_json = NodePlan(node="a", master="a", series="emulated").model_dump_json()
+    limits = dataclasses.replace(
+        LIMITS, window_seconds=0, timeout_seconds=1800, timeout_follows_starts=follows_starts
+    )
+    watch = RolloutWatch(client, limits, lambda _: None)
+    watch.apply()
+    assert watch.wait()[0] == expected
