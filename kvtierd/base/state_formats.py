@@ -25,6 +25,11 @@ HUGEPAGES = StateFormat(
     holds="how many hugepages kvtierd has added on this host",
     when_lost="all present hugepages count as those of others, and none are given back",
 )
+TRIAL = StateFormat(
+    "trial/record.json",
+    holds="what a running or killed trial has made outside its directory",
+    when_lost="its units are still stopped; a container or shared memory that has outlived them stays",
+)
 DISKS = StateFormat(
     "disks.json",
     holds="the disks that were prepared for the SSD tier, by WWID or serial number",

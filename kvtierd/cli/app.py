@@ -40,6 +40,7 @@ GROUPS = {
     },
     "Host": {
         "doctor": ("doctor:doctor", "Check this host and its settings."),
+        "trial": ("trial:trial", "Try the planned pool without a model."),
         "inventory": ("inventory:inventory", "Show this host's hardware and software."),
         "support-bundle": ("support_bundle:support_bundle", "Collect diagnostics, without secrets."),
         "version": ("version:version", "Show the installed and running versions."),

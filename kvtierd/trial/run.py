@@ -1,0 +1,215 @@
+"""Runs a trial: the guards, a pool without the endpoint, a pool with it, and the clean-up."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import threading
+from importlib import resources
+from typing import Final, NamedTuple
+
+from kvtierd.base.wording import counted, unit_name
+from kvtierd.errors import HostError, KvtierError, PlanError
+from kvtierd.host.view import HostView
+from kvtierd.node.assembly import EMULATION_VARIABLE, make_toolchain, prepare_emulation
+from kvtierd.node.carry_out import check_host, make_directories, sync_files
+from kvtierd.node.homes import prepare_home
+from kvtierd.node.host_plan import plan_this_host
+from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.model import FileSpec, NodePlan, UnitSpec
+from kvtierd.plan.pool import FABRIC_PROTOCOL
+from kvtierd.plugins import PluginSet
+from kvtierd.pool.memory import SYNC_SECONDS
+from kvtierd.quantities import format_size
+from kvtierd.settings import Settings
+from kvtierd.trial import live_host, planning
+from kvtierd.trial.hugepages import CacheKeepingFiles, TrialHugepages
+from kvtierd.trial.locks import lock_workspace
+from kvtierd.trial.report import TrialReport, TrialStep
+from kvtierd.trial.resources import check_cards, check_free_memory
+from kvtierd.trial.starting import POLL_SECONDS, finish_despite_cancellation, start_unit
+from kvtierd.trial.workspace import Workspace
+from kvtierd.workload.port_claims import PortClaims
+
+_ROUTE_NAMES: Final = {"direct": "direct", "relay": "endpoint"}
+
+
+class _TrialPool(NamedTuple):
+    settings: Settings
+    plan: NodePlan
+
+
+def run_trial(settings: Settings, plugins: PluginSet, report: TrialReport, *, full: bool) -> None:
+    """Runs a trial and fills the report. It takes over the process's stop signals and umask.
+
+    Raises:
+        KvtierError: The trial cannot begin. A later failure is a step of the report.
+    """
+    if not settings.has_pool:
+        raise PlanError(
+            "the settings have no [pool], so there is nothing to try",
+            hint="add [pool] with dram",
+            code="trial.no-pool",
+        )
+    if settings.node.series != "emulated" and os.geteuid() != 0:
+        raise HostError(
+            "the trial needs root",
+            why="only root sees who uses the cards and MemCache on this host",
+            hint="run it with sudo",
+            code="trial.not-root",
+        )
+    os.umask(0o022)  # as the daemon's: units of other users read the trial's files
+    os.environ.pop(EMULATION_VARIABLE, None)  # it names the memory of another pool
+    with lock_workspace(settings.paths):
+        asyncio.run(_Trial(settings, plugins, report, full=full).run())
+
+
+class _Trial:
+    def __init__(self, settings: Settings, plugins: PluginSet, report: TrialReport, *, full: bool) -> None:
+        self._settings = settings
+        self._plugins = plugins
+        self._report = report
+        self._full = full
+        self._workspace = Workspace(settings.paths)
+        self._ports = PortClaims()
+        self._cancelled = threading.Event()
+
+    async def run(self) -> None:
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+                asyncio.get_running_loop().add_signal_handler(number, self._interrupt)
+        try:
+            await self._clean_up("leftovers", "removed what an earlier trial had left")
+            with self._report.step("host") as step:
+                live_host.check_no_pool_is_due(self._settings)
+                live_host.check_no_pool_runs(self._settings, HostView())
+                step.detail = "no MetaService or provider runs or is due"
+            try:
+                await self._try_while_host_is_free()
+            finally:
+                await self._clean_up("clean-up", "removed all that the trial had made")
+        except KvtierError as error:
+            if not any(step.error is error for step in self._report.steps):
+                self._report.add(TrialStep("host", error=error))
+
+    def _interrupt(self) -> None:
+        self._report.interrupted = True
+
+    async def _clean_up(self, name: str, detail: str) -> None:
+        if self._workspace.exists():
+            with self._report.step(name) as step:
+                await self._workspace.remove()
+                step.detail = detail
+
+    async def _try_while_host_is_free(self) -> None:
+        """Tries the pools, but gives way at a stop signal, and as soon as a daemon wants to start the real pool."""
+        work = asyncio.ensure_future(self._try_pools())
+        try:
+            while not work.done() and not self._report.interrupted:
+                live_host.check_no_pool_is_due(self._settings)
+                await asyncio.wait([work], timeout=POLL_SECONDS)
+        finally:
+            self._cancelled.set()
+            work.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await work
+
+    async def _try_pools(self) -> None:
+        with self._report.step("plan") as step:
+            node_plan, inventory = await plan_this_host(self._settings, self._plugins)
+            _check_not_refused(node_plan)
+            pools = self._plan_pools(node_plan, inventory)
+            settings, plan = pools[-1]  # the largest
+            await check_host(settings, plan)
+            self._report.untried = planning.list_untried(self._settings, node_plan, full=self._full)
+            step.detail = (
+                f"MemCache {plan.memcache_version} over {plan.pool.protocol}, with"
+                f" {format_size(plan.pool.capacity_bytes)} of the planned {format_size(node_plan.pool.capacity_bytes)}"
+            )
+        with self._report.step("cards") as step:
+            step.detail = check_cards(settings, plan, inventory)
+        with self._report.step("memory") as step:
+            step.detail = check_free_memory(settings, plan, inventory)
+            units = map(planning.rename_unit, plan.units)
+            self._workspace.create(units, self._settings.daemon.backend, emulated=plan.emulated)
+            remark = await finish_despite_cancellation(
+                asyncio.to_thread(self._prepare_memory, plan, inventory)
+            )
+            if remark:
+                step.detail += f"; {remark}"
+        for pool in pools:
+            await self._try_pool(pool)
+            if pool is not pools[-1]:
+                await finish_despite_cancellation(self._workspace.remove_pool())
+
+    def _plan_pools(self, node_plan: NodePlan, inventory: Inventory) -> list[_TrialPool]:
+        """Plans a pool for each route. Only the planned route gets the full size, which takes long to allocate."""
+        planned_route = self._settings.meta.endpoint
+        routes: list[planning.Route] = ["direct", "relay"] if planned_route == "relay" else ["direct"]
+        pools = []
+        for route in routes:
+            ports = [self._ports.take() for _ in planning.PORT_SETTINGS]
+            full = self._full and route == planned_route
+            settings = planning.derive_settings(
+                self._settings, node_plan, inventory, ports, route=route, full=full
+            )
+            plan = planning.plan_trial(settings, inventory, make_toolchain(settings), node_plan)
+            _check_not_refused(plan)
+            if plan.left_out:  # without its ranks, the trial would pass with no block written
+                raise PlanError("; ".join(plan.left_out.values()))
+            pools.append(_TrialPool(settings, plan))
+        return pools
+
+    def _prepare_memory(self, plan: NodePlan, inventory: Inventory) -> str:
+        """Reserves hugepages or compacts memory, as the daemon would. Returns a remark for the operator."""
+        files = CacheKeepingFiles(lambda: live_host.is_engine_running(HostView(), inventory))
+        if plan.hugepages.pages:
+            added_pages = TrialHugepages(self._settings.paths, files).reserve(plan.hugepages, self._cancelled)
+            return f"added {counted(added_pages, 'hugepage')}"
+        if plan.pool.protocol == FABRIC_PROTOCOL and not plan.emulated:
+            missed = files.compact_memory(SYNC_SECONDS)
+            return f"not compacted: {missed}" if missed else "compacted"
+        return ""
+
+    async def _try_pool(self, pool: _TrialPool) -> None:
+        await finish_despite_cancellation(asyncio.to_thread(_write_files, pool))
+        route = _ROUTE_NAMES[pool.settings.meta.endpoint]
+        backend = await self._workspace.open_backend()
+        try:
+            for position, unit in enumerate(pool.plan.units):
+                with self._report.step(f"{route}: {unit_name(unit.id)}") as step:
+                    await start_unit(backend, unit, earlier=pool.plan.units[:position])
+                    step.detail = _describe_success(unit, pool.plan)
+        finally:
+            await backend.close()
+
+
+def _check_not_refused(plan: NodePlan) -> None:
+    if plan.refusals:
+        first, *others = plan.shown().refusals
+        more = f" (kvtierctl plan shows {counted(len(others), 'more refusal')})" if others else ""
+        raise PlanError(first.message + more, hint=first.hint, code=first.code)
+
+
+def _write_files(pool: _TrialPool) -> None:
+    settings, plan = pool
+    if plan.emulated:
+        prepare_emulation(settings)
+    make_directories(settings, plan)
+    script = resources.files("kvtierd.trial").joinpath("run_ranks.py").read_text(encoding="utf-8")
+    sync_files((*plan.files, FileSpec(path=planning.locate_rank_script(settings), content=script)))
+    for unit in plan.units:
+        prepare_home(settings.paths.state, unit)
+
+
+def _describe_success(unit: UnitSpec, plan: NodePlan) -> str:
+    rank_bytes = plan.pool.dram_bytes_per_provider
+    if unit.kind == "pool":
+        return f"joined with {format_size(rank_bytes)}"
+    if unit.kind != "engine":
+        return "answers"
+    ranks = planning.count_ranks(unit)
+    memory = f" with {format_size(ranks * rank_bytes)}" if plan.pool.is_provider(unit) else ""
+    return f"{counted(ranks, 'rank')} joined{memory}; {counted(ranks, 'block')} written and read back"
