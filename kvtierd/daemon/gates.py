@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from kvtierd.base.clock import unix_seconds
 from kvtierd.checks import COMMAND_SECONDS, CannotTellError, CheckContext
@@ -46,6 +46,7 @@ class Gates:
         gateway: LocalGateway,
         start_checks: StartChecks,
         fit: PoolFit,
+        explain_failed_join: Callable[[str], str] = lambda _unit_id: "",
     ) -> None:
         self._fit = fit
         self._node = node
@@ -55,7 +56,7 @@ class Gates:
         self.start_checks = start_checks
         self.cards = Cards(node)
         self.pool_memory = PoolMemory(node, pool.recovery)
-        self.pool_wait = PoolWait(node, pool, self._why_no_pool)
+        self.pool_wait = PoolWait(node, pool, self._why_no_pool, explain_failed_join=explain_failed_join)
         self._rank_release = RankRelease(node, pool, mastership)
         # The instance of the MetaService that last passed ``check_meta``.
         self._meta_verified: str | None = None

@@ -21,6 +21,7 @@ from kvtierd.observe.derive import EngineSample, PoolSample
 from kvtierd.observe.observer import Poll, Sources
 from kvtierd.observe.snapshot import EngineIdentity, EngineSnapshot, GatewaySnapshot, HostSnapshot, Snapshot
 from kvtierd.plan.adjustments import ADDED_HOLDER_PREFIX, eviction_thresholds, max_growth_bytes
+from kvtierd.plan.fabric_memory import advised_pool_bytes
 from kvtierd.plan.model import NodePlan, SsdDisk, UnitSpec
 from kvtierd.plan.pool import SHARED_MEMORY_PROTOCOL, host_reserve_bytes, total_bytes
 from kvtierd.plan.shares import EngineShare
@@ -267,6 +268,8 @@ class NodeSources:
             # The pool lies in the hugepages where there are any, so the two sizes are not added.
             bound_bytes = max(total_bytes(plan.pool), plan.hugepages.pages * plan.hugepages.page_size_bytes)
             limits.append(host.total_bytes - host_reserve_bytes(pool, host.total_bytes) - bound_bytes)
+        if plan.fabric_memory_bytes is not None:
+            limits.append(advised_pool_bytes(plan.fabric_memory_bytes) - total_bytes(plan.pool))
         if pool.dram_max is not None and plan.pool.placement == "standalone":
             limits.append(pool.dram_max - total_bytes(plan.pool))
         return max_growth_bytes(

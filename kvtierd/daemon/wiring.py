@@ -179,7 +179,15 @@ class Wiring:
         self.settings_watch = SettingsWatch(node)
         self.replanner = Replanner(node, applier, self.join_cluster)
         self.fit = PoolFit(node, applier)
-        self.gates = Gates(node, pool, mastership, gateway.local, make_start_checks(node), self.fit)
+        self.gates = Gates(
+            node,
+            pool,
+            mastership,
+            gateway.local,
+            make_start_checks(node),
+            self.fit,
+            engines.lines.explain_failed_join,
+        )
 
         self.sources = NodeSources(node, pool, engines, self.curve, gateway.local, traffic.gateway_scraper)
         sources = dataclasses.replace(self.sources.sources(), healing=self.healer.snapshot)

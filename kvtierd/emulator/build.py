@@ -66,6 +66,12 @@ class EmulatedDriver:
         search = f"{self.library_dir}:{earlier}" if earlier else str(self.library_dir)
         return {"ASCEND_HOME_PATH": str(self.home), "LD_LIBRARY_PATH": search}
 
+    def set_inner_version(self, inner_version: str) -> None:
+        """Makes the driver report another release to all processes that start from now on. Use a private cache."""
+        (self.home / "driver" / "version.info").write_text(
+            f"Innerversion={inner_version}\n", encoding="ascii"
+        )
+
 
 def locate_driver(cache_dir: Path) -> EmulatedDriver:
     """Where the driver for this machine is, or will be: its directory is known before it is built."""

@@ -110,6 +110,19 @@ class LineObserver:
         run = self._find_run(unit_id, instance)
         return run.parser.crash if run else None
 
+    def explain_failed_join(self, unit_id: str) -> str:
+        """Returns the cause and remedy of MemCache's first known error in the unit's current run, or "".
+
+        The line itself is not quoted if a client may have written it.
+        """
+        run = self._runs.get(unit_id)
+        error = run.parser.memcache_error if run else None
+        if run is None or error is None:
+            return ""
+        if run.parser.logs_client_text:
+            return f"by its log, {error.cause}; {error.remedy}"
+        return error.describe()
+
     def forget_survived_crash(self, unit_id: str, *, is_serving: bool, now_seconds: float) -> None:
         """Forgets a fatal error after which the engine has served for longer than a crash takes."""
         run = self._runs[unit_id]

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from kvtierd.base.foreign import describe_exception
 from kvtierd.engines.log_records import CUT_START_LINES, LogRecord, ReportChecker, ReportOrigin, split_records
+from kvtierd.memcache.start_errors import StartError, read_start_error
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.units.client_text import without_request
 from kvtierd.units.first_error import Crash, FirstError
@@ -56,6 +57,7 @@ class OutputParser:
         error: The driver's last exception, for the status.
         fault: Why the driver is not asked any more.
         last_fatal_line: The newest line in which the driver has found a fatal error.
+        memcache_error: The first error of MemCache whose cause is known.
     """
 
     def __init__(self, driver: EngineDriver, tag: str, *, may_be_cut: bool = False) -> None:
@@ -73,6 +75,7 @@ class OutputParser:
         self.fault: str | None = None
         self.last_line = ""
         self.last_fatal_line = ""
+        self.memcache_error: StartError | None = None
 
     @property
     def crash(self) -> Crash | None:
@@ -113,6 +116,8 @@ class OutputParser:
         parsed = self._ask_driver(text)
         fatal = self._find_own_fatal_error(text, parsed)
         self._first_error.read(text, fatal)
+        if self.memcache_error is None:
+            self._read_memcache_error(text)
         if fatal:
             self.last_fatal_line = line
         if parsed is not None:
@@ -128,6 +133,12 @@ class OutputParser:
             origin = ReportOrigin.CLIENT if self._has_seen_tag else ReportOrigin.UNKNOWN
         if report is not None:
             batch.load_reports.append(LoadReport(line, report, origin))
+
+    def _read_memcache_error(self, text: str) -> None:
+        # Requests are cut out only of the few lines that need it.
+        error = read_start_error(text) and read_start_error(without_request(text))
+        if error and error.cause:
+            self.memcache_error = error
 
     def _find_own_fatal_error(self, text: str, parsed: EngineObservation | None) -> str | None:
         """Returns the fatal error that the driver finds outside a logged request, since the status shows its text."""

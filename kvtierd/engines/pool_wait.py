@@ -63,7 +63,7 @@ class _Wait:
             self.since = now
 
 
-def _problem(use: PoolUse, why_no_pool: str | None, *, has_other_parts: bool) -> str:
+def _problem(use: PoolUse, why_no_pool: str | None, join_failure: str, *, has_other_parts: bool) -> str:
     """Returns why a running engine has no pool; "" if it has one, or if the engine's head on another node reports it."""
     if use is PoolUse.L3_OFF:
         if why_no_pool:
@@ -73,6 +73,8 @@ def _problem(use: PoolUse, why_no_pool: str | None, *, has_other_parts: bool) ->
         return ""
     if why_no_pool:
         return why_no_pool
+    if use is PoolUse.UNJOINED and join_failure:
+        return f"it has not joined: {join_failure}"
     if use is PoolUse.UNJOINED:
         return "it has not joined yet; if that lasts, see its log and restart it"
     return ""
@@ -89,18 +91,26 @@ class PoolWait:
 
     Args:
         why_no_pool: Returns why a client cannot join the pool now.
+        explain_failed_join: Returns what a unit's output says about why it has not joined, or "".
 
     Attributes:
         parts: The state of multi-host engines, here and on their other nodes.
     """
 
     def __init__(
-        self, node: Node, pool: PoolLink, why_no_pool: Gate, now: Callable[[], float] = monotonic_seconds
+        self,
+        node: Node,
+        pool: PoolLink,
+        why_no_pool: Gate,
+        now: Callable[[], float] = monotonic_seconds,
+        *,
+        explain_failed_join: Callable[[str], str] = lambda _unit_id: "",
     ) -> None:
         self._node = node
         self._pool = pool
         self._why_no_pool = why_no_pool
         self._now = now
+        self._explain_failed_join = explain_failed_join
         self._waits: collections.defaultdict[str, _Wait] = collections.defaultdict(_Wait)
         self.parts = EngineParts(node)
 
@@ -175,7 +185,8 @@ class PoolWait:
         elif not head and not runs_with_l3_off and self._another_part_waits(spec):
             self._waits[spec.id].begin(self._now())  # the head keeps the time for all parts
 
-        self._report_problem(spec, view, _problem(use, why, has_other_parts=bool(others)))
+        join_failure = self._explain_failed_join(spec.id)
+        self._report_problem(spec, view, _problem(use, why, join_failure, has_other_parts=bool(others)))
         if head:
             wants_l3_off = _head_wants_l3_off(others[head], runs_with_l3_off=runs_with_l3_off)
         else:

@@ -66,8 +66,13 @@ class Asker:
     toolchain: Toolchain
     inventory: Inventory
 
-    def runner(self, unit: UnitSettings, env: Mapping[str, str], *, user: str | None = None) -> Run:
-        """Runs commands where this unit runs, with ``env``; ``user`` is for a unit that names none."""
+    def runner(
+        self, unit: UnitSettings, env: Mapping[str, str], *, user: str | None = None, has_driver: bool = True
+    ) -> Run:
+        """Runs commands where this unit runs, with ``env``; ``user`` is for a unit that names none.
+
+        ``has_driver``: a container gets the libraries of the host's driver.
+        """
         env = {**self.toolchain.base_env, **env, "ASCEND_RT_VISIBLE_DEVICES": ""}
 
         async def run(command: Sequence[str], seconds: float) -> CommandResult:
@@ -79,7 +84,7 @@ class Asker:
                 unit,
                 command=command,
                 env=env,
-                ascend=self.inventory.ascend,
+                ascend=self.inventory.ascend if has_driver else None,
                 deadline_seconds=seconds,
             )
             outer = client_env(self.toolchain, env)

@@ -14,7 +14,7 @@ from kvtierd.host import npu_smi
 from kvtierd.host.ascend import AscendFindings, find_ascend
 from kvtierd.host.card_owners import with_owners
 from kvtierd.host.interpreters import DEFAULT_BINARY_HOME, probe_interpreter, probe_run_package
-from kvtierd.host.memory import read_memory
+from kvtierd.host.memory import read_fabric_bytes, read_memory
 from kvtierd.host.network import read_nics, read_ports
 from kvtierd.host.outside import run_outside
 from kvtierd.host.view import CommandResult, HostView
@@ -109,6 +109,8 @@ async def take_inventory(
     npus, npu_problems, npu_processes, npu_smi_fault = npus_task.result()
     wheels = [task.result() for task in wheel_tasks]
     installs = (*wheels, *packages_task.result())
+    is_a3 = any(chip_family(npu.name) == "A3" for npu in npus)
+    fabric_bytes = await asyncio.to_thread(read_fabric_bytes, view) if is_a3 else None
     return Inventory(
         hostname=view.text("/proc/sys/kernel/hostname") or socket.gethostname(),
         machine=view.machine,
@@ -128,6 +130,7 @@ async def take_inventory(
         ascend=ascend.install,
         memcache=installs,
         shm_total_bytes=memory.shm_total_bytes,
+        fabric_memory_bytes=fabric_bytes,
         disks=tuple(task.result() for task in disk_tasks),
         problems=(
             *memory.problems,

@@ -8,6 +8,7 @@ from pathlib import PurePosixPath
 
 from kvtierd.errors import HostError
 from kvtierd.host.view import HostView
+from kvtierd.plan.fabric_memory import count_fabric_bytes
 from kvtierd.plan.inventory import HugepagePool, NumaNode, Record
 from kvtierd.quantities import GIB, KIB, MIB
 
@@ -18,6 +19,7 @@ _UNITS_CGROUP = "/kvtierd.slice"
 _NO_LIMIT_BYTES = 1 << 62  # "no limit" may be printed as a number near 2**63
 _SIZE_DIRECTORY = re.compile(r"hugepages-(\d{1,12})kB")
 _DEFAULT_PAGE_SIZE_BYTES = 4096
+_MEMORY_BLOCKS = "/sys/devices/system/memory"
 
 
 class MemoryFindings(Record):
@@ -154,6 +156,16 @@ def read_nodes(view: HostView) -> tuple[NumaNode, ...]:
             )
         )
     return tuple(nodes)
+
+
+def read_fabric_bytes(view: HostView) -> int | None:
+    """Reads how much memory an A3's driver can take for the pool; ``None`` if the kernel lists no memory blocks."""
+    block_size = view.text(f"{_MEMORY_BLOCKS}/block_size_bytes") or ""
+    matches = (re.fullmatch(r"memory(\d{1,12})", name) for name in view.names(_MEMORY_BLOCKS))
+    blocks = [int(match[1]) for match in matches if match]
+    if not blocks or not re.fullmatch(r"[0-9a-f]{1,16}", block_size):
+        return None
+    return count_fabric_bytes(blocks, int(block_size, 16))
 
 
 def _sizes(view: HostView, directory: str) -> list[tuple[int, str]]:

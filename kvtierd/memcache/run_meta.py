@@ -68,9 +68,11 @@ def main() -> int:
     # Run by path, the script's directory is first in sys.path: its modules must not shadow the interpreter's own.
     sys.path[:] = [entry for entry in sys.path if Path(entry).resolve() != Path(__file__).resolve().parent]
     exit_at_stop_signal()
+    # MemFabric 1.1.5 to 1.2.0 import torch. That would load torch_npu, which needs a driver that may not be here.
+    os.environ.setdefault("TORCH_DEVICE_BACKEND_AUTOLOAD", "0")
     try:
         from memcache_hybrid import MetaService
-    except (ImportError, OSError) as error:  # OSError: one of its shared libraries cannot be loaded
+    except (ImportError, OSError, RuntimeError) as error:  # also of its shared libraries, and of torch
         print(f"kvtierd-meta: {sys.executable} has no usable memcache_hybrid: {error}", file=sys.stderr)
         return EXIT_CONFIG
     # A rank takes two descriptors; the usual soft limit is 1024.

@@ -150,6 +150,9 @@ def main() -> int:
     except (ImportError, OSError) as error:  # OSError: one of its shared libraries cannot be loaded
         log(f"{sys.executable} has no usable memcache_hybrid: {error}")
         return EXIT_CONFIG
+    except RuntimeError as error:  # of torch_npu, whose driver may only be late
+        log(f"{sys.executable} has no usable memcache_hybrid: {error} ({error.__cause__})")
+        return EXIT_REFUSED
     store = DistributedObjectStore()
     failed = join_pool(store, arguments.device, arguments.init_deadline)
     if failed is not None:

@@ -64,9 +64,11 @@ def main() -> int:
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     # Run by path, the script's directory is first in sys.path: its modules must not shadow the interpreter's own.
     sys.path[:] = [entry for entry in sys.path if Path(entry).resolve() != Path(__file__).resolve().parent]
+    # MemFabric 1.1.5 to 1.2.0 import torch. That would load torch_npu, which needs a driver that may not be here.
+    os.environ.setdefault("TORCH_DEVICE_BACKEND_AUTOLOAD", "0")
     try:
         from memcache_hybrid import DistributedObjectStore
-    except (ImportError, OSError) as error:  # OSError: one of its shared libraries cannot be loaded
+    except (ImportError, OSError, RuntimeError) as error:  # also of its shared libraries, and of torch
         log(f"{sys.executable} has no usable memcache_hybrid: {error}")
         return EXIT_CONFIG
     started = time.monotonic()

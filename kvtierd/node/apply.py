@@ -47,6 +47,7 @@ from kvtierd.node.witness import is_witness
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.cluster_binding import rebound_units
 from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.known_failures import despite_known_failures
 from kvtierd.plan.model import NodePlan, PoolPlan, Refusal
 from kvtierd.plan.pool_wait import without_pool
 from kvtierd.plan.units import META_ID, engine_id
@@ -495,6 +496,9 @@ class SettingsApplier:
         # Docker's faults refuse only a change: at boot it may be late, and each unit reports what it lacks.
         if not self.accepted or (settings == node.settings and not restart_changed):
             plan = despite_docker(plan)
+        # The engines of unchanged settings may serve without the pool, whatever has become of the stored plan.
+        if settings == node.settings:
+            plan = despite_known_failures(plan)
         # Only a disk that a reload adds can refuse the plan. One that has failed, or is missing at boot, stays off.
         disks = plan.ssd.disks if plan.ssd else ()
         disks_in_use = set(node.settings.pool.ssd) - adjusted.ssd_off.keys()

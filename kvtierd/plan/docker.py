@@ -147,12 +147,13 @@ def query_argv(
     *,
     command: Sequence[str],
     env: Mapping[str, str],
-    ascend: AscendInstall,
+    ascend: AscendInstall | None,
     deadline_seconds: float,
 ) -> tuple[str, ...]:
     """The command line that runs a short ``command`` in a unit's image, with its entrypoint and the driver's libraries.
 
     The container has no network and no cards, and is killed after ``deadline_seconds``. Run it with ``client_env``.
+    Without ``ascend`` it has no driver either, like the MetaService's.
     """
     wrapper_args = ["--stop-seconds", "0", "--deadline-seconds", f"{deadline_seconds:g}"]
     options = ["--rm", "--init", "--net=none", *_env_options(env)]
@@ -160,9 +161,8 @@ def query_argv(
         if option in _QUERY_OPTIONS:
             options += words
     options.append("--env=ASCEND_VISIBLE_DEVICES=")  # Ascend's container runtime would hand out these cards
-    wrapped = _wrapped(
-        toolchain, wrapper_args, options, _overridden((), settings.mounts), driver_mounts(ascend)
-    )
+    driver = driver_mounts(ascend) if ascend else []
+    wrapped = _wrapped(toolchain, wrapper_args, options, _overridden((), settings.mounts), driver)
     return (*wrapped, "--", settings.image or "", *command)
 
 

@@ -9,7 +9,7 @@ from kvtierd.plan.engine import EngineContext, EngineDriver, EngineProfile, Pref
 from kvtierd.plan.engines import note_driver_fault
 from kvtierd.plan.environment import ascend_env, memcache_env, merge_env, split_references
 from kvtierd.plan.file_args import file_args
-from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.inventory import Inventory, MemcacheInstall
 from kvtierd.plan.keys import path_on_host
 from kvtierd.plan.memcache_files import MemcacheConf
 from kvtierd.plan.node_context import NodeContext
@@ -119,10 +119,15 @@ def _pool_fields(node: NodeContext, engine: EngineSettings, memcache: MemcacheCo
     }
 
 
+def engine_install(node: NodeContext, engine: EngineSettings) -> MemcacheInstall | None:
+    """The packages that the engine's interpreter reported, on the host or in its image."""
+    start = node.start_of(engine)
+    return start.install if start.image else node.inventory.install_in(_engine_python(node, engine))
+
+
 def installed_version(node: NodeContext, driver: EngineDriver, engine: EngineSettings) -> str | None:
     """The engine's version, as its interpreter reported it."""
-    start = node.start_of(engine)
-    install = start.install if start.image else node.inventory.install_in(_engine_python(node, engine))
+    install = engine_install(node, engine)
     return install.packages.get(driver.package) if install is not None and driver.package else None
 
 

@@ -17,6 +17,9 @@ UnitSettings = EngineSettings | MetaSettings
 
 MAX_HASH_SEED = 2**32 - 1
 CANN_VARIABLE = "ASCEND_OPP_PATH"  # the toolkit's script sets it, and torch_npu does not load without it
+# For whatever imports MemCache without the driver: MemFabric 1.1.5 to 1.2.0 import torch, which would load torch_npu.
+# run_meta.py and run_purge.py set it themselves.
+WITHOUT_TORCH_NPU = {"TORCH_DEVICE_BACKEND_AUTOLOAD": "0"}
 SEARCH_PATHS = frozenset({"LD_LIBRARY_PATH", "PATH", "PYTHONPATH"})
 # $NAME, ${NAME} or ${NAME:-}, but for the three names that the dynamic linker replaces itself.
 # The name is in group 1 without braces, and in group 2 with them.
@@ -174,6 +177,14 @@ def expand_references(
                 unknown.append(f"{entry} in {name}")
         result = merge_env(result, {name: ":".join(dict.fromkeys(filter(None, entries)))})
     return {name: value for name, value in result.items() if value or name not in referring}, unknown
+
+
+def with_operator_env(
+    env: Mapping[str, str], written: Mapping[str, str], start: StartEnvironment
+) -> tuple[dict[str, str], list[str]]:
+    """Adds the variables of an ``env`` table. Also returns the entries that had to be left out."""
+    plain, referring = split_references(written)
+    return expand_references(merge_env(env, plain), referring, start)
 
 
 def _expanded(text: str, values: Mapping[str, str]) -> str:

@@ -223,6 +223,8 @@ class Inventory(Record):
     # By engine. These are never recorded: they are private, and belong to the settings more than to the host.
     option_files: dict[str, OptionFile] = Field(default_factory=dict, exclude=True)
     shm_total_bytes: int | None = None
+    # On A3: the memory in the address ranges from which the driver takes a pool over device_sdma.
+    fabric_memory_bytes: int | None = Field(default=None, exclude_if=lambda value: value is None)
     disks: tuple[Disk, ...] = ()
     problems: tuple[str, ...] = ()  # what could not be found out, and why
     npu_problems: tuple[str, ...] = Field(

@@ -7,10 +7,11 @@ from collections.abc import Mapping
 from pathlib import PurePosixPath
 
 from kvtierd.plan.docker import client_env, docker_argv, numbers_inside
-from kvtierd.plan.environment import ascend_env, memcache_env, merge_env
+from kvtierd.plan.environment import ascend_env, memcache_env, merge_env, with_operator_env
 from kvtierd.plan.homes import Home
 from kvtierd.plan.inventory import Inventory, MemcacheInstall, StartEnvironment
 from kvtierd.plan.model import Series
+from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.toolchain import Toolchain
 from kvtierd.settings import MetaSettings
 
@@ -62,6 +63,17 @@ class MemcacheLauncher:
     homes: str
     container: Container | None = None
     user: str | None = None
+
+    def with_operator_env(self, env: Mapping[str, str], remarks: Remarks) -> MemcacheLauncher:
+        """Adds the variables of ``[meta] env``, which win over kvtierd's own."""
+        meta_env, _ = with_operator_env(self.meta_env, env, self.start)
+        pool_env, unknown = with_operator_env(self.pool_env, env, self.start)
+        if unknown:
+            remarks.note(
+                "memcache.env-unknown",
+                f"[meta] env: left out, since there is no such variable: {', '.join(unknown)}",
+            )
+        return dataclasses.replace(self, meta_env=meta_env, pool_env=pool_env)
 
     def number_of(self, device: int) -> int:
         """The number by which a pool holder knows its device of the host."""

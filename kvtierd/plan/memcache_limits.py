@@ -57,10 +57,19 @@ def needs_tight_ceilings(version: str, meta: MetaSettings) -> bool:
 
 
 def maps_only_hugepages(version: str, pool: PoolPlan) -> bool:
-    """Whether a pool on A5 needs hugepages: MemFabric falls back on the driver's memory only with 56-bit addresses."""
+    """Whether a pool on A5 needs hugepages."""
+    return pool.protocol in {"device_urma", "device_uboe"} and not falls_back_on_driver(version, pool)
+
+
+def falls_back_on_driver(version: str, pool: PoolPlan) -> bool:
+    """Whether MemFabric takes the driver's memory when it finds no hugepages. It does only with 56-bit addresses."""
     address_space_bytes = pool.world_size * pool.ceilings.rank_bytes
-    has_wide_addresses = _known(version) >= V1_3 or address_space_bytes > _WIDE_ADDRESSES_ABOVE_BYTES
-    return pool.protocol in {"device_urma", "device_uboe"} and not has_wide_addresses
+    return _known(version) >= V1_3 or address_space_bytes > _WIDE_ADDRESSES_ABOVE_BYTES
+
+
+def has_mfcli(version: str) -> bool:
+    """Whether the MemFabric of this release comes with the program ``mfcli``."""
+    return _known(version) >= V1_2_1
 
 
 def max_world_size(version: str, pool: PoolPlan) -> int | None:

@@ -566,6 +566,8 @@ class GatewayPlan(Record):
 # field must be listed here or be absent with their settings, which is what exclude_if is for.
 _NEW_FIELDS: Final[dict[str, Any]] = {
     "made_by": True,
+    "fabric_memory_bytes": True,
+    "tolerated_failures": True,
     "pool": {"pending_restart", "max_rank_bytes", "next_ceilings", "shares"},
     "gateway": {"models": True, "workers": {"__all__": {"served_name", "handover"}}},
     "units": {
@@ -604,6 +606,10 @@ class NodePlan(Record):
     ssd: SsdPlan | None = Field(default=None, exclude_if=lambda value: value is None)
     # The versions of kvtierd and its plugins; only in a plan that a daemon has applied.
     made_by: str = Field(default="", exclude_if=lambda value: not value)
+    # With device_sdma: how much of the host's memory can hold the pool, if that is known.
+    fabric_memory_bytes: int | None = Field(default=None, exclude_if=lambda value: value is None)
+    # The messages of the refusals of ``known_failures`` that this host has run with, newest first.
+    tolerated_failures: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
     # With ``direct``: the plan for each possible master. Neither shown nor stored.
     failover_plans: dict[str, NodePlan] = Field(default_factory=dict, exclude=True, repr=False)
 

@@ -72,6 +72,12 @@ class NodeContext:
             return self.master if self.master in names else names[0]
         return self.master
 
+    @property
+    def running_version(self) -> str:
+        """The version that the MetaService will really have: unlike in ``version``, the installed one comes first."""
+        install = self._meta_install()
+        return (install.memcache_version if install else None) or self.version
+
     def start_of(self, unit: UnitSettings) -> StartEnvironment:
         """The environment in which an engine or MemCache starts. If asking for it failed, that is noted once."""
         start = start_environment(self.settings, unit, self.inventory)
@@ -135,13 +141,17 @@ class NodeContext:
             self.remarks.note("plan.series", guess.note)
         return guess.series
 
+    def _meta_install(self) -> MemcacheInstall | None:
+        meta = self.settings.meta
+        if not self.meta_in_container:
+            return self.install
+        return self.start_of(meta).install if meta.runtime == "wheel" else None
+
     def _memcache_version(self) -> str:
         """The version in the settings, else the installed one. Without either it refuses the plan and returns ""."""
         meta = self.settings.meta
         start = self.start_of(self.settings.meta)
-        install = self.install
-        if self.meta_in_container:
-            install = start.install if meta.runtime == "wheel" else None
+        install = self._meta_install()
         installed_version = install.memcache_version if install else None
         if meta.version:
             if installed_version and not is_same_version(meta.version, installed_version):

@@ -25,11 +25,13 @@ from kvtierd.plan.engine_context import engine_context
 from kvtierd.plan.engine_environment import in_its_environment
 from kvtierd.plan.engine_setup import engine_setup
 from kvtierd.plan.engines import PlannedEngine, engine_unit, find_driver, plan_engine
+from kvtierd.plan.fabric_memory import note_fabric_memory
 from kvtierd.plan.gateway import GatewayDriver
 from kvtierd.plan.gateway_models import served_names
 from kvtierd.plan.gateway_unit import plan_gateway
 from kvtierd.plan.homes import homes_directory
 from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.known_failures import with_known_failures
 from kvtierd.plan.launcher import memcache_launcher
 from kvtierd.plan.memcache_files import MemcacheConf
 from kvtierd.plan.memcache_limits import (
@@ -38,6 +40,7 @@ from kvtierd.plan.memcache_limits import (
     pool_settings_for,
     within_address_space,
 )
+from kvtierd.plan.minimums import note_minimums
 from kvtierd.plan.model import (
     Ceilings,
     HugepagePlan,
@@ -49,7 +52,15 @@ from kvtierd.plan.model import (
     UnitSpec,
 )
 from kvtierd.plan.node_context import NodeContext
-from kvtierd.plan.pool import check_available_memory, check_memory, plan_hugepages, plan_pool, pool_holders
+from kvtierd.plan.pool import (
+    FABRIC_PROTOCOL,
+    check_available_memory,
+    check_memory,
+    plan_hugepages,
+    plan_pool,
+    pool_holders,
+    total_bytes,
+)
 from kvtierd.plan.resize import fit_to_running
 from kvtierd.plan.resources import engine_resources
 from kvtierd.plan.tls import plan_tls
@@ -140,6 +151,8 @@ def make_plan(
     plan = _with_failover_plans(
         plan, lambda other: _plan(context(other), ranks, pool, plan.left_out.keys())[0]
     )
+    # After the failover plans, which a plan with refusals does not get: the caller may withdraw these.
+    plan = with_known_failures(plan, context(master))
     return with_card_remarks(plan, settings, inventory, owned_pids)
 
 
@@ -155,6 +168,12 @@ def _plan(
         pool, adjustments = _pool(node, ranks, fixed_pool)
         ssd = _ssd(node, pool, adjustments)
         hugepages = _hugepages(node, pool, ssd)
+        if _uses_fabric_memory(node, pool):
+            note_fabric_memory(
+                total_bytes(pool), node.inventory.fabric_memory_bytes, node.version, node.remarks
+            )
+        if not node.emulated:
+            note_minimums(node.inventory, pool.protocol, node.version, node.remarks)
         check_cluster(node.settings, node.name, node.remarks)
         check_direct(node.settings, node.version, node.remarks)
         memcache = _memcache_conf(node, pool, adjustments, ssd)
@@ -207,6 +226,7 @@ def _plan(
         left_out=left_out,
         gateway=gateway,
         ssd=memcache.ssd if memcache else None,
+        fabric_memory_bytes=node.inventory.fabric_memory_bytes if _uses_fabric_memory(node, pool) else None,
     )
     reported = {e.settings.name: e.launch.clients for e in engines if e.launch.clients is not None}
     return plan, {**ranks, **reported}
@@ -231,6 +251,10 @@ def _with_failover_plans(plan: NodePlan, plan_for_master: Callable[[str], NodePl
             )
             return plan.model_copy(update={"refusals": (refusal,)})
     return plan.model_copy(update={"failover_plans": plans})
+
+
+def _uses_fabric_memory(node: NodeContext, pool: PoolPlan) -> bool:
+    return pool.protocol == FABRIC_PROTOCOL and not node.emulated
 
 
 def _default_ranks(engine: EngineSettings) -> int:
@@ -379,6 +403,7 @@ def _memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: boo
         homes=homes_directory(node.settings.paths.state),
         directories=(node.conf_dir, f"{node.settings.paths.logs}/memcache"),
     )
+    launcher = launcher.with_operator_env(node.settings.meta.env, node.remarks)
     if node.settings.meta.endpoint == "relay":
         units.append(endpoint_unit(node.toolchain, address, f"{node.conf_dir}/endpoint.json"))
     elected = node.settings.cluster.mode in {"lease", "etcd"}
@@ -390,6 +415,7 @@ def _memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: boo
             conf_path=f"{node.conf_dir}/mmc-meta.conf",
             guard_file=f"{node.settings.paths.runtime}/{LEASE_FILE}" if elected else None,
             tls=tls.http if tls is not None else None,
+            kill_silent_after_seconds=node.settings.meta.kill_silent_after_seconds,
         )
     )
     if pool.placement == "standalone":

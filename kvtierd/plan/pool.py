@@ -12,7 +12,8 @@ from kvtierd.mmc_conf.sizes import MAX_SIZE_BYTES, alignment_bytes
 from kvtierd.plan.adjustments import Adjustments, added_die
 from kvtierd.plan.hardware import needs_hugepages, series_defaults
 from kvtierd.plan.inventory import Inventory
-from kvtierd.plan.memcache_limits import maps_only_hugepages
+from kvtierd.plan.memcache_limits import falls_back_on_driver, maps_only_hugepages
+from kvtierd.plan.minimums import MIN_DRIVER, predates_allocating_driver
 from kvtierd.plan.model import HugepagePlan, PoolPlan, Series, SsdPlan
 from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.units import HUGEPAGE_FILES, pool_id
@@ -222,11 +223,7 @@ def plan_hugepages(
         _note_shared_memory_pages(pool, total_bytes(planned), inventory, remarks)
     if pool.hugepages == "off":
         if needed:
-            remarks.refuse(
-                "hugepages.needed",
-                f"{planned.protocol} on {series} needs hugepages for the pool, but hugepages are off",
-                'write [pool] hugepages = "auto"',
-            )
+            _check_without_hugepages(series, planned, inventory, version, remarks)
         return HugepagePlan(page_size_bytes=page_bytes)
     if pool.hugepages == "auto" and not needed:
         return HugepagePlan(page_size_bytes=page_bytes)
@@ -266,6 +263,24 @@ def plan_hugepages(
         page_size_bytes=page_bytes,
         pages=pages,
         per_numa_node=_spread(pages, inventory) if pool.numa == "spread" else {},
+    )
+
+
+def _check_without_hugepages(
+    series: Series, planned: PoolPlan, inventory: Inventory, version: str, remarks: Remarks
+) -> None:
+    """Allows a protocol that takes hugepages to do without them, if the driver can give the memory instead."""
+    if not falls_back_on_driver(version, planned) or predates_allocating_driver(inventory.ascend):
+        remarks.refuse(
+            "hugepages.needed",
+            f"{planned.protocol} on {series} needs hugepages for the pool, but hugepages are off",
+            f'write [pool] hugepages = "auto"; MemCache 1.3 with driver {MIN_DRIVER} can do without',
+        )
+        return
+    remarks.note(
+        "hugepages.off",
+        f"hugepages are off, so {planned.protocol} takes the pool's memory from the driver, unless the host has enough"
+        " free hugepages. MemFabric advises that only where the driver cannot register hugepages",
     )
 
 
@@ -422,12 +437,6 @@ def check_available_memory(
             "memory.busy-now",
             f"the pool needs {format_size(needed_bytes)} and {format_size(available_bytes)} are available now,"
             " which leaves the host too little: end what uses the memory, or lower [pool] dram",
-        )
-    if planned.protocol == FABRIC_PROTOCOL:
-        remarks.note(
-            "memory.fabric",
-            "on A3 only part of the free memory can hold the pool: whole pieces of 1 GiB or 2 MiB in certain address"
-            " ranges. mfcli mem scan, which comes with MemFabric, shows how much that is",
         )
 
 

@@ -97,6 +97,7 @@ def meta_unit(
     conf_path: str,
     guard_file: str | None = None,
     tls: HttpTls | None = None,
+    kill_silent_after_seconds: float | None = None,
 ) -> UnitSpec:
     """The MetaService, by wheel or by run package, on the host or in a container."""
     argv, env = launcher.command(
@@ -128,7 +129,7 @@ def meta_unit(
             holdoff_seconds=3,
             interval_seconds=0.1,
             timeout_seconds=2,
-            liveness_seconds=10,
+            liveness_seconds=kill_silent_after_seconds,
             kill_when_hung=True,  # its end is unclean in any case
         ),
         restart=RestartPolicy(

@@ -81,7 +81,7 @@ class PolicyController:
         )
         self._boot = boot_id()
         self._loop = asyncio.get_running_loop()
-        self.decider = Decider(node.settings.policy)
+        self.decider = Decider(node.settings.effective_policy)
         # The executor only writes to it; ``close`` below closes it.
         self.journal = ActionJournal(node.state, actions.node, told=self._journal_problem)
         self._holders = PoolSizer(actions)
@@ -178,7 +178,7 @@ class PolicyController:
     async def step(self) -> None:
         """Takes one snapshot and handles the decider's proposals."""
         node = self._node
-        policy = node.settings.policy
+        policy = node.settings.effective_policy
         if policy != self.decider.policy:
             self._apply_policy()
         snapshot = await self._observe()
@@ -308,7 +308,7 @@ class PolicyController:
     def _apply_policy(self) -> None:
         """Switches to changed policy settings, keeping the decider's budgets and timers."""
         saved = self.decider.save(self._boot)
-        self.decider = Decider(self._node.settings.policy)
+        self.decider = Decider(self._node.settings.effective_policy)
         self.decider.restore(saved, self._boot, boottime_seconds())
         self._executor.deadline_seconds = self.decider.policy.deadline
 

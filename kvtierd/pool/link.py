@@ -75,7 +75,14 @@ class PoolLink:
         expected = ExpectedPool(plan.pool.capacity_bytes, plan.pool.providers, plan.pool.alignment_bytes)
         purge = settings.pool.purge_on_unclean
         address = plan.meta and (plan.meta.server_meta_url, plan.meta.metrics_url)
-        config = (address, plan.tls, relay, purge, (meta.argv, meta.user) if meta else None)
+        config = (
+            address,
+            plan.tls,
+            relay,
+            purge,
+            (meta.argv, meta.user) if meta else None,
+            settings.meta.env,
+        )
         if self.keeper is not None and config == self._keeper_config:
             # A new keeper would take holders that are stopped on purpose for lost ones, and wait for them.
             self.keeper.expect(expected)

@@ -167,6 +167,8 @@ def _masked(name: str, value: Any, redact: Redactor) -> SettingValue:
 
 def _with_unit(value: Any, field: FieldInfo) -> Any:
     """A size or a duration as exact text with its unit; any other value as it is."""
+    if isinstance(value, str):  # a word in place of a quantity, such as "never"
+        return value
     annotations = list(field.metadata)
     for alternative in typing.get_args(field.annotation):  # as in ``Size | None``
         annotations += getattr(alternative, "__metadata__", ())

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
-from kvtierd.quantities import GIB
+from kvtierd.quantities import GIB, parse_duration
 from kvtierd.settings.cluster import ClusterSettings
 from kvtierd.settings.engine import EngineSettings
 from kvtierd.settings.gateway import GatewaySettings
@@ -315,6 +315,41 @@ class MetaSettings(RunnerSettings):
         description="further keys for mmc-local.conf, by their full name",
         examples=[{"ock.mmc.client.timeout.seconds": "30"}],
     )
+    env: dict[str, str] = Field(
+        default_factory=dict,
+        description="environment variables of the MetaService and pool holders, in addition to those that kvtierd sets",
+        examples=[{"MF_GROUP_JOIN_MAX_TIMEOUT": "600"}],
+    )
+    kill_silent_after: Literal["never"] | Duration = Field(
+        10.0,
+        description="how long a running MetaService may fail its health probe until it is killed and started again; at"
+        " least 2s, or never. The rule meta-hung waits at least as long, unless [policy] meta_hung is written",
+        examples=["1m", "never"],
+    )
+
+    @property
+    def kill_silent_after_seconds(self) -> float | None:
+        """``None`` stands for never."""
+        return None if self.kill_silent_after == "never" else self.kill_silent_after
+
+    @field_validator("kill_silent_after", mode="before")
+    @classmethod
+    def _longer_than_a_probe(cls, value: Any) -> Any:
+        if value != "never" and parse_duration(value) < 2:
+            raise ValueError('it must be at least 2s, which one probe may take, or "never"')
+        return value
+
+    @field_validator("env")
+    @classmethod
+    def _variables(cls, env: dict[str, str]) -> dict[str, str]:
+        for name, value in env.items():
+            if not (name.isascii() and name.isidentifier()):
+                raise ValueError(f"{name!r} is not the name of a variable")
+            if "\0" in value:
+                raise ValueError(f"the value of {name} has a NUL character")
+            if name in {"MMC_META_CONFIG_PATH", "MMC_LOCAL_CONFIG_PATH"}:
+                raise ValueError(f"kvtierd sets {name}; write MemCache's keys under conf or local_conf")
+        return env
 
 
 class DaemonSettings(Section):
@@ -359,6 +394,19 @@ class Settings(Section):
     def has_pool(self) -> bool:
         """Whether there is a ``[pool]`` table; without one, ``pool`` has the defaults and no memory."""
         return "pool" in self.model_fields_set
+
+    @property
+    def effective_policy(self) -> PolicySettings:
+        """``[policy]``, with a default for the rule meta-hung that does not undercut ``[meta] kill_silent_after``."""
+        policy = self.policy
+        silent_seconds = self.meta.kill_silent_after_seconds
+        if "meta_hung" in policy.model_fields_set or "meta-hung" in policy.off:
+            return policy
+        if silent_seconds is None:
+            return policy.model_copy(update={"off": (*policy.off, "meta-hung")})
+        if silent_seconds > policy.meta_hung:
+            return policy.model_copy(update={"meta_hung": silent_seconds})
+        return policy
 
     @property
     def unit_users(self) -> set[str]:

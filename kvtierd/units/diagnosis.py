@@ -2,7 +2,7 @@
 
 The cause is a fatal pattern of the driver, else the first error of an announced crash, the newest error or the last line.
 After a failed start, fatal patterns are searched for in the last ``START_LINES``. A unit that has been ready has
-survived its older lines, so only its last ``RECENT_LINES`` are searched.
+survived its older lines, so only its last ``RECENT_LINES`` are searched. A failed start also names MemCache's first error.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from kvtierd.base.wording import unit_name
+from kvtierd.memcache.start_errors import StartError, find_start_error
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import ProcessExit
@@ -30,6 +31,7 @@ _EXIT_CONTAINER_FATAL: Final = 78  # EXIT_FATAL in engines/docker_run.py
 _EXIT_NOT_EXECUTABLE: Final = 126  # a shell
 _EXIT_COMMAND_NOT_FOUND: Final = 127  # a shell
 
+_REFERS_TO_MEMCACHE: Final = "the lines above"  # the last words of run_meta.py and run_pool.py
 _ERROR: Final = re.compile(r"\w(Error|Exception): |\b(error|fatal): |\[Errno \d+\]|^kvtierd[- ]\w+: ")
 _COMPLAINT: Final = re.compile(r"\b(error|fatal|failed|cannot|denied|not found|already)\b", re.IGNORECASE)
 # The first word that tells a line's level counts: the text behind it may name any other.
@@ -87,6 +89,36 @@ def diagnose(
             again in the next start.
     """
     fatal_patterns = () if may_quote_clients else spec.restart.fatal_patterns
+    diagnosis = _diagnose_end(spec, end, output, fatal_patterns, during_start=during_start, crash=crash)
+    # Without a cause the run was ended from outside, and had survived its errors.
+    if not during_start or may_quote_clients or not diagnosis.cause:
+        return diagnosis
+    error = find_start_error(COLOUR.sub("", line) for line in output[-START_LINES:])
+    if error is None:
+        return diagnosis
+    return diagnosis._replace(cause=_with_start_error(spec, diagnosis, error))
+
+
+def _with_start_error(spec: UnitSpec, diagnosis: Diagnosis, error: StartError) -> str:
+    """Returns the cause with MemCache's first error, which replaces a line that only follows from it."""
+    if error.line in diagnosis.cause:
+        return f"{diagnosis.cause}; {error.cause}; {error.remedy}" if error.cause else diagnosis.cause
+    # An engine may have survived MemCache's error and failed for another reason.
+    is_consequence = spec.kind != "engine" and not diagnosis.fatal and bool(error.cause)
+    if is_consequence or diagnosis.cause.endswith(_REFERS_TO_MEMCACHE):
+        return error.describe()
+    return f"{diagnosis.cause.rstrip('.')}; {error.describe()}"
+
+
+def _diagnose_end(
+    spec: UnitSpec,
+    end: ProcessExit,
+    output: Sequence[str],
+    fatal_patterns: Sequence[str],
+    *,
+    during_start: bool,
+    crash: str,
+) -> Diagnosis:
     if during_start and crash and any(pattern in crash for pattern in fatal_patterns):
         return Diagnosis(crash, fatal=True)
 

@@ -1,12 +1,14 @@
 """What SGLang's driver assumes of each MemFabric release, on its real wheel over the emulated driver."""
 
 import itertools
+import shutil
 import sys
 from pathlib import Path
 
 import pytest
 
 from kvtierd.emulator.build import ensure_driver
+from tests.support import stand_in_torch
 from tests.support.real_tier import RealTier
 from tests.support.waiting import wait_until
 from tests.versions.wheels import STALLS_IN_JOINS, directory_of
@@ -26,7 +28,7 @@ def driver(tmp_path_factory):
 def tier(version, driver, tmp_path, monkeypatch):
     if not directory_of(version).is_dir():
         pytest.skip(f"MemCache {version} is not installed: make test-memcache-versions does it")
-    (tmp_path / "torch.py").touch()  # MemFabric 1.1 imports it
+    shutil.copy(stand_in_torch.__file__, tmp_path / "torch.py")
     monkeypatch.setenv("PYTHONPATH", f"{directory_of(version)}:{tmp_path}")
     tier = RealTier(tmp_path / "tier", driver)
     yield tier
@@ -65,7 +67,7 @@ def hand_over_around_a_kill(tier):
     assert TransferRank(tier, "Prefill").hands_over("after-its-restart", decode)
 
 
-@pytest.mark.parametrize("version", ["1.1.6", "1.2.1", "1.3.0"])
+@pytest.mark.parametrize("version", ["1.1.6", "1.2.0", "1.2.1", "1.3.0"])
 def test_no_handover_depends_on_the_first_prefill_engine(tier, version):
     """A stalled join is chance, whereas a handover that needs the killed rank would fail at each attempt."""
     attempts_left = 4 if version == STALLS_IN_JOINS else 1

@@ -8,9 +8,7 @@ import json
 import os
 import re
 import signal
-import site
 import subprocess
-import venv
 from pathlib import Path
 
 import pytest
@@ -20,7 +18,8 @@ from kvtierd.pool.machine import LOST_MEMBER_REMEDY
 from tests.support.demo_node import TEXT, ask, endpoint_status, kvtierctl, units
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
-from tests.versions.wheels import RELEASES, STALLS_IN_JOINS, directory_of
+from tests.versions.interpreters import interpreter
+from tests.versions.wheels import RELEASES, STALLS_IN_JOINS
 
 pytestmark = [pytest.mark.real]
 FIXTURES = Path(__file__).parents[1] / "fixtures" / "memcache"
@@ -38,20 +37,6 @@ CASES = [
     for placement in ("engine", "standalone")
     if placement == "engine" or version >= "1.2"  # before, host_shm wants memory from every rank
 ]
-
-
-def interpreter(version, directory):
-    """An environment with this release in front of the packages that the tests run with."""
-    wheels = directory_of(version)
-    if not wheels.is_dir():
-        pytest.skip(f"MemCache {version} is not installed: make test-memcache-versions does it")
-    venv.create(directory, symlinks=True)
-    (packages,) = directory.glob("lib/*/site-packages")
-    ours = site.getsitepackages()[0]
-    (packages / "memcache.pth").write_text(f"{wheels}\nimport site; site.addsitedir({ours!r})\n")
-    if version.startswith("1.1."):  # it imports torch for a feature that the pool does not use
-        (packages / "torch.py").touch()
-    return directory / "bin" / "python"
 
 
 @contextlib.contextmanager

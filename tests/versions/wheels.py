@@ -9,7 +9,15 @@ import tempfile
 from pathlib import Path
 
 # memcache-hybrid -> memfabric-hybrid
-RELEASES = {"1.0.0": "1.0.0", "1.0.4": "1.0.8", "1.1.6": "1.1.6", "1.2.1": "1.2.1", "1.3.0": "1.3.0"}
+RELEASES = {
+    "1.0.0": "1.0.0",
+    "1.0.4": "1.0.8",
+    "1.1.6": "1.1.6",
+    "1.2.0": "1.2.0",
+    "1.2.1": "1.2.1",
+    "1.3.0": "1.3.0",
+}
+IMPORTS_TORCH = ("1.1.6", "1.2.0")
 # In this release a few joins in a hundred stall inside MemFabric, also without kvtierd.
 STALLS_IN_JOINS = "1.2.1"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvtierd" / "memcache"

@@ -108,7 +108,7 @@ class PolicyVerbs:
         # Read only to set ``file.problem``. The reply shows the adjustments in force.
         read_adjustments(file)
         return pb.PolicyReply(
-            policy_json=json.dumps(self._node.settings.policy.model_dump(mode="json")),
+            policy_json=json.dumps(self._node.settings.effective_policy.model_dump(mode="json")),
             adjustments_json=self._node.adjusted.model_dump_json(),
             problems=[
                 text

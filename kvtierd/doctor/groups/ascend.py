@@ -20,7 +20,9 @@ from kvtierd.checks import (
 )
 from kvtierd.host.ascend import DEFAULT_HOME, INSTALL_INFO, find_ascend, parse_info
 from kvtierd.plan.docker import container_of
+from kvtierd.plan.fabric_memory import ABOVE_LIMIT
 from kvtierd.plan.hardware import series_defaults
+from kvtierd.plan.minimums import find_unmet_minimums
 from kvtierd.plan.series import detect_series
 
 GROUP = Group("ascend")
@@ -134,6 +136,34 @@ def firmware(context: CheckContext) -> Outcome:
     if any(_version_numbers(low) <= numbers <= _version_numbers(high) for low, high in ranges):
         return ok(f"{version}, within {detail}")
     return warn(f"the firmware is {version}; the driver works with {detail}")
+
+
+@GROUP.check(
+    "minimums",
+    title="MemCache's needs of the host",
+    why="Below upstream's minimums, or with more memory than an A3's driver can take, the pool may fail to start. Where"
+    " engines hold the pool, that shows only after they have loaded their weights.",
+    fix="kvtierctl trial shows whether the pool works here",
+    unless=no_npus,
+)
+async def minimums(context: CheckContext) -> Outcome:
+    """Driver, firmware, kernel and page size suit the pool's protocol, and the pool fits into an A3's fabric memory."""
+    inventory = await context.inventory()
+    plan = await context.plan()
+    series = detect_series(inventory.npus).series
+    default_protocol = series_defaults(series).protocol if series else ""
+    protocol = plan.pool.protocol if plan else default_protocol
+    if not protocol:
+        return absent("no pool is planned")
+    firmware_home = _firmware_home(context, inventory.ascend.driver_home or DEFAULT_HOME)
+    firmware_info = parse_info(context.view.text(f"{firmware_home}/firmware/version.info") or "")
+    outcomes = [
+        warn(unmet.found, f"if kvtierctl trial fails, {unmet.remedy}")
+        for unmet in find_unmet_minimums(inventory, protocol, firmware_info.get("Version", ""))
+    ]
+    if plan is not None:
+        outcomes += [warn(remark.message) for remark in plan.notes if remark.code == ABOVE_LIMIT]
+    return worst(outcomes, f"nothing is known to be below the minimums for {protocol}")
 
 
 @GROUP.check(

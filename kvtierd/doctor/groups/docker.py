@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -12,12 +13,24 @@ from kvtierd.doctor.engine_lines import planned_engines
 from kvtierd.doctor.groups.ascend import no_npus
 from kvtierd.doctor.groups.network_cards import roce_unused
 from kvtierd.doctor.groups.platform import SMALL_SHM_BYTES
+from kvtierd.doctor.images import PlannedImage, find_planned_images
 from kvtierd.host import hccn
+from kvtierd.host.environments import failure_of
 from kvtierd.node.container_check import NOT_ASKED, container_problems, container_sections
 from kvtierd.plan.units import engine_id
 from kvtierd.quantities import format_size
 
 GROUP = Group("docker")
+_RESULT_MARK = "KVTIERD-RESULT "
+# Prints its verdict, so that a fault of docker or a deadline is not taken for one of the statement.
+_TRY_STATEMENT = """
+try:
+    {statement}
+except Exception as error:
+    print({mark!r} + type(error).__name__, error, sep=": ", flush=True)
+else:
+    print({mark!r} + "ok", flush=True)
+"""
 
 
 class _Container(NamedTuple):
@@ -71,6 +84,51 @@ async def usable(context: CheckContext) -> Outcome:
         if unit not in elsewhere
     }
     return worst(sorted(outcomes), f"{settings.node.container_client} answers and has the images")
+
+
+@GROUP.check(
+    "threads",
+    title="Threads in containers",
+    why="The seccomp profile of docker before 20.10.10 forbids the system call with which a newer image, such as Ubuntu"
+    " 22.04, starts a thread. Engines and MemCache then fail at their start.",
+    fix='upgrade docker, or write docker_args = ["--security-opt", "seccomp=unconfined"] beside each image',
+)
+async def threads(context: CheckContext) -> Outcome:
+    """Python can start a thread in each planned image."""
+    images = await find_planned_images(context, only_with_memcache=False)
+    return await _try_in_images(images, "import threading; threading.Thread().start()", "a thread starts")
+
+
+@GROUP.check(
+    "memcache",
+    title="MemCache import in containers",
+    why="An engine imports MemCache only after it has loaded its weights, and the MetaService's container has no driver.",
+    fix="install memcache-hybrid, and whatever the error names, in the image; kvtierctl trial tries the whole pool",
+)
+async def memcache(context: CheckContext) -> Outcome:
+    """MemCache can be imported in the images of the MetaService and of the engines that use the pool."""
+    if context.settings is not None and context.settings.meta.runtime != "wheel":
+        return absent("MemCache is installed as a run package")
+    images = await find_planned_images(context, only_with_memcache=True)
+    return await _try_in_images(images, "import memcache_hybrid", "imported")
+
+
+async def _try_in_images(images: list[PlannedImage], statement: str, success: str) -> Outcome:
+    if not images:
+        return absent("no such unit is planned in an image that can be run here")
+    program = _TRY_STATEMENT.format(statement=statement, mark=_RESULT_MARK)
+    results = await asyncio.gather(*(image.run_python(program) for image in images))
+    outcomes = set()
+    for image, result in zip(images, results, strict=True):
+        _, has_verdict, rest = result.stdout.partition(_RESULT_MARK)
+        verdict, _, _ = rest.partition("\n")
+        if not has_verdict:
+            found = f"{image.start.image} gave no answer: {failure_of(result)}"
+            outcomes.add(unknown(found, "kvtierctl trial waits longer"))
+        elif verdict != "ok":
+            outcomes.add(fail(f"{image.start.image}: {verdict}"))
+    names = dict.fromkeys(image.start.image for image in images)
+    return worst(sorted(outcomes), f"{success} in {', '.join(names)}")
 
 
 @GROUP.check(

@@ -60,6 +60,8 @@ def installed(inventory: Inventory, settings: Settings | None) -> dict[str, list
         add("memcache", install.memcache_version)
         for name in ENGINES:
             add(name, install.packages.get(name))
+    for start in inventory.environments:
+        add("memcache", start.install.memcache_version if start.install else None)
     add("driver", inventory.ascend.driver_version)
     add("cann", inventory.ascend.cann_version)
     if settings is not None:

@@ -3,13 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 from urllib.parse import urlsplit
 
 from packaging.specifiers import SpecifierSet
 
 from kvtierd.base.wording import counted
-from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
+from kvtierd.checks import (
+    COMMAND_SECONDS,
+    CheckContext,
+    Group,
+    Outcome,
+    absent,
+    fail,
+    note,
+    ok,
+    unknown,
+    warn,
+    worst,
+)
 from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS, read_identity, validity
 from kvtierd.command_lines.engine import read_line
 from kvtierd.doctor.host_files import (
@@ -41,6 +54,7 @@ from kvtierd.mmc_conf.sizes import parse_mmc_size
 from kvtierd.mmc_conf.urls import MmcUrl, UrlError, parse_url
 from kvtierd.mmc_conf.values import LOG_PATH
 from kvtierd.node.assembly import interpreter_users
+from kvtierd.plan.environment import WITHOUT_TORCH_NPU
 from kvtierd.plan.inventory import Inventory, MemcacheInstall
 from kvtierd.quantities import format_duration, format_size
 from kvtierd.settings.cluster import TlsSettings
@@ -129,9 +143,19 @@ async def imports(context: CheckContext) -> Outcome:
     if not pythons:
         return absent("no interpreter with the wheel")
     users = interpreter_users(context.settings) if context.settings is not None else {}
+    # The interpreter may be another user's, so it gets only these of the caller's variables.
+    env = {
+        name: os.environ[name]
+        for name in ("PATH", "LD_LIBRARY_PATH", "ASCEND_HOME_PATH")
+        if name in os.environ
+    }
+    env |= WITHOUT_TORCH_NPU  # without all of CANN's variables, torch_npu would not load
     outcomes = []
     for python in pythons:
-        result = await context.run(python, "-I", "-c", "import memcache_hybrid", user=users.get(python))
+        argv = (python, "-I", "-c", "import memcache_hybrid")
+        result = await context.view.runner.run(
+            argv, timeout_seconds=COMMAND_SECONDS, env=env, user=users.get(python)
+        )
         if not result.ok:
             # Slow is not broken: 1.2.0 imports torch.
             hung = result.timed_out or result.error

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok
+from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, warn
+from kvtierd.plan import known_failures
 
 GROUP = Group("settings")
 
@@ -41,6 +42,8 @@ async def plan(context: CheckContext) -> Outcome:
             "; ".join(f"{r.message}" for r in node_plan.refusals),
             "; ".join(dict.fromkeys(r.hint for r in node_plan.refusals if r.hint)),
         )
+    if failures := [n.message for n in node_plan.notes if n.code in known_failures.CODES]:
+        return warn("; ".join(failures), "kvtierctl trial shows whether the pool works here")
     if node_plan.notes:
         return note("; ".join(n.message for n in node_plan.notes))
     return ok(f"{len(node_plan.units)} units, {node_plan.hugepages.pages} hugepages")

@@ -1,7 +1,7 @@
 """Rules for a MetaService that hangs, or that refuses allocations despite free space.
 
-The supervisor kills one that fails its probes for 10 seconds. These rules are for what it does not see: probes that
-still pass, or an operator who changed them.
+The supervisor kills one that fails its probes for ``[meta] kill_silent_after``. These rules are for what it does not
+see: faults with which the probes still pass.
 """
 
 from __future__ import annotations

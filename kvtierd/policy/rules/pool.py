@@ -202,6 +202,7 @@ def _no_room_advice(hosts: Iterable[HostSnapshot], step_bytes: int, obstacle: st
     return (
         f"the pool is too small, and cannot grow by itself ({obstacle}), although a host has"
         f" {format_size(spare_bytes)} to spare: raise [pool] dram; kvtierctl apply --dry-run says what that restarts"
+        " and whether it fits"
     )
 
 

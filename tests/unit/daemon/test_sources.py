@@ -240,6 +240,22 @@ async def test_room_is_what_is_left_beside_twice_what_must_stay(node: Node, sour
     assert room(host()) is None
 
 
+async def test_growth_ends_at_the_advised_part_of_the_fabric_memory(node: Node, sources: Sources) -> None:
+    roomy = host(available_bytes=1400 * GIB)
+    pool = {
+        "placement": "engine",
+        "protocol": "device_sdma",
+        "capacity_bytes": 500 * GIB,
+        "added_bytes": 60 * GIB,
+    }
+    change_plan(node, pool=node.plan.pool.model_copy(update=pool))
+    assert sources.room_bytes(roomy) > 1000 * GIB
+    change_plan(node, fabric_memory_bytes=680 * GIB)
+    assert sources.room_bytes(roomy) == 40 * GIB
+    change_plan(node, fabric_memory_bytes=0)
+    assert sources.room_bytes(roomy) == 0
+
+
 async def test_added_holders_are_known_by_their_names(node: Node, sources: Sources) -> None:
     assert sources.holders() == ()
     change_plan(node, units=(*node.plan.units, unit_spec("kvtier-pool-added-3")))

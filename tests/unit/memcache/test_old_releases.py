@@ -17,7 +17,14 @@ from kvtierd.pool.machine import TierInputs, TierMachine
 from kvtierd.testing.loopback import Answer, LoopbackServer
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "memcache"
-POOL_BYTES = {"1.0.0": 1 << 30, "1.0.4": 64 << 20, "1.1.6": 64 << 20, "1.2.1": 64 << 20, "1.3.0": 64 << 20}
+POOL_BYTES = {
+    "1.0.0": 1 << 30,
+    "1.0.4": 64 << 20,
+    "1.1.6": 64 << 20,
+    "1.2.0": 64 << 20,
+    "1.2.1": 64 << 20,
+    "1.3.0": 64 << 20,
+}
 each_version = pytest.mark.parametrize("version", POOL_BYTES)
 
 

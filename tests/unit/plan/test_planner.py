@@ -166,13 +166,6 @@ def test_a_kernel_without_hugepages_is_refused_with_what_it_has():
     assert "it has: none" in next(r.message for r in made.refusals if r.code == "hugepages.size")
 
 
-def test_hugepages_off_where_they_are_needed():
-    made = plan(
-        configured(pool={"dram": 256 * GIB, "hugepages": "off"}, engine=[engine()]), host("a2-2cards")
-    )
-    assert "hugepages.needed" in codes(made.refusals)
-
-
 def test_hugepages_by_numa_node_add_up():
     settings = configured(pool={"dram": 256 * GIB, "numa": "spread"}, engine=[engine()])
     made = plan(settings, host("a2-2cards"))

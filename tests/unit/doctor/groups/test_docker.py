@@ -15,7 +15,8 @@ from tests.unit.doctor.fake_host import GIB, engine, examined, npus, planned
 from tests.unit.doctor.groups.small_host import SmallHost
 
 STORE = '{"kv_connector": "AscendStoreConnector", "kv_connector_extra_config": {"backend": "memcache"}}'
-OF_COMMANDS = [check for check in GROUP.checks if check.id != "docker.usable"]  # tests/host has that one
+OF_THE_HOST = {"docker.usable", "docker.threads", "docker.memcache"}
+OF_COMMANDS = [check for check in GROUP.checks if check.id not in OF_THE_HOST]
 SERVE = ("vllm", "serve", "/m", "--kv-transfer-config", STORE)
 
 
