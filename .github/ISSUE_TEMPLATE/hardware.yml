@@ -45,6 +45,14 @@ body:
       label: kvtierctl plan
       render: text
   - type: textarea
+    id: trial
+    attributes:
+      label: kvtierctl trial
+      description: >
+        It tries the pool without a model. Run it before you start kvtierd, or after `kvtierctl stop --all`.
+        If it fails, post the output of `kvtierctl trial --json`, which has MemCache's log.
+      render: text
+  - type: textarea
     id: status
     attributes:
       label: kvtierctl status --all
@@ -62,3 +70,4 @@ body:
       description: >
         Attach the file that `kvtierctl support-bundle` writes, which has the settings and the ends of the logs.
         Look through it first, because an engine's log may hold prompts.
+        To see whether it fails without kvtierd too, run the scripts that `kvtierctl plan --scripts DIR` writes.

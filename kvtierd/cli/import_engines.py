@@ -261,10 +261,12 @@ def _next_steps(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
         yield f"Stop what is left of the old engine{others}. Then:"
     else:
         yield f"Next: stop the old engine{others}, and disable any unit that starts them. Then:"
+    if any(gets_pool(engine, result.plan) for engine in result.engines):
+        yield "  kvtierctl trial"
     yield "  systemctl enable --now kvtierd"
     for engine in result.engines:
         option = "--yes" if gets_pool(engine, result.plan) else "--answer-only"
-        yield f"  kvtierctl verify {engine.table['name']} {option} --wait 1800"
+        yield f"  kvtierctl verify {engine.table['name']} {option} --wait"
 
 
 def _lines(differences: Sequence[Difference]) -> Iterator[str]:

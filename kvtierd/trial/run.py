@@ -128,6 +128,7 @@ class _Trial:
                 f"MemCache {plan.memcache_version} over {plan.pool.protocol}, with"
                 f" {format_size(plan.pool.capacity_bytes)} of the planned {format_size(node_plan.pool.capacity_bytes)}"
             )
+        live_host.check_no_pool_runs(self._settings, HostView())  # asking an image can take a minute
         with self._report.step("cards") as step:
             step.detail = check_cards(settings, plan, inventory)
         with self._report.step("memory") as step:

@@ -299,7 +299,7 @@ def _add_driver(root: Path, built: Path, series: str) -> None:
     write(root, "/etc/ld.so.preload", f"{engine_image.PRELOAD}\n")
     write(root, "/etc/systemd/system/sysinit.target.d/driver.conf", "[Unit]\nWants=ascend-driver.service\n")
     write(root, f"{home}/series", f"SERIES={series}\n")
-    write(root, f"{home}/version.info", f"Version=25.5.0\n{VERSION_INFO}")
+    write(root, f"{home}/version.info", f"Version=25.5.1\n{VERSION_INFO}")
     write(root, "/etc/ascend_install.info", "Driver_Install_Path_Param=/usr/local/Ascend\n")
     dies = range(16 if series == "A3" else 8)
     addresses = (f"address_{n}=192.0.2.{10 + n}\nnetmask_{n}=255.255.255.0\n" for n in dies)

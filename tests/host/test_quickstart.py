@@ -11,6 +11,7 @@ import pytest
 
 from tests.host.engine_image import IMAGE
 from tests.host.npu_host import MODEL
+from tests.host.upstream_image import UPSTREAM_IMAGE, build_upstream_image
 from tests.support.guest import ROOT
 from tests.support.installed import debs
 
@@ -19,11 +20,10 @@ MOVING_IN, PAGE, _ = re.split(
 )
 # All that differs from the page. Memlock needs no change here: see stand_ins/runc.
 SUBSTITUTIONS = {
-    # Downloads: the guest has no network. Its packages were built outside, and its image has MemCache.
+    # Downloads: the guest has no network. Its packages were built outside, and pip finds wheels in the image.
     "apt install make git curl python3-venv gcc libc6-dev": "true",
-    "make packages": "cp -r /mnt/dist dist",
-    "quay.io/ascend/vllm-ascend:v0.23.0": IMAGE,
-    "pip install memcache-hybrid==1.3.0": "test -d /usr/local/python3*/lib/*/*/memcache_hybrid-1.3.0.dist-info",
+    "make packages\n# apt": "cp -r /mnt/dist dist\n# apt",
+    "quay.io/ascend/vllm-ascend:v0.23.0": UPSTREAM_IMAGE,
     # Protocol: the emulated driver has no RDMA.
     "[pool]\n": '[pool]\nprotocol = "host_shm"\n',
     # Hugepages: the guest cannot reserve any, and has little memory.
@@ -55,6 +55,8 @@ def follow(host, text):
         if kind == "toml":
             host.write("/etc/kvtierd/kvtierd.toml", block)
             continue
+        if block.startswith("# dnf"):  # the guest is a Debian
+            continue
         for line in block.splitlines():
             command = line.removeprefix("# ")
             if command == "kvtierctl status":  # "Repeat status until ..."
@@ -85,7 +87,12 @@ def test_from_a_fresh_host_to_a_hit_and_again_after_a_reboot(boot, dist, client)
     for package in debs(dist):
         shutil.copy(package, host.guest.shared / "dist")
 
-    assert_hit(host, follow(host, page))
+    build_upstream_image(host, client)
+
+    printed = follow(host, page)
+    assert printed["kvtierctl trial"].count("1 block written and read back") == 2
+    assert host.json("plan")["memcache_version"] == "1.3.0"
+    assert_hit(host, printed)
     host.guest.reboot()
     until_all_is_well(host)
     assert_hit(host, follow(host, page.partition("\n## 4. ")[2]))
@@ -123,7 +130,7 @@ def test_an_engine_that_was_started_by_hand_moves_in(boot):
 
     assert "REFUSED: engine" not in imported.stdout
     row = re.search(
-        r"emptied: from L3 +([\d,]+) +0 +- +([\d,]+)", printed["kvtierctl verify qwen3 --yes --wait 1800"]
+        r"emptied: from L3 +([\d,]+) +0 +- +([\d,]+)", printed["kvtierctl verify qwen3 --yes --wait"]
     )
     prompt, from_pool = (int(number.replace(",", "")) for number in row.groups())
     assert from_pool > 0.9 * prompt

@@ -1,20 +1,13 @@
-"""The quick start's recipe for the image, run by a shell with a stand-in for pip."""
+"""The quick start's image gets the MemCache that the packages bring and the tests run."""
 
 import re
-import subprocess
+from importlib.metadata import version
 from pathlib import Path
 
-import pytest
-
 PAGE = Path(__file__).parents[3] / "docs" / "quickstart.md"
-# pip show fails for a package that is not installed.
-PIP = 'pip() { if [ "$1" = show ]; then [ "$2" = "$INSTALLED" ]; else echo "$*"; fi; }'
 
 
-@pytest.mark.parametrize(
-    ("installed", "changes"), [("memcache-hybrid", ""), ("", "install memcache-hybrid==1.3.0\n")]
-)
-def test_memcache_is_installed_only_where_it_is_missing(installed, changes):
+def test_the_image_gets_the_tested_memcache_whatever_it_had():
     (recipe,) = re.findall(r"\\nRUN (.*?)\\n", PAGE.read_text())
-    argv = ["/bin/sh", "-c", f"{PIP}; {recipe}"]
-    assert subprocess.check_output(argv, env={"INSTALLED": installed}, text=True) == changes
+    pins = [f"{name}=={version(name)}" for name in ("memcache-hybrid", "memfabric-hybrid")]
+    assert recipe.split() == ["pip", "install", *pins]
