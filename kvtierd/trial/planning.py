@@ -128,7 +128,13 @@ def count_ranks(engine: EngineSettings | UnitSpec) -> int:
 def _derive_engines(settings: Settings, plan: NodePlan) -> tuple[EngineSettings, ...]:
     names = {unit.name for unit in plan.units if unit.uses_pool}
     engines = [engine for engine in settings.engine if engine.name in names] or [_make_client(settings, plan)]
-    without_model = {"model": "", "args": {}, "weights_id": None, "ready_within": None, "l3_switch": False}
+    without_model: dict[str, object] = {
+        "model": "",
+        "args": {},
+        "weights_id": None,
+        "ready_within": None,
+        "l3_switch": False,
+    }
     changes = {**without_model, "plugin": _DRIVER, "nodes": ()}
     return tuple(engine.model_copy(update=changes) for engine in engines)
 
