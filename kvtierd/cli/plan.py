@@ -17,6 +17,7 @@ from kvtierd.errors import HostError
 from kvtierd.quantities import format_duration, format_size
 
 if TYPE_CHECKING:
+    from kvtierd.plain.contents import ScriptDirectory
     from kvtierd.plan.inventory import Inventory
     from kvtierd.plan.model import NodePlan, PortUse, Refusal, SsdPlan
     from kvtierd.plugins import PluginSet
@@ -28,6 +29,14 @@ InventoryOption = Annotated[
 ]
 NodeOption = Annotated[
     str | None, typer.Option("--node", help="Plan for this node of the cluster.", autocompletion=node_names)
+]
+ScriptsOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--scripts",
+        metavar="DIR",
+        help="Write MemCache's files and start scripts that run without kvtierd into this new directory.",
+    ),
 ]
 
 
@@ -50,6 +59,7 @@ def plan(
     settings: SettingsOption = None,
     inventory: InventoryOption = None,
     node: NodeOption = None,
+    scripts: ScriptsOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Show the units, files and memory planned for this node. Changes nothing. Exit 1 when the plan is refused.
@@ -60,12 +70,20 @@ def plan(
     engine_waits [{unit, seconds, then ("start", "join", "restart", "wait")}];
     ports [{port, address, unit, purpose}]; direct {alias, master, addresses, clients [{unit, means, why}]} in a cluster
     without endpoints; tls (paths of MemCache's own TLS, no keys); notes and refusals [{code, message}]. Secrets are ***.
+    With --scripts: directory, files, left_out (the settings that have no plain form) and notes.
     """
     from kvtierd.node.open_programs import with_program_warnings
     from kvtierd.plugins import load_plugins
 
     loaded = load(settings)
     plugins = load_plugins()
+    if scripts is not None:
+        from kvtierd.plain.export import export_scripts
+
+        recorded = _read_recorded(inventory, loaded) if inventory else None
+        written = export_scripts(loaded, plugins, scripts, recorded, node)
+        _print_scripts(written, has_pool=loaded.has_pool, as_json=as_json)
+        return
     # ``shown`` hides the secrets, so print only its result.
     node_plan = with_program_warnings(_make(loaded, plugins, inventory, node)).shown()
     waits = _engine_waits(node_plan, loaded, plugins)
@@ -75,6 +93,34 @@ def plan(
         print_plan(node_plan, waits, _daemon_ports(node_plan, loaded))
     if node_plan.refusals:
         raise typer.Exit(1)
+
+
+def _read_recorded(inventory: Path, loaded: Settings) -> Inventory:
+    import asyncio
+
+    from kvtierd.node.assembly import read_inventory
+    from kvtierd.node.option_files import with_option_files
+
+    return asyncio.run(with_option_files(read_inventory(inventory), loaded))
+
+
+def _print_scripts(written: ScriptDirectory, *, has_pool: bool, as_json: bool) -> None:
+    names = [os.path.relpath(file.path, written.path) for file in written.files]
+    if as_json:
+        print_json(
+            {"directory": written.path, "files": names, "left_out": written.dropped, "notes": written.notes}
+        )
+        return
+    print_quoted(f"wrote      {written.path}")
+    for name in names:
+        print_quoted(f"           {name}")
+    for text in written.dropped:
+        print_text(f"left out   {text}")
+    for text in written.notes:
+        print_text(f"note       {text}")
+    if has_pool:
+        print_text("warning    The scripts lack kvtierd's protection against wrong KV.")
+    print_text("next       Read README.md there. Nothing was started or stopped.")
 
 
 def _engine_waits(node_plan: NodePlan, loaded: Settings, plugins: PluginSet) -> list[dict[str, Any]]:
@@ -119,12 +165,10 @@ def _daemon_ports(node_plan: NodePlan, loaded: Settings) -> list[PortUse]:
 def _make(loaded: Settings, plugins: PluginSet, inventory: Path | None, node: str | None) -> NodePlan:
     import asyncio
 
-    from kvtierd.node.assembly import plan_for, read_inventory
-    from kvtierd.node.option_files import with_option_files
+    from kvtierd.node.assembly import plan_for
 
     if inventory is not None:
-        recorded = asyncio.run(with_option_files(read_inventory(inventory), loaded))
-        return plan_for(loaded, recorded, plugins, node=node)
+        return plan_for(loaded, _read_recorded(inventory, loaded), plugins, node=node)
     from kvtierd.node.host_plan import plan_this_host
 
     node_plan, found = asyncio.run(plan_this_host(loaded, plugins, node=node))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from kvtierd.plan.engine_profile import EngineOption, EngineProfile
@@ -142,3 +142,25 @@ def _number(text: str) -> int | float | str:
     if re.fullmatch(r"0|-?[1-9][0-9]{0,17}", text):
         return int(text)
     return float(text) if re.fullmatch(r"-?[0-9]+\.[0-9]+", text) and str(float(text)) == text else text
+
+
+def flatten_options(options: Mapping[str, list[str]]) -> dict[str, str]:
+    """Returns one text for each option, or for each key of one that holds a JSON object."""
+    flat: dict[str, str] = {}
+    for name, values in options.items():
+        try:
+            is_object = len(values) == 1 and values[0].lstrip().startswith("{")
+            flat |= _leaves(name, json.loads(values[0]) if is_object else " ".join(values))
+        except (ValueError, RecursionError):
+            flat[name] = values[0]
+    return flat
+
+
+def _leaves(name: str, value: Any) -> dict[str, str]:
+    if isinstance(value, list) and any(isinstance(item, dict) for item in value):
+        value = dict(enumerate(value))
+    if isinstance(value, dict):
+        return {
+            leaf: text for key, item in value.items() for leaf, text in _leaves(f"{name}.{key}", item).items()
+        }
+    return {name: value if isinstance(value, str) else json.dumps(value)}

@@ -120,29 +120,11 @@ class _Run:
         options = words[: words.index("--")]
         (image, *command) = words[words.index("--") + 1 :]
         _, image_env = self._docker.image(image)
-        options = [_joined(word, image_env) for word in _strict_mounts(options)]
-        if self._options.preload_of:
-            options = [*self._shell_preload(image), *options]
+        options = [_joined(word, image_env) for word in make_mounts_strict(options)]
+        shell = self._options.preload_of
+        if shell and (libraries := find_shell_preload(self._docker, image, shell)):
+            options = [f"--env=LD_PRELOAD={libraries}", *options]
         return [f"--label={OWNER_LABEL}={self._options.owner}", *options, image, *command]
-
-    def _shell_preload(self, image: str) -> list[str]:
-        """Finds the library that the image preloads for shells.
-
-        The images of vLLM Ascend preload jemalloc in .bashrc, which only an interactive shell reads.
-        """
-        shell = (
-            "run",
-            "--rm",
-            "--net=none",
-            "--env=ASCEND_VISIBLE_DEVICES=",
-            f"--entrypoint={self._options.preload_of}",
-        )
-        try:
-            answer = self._docker.call(*shell, image, "-ic", "printenv LD_PRELOAD", seconds=CHANGE_SECONDS)
-        except HostError:  # no such shell, or it preloads nothing
-            return []
-        libraries = answer.stdout.strip().rpartition("\n")[2].strip(": ")
-        return [f"--env=LD_PRELOAD={libraries}"] if ".so" in libraries else []
 
     def _create_and_attend(self, arguments: list[str]) -> int:
         created = self._docker.call("create", *arguments, seconds=CHANGE_SECONDS)
@@ -218,6 +200,20 @@ class _Run:
         )
 
 
+def find_shell_preload(docker: DockerClient, image: str, shell: str) -> str:
+    """Finds the libraries that the image preloads for shells; "" if there are none.
+
+    The images of vLLM Ascend preload jemalloc in .bashrc, which only an interactive shell reads.
+    """
+    run = ("run", "--rm", "--net=none", "--env=ASCEND_VISIBLE_DEVICES=", f"--entrypoint={shell}")
+    try:
+        answer = docker.call(*run, image, "-ic", "printenv LD_PRELOAD", seconds=CHANGE_SECONDS)
+    except HostError:  # no such shell, or it preloads nothing
+        return ""
+    libraries = answer.stdout.strip().rpartition("\n")[2].strip(": ")
+    return libraries if ".so" in libraries else ""
+
+
 def _exit_status(state: ContainerState) -> int:
     """Returns the exit status of a container that has ended, and prints any cause that its own output cannot show."""
     if _NO_INIT.search(state.error):
@@ -253,7 +249,7 @@ def _without_missing(arguments: list[str], paths: list[str]) -> list[str]:
     return remaining
 
 
-def _strict_mounts(options: list[str]) -> list[str]:
+def make_mounts_strict(options: list[str]) -> list[str]:
     """Each ``-v`` of a host's path as ``--mount``, with which docker refuses a missing source instead of creating it."""
     result = list(options)
     for at, word in enumerate(options[:-1]):

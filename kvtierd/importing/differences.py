@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
+from kvtierd.command_lines.options import flatten_options
 from kvtierd.importing.engine import OWN_VARIABLES, EngineTable
 from kvtierd.plan.environment import is_search_path
 from kvtierd.plan.model import UnitSpec
@@ -44,8 +44,8 @@ def differences(
 ) -> Iterator[Difference]:
     """What differs in the planned ``options`` and ``env``."""
     reasons = engine.imported.reasons
-    old = _flat(engine.imported.options)
-    new = _flat(options)
+    old = flatten_options(engine.imported.options)
+    new = flatten_options(options)
     for name in (name for name in old | new if old.get(name) != new.get(name)):
         reason = (
             _reason(name, reasons) or "the installed version of the engine needs it so; see the plan's notes"
@@ -65,25 +65,3 @@ def _reason(name: str, reasons: Mapping[str, str]) -> str:
     if not prefixes:
         return ""
     return reasons[max(prefixes, key=len)]
-
-
-def _flat(options: Mapping[str, list[str]]) -> dict[str, str]:
-    """One text for each option, or for each key of one that holds a JSON object."""
-    flat: dict[str, str] = {}
-    for name, values in options.items():
-        try:
-            is_object = len(values) == 1 and values[0].lstrip().startswith("{")
-            flat |= _leaves(name, json.loads(values[0]) if is_object else " ".join(values))
-        except (ValueError, RecursionError):
-            flat[name] = values[0]
-    return flat
-
-
-def _leaves(name: str, value: Any) -> dict[str, str]:
-    if isinstance(value, list) and any(isinstance(item, dict) for item in value):
-        value = dict(enumerate(value))
-    if isinstance(value, dict):
-        return {
-            leaf: text for key, item in value.items() for leaf, text in _leaves(f"{name}.{key}", item).items()
-        }
-    return {name: value if isinstance(value, str) else json.dumps(value)}

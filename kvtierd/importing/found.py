@@ -31,6 +31,7 @@ class FoundEngine:
         settings: Further keys of ``[[engine]]`` that its surroundings give, such as ``cpus``.
         numa_nodes: Those to whose CPUs it is bound.
         disable_command: What keeps its systemd service from starting it again.
+        script_directory: Where ``plan --scripts`` has written its script; "" for any other engine.
         process_ids: The uid, gid and groups of its process.
         files_read: The files of this host that ``read_engine_file`` has read for it; copies share the list.
     """
@@ -50,6 +51,7 @@ class FoundEngine:
     settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     numa_nodes: tuple[int, ...] = ()
     disable_command: str = ""
+    script_directory: str = ""
 
 
 def read_named(path: str | Path, named_by: Path) -> str | None:

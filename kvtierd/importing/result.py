@@ -14,6 +14,7 @@ from kvtierd.importing.differences import Difference, differences, planned_env
 from kvtierd.importing.engine import LOCAL_CONF, EngineTable, engine_table, read_engine_file
 from kvtierd.importing.found import FoundEngine, unknown_error
 from kvtierd.importing.meta import meta_remarks, meta_runner
+from kvtierd.importing.plain_scripts import remove_planned_options
 from kvtierd.importing.pool import conf_values, old_pool, proposed_dram, rank_bytes
 from kvtierd.importing.rights import safe_to_ask, within_its_rights
 from kvtierd.node.assembly import plan_for
@@ -92,13 +93,17 @@ def import_engines(
         remarks += meta_remarks(tables["meta"], tables["engine"])
     else:
         remarks.append("no pool is proposed, since no engine would use it")
+    if any(engine.found.script_directory and engine.found.container for engine in engines):
+        bare = tables | {"engine": [_without_docker_options(engine.table) for engine in engines]}
+        _keep_own_docker_options(engines, plan_for(_settings(bare, engines), host, plugins))
+        host = _ask_host(tables, engines, take_inventory)  # an image's answer holds for one set of mounts
     # The old engines hold their ports, cards and hugepages until they are stopped.
     npus = tuple(npu.model_copy(update={"hbm_used_bytes": None, "owner": None}) for npu in host.npus)
     hugepages = tuple(pool.model_copy(update={"free_pages": pool.total_pages}) for pool in host.hugepages)
     host = host.model_copy(
         update={"ports_in_use": (), "npu_processes": (), "npus": npus, "hugepages": hugepages}
     )
-    if any(engine.found.pid for engine in engines):
+    if any(engine.found.pid or engine.found.script_directory for engine in engines):
         bare = tables | {"engine": [engine.table | {"env": {}} for engine in engines]}
         _keep_own_variables(engines, _settings(bare, engines), host, plugins)
     plan = plan_for(_settings(tables, engines), host, plugins)
@@ -222,7 +227,10 @@ def _local_conf(engine: EngineTable) -> dict[str, str]:
 def _keep_own_variables(
     engines: Sequence[EngineTable], bare: Settings, host: Inventory, plugins: PluginSet
 ) -> None:
-    """A process has all that CANN's scripts have exported; only the rest is the operator's. ``bare`` has no ``env``."""
+    """Removes the variables that the plan gives anyway, which a process and a script from ``plan`` have too.
+
+    ``bare`` has no ``env``.
+    """
     plan = plan_for(bare, host, plugins)
     for engine, settings in zip(engines, bare.engine, strict=True):
         unit = plan.unit(engine_id(settings.name))
@@ -232,6 +240,17 @@ def _keep_own_variables(
         engine.table["env"] = _without(
             _without(engine.table["env"], of_image), planned_env(unit) if unit else {}
         )
+
+
+def _without_docker_options(table: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in table.items() if key not in {"mounts", "docker_args"}}
+
+
+def _keep_own_docker_options(engines: Sequence[EngineTable], bare_plan: NodePlan) -> None:
+    for engine in engines:
+        unit = bare_plan.unit(engine_id(engine.table["name"]))
+        if unit is not None and engine.found.script_directory:
+            remove_planned_options(engine.table, engine.found.script_directory, unit.argv)
 
 
 def _without(env: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:

@@ -23,6 +23,7 @@ from kvtierd.importing.container_client import beyond_client, file_variables
 from kvtierd.importing.found import FoundEngine, StartsEngine, read_named, unknown_error
 from kvtierd.importing.given_files import GivenFiles
 from kvtierd.importing.invocation import Invocation
+from kvtierd.importing.plain_scripts import find_script_directory, restore_command
 from kvtierd.importing.preparations import (
     ENVIRONMENT_OF_CANN,
     after_command,
@@ -67,7 +68,9 @@ def engines_in_files(paths: Sequence[Path], starts_engine: StartsEngine) -> list
                 [f"{', '.join(map(str, paths))} start each other, so none is known to be the first"]
             )
         search = _Search(files, starts_engine).read_files(outermost)
-    if len(search.idle) == 1 and not any(engine.container for engine in search.engines):
+    # Among the scripts that plan has written, a container without an engine is a pool holder's.
+    is_from_plan = any(map(find_script_directory, files.texts.values()))
+    if len(search.idle) == 1 and not is_from_plan and not any(engine.container for engine in search.engines):
         ((name, idle),) = search.idle.items()
         remark = f"it is taken to run in the container of {idle.where}"
         inside = dataclasses.replace(idle, remarks=(*idle.remarks, remark), is_conditional=False)
@@ -88,12 +91,12 @@ def engines_in_files(paths: Sequence[Path], starts_engine: StartsEngine) -> list
             " while the engine runs",
             code="import.no-engine",
         )
-    engines: list[FoundEngine] = [
-        dataclasses.replace(
+    engines: list[FoundEngine] = []
+    for engine in search.engines:
+        found = dataclasses.replace(
             engine, env=_with_references(engine.env), remarks=engine.all_remarks(), files_read=[]
         )
-        for engine in search.engines
-    ]
+        engines.append(restore_command(found, files.texts.get(engine.file, "")))
     unused = [remark for path in files.paths if (remark := _why_unused(path, engines))]
     if places := ", ".join(search.without_engine.values()):
         unused.append(f"not taken over, since no engine was found in them: the containers of {places}")

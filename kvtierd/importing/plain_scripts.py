@@ -1,0 +1,44 @@
+"""Takes out of an engine what ``kvtierctl plan --scripts`` has put into its script, since the planner adds that again."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+from kvtierd.importing.found import FoundEngine
+from kvtierd.plain.identity import remove_fixed_identity
+from kvtierd.plain.scripts import ORIGIN_PREFIX
+
+
+def find_script_directory(text: str) -> str:
+    """Returns the directory into which ``plan`` has written this script; "" for any other text."""
+    _, _, rest = text.partition(f"\n{ORIGIN_PREFIX}")
+    return rest.partition("\n")[0]
+
+
+def restore_command(engine: FoundEngine, script: str) -> FoundEngine:
+    """Returns the engine of a script without its fixed identity, which would keep it from other engines' blocks."""
+    directory = find_script_directory(script)
+    if not directory:
+        return engine
+    argv = tuple(remove_fixed_identity(word, directory) for word in engine.argv)
+    return dataclasses.replace(engine, argv=argv, script_directory=directory)
+
+
+def remove_planned_options(table: dict[str, Any], directory: str, planned_argv: tuple[str, ...]) -> None:
+    """Removes from an engine's table the mounts and docker options that its container gets anyway, or no longer needs.
+
+    ``planned_argv`` is the engine's command when it is planned without any.
+    """
+    planned = f" {' '.join(planned_argv)} "
+    named_paths = str((table["args"], table["env"]))
+
+    def is_needless(word: str) -> bool:
+        source, _, _ = word.partition(":")
+        is_unused_mount = source.startswith(f"{directory}/") and source not in named_paths
+        return is_unused_mount or f" {word} " in planned or f" {word.replace('=', ' ', 1)} " in planned
+
+    for key in ("mounts", "docker_args"):
+        table[key] = [word for word in table.get(key, ()) if not is_needless(word)]
+        if not table[key]:
+            del table[key]

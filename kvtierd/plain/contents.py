@@ -1,0 +1,83 @@
+"""Puts together the files of a directory of scripts."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import PurePosixPath
+
+from kvtierd.base.secrets.redact import Redactor, secrets_in
+from kvtierd.drivers import BoundedDriver
+from kvtierd.plain.commands import PlainCommand, PlainNode, make_plain_command
+from kvtierd.plain.emulation import list_shared_directories, make_install_info
+from kvtierd.plain.guide import GUIDE_PLUGIN, compare_with_guide
+from kvtierd.plain.memory import make_memory_script
+from kvtierd.plain.readme import format_readme, list_notes
+from kvtierd.plain.scripts import make_start_script
+from kvtierd.plain.settings import name_dropped_settings
+from kvtierd.plan.model import FileSpec
+from kvtierd.settings import Settings
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ScriptDirectory:
+    """What to write, by absolute paths.
+
+    Attributes:
+        directories: The mode of each directory that programs write to.
+        links: The target of each symlink.
+        dropped: The settings that have no plain form.
+    """
+
+    path: str
+    files: list[FileSpec]
+    directories: dict[str, int]
+    links: dict[str, str]
+    dropped: list[str]
+    notes: list[str]
+
+
+def make_contents(
+    node: PlainNode, original: Settings, drivers: Mapping[str, BoundedDriver], holder_program: str
+) -> ScriptDirectory:
+    """Returns the directory for a node. ``original`` are its settings before they were reduced."""
+    plan = node.plan
+    units = [unit for unit in plan.units if unit.kind != "meta" or plan.master == plan.node]
+    commands = [make_plain_command(unit, node) for unit in units]
+    redactor = Redactor(secrets_in([[command.argv, command.env] for command in commands]))
+    directories = {path: 0o755 for command in commands for path in command.directories}
+
+    memory_script = make_memory_script(plan, node.directory)
+    files = [memory_script] if memory_script else []
+    for command in commands:
+        files += make_start_script(command, node, redactor)
+    files += _select_planned_files(commands, node)
+    if any(unit.kind == "pool" for unit in units):
+        files.append(FileSpec(path=node.toolchain.run_pool_script, content=holder_program))
+    if emulation := node.toolchain.emulation:
+        files.append(make_install_info(emulation))
+        has_other_users = any(unit.user for unit in units)
+        directories |= dict.fromkeys(list_shared_directories(emulation), 0o1777 if has_other_users else 0o755)
+
+    dropped = redactor([*name_dropped_settings(original), *plan.left_out.values()])
+    notes = redactor(list(list_notes(commands, node)))
+    readme = list(format_readme(commands, node, dropped, notes, prepares_memory=memory_script is not None))
+    if any(unit.plugin == GUIDE_PLUGIN and unit.uses_pool for unit in units):
+        readme += compare_with_guide(commands, node, drivers[GUIDE_PLUGIN], redactor)
+    # Like the scripts, it has values from the settings.
+    files.append(FileSpec(path=f"{node.directory}/README.md", mode="0640", content="\n".join(readme)))
+    links = dict(command.link for command in commands if command.link)
+    return ScriptDirectory(node.directory, files, directories, links, dropped, notes)
+
+
+def _select_planned_files(commands: Sequence[PlainCommand], node: PlainNode) -> Iterator[FileSpec]:
+    """Yields MemCache's two files, and the others that the units read."""
+    wanted = {f"{node.directory}/conf/{name}" for name in ("mmc-meta.conf", "mmc-local.conf")}
+    wanted.update(path for command in commands for path in command.unit.files)
+    for file in node.plan.files:
+        if file.path not in wanted:
+            continue
+        content = file.content
+        if PurePosixPath(file.path).suffix == ".conf":
+            content = content.replace(" Changes made here are overwritten.", "", 1)
+        yield file.model_copy(update={"content": content})
