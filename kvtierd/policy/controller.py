@@ -32,7 +32,7 @@ from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.units import pool_id
 from kvtierd.policy.actions import NodeActions, restart_of
 from kvtierd.policy.decider import Decider
-from kvtierd.policy.executor import ActionOutcome, Executor
+from kvtierd.policy.executor import ActionOutcome, Executor, action_limit
 from kvtierd.policy.holders import HolderRequests, PoolSizer
 from kvtierd.policy.journal import ActionJournal
 from kvtierd.policy.limits import DecisionContext
@@ -86,9 +86,7 @@ class PolicyController:
         self.journal = ActionJournal(node.state, actions.node, told=self._journal_problem)
         self._holders = PoolSizer(actions)
         self._requests = HolderRequests(self._holders)
-        self._executor = Executor(
-            actions, self._holders, self.journal, deadline_seconds=self.decider.policy.deadline
-        )
+        self._executor = Executor(actions, self._holders, self.journal, action_limit(self.decider.policy))
         self._acting: dict[int, asyncio.Task[None]] = {}  # by the proposal's number
         self.counts: collections.Counter[tuple[str, str]] = collections.Counter()
         self._save_lock = asyncio.Lock()
@@ -310,7 +308,7 @@ class PolicyController:
         saved = self.decider.save(self._boot)
         self.decider = Decider(self._node.settings.effective_policy)
         self.decider.restore(saved, self._boot, boottime_seconds())
-        self._executor.deadline_seconds = self.decider.policy.deadline
+        self._executor.limit = action_limit(self.decider.policy)
 
     def _restore(self) -> None:
         now = boottime_seconds()

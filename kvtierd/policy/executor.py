@@ -37,6 +37,7 @@ from kvtierd.policy.proposals import (
     SetThresholds,
 )
 from kvtierd.quantities import format_size
+from kvtierd.settings.policy import PolicySettings
 
 log = structlog.get_logger(__name__)
 
@@ -72,6 +73,11 @@ class ActionLog(Protocol):
     def end(self, entry_id: int, state: ActionState, outcome: str) -> None: ...
 
 
+def action_limit(policy: PolicySettings) -> WaitLimit:
+    """Returns the time for an action. A ``deadline`` that the operator has written includes the units' starts."""
+    return WaitLimit(policy.deadline, follows_starts="deadline" not in policy.model_fields_set)
+
+
 class Executor:
     """Executes one node's actions. A failed action is an outcome, never an exception.
 
@@ -79,7 +85,7 @@ class Executor:
         actions: The node.
         holders: Its added pool holders.
         record: The journal.
-        deadline_seconds: Of one action, beside the starts that it waits for; a restart has at least ``RESTART_SECONDS``.
+        limit: Of one action; the restart of a unit has at least ``RESTART_SECONDS``.
     """
 
     def __init__(
@@ -87,13 +93,12 @@ class Executor:
         actions: ActionInterface,
         holders: PoolSizer,
         record: ActionLog,
-        *,
-        deadline_seconds: float = 900.0,
+        limit: WaitLimit,
     ) -> None:
         self._actions = actions
         self._holders = holders
         self._record = record
-        self.deadline_seconds = deadline_seconds
+        self.limit = limit
 
     async def carry_out(self, proposal: Proposal) -> ActionOutcome:
         """Executes, verifies and journals one proposal."""
@@ -101,13 +106,13 @@ class Executor:
         precondition = _precondition(self._actions.snapshot(), self._actions.adjustments())
         # In a thread: a disk that hangs must not hang the daemon's loop.
         entry = await asyncio.to_thread(self._record.begin, proposal, precondition=precondition)
-        seconds = self.deadline_seconds
+        seconds = self.limit.seconds
         if isinstance(proposal.action, RestartUnit):
             seconds = max(seconds, RESTART_SECONDS)
         elif isinstance(proposal.action, ResizeEngine):
             seconds += RESIZE_SECONDS
         starts_unit = isinstance(proposal.action, AddHolder | Rebalance | ResizeEngine | RestartUnit)
-        limit = WaitLimit(seconds, follows_starts=starts_unit)
+        limit = WaitLimit(seconds, follows_starts=starts_unit and self.limit.follows_starts)
         try:
             # The deadline cancels the action, which skips the rollbacks in this class. So it counts as half done.
             async with wait_timeout(limit, self._actions.awaits_start):

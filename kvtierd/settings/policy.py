@@ -70,7 +70,8 @@ class PolicySettings(Section):
     )
     deadline: Duration = Field(
         900.0,
-        description="time after which an unfinished action counts as failed; until then it blocks its target",
+        description="time after which an unfinished action counts as failed; until then it blocks its target."
+        " Unless written, it counts from the end of a start that the action waits for",
     )
     advise_every: Duration = Field(
         21600.0, description="interval at which advice is repeated while it applies"

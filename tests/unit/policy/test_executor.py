@@ -8,10 +8,11 @@ from typing import Any
 
 import pytest
 
+from kvtierd.base.deadline import WaitLimit
 from kvtierd.errors import ClusterError
 from kvtierd.observe.snapshot import SegmentSnapshot
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
-from kvtierd.policy.executor import ActionOutcome, Executor
+from kvtierd.policy.executor import ActionOutcome, Executor, action_limit
 from kvtierd.policy.holders import PoolSizer
 from kvtierd.policy.interface import PartiallyAppliedError, UnitCondition
 from kvtierd.policy.proposals import (
@@ -27,6 +28,7 @@ from kvtierd.policy.proposals import (
     RestartUnit,
     SetThresholds,
 )
+from kvtierd.settings.policy import PolicySettings
 from tests.support.act_lab import GIB, FakeActions, FakeRecord, fault, proposal, use_loop_clock
 from tests.support.mentions import InOrder
 
@@ -47,7 +49,9 @@ class World:
 
     def __init__(self) -> None:
         self.actions, self.record = FakeActions(), FakeRecord()
-        self.executor = Executor(self.actions, PoolSizer(self.actions), self.record, deadline_seconds=900.0)
+        self.executor = Executor(
+            self.actions, PoolSizer(self.actions), self.record, action_limit(PolicySettings())
+        )
 
     async def carry_out(self, action: Action) -> ActionOutcome:
         outcome = await self.executor.carry_out(proposal(action))
@@ -331,25 +335,27 @@ async def test_a_purge_after_which_the_keys_are_there_is_half_done(world: World)
     ],
 )
 async def test_what_hangs_is_ended_and_said_to_be_half_done(world: World, action: Action, call: str) -> None:
-    world.executor.deadline_seconds = 5.0
+    world.executor.limit = WaitLimit(5.0, follows_starts=True)
     world.actions.hangs.add(call)
     assert await world.carry_out(action) == ActionOutcome("half done", InOrder("5 s"))
 
 
 async def test_a_holder_that_is_out_of_time_is_undone_before_it_is_said(world: World) -> None:
-    world.executor.deadline_seconds = 5.0
+    world.executor.limit = WaitLimit(5.0, follows_starts=True)
     world.actions.starts_as = UnitCondition("planned")
     assert not (await world.carry_out(HERE)).ok
     assert world.actions.kept == NO_ADJUSTMENTS
 
 
-async def test_a_holder_may_start_for_longer_than_an_action_may_take(world):
+@pytest.mark.parametrize(("written", "succeeds"), [({}, True), ({"deadline": "900s"}, False)])
+async def test_only_a_written_deadline_ends_the_start_of_a_holder(world, written, succeeds):
+    world.executor.limit = action_limit(PolicySettings(**written))
     actions = world.actions
     actions.no_snapshot = True
     actions.starts_as = UnitCondition("starting", "1")
     ready = {"kvtier-pool-added-0": UnitCondition("ready", "1")}
     asyncio.get_running_loop().call_later(1000, actions.units.update, ready)
-    assert (await world.carry_out(HERE)).ok
+    assert (await world.carry_out(HERE)).ok is succeeds
 
 
 async def test_a_daemon_that_ends_writes_down_what_it_leaves(world: World) -> None:

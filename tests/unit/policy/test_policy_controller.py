@@ -168,10 +168,10 @@ async def test_what_takes_longer_than_the_deadline_is_not_begun_twice(driver: Co
 
 
 async def test_the_deadline_is_the_policy_s(driver: ControllerDriver) -> None:
-    assert driver.controller._executor.deadline_seconds == 900.0
+    assert driver.controller._executor.limit.seconds == 900.0
     set_settings(driver.node, policy={"deadline": "2m"})
     await driver.see(WELL)
-    assert driver.controller._executor.deadline_seconds == 120.0
+    assert driver.controller._executor.limit.seconds == 120.0
 
 
 async def test_a_dry_run_does_nothing_and_says_what_it_would_do(
