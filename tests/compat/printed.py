@@ -33,6 +33,8 @@ from kvtierd.policy.recorded import snapshot_line
 from kvtierd.rollout.good_settings import GoodSettings, SettingsHistory
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import load_and_copy
+from kvtierd.trial.report import TrialReport, TrialStep
+from kvtierd.trial.starting import TrialUnitError
 from kvtierd.workload.compare.sequence import ComparisonResult
 from kvtierd.workload.report.plots import RenderedPlot
 from kvtierd.workload.report.write import Report
@@ -115,6 +117,7 @@ def printed(directory: Path) -> dict[str, Any]:
         (directory / "serve.sh").write_text("vllm serve /m --enforce-eager")
         note("import", directory / "serve.sh", "--inventory", FIXTURES / "inventory/a2-8cards.json")
         _use_disks(directory, note)
+        _try_the_pool(note)
         _make_files(directory, note)
         _send_load(directory, note)
         documents["demo"] = [_demo()]
@@ -235,6 +238,18 @@ def _use_disks(directory: Path, note: Note) -> None:
         note("ssd list", "--settings", settings)
         for verb in ("ssd prepare", "ssd release"):
             note(verb, disk.name, "--settings", settings)
+
+
+def _try_the_pool(note: Note) -> None:
+    def fill_report(_settings: Settings, _plugins: object, report: TrialReport, **_: object) -> None:
+        error = TrialUnitError("it has failed", why="why", hint="do")
+        error.output = ("a line",)
+        report.add(TrialStep("plan", "planned", 0.5))
+        report.add(TrialStep("direct: pool-0", seconds=0.5, error=error))
+        report.untried = ["other hosts"]
+
+    with mock.patch("kvtierd.trial.run.run_trial", fill_report), mock.patch("structlog.configure"):
+        note("trial", *A2)
 
 
 def _make_files(directory: Path, note: Note) -> None:
