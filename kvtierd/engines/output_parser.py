@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from kvtierd.base.foreign import describe_exception
 from kvtierd.engines.log_records import CUT_START_LINES, LogRecord, ReportChecker, ReportOrigin, split_records
-from kvtierd.memcache.start_errors import StartError, read_start_error
+from kvtierd.memcache.start_errors import FirstMemcacheError, read_start_error
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.units.client_text import without_request
 from kvtierd.units.first_error import Crash, FirstError
@@ -75,7 +75,7 @@ class OutputParser:
         self.fault: str | None = None
         self.last_line = ""
         self.last_fatal_line = ""
-        self.memcache_error: StartError | None = None
+        self.memcache_error: FirstMemcacheError | None = None
 
     @property
     def crash(self) -> Crash | None:

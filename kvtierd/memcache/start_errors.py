@@ -22,7 +22,7 @@ _IMPORT_ERROR: Final = re.compile(
 )
 
 
-class StartError(NamedTuple):
+class FirstMemcacheError(NamedTuple):
     """MemCache's error, without its time stamp. ``code``, ``cause`` and ``remedy`` are "" for an unknown error."""
 
     line: str
@@ -56,6 +56,12 @@ _KNOWN_ERRORS: Final = (
         "memcache.unequal-versions",
         "this client and the MetaService have different versions of MemCache",
         "install the same memcache-hybrid for the MetaService and in every engine's image or interpreter",
+    ),
+    _KnownError(
+        r"HOST_SHM op type only supports DRAM shared memory",
+        "memcache.placement",
+        "before MemCache 1.2.1, every rank of a pool over host_shm must bring memory",
+        'write [pool] placement = "engine", or install MemCache 1.3.0',
     ),
     _KnownError(
         r"Failed to load the backend extension: torch_npu",
@@ -114,7 +120,7 @@ _KNOWN_ERRORS: Final = (
 )
 
 
-def find_start_error(lines: Iterable[str]) -> StartError | None:
+def find_start_error(lines: Iterable[str]) -> FirstMemcacheError | None:
     """Returns the first error of MemCache in a run's output, with the first cause that any of its errors shows.
 
     The cause may come from a later line, because MemCache also logs errors that it survives, such as a refused connection.
@@ -127,7 +133,7 @@ def find_start_error(lines: Iterable[str]) -> StartError | None:
     return first
 
 
-def read_start_error(line: str) -> StartError | None:
+def read_start_error(line: str) -> FirstMemcacheError | None:
     """Returns the error of MemCache in one line of output, if there is one."""
     if "ERROR" not in line and "_hybrid" not in line:  # every line of an engine comes here
         return None
@@ -141,5 +147,5 @@ def read_start_error(line: str) -> StartError | None:
     text = readable(text)
     for known in _KNOWN_ERRORS:
         if re.search(known.pattern, text):
-            return StartError(text, known.code, known.cause, known.remedy)
-    return StartError(text)
+            return FirstMemcacheError(text, known.code, known.cause, known.remedy)
+    return FirstMemcacheError(text)

@@ -122,6 +122,14 @@ def pool_settings_for(version: str, pool: PoolSettings, series: Series, remarks:
     defaults = series_defaults(series)
     protocol = defaults.protocol if pool.protocol == "auto" else pool.protocol
     if allows_ranks_without_memory(version) and (protocol != "host_shm" or _known(version) >= V1_2):
+        placement = defaults.placement if pool.placement == "auto" else pool.placement
+        if placement == "standalone" and protocol == "host_shm" and _known(version) < V1_2_1:
+            # Only a note: releases have planned this, and their engines may serve without the pool.
+            remarks.note(
+                "memcache.placement",
+                f"with MemCache {version} and host_shm, engines cannot join the pool of a holder, because every rank must"
+                f' bring memory: write [pool] placement = "engine", or install MemCache {V1_3}',
+            )
         return pool
     why = f"MemCache {version} cannot have pool holders with {protocol}, because every rank must bring memory"
     if pool.placement == "standalone":

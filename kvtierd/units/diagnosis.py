@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from kvtierd.base.wording import unit_name
-from kvtierd.memcache.start_errors import StartError, find_start_error
+from kvtierd.memcache.start_errors import FirstMemcacheError, find_start_error, read_start_error
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import ProcessExit
@@ -31,7 +31,6 @@ _EXIT_CONTAINER_FATAL: Final = 78  # EXIT_FATAL in engines/docker_run.py
 _EXIT_NOT_EXECUTABLE: Final = 126  # a shell
 _EXIT_COMMAND_NOT_FOUND: Final = 127  # a shell
 
-_REFERS_TO_MEMCACHE: Final = "the lines above"  # the last words of run_meta.py and run_pool.py
 _ERROR: Final = re.compile(r"\w(Error|Exception): |\b(error|fatal): |\[Errno \d+\]|^kvtierd[- ]\w+: ")
 _COMPLAINT: Final = re.compile(r"\b(error|fatal|failed|cannot|denied|not found|already)\b", re.IGNORECASE)
 # The first word that tells a line's level counts: the text behind it may name any other.
@@ -99,14 +98,15 @@ def diagnose(
     return diagnosis._replace(cause=_with_start_error(spec, diagnosis, error))
 
 
-def _with_start_error(spec: UnitSpec, diagnosis: Diagnosis, error: StartError) -> str:
+def _with_start_error(spec: UnitSpec, diagnosis: Diagnosis, error: FirstMemcacheError) -> str:
     """Returns the cause with MemCache's first error, which replaces a line that only follows from it."""
-    if error.line in diagnosis.cause:
-        return f"{diagnosis.cause}; {error.cause}; {error.remedy}" if error.cause else diagnosis.cause
+    is_from_memcache = read_start_error(diagnosis.cause) is not None
     # An engine may have survived MemCache's error and failed for another reason.
-    is_consequence = spec.kind != "engine" and not diagnosis.fatal and bool(error.cause)
-    if is_consequence or diagnosis.cause.endswith(_REFERS_TO_MEMCACHE):
+    is_explained = spec.kind != "engine" and bool(error.cause)
+    if (is_from_memcache or is_explained) and not diagnosis.fatal:
         return error.describe()
+    if error.line in diagnosis.cause:
+        return "; ".join(filter(None, (diagnosis.cause, error.cause, error.remedy)))
     return f"{diagnosis.cause.rstrip('.')}; {error.describe()}"
 
 

@@ -20,7 +20,7 @@ def test_a_frozen_metaservice_is_left_alone_until_a_time_is_written():
 
         def degraded_at():
             events = node.client.events()
-            return next((e.at for e in events if e.kind == "unit.degraded" and "meta" in e.unit), None)
+            return next((e.at for e in events if e.kind == "degraded" and "meta" in e.unit), None)
 
         since = wait_until(degraded_at, 60)
         wait_until(lambda: node.status().at > since + BEYOND_THE_DEFAULT_SECONDS, 60, max_poll_seconds=1)

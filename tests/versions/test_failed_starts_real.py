@@ -123,6 +123,12 @@ def test_unequal_versions_are_named(tier, client, meta, tmp_path):
     record(holder, "unequal-versions")
 
 
+def test_a_rank_without_memory_cannot_join_1_2_0_over_host_shm(tier, tmp_path):
+    tier.python = str(interpreter("1.2.0", tmp_path / "venv"))
+    tier.start_meta()
+    assert error_code(tier.start_pool(dram="0", wait=False)) == "memcache.placement"
+
+
 def test_an_interpreter_without_memcache_is_named(tier, tmp_path):
     venv.create(tmp_path / "empty", symlinks=True)
     tier.python = str(tmp_path / "empty" / "bin" / "python")

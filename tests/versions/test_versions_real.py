@@ -49,6 +49,8 @@ def running(version, placement, directory):
         subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
         settings.append({"pool": {"dram": "1GiB", "protocol": "device_rdma"}})
         settings.append({"engine": {"ref": {"env": {"LD_PRELOAD": library}}}})
+    if (version, placement) == ("1.2.0", "standalone"):  # as on A3: its host_shm wants memory from every rank
+        settings.append({"pool": {"dram": "1GiB", "protocol": "device_sdma"}})
     with RealNode(*settings, ready_seconds=90) as node:
         assert node.status().memcache_version == version
         wait_joined(node)

@@ -173,3 +173,12 @@ def test_an_a2_does_without_hugepages_where_the_driver_gives_the_memory():
     assert (made.refusals, made.hugepages.pages, "hugepages.off" in notes(made)) == ((), 0, True)
     for inventory in (machine(driver=OLD), machine(memcache="1.2.0")):
         assert list(refused(plan(settings, inventory))) == ["hugepages.needed"]
+
+
+@pytest.mark.parametrize("version", ["1.2.0", "1.2.1"])
+def test_holders_over_host_shm_get_a_warning_with_1_2_0(version):
+    made = plan(
+        configured(pool={"dram": "1GiB", "protocol": "host_shm"}), machine("a3-16dies", memcache=version)
+    )
+    assert (made.refusals, made.pool.placement) == ((), "standalone")
+    assert ("memcache.placement" in notes(made)) == (version == "1.2.0")
