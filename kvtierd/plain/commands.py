@@ -143,7 +143,7 @@ def _unwrap_container(unit: UnitSpec, node: PlainNode) -> PlainCommand:
     operators_start = options_end - len(operator_options(node.settings_of(unit)))
     image, *argv = unit.argv[options_end + 1 :]
     options = []
-    env = {}
+    env: dict[str, str] = {}
     for option, *values in group_by_option(unit.argv[options_start:operators_start]):
         if option == "-e":
             env |= {name: unit.env[name] for name in values}
