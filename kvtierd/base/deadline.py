@@ -45,6 +45,7 @@ async def wait_timeout(limit: WaitLimit, awaits_start: Callable[[], bool]) -> As
     loop = asyncio.get_running_loop()
     deadline = Deadline(limit, loop.time())
     interval_seconds = min(CHECK_SECONDS, limit.seconds / 4)
+    next_check: asyncio.TimerHandle
 
     def check_for_start() -> None:
         nonlocal next_check
