@@ -23,6 +23,7 @@ def succeed(node, *words):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.cluster
 def test_with_the_drop_in_a_crashed_unit_returns_and_a_silent_metaservice_is_left_alone():
     # Both killers are made quick, so that the test need not wait for their defaults.
     with RealNode(ENGINE, {"meta": {"kill_silent_after": "2s"}, "policy": {"meta_hung": "5s"}}) as node:
