@@ -20,6 +20,20 @@ from kvtierd.units.views import UnitView
 _log = structlog.get_logger(__name__)
 
 
+class _DigestCache:
+    """Remembers the digest of the last specification, since each round asks for it many times."""
+
+    def __init__(self) -> None:
+        self._spec: UnitSpec | None = None
+        self._digest = ""
+
+    def get(self, spec: UnitSpec) -> str:
+        if spec is not self._spec:
+            self._digest = spec.digest
+            self._spec = spec
+        return self._digest
+
+
 @dataclasses.dataclass(slots=True, eq=False)
 class Managed:
     """The supervisor's mutable state for one unit.
@@ -71,14 +85,13 @@ class Managed:
     progress: Progress = dataclasses.field(default_factory=Progress)
     cached_view: tuple[object, UnitView] | None = None  # with what it was built from
     _logged_gates: dict[str, str | None] = dataclasses.field(default_factory=dict)
-    _digest: tuple[UnitSpec, str] | None = None
+    _planned_digest: _DigestCache = dataclasses.field(default_factory=_DigestCache)
+    _started_digest: _DigestCache = dataclasses.field(default_factory=_DigestCache)
 
     @property
     def spec_digest(self) -> str:
         """``spec.digest``, computed once for each specification."""
-        if self._digest is None or self._digest[0] is not self.spec:
-            self._digest = self.spec, self.spec.digest
-        return self._digest[1]
+        return self._planned_digest.get(self.spec)
 
     @property
     def running(self) -> bool:
@@ -114,10 +127,11 @@ class Managed:
         process = self.process
         if started is None or started is self.spec or process is None:
             return self.spec
+        started_digest = self._started_digest.get(started)
         # ``started_spec`` is stored before a start, so it describes ``process`` only if their digests agree.
-        if started.digest != process.spec_digest:
+        if started_digest != process.spec_digest:
             return self.spec
-        differs = started.digest != self.spec.digest or started.on_failed_load != self.spec.on_failed_load
+        differs = started_digest != self.spec_digest or started.on_failed_load != self.spec.on_failed_load
         return started if differs else self.spec
 
     def spec_to_probe(self) -> UnitSpec:
