@@ -39,8 +39,7 @@ CASES = [
 ]
 
 
-@contextlib.contextmanager
-def running(version, placement, directory):
+def settings_for(version, placement, directory):
     python = interpreter(version, directory / "venv")
     settings = [{"pool": {"placement": placement}, "meta": {"python": python}}]
     if version == "1.0.0":  # it has no host_shm; a single rank needs no transport
@@ -51,7 +50,12 @@ def running(version, placement, directory):
         settings.append({"engine": {"ref": {"env": {"LD_PRELOAD": library}}}})
     if (version, placement) == ("1.2.0", "standalone"):  # as on A3: its host_shm wants memory from every rank
         settings.append({"pool": {"dram": "1GiB", "protocol": "device_sdma"}})
-    with RealNode(*settings, ready_seconds=90) as node:
+    return settings
+
+
+@contextlib.contextmanager
+def running(version, placement, directory):
+    with RealNode(*settings_for(version, placement, directory), ready_seconds=90) as node:
         assert node.status().memcache_version == version
         wait_joined(node)
         yield node
@@ -115,6 +119,15 @@ def test_start_hit_killed_metaservice_and_hit_again(version, placement, tmp_path
         check_hit(node)
         assert ask(node).text == first.text
         kvtierctl(node, "purge", "--yes")
+
+
+@pytest.mark.parametrize("version", [version for version in RELEASES if version != STALLS_IN_JOINS])
+def test_the_trial_passes(version, tmp_path, record_property):
+    record_property("memcache", (version, "engine", "trial"))
+    with contextlib.closing(RealNode(*settings_for(version, "engine", tmp_path))) as node:
+        output = kvtierctl(node, "trial")
+    assert f"MemCache {version}" in output
+    assert output.count("1 block written and read back") == 2
 
 
 def test_other_frames_under_a_tested_name_turn_the_gate_off(tmp_path, record_property):
