@@ -33,9 +33,8 @@ class PlannedImage(NamedTuple):
 
     async def run_python(self, program: str) -> CommandResult:
         unit = self.unit
-        if (
-            unit.privileged
-        ):  # which lifts the seccomp profile; the privileges themselves would expose the cards
+        # A privileged unit has no seccomp profile. Its other privileges would expose the cards to this program.
+        if unit.privileged:
             docker_args = (*unit.docker_args, "--security-opt", "seccomp=unconfined")
             unit = unit.model_copy(update={"docker_args": docker_args})
         run = self.asker.runner(unit, self.env, has_driver=self.has_driver)

@@ -43,9 +43,8 @@ class TrialHugepages:
         """Makes the plan's pages available, and returns how many were added. Raises ``HugepageError`` if too few are."""
 
         def read_clock() -> float:
-            return (
-                math.inf if cancelled.is_set() else time.monotonic()
-            )  # which ends the reservation's deadline
+            # After a cancellation, the reservation finds its deadline passed.
+            return math.inf if cancelled.is_set() else time.monotonic()
 
         report = Hugepages(self._files, self._ledger, clock=read_clock).reserve(plan)
         if not report.complete:
