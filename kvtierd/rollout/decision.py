@@ -163,8 +163,7 @@ def why_start_keeps_revision(
         has_crashed: It is down neither by a reboot nor by an operator's stop.
     """
     change = rollout.change
-    attempt = rollout.history.attempt
-    stage = attempt.stage if attempt is not None else None
+    stage = _held_stage(rollout)
     if change is None or is_forced or rollout.partner_changes:
         return ""
     if why := why_halted(rollout):
@@ -365,15 +364,25 @@ def _is_anything_under_way(node: NodeConditions) -> bool:
 # -- the turn
 
 
+def _held_stage(rollout: Rollout) -> str | None:
+    """Returns the stage of the unit's own attempt. For new values, the try of an upgrade counts as a mere restart."""
+    history = rollout.history
+    if history.attempt is None:
+        return None
+    brings_values = rollout.change is not None and bool(rollout.change.values)
+    return Stage.RESTARTING if brings_values and history.tries_only_upgrade else history.attempt.stage
+
+
 def _needs_turn(unit: UnitView, rollout: Rollout, stage: Stage) -> bool:
     history = rollout.history
-    held = history.attempt.stage if history.attempt is not None else None
+    held = _held_stage(rollout)
     # A shared turn does not allow a restart that must be the only one.
     has_turn = held in {Stage.RESTARTING, Stage.TRYING} or held == stage
     # A hung engine, or one restarted with --now, has not asked for the turn that it holds.
     if held == Stage.RESTARTING and stage is Stage.TRYING:
         has_turn = not any(rival.stage == Stage.TRYING for rival in rollout.rivals)
-    if has_turn or history.has_never_served or history.tried_change is not None:
+    is_down_by_change = history.tried_change is not None and not history.tries_only_upgrade
+    if has_turn or history.has_never_served or is_down_by_change:
         return False
     # A hung engine is down already, but must not get an untried change beside another.
     return _is_in_service(unit) or stage is Stage.TRYING

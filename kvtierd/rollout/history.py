@@ -67,6 +67,17 @@ class UnitHistory(BaseModel):
         return self.change_to(self.starting) if self.starting else None
 
     @property
+    def tries_only_upgrade(self) -> bool:
+        """Whether its attempt brings a new release's command line, but no new value.
+
+        Every restart after an upgrade does, also one that has no turn of its own. So that allows no further change.
+        """
+        attempt = self.attempt
+        if attempt is None or attempt.stage != Stage.TRYING:
+            return False
+        return bool(attempt.revision) and not attempt.change
+
+    @property
     def turns_clients_away(self) -> bool:
         """Whether it is ready with a change that has failed."""
         return any(own.turns_clients_away and own.stage == Stage.FAILED for own in self.failed)
@@ -107,7 +118,9 @@ class UnitHistory(BaseModel):
 
     def record_attempt(self, attempt: Attempt) -> None:
         """Records that the unit asks for the turn, or has it. A change that it is loading stays its attempt."""
-        if not (self.begun and self.attempt is not None and self.attempt.stage == Stage.TRYING):
+        loads_change = self.begun and self.attempt is not None and self.attempt.stage == Stage.TRYING
+        brings_first_values = self.tries_only_upgrade and bool(attempt.values)
+        if brings_first_values or not loads_change:
             self.attempt = attempt
             self.begun = False
 
@@ -118,7 +131,7 @@ class UnitHistory(BaseModel):
     def record_start(self, revision: Revision, tried: Attempt | None, last_instance: str | None) -> None:
         """Records a start. ``tried`` is a new attempt with its change, or ``None`` if it changes nothing."""
         trying = self.attempt if self.begun and self.attempt and self.attempt.stage == Stage.TRYING else None
-        if trying is not None and tried is None:
+        if trying is not None and tried is None and not self.tries_only_upgrade:
             # Another change in its place would say nothing about it, but the way back does.
             self.record_failure("it was not ready when the change was taken back")
             self.attempt = dataclasses.replace(

@@ -39,7 +39,8 @@ class Mutant(NamedTuple):
             raise LookupError(f"{self.function.__qualname__} does not have {self.old!r} once")
         namespace = dict(self.function.__globals__)
         exec(compile(source.replace(self.old, self.new), self.rule, "exec"), namespace)
-        return namespace[self.function.__name__].__code__
+        mutated = namespace[self.function.__name__]
+        return (mutated.fget if isinstance(mutated, property) else mutated).__code__
 
     @contextlib.contextmanager
     def applied(self):
@@ -68,6 +69,8 @@ MUTANTS = (
            decision._why_last_of_group, "if not awaited or", "if True or"),
     Mutant("a pause holds automatic restarts back", "pause_holds_a_healing_back",
            decision._why_not_allowed, "node.paused and", "False and"),
+    Mutant("the try of an upgrade is no turn for a change", "upgrade_gives_no_turn_for_a_change",
+           UnitHistory.tries_only_upgrade.fget, "return bool(attempt.revision) and", "return False and"),
     # -- renames
     Mutant("a rename takes the turn", "renames_take_turns",
            successors._can_succeed, "if new.services.isdisjoint(old.services):", "if True:"),
