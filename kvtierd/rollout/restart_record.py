@@ -107,16 +107,20 @@ class RestartRecord:
 
     def _resume(self, interrupted: _Stored, plan: NodePlan) -> None:
         node = self._node
-        # Settings that were edited meanwhile have not been applied by anybody.
+        # Settings that were edited meanwhile have not been applied by anybody. The other units' restarts go on.
         is_same_plan = interrupted.applying == self._digests(plan)
-        if is_same_plan:
+        unedited_units = {unit.id for unit in plan.units if unit.digest in interrupted.applying}
+        has_restarts_left = interrupted.requests is not None and not unedited_units.isdisjoint(
+            interrupted.units
+        )
+        if is_same_plan or has_restarts_left:
             node.events.add("info", "daemon.apply-resumed", "the restarts that the last apply had left go on")
         if interrupted.requests is None and is_same_plan:
             self._restart_changed(plan)
         asked_again = {(restart.unit, restart.requester) for restart in node.restarts.pending()}
         for request in interrupted.requests or ():
             view = node.view(request.unit)
-            is_outdated = request.requester == "settings" and not is_same_plan
+            is_outdated = request.requester == "settings" and request.unit not in unedited_units
             if view is None or view.state is UnitState.STOPPED or is_outdated:
                 continue
             if (request.unit, request.requester) not in asked_again:

@@ -150,6 +150,8 @@ MUTANTS = (
     # -- requests
     Mutant("a request outlives its daemon", "restart_outlives_its_daemon",
            RestartRecord._resume, "in interrupted.requests or ():", "in ():"),
+    Mutant("an edit drops only the requests of its own units", "apply_outlives_an_edit_of_other_units",
+           RestartRecord._resume, "request.unit not in unedited_units", "not is_same_plan"),
     Mutant("a request lasts until its change is in force", "apply_during_a_start_is_kept",
            outcomes._lacks_change, "progress.runs_old_revision or started_too_early", "False"),
     Mutant("a start in preparation may keep the last revision", "apply_during_a_preparation_is_kept",
