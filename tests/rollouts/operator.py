@@ -82,8 +82,10 @@ class Operator:
             host, "Reload", pb.ReloadRequest(restart_changed=True, retired_names=retired_names), ask
         )
         if isinstance(reply, pb.ReloadReply):
+            # What an old record lacks counts as equal, so no apply brings an edit from before the upgrade.
+            is_config_old = self._judge.failures.configs_at_upgrade.get(host) == host.settings.values["C"]
             for slot in self.slots_on(host):
-                self._judge.wish(host, slot).owe_values(host, "XYCP")
+                self._judge.wish(host, slot).owe_values(host, "XYP" if is_config_old else "XYCP")
         return reply
 
     def _may_be_stale(self, host, slot):
