@@ -31,8 +31,9 @@ async def gateway_refusals(
     before = earlier.unit(gateway.id) if earlier is not None else None
     if before is not None and before.digest == gateway.digest:
         return []
-    if settings.gateway is not None and _has_private_path(settings.gateway) and is_sandboxed(view):
-        return []  # the gateway sees the host's /tmp, and the daemon does not
+    check_ids = set(CHECK_IDS)
+    if settings.gateway is not None and is_sandboxed(view):
+        check_ids -= _checks_of_private_paths(settings.gateway)
 
     async def known_inventory() -> Inventory:
         return inventory
@@ -43,7 +44,7 @@ async def gateway_refusals(
     context = CheckContext(
         view, inventory=known_inventory, settings=settings, plan=known_plan, now_unix=unix_seconds()
     )
-    results = await examine(context, [check for check in GROUP.checks if check.id in CHECK_IDS])
+    results = await examine(context, [check for check in GROUP.checks if check.id in check_ids])
     return [
         Refusal(
             code=result.check.id,
@@ -55,6 +56,14 @@ async def gateway_refusals(
     ]
 
 
-def _has_private_path(gateway: GatewaySettings) -> bool:
-    paths = (gateway.python, gateway.api_key_file, gateway.tls_cert_file, gateway.tls_key_file)
-    return any(path and path.startswith(PRIVATE_DIRECTORIES) for path in paths)
+def _checks_of_private_paths(gateway: GatewaySettings) -> set[str]:
+    """Returns the checks that a sandbox would mislead: the gateway sees the host's /tmp, and the daemon does not."""
+    paths_by_check = {
+        "gateway.installed": [gateway.python],
+        "gateway.files": [gateway.api_key_file, gateway.tls_cert_file, gateway.tls_key_file],
+    }
+    return {
+        check_id
+        for check_id, paths in paths_by_check.items()
+        if any(path and path.startswith(PRIVATE_DIRECTORIES) for path in paths)
+    }

@@ -25,12 +25,20 @@ from kvtierd.rollout.good_settings import (
 from kvtierd.rollout.history import ChangeHistory
 from kvtierd.rollout.revision import POOL_KINDS, UNREADABLE
 from kvtierd.settings.copies import contents_of
+from kvtierd.traffic.outage import FORGET_SECONDS
 from kvtierd.units.unit_state import UnitState
 
 RETRY_SECONDS = 10.0  # after a write has failed
 NOTICE_SECONDS = 15.0  # settings may prove good so long before a gateway sees their change
-LASTING_OUTAGE_SECONDS = 600.0  # well before the traffic monitor forgets an outage
+LASTING_OUTAGE_SECONDS = FORGET_SECONDS - 300.0  # the verdict must come before the outage is forgotten
 DOWN_STATES = frozenset({UnitState.FAILED, UnitState.BACKOFF, UnitState.DEGRADED})
+
+
+def _is_lasting(changed_unix_seconds: float | None) -> bool:
+    """Whether the outage after a change at that time has lasted long enough to call the change bad."""
+    if changed_unix_seconds is None:
+        return False
+    return unix_seconds() - changed_unix_seconds >= LASTING_OUTAGE_SECONDS
 
 
 class SettingsKeeper:
@@ -70,7 +78,8 @@ class SettingsKeeper:
             BootRecord(node.runtime).end_fallback()
         units = [(view.id, view.state, view.instance, view.stale) for view in node.supervisor.views()]
         recorded_runs = [engine.good_instance for engine in self._changes.engines.values()]
-        service = (self._is_pool_up(), self._bad_change_unix_seconds() is None, self._has_lasting_outage())
+        changed_unix_seconds = self._bad_change_unix_seconds()
+        service = (self._is_pool_up(), changed_unix_seconds is None, _is_lasting(changed_unix_seconds))
         # All that ``_observe`` reads and that can change.
         seen = (node.settings_copies, node.only_reloaded, node.plan, units, recorded_runs, service)
         if seen != self._seen:
@@ -142,7 +151,7 @@ class SettingsKeeper:
         if (changed_unix_seconds := self._bad_change_unix_seconds()) is not None:
             self.history = self.history.without_proof_since(changed_unix_seconds - NOTICE_SECONDS)
             # Or the settings would prove good once their clients have given up.
-            if self._has_lasting_outage() and self.history.entry_in_force is None:
+            if _is_lasting(changed_unix_seconds) and self.history.entry_in_force is None:
                 self.history = self.history.with_verdict(self.history.change, is_bad=True)
         elif (
             is_complete
@@ -150,12 +159,6 @@ class SettingsKeeper:
             and all(map(self._was_down_before, unproved))
         ):
             self.history = self.history.with_good(settings)
-
-    def _has_lasting_outage(self) -> bool:
-        changed_unix_seconds = self._bad_change_unix_seconds()
-        if changed_unix_seconds is None:
-            return False
-        return unix_seconds() - changed_unix_seconds >= LASTING_OUTAGE_SECONDS
 
     def _follow_down_units(self) -> None:
         """Updates ``already_down``. A unit that goes down under unproved settings may be their victim, and is not added."""

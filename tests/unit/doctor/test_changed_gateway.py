@@ -84,3 +84,13 @@ async def test_a_key_that_the_sandbox_hides_is_not_called_missing(applier, gatew
         await applier.preview()
     monkeypatch.setattr("kvtierd.doctor.changed_gateway.is_sandboxed", lambda view: True)
     assert "kvtier-gateway-main" in (await applier.preview()).new_units
+
+
+async def test_a_key_that_the_sandbox_hides_spares_no_other_check(applier, gateway, monkeypatch):
+    await applier.reload(True)
+    mistakes = 'api_key_file = "/var/tmp/unseen.key"\npython = "/bin/false"\n'
+    write_settings(applier.node.settings_file, more=gateway + mistakes)
+    monkeypatch.setattr("kvtierd.doctor.changed_gateway.is_sandboxed", lambda view: True)
+    with pytest.raises(KvtierError, match="cannot import SMG") as refused:
+        await applier.preview()
+    assert "unseen.key" not in refused.value.message
