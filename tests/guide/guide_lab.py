@@ -48,7 +48,9 @@ class GuideLab:
         self.node = self.cluster["a"]
         self.directory = self.cluster.memory
         self.stall_file = self.directory / "stalled"  # the MetaService stalls while it exists
+        self._delay_file = self.directory / "load-delay"
         try:
+            self.delay_loads(0)
             self._configure(engine or {}, settings)
         except BaseException:
             self.cluster.close()
@@ -98,6 +100,7 @@ class GuideLab:
             },
             "env": {
                 "ASCEND_STAND_INS": STAND_INS,
+                "ASCEND_LOAD_DELAY_FILE": self._delay_file,
                 "VLLM_CACHE_ROOT": environment(VLLM_ASCEND_0_13) / "cache",
             },
         }
@@ -122,6 +125,12 @@ class GuideLab:
 
     def __exit__(self, *_):
         self.cluster.close()
+
+    def delay_loads(self, seconds):
+        """Makes each further load of the vLLMs begin so much later."""
+        new_file = self._delay_file.with_suffix(".new")
+        new_file.write_text(str(seconds))
+        new_file.replace(self._delay_file)  # an engine must not read an empty file
 
     def wait_until(self, condition, what):
         return wait_until(
@@ -150,6 +159,8 @@ class GuideLab:
             states = {unit.state for unit in status.units if unit.kind == "engine"}
             assert "failed" not in states, self.describe()
             if status.tier_state != wanted_state or not states or states - {"ready", "degraded"}:
+                return False
+            if status.pending_restarts:  # or the next event would hit an engine that is joining
                 return False
         return sum(worker.state == "in" for worker in self.node.status().gateway.workers) == len(self.ports)
 

@@ -42,16 +42,21 @@ class Trial:
         return Traffic(self.lab, self.reference)
 
     def repeat(self, event, rounds, *, until=lambda _traffic: True):
-        """Engines load from the pool before and after each round. More rounds follow until the harm has shown."""
+        """Engines load from the pool before and after each round. Rounds with a wider race follow until the harm has shown."""
         done = 0
         with self.traffic() as traffic:
             traffic.wait_for_hits()
             while done < rounds or (done < MAX_CONTROL_ROUNDS and not until(traffic)):
+                if done >= rounds:
+                    traffic.widen_race()
                 event(self.lab)
                 self.lab.wait_ready()
                 traffic.wait_for_hits()
                 done += 1
         return self.record(event.__name__, done, traffic)
+
+    def provoke_wrong_answer(self, event):
+        return self.repeat(event, 0, until=Traffic.had_wrong_answer)
 
     def evict(self):
         """Also the documents that are about to be evicted are asked for."""
@@ -132,6 +137,8 @@ class TestEndpoint:
             traffic.wait_for_hits()
             while not traffic.had_wrong_answer():
                 assert rounds < MAX_CONTROL_ROUNDS, "no crash did harm"
+                if rounds:
+                    traffic.widen_race()
                 events.kill_of_metaservice(lab)
                 traffic.wait_for_hits()
                 rounds += 1
@@ -219,7 +226,7 @@ class TestDirect:
 
     @pytest.mark.parametrize("event", [events.purge, events.restart_of_neighbour])
     def test_control_answers_go_wrong(self, trial, event):
-        assert trial.repeat(event, 1, until=Traffic.had_wrong_answer).wrong
+        assert trial.provoke_wrong_answer(event).wrong
 
 
 class TestDirectOnMemcache13:
@@ -229,4 +236,4 @@ class TestDirectOnMemcache13:
 
     @pytest.mark.parametrize("event", [events.resize_of_neighbour, events.switchover])
     def test_control_answers_go_wrong(self, trial, event):
-        assert trial.repeat(event, 1, until=Traffic.had_wrong_answer).wrong
+        assert trial.provoke_wrong_answer(event).wrong

@@ -20,10 +20,12 @@ CLIENTS = 4
 MAX_INTERVAL_SECONDS = 1.0  # between a client's requests; without pauses, misses would take all of the CPU
 RECENT_DOCUMENTS = 12
 REQUEST_SECONDS = 150  # without the endpoint, a call of MemCache can block for a minute
+# An event does harm only between a lookup and its load. The first delay gives about one round in four that chance.
+LOAD_DELAY_SECONDS = 0.2
+LONG_LOAD_DELAY_SECONDS = 1.5  # nearly every round; still below the 2 s that a drain waits for the next load
 
 # Settings for the lab. L1 holds six documents, and the pool about a hundred.
-# With the delay, an engine spends much of its time between a lookup and its load.
-RACING_ENGINE = {"args": {"num-gpu-blocks-override": 26}, "env": {"ASCEND_LOAD_DELAY_SECONDS": "0.2"}}
+RACING_ENGINE = {"args": {"num-gpu-blocks-override": 26}}
 EVICTING_POOL = {"pool": {"evict_high": 2, "evict_low": 1}}
 
 POOL_HIT = re.compile(rb"Reqid: (\S+), .* need to load: [1-9]")
@@ -87,14 +89,21 @@ class Traffic:
         self._threads = concurrent.futures.ThreadPoolExecutor(CLIENTS)
 
     def __enter__(self):
+        self._lab.delay_loads(LOAD_DELAY_SECONDS)
         self._clients = [self._threads.submit(self._keep_asking) for _ in range(CLIENTS)]
         return self
 
     def __exit__(self, *_):
         self._stopping.set()
+        self._lab.delay_loads(0)
         self._threads.shutdown()
         for client in self._clients:
             client.result()
+
+    def widen_race(self):
+        """Keeps the engines between a lookup and its load nearly all the time."""
+        self._lab.delay_loads(LONG_LOAD_DELAY_SECONDS)
+        self.wait_for_hits()
 
     def _keep_asking(self):
         while not self._stopping.is_set():

@@ -1,6 +1,7 @@
 """Does for the connector of vllm-ascend 0.13 what that version's worker does on an NPU.
 
-``ASCEND_LOAD_DELAY_SECONDS`` makes each load begin that much later, as it does behind a large model's previous step.
+``ASCEND_LOAD_DELAY_FILE`` names a file with the seconds by which each load begins late, as it does behind a large
+model's previous step.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import sys
 import time
 import types
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -40,8 +42,8 @@ def register() -> None:
     cpu_worker.copy_outputs_without_a_device()
     cpu_worker.sleep_between_steps()
     cpu_worker.configure_as_on_an_npu()
-    if delay_seconds := float(os.environ.get("ASCEND_LOAD_DELAY_SECONDS", "0")):
-        _delay_loads(delay_seconds)
+    if delay_file := os.environ.get("ASCEND_LOAD_DELAY_FILE"):
+        _delay_loads(Path(delay_file))
 
 
 def _provide_module(name: str, **contents: Any) -> None:
@@ -76,12 +78,12 @@ def _around_forward_pass(runner: Any, scheduler_output: Any) -> Iterator[Any]:
     output.__init__(finished_sending=saved, finished_recving=loaded)
 
 
-def _delay_loads(seconds: float) -> None:
+def _delay_loads(delay_file: Path) -> None:
     import memcache_hybrid
 
     class LateStore(memcache_hybrid.DistributedObjectStore):
         def batch_get_into_layers(self, *arguments: Any) -> Any:
-            time.sleep(seconds)
+            time.sleep(float(delay_file.read_text()))
             return super().batch_get_into_layers(*arguments)
 
     memcache_hybrid.DistributedObjectStore = LateStore
