@@ -42,7 +42,7 @@ class Trial:
         return Traffic(self.lab, self.reference)
 
     def repeat(self, event, rounds, *, until=lambda _traffic: True):
-        """Engines load from the pool before and after each round. Rounds with a wider race follow until the harm has shown."""
+        """Engines load from the pool before and after each round. Wider races follow until the harm has shown."""
         done = 0
         with self.traffic() as traffic:
             traffic.wait_for_hits()
