@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import math
 
 from tests.rollouts.judge.contact import DECISION_SECONDS, Contact
 from tests.rollouts.judge.failures import Failures
@@ -108,9 +109,9 @@ class Judge:
         # Such a run may store blocks under the keys of other weights.
         linked_seconds = max(self.linked_seconds[name] for name in run.hosts)
         may_mix_weights = run.started_seconds - DECISION_SECONDS <= linked_seconds and run.kind == "engine"
-        if not is_loading:
-            may_mix_weights &= (
-                linked_seconds <= run.loaded_seconds + NOTICE_SECONDS or not self.failures.is_noticed(run)
+        if not is_loading and not lacks_part:
+            may_mix_weights &= linked_seconds <= _proof_seconds(run, parts) or not self.failures.is_noticed(
+                run
             )
         parts_differ = not lacks_part and len({part.values.get("W") for part in parts}) > 1
         return run.is_stuck or is_retry or lacks_part or may_mix_weights or parts_differ
@@ -184,3 +185,13 @@ class Judge:
 
     def _is_first_try(self, run):
         return self.failures.tries_change(run) and run.previous.values != run.values
+
+
+def _proof_seconds(run, parts):
+    """Returns by when a daemon has read the weights of a loaded run for the last time."""
+    if run.is_head:
+        return run.loaded_seconds + NOTICE_SECONDS
+    # Only its head's readiness shows that a follower has loaded, and that must reach the follower's node first.
+    if any(part.loaded_seconds is None for part in parts):
+        return math.inf
+    return max(part.loaded_seconds for part in parts) + 2 * NOTICE_SECONDS + run.host.weights_read_seconds

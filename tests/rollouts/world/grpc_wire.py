@@ -83,7 +83,8 @@ class Server:
         return 1
 
     async def start(self):
-        self.is_started = True
+        # A daemon that is killed after a write still runs to its next wait, and must not begin to listen.
+        self.is_started = self.process.loop.is_alive
 
     async def stop(self, grace_seconds):
         self.hang_up()
