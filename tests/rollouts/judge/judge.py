@@ -165,6 +165,8 @@ class Judge:
     def _check_change_after_fault(self, run, wish):
         if self.failures.tries_change(run.previous):
             return  # it is down by a change, so it has nothing to lose
+        if run.spec.id != run.previous.spec.id:
+            return  # it was renamed while down, and like an added engine has no earlier settings to start with
         name = "6" if wish.is_advised else "3"
         decided_seconds = max(
             run.previous.ended_seconds or 0.0, run.started_seconds - run.host.weights_read_seconds * 4 - 1
