@@ -102,19 +102,19 @@ class GatewaySource:
         self,
         now_seconds: float,
         now_unix_seconds: float,
-        instance: str | None,
+        run: str | None,
         models: Mapping[str, ModelEngines],
         retired: Collection[str],
     ) -> None:
-        """Updates all watches. ``instance`` is ``None`` while the gateway does not run."""
+        """Updates all watches. ``run`` identifies the gateway's process and settings; ``None`` while it has none."""
         self._models = models
         for model in (NO_MODEL, *models):
             if model not in self.watches and len(self.watches) < MAX_MODELS:
                 self.watches[model] = OutageWatch(ServiceRecord(model=model), now_seconds)
         for model, watch in list(self.watches.items()):
             engines = models.get(model, ModelEngines())
-            setup = engines.runs | {self._node: short_hash(engines.runs.get(self._node, ""), instance or "")}
-            is_ready = instance is not None and (engines.can_serve or model == NO_MODEL)
+            setup = engines.runs | {self._node: short_hash(engines.runs.get(self._node, ""), run or "")}
+            is_ready = run is not None and (engines.can_serve or model == NO_MODEL)
             watch.update(now_seconds, now_unix_seconds, model, setup if model else {}, is_ready=is_ready)
             if model == NO_MODEL or model in models:
                 self._left_seconds.pop(model, None)

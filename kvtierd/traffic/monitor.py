@@ -191,7 +191,10 @@ class TrafficMonitor:
             return  # a new daemon has yet to ask the gateway, and must not take its engines for lost
         retired = {name for report in local.reports.values() for name in report.retired_names}
         models = engines_by_model(local.reports, local.routed or ())
-        source.update(now_seconds, unix_seconds(), instance, models, retired)
+        # A restart in place shows in the instance only to the daemon that has made it, and in the digest to the next.
+        digest = node.supervisor.running_digests().get(plan.gateway.unit or "", "")
+        run = None if instance is None else f"{instance} {digest}"
+        source.update(now_seconds, unix_seconds(), run, models, retired)
         figures = source.figures(now_seconds, unix_seconds(), is_scraped=observation is not None)
         local.traffic = sendable_traffic(figures) if instance is not None else None
 
