@@ -84,6 +84,10 @@ class UnitOperations:
         spec = self._node.supervisor.running_spec(planned) if planned else None
         if spec is None or spec.talk is None:
             raise UnitError(f"{unit_id} serves no HTTP", code="engine.no-http")
+        if self._node.spanned_nodes(spec):
+            # The other nodes would wait for ever for their parts to be emptied.
+            why = "nothing shows that its parts on other hosts are empty"
+            raise UnitError("it cannot be flushed", why=why, code="engine.not-flushed")
         await flush_caches(
             spec.talk,
             lambda call: ask(spec, call, timeout_seconds=FLUSH_SECONDS),
