@@ -20,7 +20,7 @@ from kvtierd.node.restart_queue import RESTART_SECONDS
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.rollout import halts
-from kvtierd.rollout.decision import Rollout
+from kvtierd.rollout.decision import OtherParts, Rollout
 from kvtierd.rollout.history import ChangeHistory, UnitHistory, attempt_with
 from kvtierd.rollout.reader import with_contents, with_options
 from kvtierd.rollout.revision import (
@@ -180,13 +180,32 @@ class Attempts:
             history=history,
             change=change,
             can_keep_revision=can_keep_revision,
-            has_parts=bool(parts),
+            other_parts=self._read_other_parts(successor or unit),
             partner_changes=partner_changes,
             old_head_node=self._node_with_old_head(unit, successor) if successor else "",
             rivals=rivals,
             silent_nodes=silent,
             replicas=self._count_replicas(unit, services, rivals),
         )
+
+    def _read_other_parts(self, unit: str) -> OtherParts:
+        """Returns what the peers have last reported of the engine's other parts."""
+        nodes = self._nodes_of(unit)
+        if len(nodes) <= 1:
+            return OtherParts.AGREE
+        # However old the report is: a node of an earlier release will choose alone when it returns.
+        last_facts = self._node.membership.peer_facts(math.inf)
+        if any(not last_facts[name].takes_turns for name in nodes if name in last_facts):
+            return OtherParts.CHOOSE_ALONE
+        if nodes[0] == self._node.name:
+            return OtherParts.AGREE
+        facts = self._node.membership.peer_facts(SILENT_SECONDS).get(nodes[0])
+        if facts is None:
+            return OtherParts.CHOOSE_ALONE
+        head = next((replica for replica in facts.replicas if replica.unit == unit), None)
+        if head is None or not head.has_process:
+            return OtherParts.HEAD_UNDECIDED
+        return OtherParts.HEAD_RUNS_OLD if head.runs_old else OtherParts.AGREE
 
     def _node_with_old_head(self, unit: str, successor: str) -> str:
         """Returns the other node on which the head of a renamed engine still runs under its old name, or ""."""
@@ -244,7 +263,15 @@ class Attempts:
                 spec = self._node.supervisor.running_spec(placeholder_spec(view.id))
                 role = spec.setup.role if spec.setup else "both"
                 services = tuple(sorted(self._services(view.id)))
-                yield Replica(view.id, services, view.serving, one_line(spec.served_name), role)
+                yield Replica(
+                    view.id,
+                    services,
+                    view.serving,
+                    one_line(spec.served_name),
+                    role,
+                    has_process=view.pid is not None,
+                    runs_old=self.history.find(view.id).runs_old,
+                )
 
     def _count_replicas(self, unit: str, services: frozenset[str], rivals: list[Attempt]) -> ReplicaCount:
         node = self._node

@@ -9,6 +9,7 @@ The daemon asks anew in each round and after a drain; the policy asks before it 
 from __future__ import annotations
 
 import dataclasses
+import enum
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
@@ -42,6 +43,20 @@ class Routing(Protocol):
         """Whether a gateway is still expected to begin routing to it."""
 
 
+class OtherParts(enum.Enum):
+    """What the other parts of an engine mean for the revision of this one. The head chooses, and the followers follow."""
+
+    AGREE = enum.auto()  # there are none, they follow, or the head has started with the planned revision
+    HEAD_UNDECIDED = enum.auto()
+    HEAD_RUNS_OLD = enum.auto()
+    CHOOSE_ALONE = enum.auto()  # the head's node is silent, or a node has a release before 0.5.0
+
+    @property
+    def may_take_change(self) -> bool:
+        """Whether another part may take a change, whatever this one does."""
+        return self in {OtherParts.HEAD_UNDECIDED, OtherParts.CHOOSE_ALONE}
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rollout:
     """What one unit would get, what it ran with, and what the others of its model and role do.
@@ -49,7 +64,6 @@ class Rollout:
     Attributes:
         change: From its last good revision to the planned one.
         can_keep_revision: All of that good revision is still there.
-        has_parts: It is a part of a multi-host engine.
         partner_changes: Another part has the turn for a change, or has failed with one.
         old_head_node: For a renamed follower, the node on which its head still needs it.
         rivals: The attempts that concern it, without its own open one and without disproved failures.
@@ -61,7 +75,7 @@ class Rollout:
     history: UnitHistory
     change: Change | None = None
     can_keep_revision: bool = False
-    has_parts: bool = False
+    other_parts: OtherParts = OtherParts.AGREE
     partner_changes: bool = False
     old_head_node: str = ""
     rivals: Sequence[Attempt] = ()
@@ -172,10 +186,19 @@ def why_start_keeps_revision(
         return "its restart was not for a change"
     if stage == Stage.TRYING or rollout.history.tried_change is not None:
         return ""
-    # The parts of an engine decide one by one, and must not differ by the timing of a rival.
-    can_wait = is_asked_for or (has_crashed and not rollout.has_parts)
+    if rollout.other_parts is OtherParts.HEAD_RUNS_OLD:
+        return "its head has left the change out"
+    # Parts that choose one by one must not differ by the timing of a rival.
+    can_wait = is_asked_for or (has_crashed and not rollout.other_parts.may_take_change)
     rival = _rival_with_change(rollout)
     return _why_not_yet(rival) if rival is not None and can_wait else ""
+
+
+def awaits_head(rollout: Rollout) -> bool:
+    """Whether a follower's start depends on the revision that its head has yet to choose."""
+    is_decided = rollout.partner_changes or rollout.history.tried_change is not None
+    has_turn = _held_stage(rollout) in turn.HAS_TURN
+    return rollout.other_parts is OtherParts.HEAD_UNDECIDED and not is_decided and not has_turn
 
 
 def why_edit_is_left_out(history: UnitHistory, planned_settings_id: str) -> str:
@@ -204,8 +227,8 @@ def _stage_for(restart: Restart, unit: UnitView, rollout: Rollout) -> Stage | No
         return Stage.TRYING
     is_halted = bool(why_halted(rollout))
     if restart.target is RestartTarget.RUNNING:
-        # The other parts start as after a crash, and take a change that is not halted.
-        keeps_revision = is_halted or not rollout.has_parts
+        # Parts that choose alone start as after a crash, and take a change that is not halted.
+        keeps_revision = is_halted or not rollout.other_parts.may_take_change
     elif restart.requester == "operator" and (restart.urgent or not _is_in_service(unit)):
         keeps_revision = is_halted or _rival_with_change(rollout) is not None
     else:

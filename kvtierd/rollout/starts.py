@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.wording import unit_name
 from kvtierd.errors import KvtierError
 from kvtierd.node.identities import Identities, paths_of
@@ -10,13 +13,22 @@ from kvtierd.node.state import Node
 from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec, Worker
 from kvtierd.plan.pool_wait import without_pool
 from kvtierd.rollout.attempts import Attempts
-from kvtierd.rollout.decision import Rollout, halting_failures, why_edit_is_left_out, why_start_keeps_revision
+from kvtierd.rollout.decision import (
+    Rollout,
+    awaits_head,
+    halting_failures,
+    why_edit_is_left_out,
+    why_start_keeps_revision,
+)
 from kvtierd.rollout.edits import settings_id
 from kvtierd.rollout.old_start import OldStart, redirected_keys
 from kvtierd.rollout.reader import prepare_old_start, with_contents
 from kvtierd.rollout.revision import Change, Revision
 from kvtierd.rollout.turn import Stage
 from kvtierd.rollout.unapplied_edits import LEFT_OUT, UnappliedEdits
+
+HEAD_WAIT_SECONDS = 120.0  # then a follower takes its change, and its head follows that
+HEAD_POLL_SECONDS = 0.5
 
 
 class UnitStarts:
@@ -148,6 +160,7 @@ class UnitStarts:
         """Returns why this start must leave its change out, or ""."""
         attempts = self._attempts
         history = attempts.history.of(spec.id)
+        await self._wait_for_head(spec.id, change)
         if history.attempt is None:
             # Of two engines that crash at once, at least one sees the other.
             history.record_attempt(attempts.new(spec.id, Stage.ASKS, change))
@@ -157,6 +170,22 @@ class UnitStarts:
         if why:
             history.record_halt(change, rollout.failures, halting_failures(rollout))
         return why
+
+    async def _wait_for_head(self, unit: str, change: Change) -> None:
+        """Lets the head of a multi-host engine choose its revision before this part does."""
+        supervisor = self._node.supervisor
+        deadline_seconds = monotonic_seconds() + HEAD_WAIT_SECONDS
+        try:
+            while (
+                awaits_head(self._attempts.rollout(unit, change)) and monotonic_seconds() < deadline_seconds
+            ):
+                supervisor.set_problem(
+                    unit, "prepare", "waits until its head has chosen the settings to start with"
+                )
+                await asyncio.sleep(HEAD_POLL_SECONDS)
+                await self._attempts.ask_peers()
+        finally:
+            supervisor.set_problem(unit, "prepare", None)
 
     def _decide(self, rollout: Rollout) -> str:
         unit = rollout.unit

@@ -86,7 +86,11 @@ MUTANTS = (
     Mutant("a healing is one action", "healing_of_sixteen_engines_takes_two_starts",
            limits.Limits.over_budget, "if proposal.incident and any(", "spent = charged\n        if False and any("),
     Mutant("an automatic restart keeps the revision", "healing_brings_no_reloaded_change",
-           decision._stage_for, "is_halted or not rollout.has_parts", "False"),
+           decision._stage_for, "is_halted or not rollout.other_parts.may_take_change", "False"),
+    Mutant("a follower keeps the revision that its head keeps", "healing_brings_no_change_to_any_part",
+           decision.why_start_keeps_revision, "rollout.other_parts is OtherParts.HEAD_RUNS_OLD", "False"),
+    Mutant("a follower waits for its head's choice", "crashes_of_parts_bring_a_change_to_one_engine",
+           decision.awaits_head, "return rollout.other_parts", "return False and rollout.other_parts"),
     # -- halts
     Mutant("the values that failed are halted", "halt_outlasts_a_rollback",
            decision._is_halted_by, "if halts.repeats(change, failure):", "if False:"),

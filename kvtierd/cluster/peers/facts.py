@@ -166,13 +166,19 @@ class Attempt:
 
 
 class Replica(NamedTuple):
-    """An engine that serves or loads. Engines that share one of ``services`` are of one model and role."""
+    """An engine that serves or loads. Engines that share one of ``services`` are of one model and role.
+
+    Attributes:
+        runs_old: It was started with its last good revision in place of a change. Meaningless without ``has_process``.
+    """
 
     unit: str
     services: tuple[str, ...]
     serving: bool
     served_name: str = ""
     role: str = ""
+    has_process: bool = False
+    runs_old: bool = False
 
 
 class Farewell(enum.StrEnum):

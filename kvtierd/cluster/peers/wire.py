@@ -482,6 +482,8 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
                 replica.serving,
                 text("name", replica.served_name),
                 text("role", replica.role),
+                replica.has_process,
+                replica.runs_old,
             )
             for replica in bounded("replicas", wire.replicas, MAX_ENGINES)
         ),

@@ -273,18 +273,22 @@ class Traffic(_message.Message):
     def __init__(self, models: _Optional[_Iterable[_Union[Traffic.Model, _Mapping]]] = ..., outages: _Optional[_Iterable[_Union[Traffic.Outage, _Mapping]]] = ...) -> None: ...
 
 class Replica(_message.Message):
-    __slots__ = ("unit", "services", "serving", "served_name", "role")
+    __slots__ = ("unit", "services", "serving", "served_name", "role", "has_process", "runs_old")
     UNIT_FIELD_NUMBER: _ClassVar[int]
     SERVICES_FIELD_NUMBER: _ClassVar[int]
     SERVING_FIELD_NUMBER: _ClassVar[int]
     SERVED_NAME_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
+    HAS_PROCESS_FIELD_NUMBER: _ClassVar[int]
+    RUNS_OLD_FIELD_NUMBER: _ClassVar[int]
     unit: str
     services: _containers.RepeatedScalarFieldContainer[str]
     serving: bool
     served_name: str
     role: str
-    def __init__(self, unit: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., serving: _Optional[bool] = ..., served_name: _Optional[str] = ..., role: _Optional[str] = ...) -> None: ...
+    has_process: bool
+    runs_old: bool
+    def __init__(self, unit: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., serving: _Optional[bool] = ..., served_name: _Optional[str] = ..., role: _Optional[str] = ..., has_process: _Optional[bool] = ..., runs_old: _Optional[bool] = ...) -> None: ...
 
 class Attempt(_message.Message):
     __slots__ = ("id", "unit", "stage", "services", "change", "cause", "serves_with", "values", "turns_clients_away", "earlier_values")
