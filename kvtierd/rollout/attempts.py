@@ -192,20 +192,20 @@ class Attempts:
         """Returns what the peers have last reported of the engine's other parts."""
         nodes = self._nodes_of(unit)
         if len(nodes) <= 1:
-            return OtherParts.AGREE
+            return OtherParts.FOLLOW
         # However old the report is: a node of an earlier release will choose alone when it returns.
         last_facts = self._node.membership.peer_facts(math.inf)
         if any(not last_facts[name].takes_turns for name in nodes if name in last_facts):
             return OtherParts.CHOOSE_ALONE
         if nodes[0] == self._node.name:
-            return OtherParts.AGREE
+            return OtherParts.FOLLOW
         facts = self._node.membership.peer_facts(SILENT_SECONDS).get(nodes[0])
         if facts is None:
             return OtherParts.CHOOSE_ALONE
         head = next((replica for replica in facts.replicas if replica.unit == unit), None)
         if head is None or not head.has_process:
             return OtherParts.HEAD_UNDECIDED
-        return OtherParts.HEAD_RUNS_OLD if head.runs_old else OtherParts.AGREE
+        return OtherParts.HEAD_RUNS_OLD if head.runs_old else OtherParts.HEAD_RUNS_PLANNED
 
     def _node_with_old_head(self, unit: str, successor: str) -> str:
         """Returns the other node on which the head of a renamed engine still runs under its old name, or ""."""

@@ -46,15 +46,16 @@ class Routing(Protocol):
 class OtherParts(enum.Enum):
     """What the other parts of an engine mean for the revision of this one. The head chooses, and the followers follow."""
 
-    AGREE = enum.auto()  # there are none, they follow, or the head has started with the planned revision
+    FOLLOW = enum.auto()  # or there are none
     HEAD_UNDECIDED = enum.auto()
+    HEAD_RUNS_PLANNED = enum.auto()
     HEAD_RUNS_OLD = enum.auto()
     CHOOSE_ALONE = enum.auto()  # the head's node is silent, or a node has a release before 0.5.0
 
     @property
     def may_take_change(self) -> bool:
-        """Whether another part may take a change, whatever this one does."""
-        return self in {OtherParts.HEAD_UNDECIDED, OtherParts.CHOOSE_ALONE}
+        """Whether another part may take a change or have taken it, whatever this one does."""
+        return self not in {OtherParts.FOLLOW, OtherParts.HEAD_RUNS_OLD}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -75,7 +76,7 @@ class Rollout:
     history: UnitHistory
     change: Change | None = None
     can_keep_revision: bool = False
-    other_parts: OtherParts = OtherParts.AGREE
+    other_parts: OtherParts = OtherParts.FOLLOW
     partner_changes: bool = False
     old_head_node: str = ""
     rivals: Sequence[Attempt] = ()
