@@ -4,6 +4,7 @@ from unittest import mock
 
 import pytest
 
+from kvtierd.base.deadline import WaitLimit
 from kvtierd.cli import main
 from kvtierd.cli.workload import verify
 from kvtierd.cli.workload.verify import _show
@@ -49,7 +50,7 @@ def test_wait_knows_an_engine_by_every_name_of_its_unit(name, polls, monkeypatch
     asked.side_effect = map(status, ["planned", "starting", "ready"])
     monkeypatch.setattr(verify, "connect", connect)
     monkeypatch.setattr(verify, "time", mock.Mock(monotonic=lambda: 0.0))
-    verify._wait_for_start(name, None, None, 60)
+    verify._wait_for_start(name, None, None, WaitLimit(60))
     assert asked.call_count == polls
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from kvtierd_vllm.records import introduces_client_text
 
 from kvtierd.errors import WorkloadError
 from kvtierd.plan.engine import EngineDriver
@@ -187,7 +188,9 @@ def test_recorded_logs(name: str, memory_bytes: int, tokens: int) -> None:
 
 NOISE = st.text(
     alphabet=st.characters(exclude_categories=("Cs", "Cc"), exclude_characters="0123456789-.,"), max_size=30
-)
+).filter(
+    lambda text: not introduces_client_text(text)
+)  # what follows "prompt:" is a client's, and is no figure
 
 
 @given(before=st.tuples(NOISE, NOISE), colour=st.booleans(), end=st.sampled_from(["", "\r", "\x1b[0m"]))
