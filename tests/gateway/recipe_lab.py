@@ -26,6 +26,7 @@ ENGINE = 'plugin = "refengine"\nargs.preset = "tiny"\nargs.l3-cooldown = "500ms"
 IN_THE_LAB = {
     r"/etc/kvtierd": "<host>",
     r"/data/weights": "<lab>/weights",
+    r"/opt/plain": "<lab>/plain",
     r"10\.20\.0\.1(\d)": r"<address \1>",
     r"port = 8114": "port = <spare port>",
     r"(\d+)GiB": r"\1MiB",

@@ -113,7 +113,8 @@ def test_every_block_of_the_page_is_run_here():
     assert "```" not in re.sub(r"<!-- tested: \S+ -->\n(```\w+\n[^`]*```\n)+", "", PAGE)
 
 
-def test_move_in():
+def test_move_in_and_write_scripts_to_leave_again():
+    """tests/e2e/test_plain_real.py runs such scripts."""
     with hosts("standalone") as lab:
         node = lab["host-a"]
         node.settings.write_text("")
@@ -126,6 +127,13 @@ def test_move_in():
         lab.follow("take-over")
         answer = ask(f"http://127.0.0.1:{node.engine_port}", "where it was before", model=model(lab))
         assert (answer.status, answer.error) == (200, "")
+
+        engine_pid = node.pid("engine-qwen3")
+        lab.follow("plain-scripts")
+        scripts = {script.name for script in (lab.memory / "plain").glob("*.sh")}
+        assert scripts == {"meta.sh", "pool-0.sh", "engine-qwen3.sh"}
+        assert engine_pid
+        assert node.pid("engine-qwen3") == engine_pid
 
 
 def test_move_in_and_keep_mooncake():
