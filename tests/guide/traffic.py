@@ -20,9 +20,9 @@ CLIENTS = 4
 MAX_INTERVAL_SECONDS = 1.0  # between a client's requests; without pauses, misses would take all of the CPU
 RECENT_DOCUMENTS = 12
 REQUEST_SECONDS = 150  # without the endpoint, a call of MemCache can block for a minute
-# An event does harm only between a lookup and its load. The first delay gives about one round in four that chance.
+# An event does harm only between a lookup and its load. A longer delay makes that more likely.
 LOAD_DELAY_SECONDS = 0.2
-LONG_LOAD_DELAY_SECONDS = 1.5  # nearly every round; still below the 2 s that a drain waits for the next load
+LONG_LOAD_DELAY_SECONDS = 1.5  # still below the 2 s that a drain waits for the next load
 
 # Settings for the lab. L1 holds six documents, and the pool about a hundred.
 RACING_ENGINE = {"args": {"num-gpu-blocks-override": 26}}
@@ -101,7 +101,7 @@ class Traffic:
             client.result()
 
     def widen_race(self):
-        """Keeps the engines between a lookup and its load nearly all the time."""
+        """Delays the loads further, so that the next event is more likely to meet one."""
         self._lab.delay_loads(LONG_LOAD_DELAY_SECONDS)
         self.wait_for_hits()
 
