@@ -157,6 +157,12 @@ class AdmissionControl:
             if reached is None:
                 continue
             server, answer = reached
+            # After the dial, since the loss of the store may be noticed only after the link has been cut.
+            process = client.with_rank(rank)
+            if rank is not None and self._state.must_rejoin_store_first(client, process):
+                server.abort()
+                await self._wait_for_store(client, process, deadline)
+                continue
             try:
                 handshake_reply = await server.handshake(hello, self._config.silence_seconds)
             except OSError:
@@ -183,6 +189,14 @@ class AdmissionControl:
             connection.start_link(link, server, handshake_reply, gate, recorder)
             return
 
+    async def _wait_for_store(self, client: ClientProcess, process: ClientProcess, deadline: float) -> None:
+        """Waits until the config store has accepted the provider again, or admission closes. Raises ``NotAdmitted``."""
+        with self._counted(client):
+            while self._open_for(client) and self._state.must_rejoin_store_first(client, process):
+                if time.monotonic() >= deadline:
+                    raise NotAdmitted("the config store has not accepted its rank again")
+                await self._changed.wait(RECHECK_SECONDS)
+
     async def _plain(self, connection: MetaConnection, client: ClientProcess, reason: str) -> None:
         deadline = time.monotonic() + self._config.waiting_seconds
         while True:
@@ -207,7 +221,10 @@ class AdmissionControl:
             if reached is not None:
                 self._record_generation(client, Port.CONFIG_STORE, reached[1])
                 connection.process = process
-                connection.store_since = max(self._state.backend.since or 0.0, self._state.cut_unix_seconds)
+                connection.store_id = self._state.backend.instance_id
+                connection.store_since = self._state.backend.since or 0.0
+                # A successful check lets the link go on that has waited for this; see ``must_rejoin_store_first``.
+                connection.on_rejoined = self._watcher.request_check
                 connection.expects_provider = self._expects_provider
                 connection.attach(reached[0])
                 return

@@ -186,6 +186,8 @@ class ClientProcess:
     ranks_stale: bool = False  # they may be out of date, so its data requests miss
     # Its newest ``StoreConnection``, which sets and clears this. ``relay.pump`` imports this module, hence ``object``.
     store_connection: object = None
+    # The instance id of the MetaService whose config store it has lost, until a store has accepted it again.
+    lost_store_id: int | None = None
     by_rank: dict[int, ClientProcess] = dataclasses.field(
         default_factory=dict
     )  # the processes behind an address

@@ -302,6 +302,12 @@ class EndpointService:
         ]
 
     @property
+    def providers_awaiting_store(self) -> int:
+        """How many of this host's providers wait for the config store to answer their handshake."""
+        stores = [c for c in self._connections if isinstance(c, StoreConnection) and c.awaits_answer]
+        return sum(store.client is not None and store.client.provider for store in stores)
+
+    @property
     def requests_in_flight(self) -> int:
         """Those of this host's clients and, as last reported, of peers."""
         local_requests = sum(len(link.in_flight) for _, link in self.links())
@@ -317,7 +323,9 @@ class EndpointService:
         if self.state.backend.reachable:
             self._switch_gate()
             for connection, link in self.links():
-                if link.state is LinkState.ORPHAN:
+                if link.state is not LinkState.ORPHAN:
+                    continue
+                if not self.state.must_rejoin_store_first(link.client, link.process):
                     connection.cut()
             self._wake_ticker.set()
         elif not planned:
@@ -424,7 +432,6 @@ class EndpointService:
     def cut(self) -> int:
         """Has every client reconnect, those of peers too and all together (see ``peers.hop``). How many links."""
         connected = [c for c in self._connections if c not in self._admissions]
-        self.state.cut_unix_seconds = time.time()
         # A new client would take the rank of one that is not back yet. The daemon reopens admission when all are, but
         # may not see at once that they are gone.
         self.state.admit(Admission.SURVIVORS)

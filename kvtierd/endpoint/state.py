@@ -95,7 +95,6 @@ class EndpointState:
         self.quiesced = False
         self.held_until: float | None = None  # see ``hold``; not saved
         self.newcomers_wait_until: float | None = None  # after a planned stop or a cut; not saved
-        self.cut_unix_seconds = 0.0  # when all clients were last made to reconnect; not saved
         self.stopped_quiet = False  # this endpoint is ending, and leaves its successor no open copy
         self.draining_since: float | None = None  # not saved
         self.drains: dict[str, float] = {}  # by name, when each ends at the latest; not saved
@@ -123,6 +122,17 @@ class EndpointState:
         if not self.may_relay or (self.quarantined and self.mode is Mode.SERVE):
             return Mode.RECOVER
         return Mode.DRAIN if self.drains and self.mode is Mode.SERVE else self.mode
+
+    def must_rejoin_store_first(self, client: ClientProcess, process: ClientProcess) -> bool:
+        """Whether a provider's next link to the MetaService has to wait until the config store has accepted the rank.
+
+        The MetaService keeps one link for each rank and ignores a second, so it could never call that provider again.
+        It also clears a lost rank's memory seconds later, even if that was registered anew. The store accepts the rank
+        only after both are over. On the master's node, ``EndpointService.cut`` sees the end of the old link itself.
+        """
+        is_behind_hop = isinstance(self.target, PeerTarget)
+        has_lost_this_store = process.lost_store_id == self.backend.instance_id
+        return is_behind_hop and has_lost_this_store and client.provider
 
     # -- the MetaService comes and goes ----------------------------------------------------------
 

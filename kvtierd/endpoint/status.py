@@ -50,7 +50,8 @@ def status(service: EndpointService) -> dict[str, Any]:
       ``replaying``: this node's providers whose replay is advancing. Both since 0.4.0.
     - Since 0.5.0: ``draining_seconds``: for how long drains have been in force without a break; ``saves_paused_seconds``:
       for how much longer at most saves get misses; in ``gate``, ``off_reason``, ``doubt_reason``, ``outdated_lists``, and
-      ``ranks``: those whose providers have a link.
+      ``ranks``: those whose providers have a link; ``awaiting_store``: this node's providers that have dialled the config
+      store and have no answer yet.
     """
     state = service.state
     # This changes the state on purpose: the daemon must not wait for survivors that have ended.
@@ -92,6 +93,7 @@ def status(service: EndpointService) -> dict[str, Any]:
         },
         "gate": state.gate.as_dict(),
         "replaying": sum(_replay_advances(link) for c, link in links if c.server is not None),
+        "awaiting_store": service.providers_awaiting_store,
         "drains": len(state.drains),
         "draining_seconds": 0.0 if state.draining_since is None else now - state.draining_since,
         "saves_paused_seconds": max(0.0, state.gate.lost_leases.expire_at - now)

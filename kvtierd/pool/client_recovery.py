@@ -54,7 +54,7 @@ class MetaServiceState:
         open: New clients may join.
         ranks: The pool's members; ``None``: not known.
         instance: Its process as the endpoint names it; "" without an endpoint.
-        replaying: A provider of this node is making progress with the replay of its keys.
+        is_busy: It is taking the keys of a provider of this node, or keeps such a provider waiting for its rank.
     """
 
     epoch: int = 0
@@ -62,7 +62,7 @@ class MetaServiceState:
     open: bool = False
     ranks: Mapping[int, PoolRank] | None = None
     instance: str = ""
-    replaying: bool = False
+    is_busy: bool = False
 
 
 def why_disconnected(client: PoolClient, ranks: Mapping[int, PoolRank] | None) -> str:
@@ -159,9 +159,9 @@ class ClientRecovery:
             why = why_disconnected(client, None if ranks_unknown else meta.ranks)
             if not expected or (meta.up and not why):
                 continue
-            # The deadline begins anew while the MetaService is down or takes a replay, and whenever it is replaced.
+            # The deadline begins anew while the MetaService is down or busy, and whenever it is replaced.
             missing[run] = (
-                now_seconds if changed or meta.replaying else self._missing_since.get(run, now_seconds)
+                now_seconds if changed or meta.is_busy else self._missing_since.get(run, now_seconds)
             )
             deadline_seconds = holder_seconds if client.holder else DEADLINE_SECONDS
             late = not client.follows or now_seconds - missing[run] >= deadline_seconds

@@ -116,6 +116,7 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
     failing_tasks: tuple[TaskFailure, ...] = ()
     gate: GateStatus | None = None  # an endpoint before 0.4.0 has none
     replaying: int = 0  # this node's providers
+    awaiting_store: int = 0  # likewise
     drains: int | None = None
     draining_seconds: float = 0.0
     saves_paused_seconds: float = 0.0

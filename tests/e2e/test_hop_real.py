@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from kvtierd.emulator.build import EmulatedDriver
+from kvtierd.endpoint.relay.pump import RECONNECT_SECONDS
 from kvtierd.errors import EndpointError
 from kvtierd.memcache.health import orphaned_segments
 from kvtierd.memcache.rest import MetaClient
@@ -215,6 +216,33 @@ def test_the_masters_endpoint_is_killed(make: Make, attempt: int, relay_processe
     assert far.full.put("after", size=SIZE) == 0
     assert near.get_into("after", size=SIZE) == "ok"
     check_values(near, far.keys, ok_at_least=1.0)
+
+
+def test_after_a_cut_another_nodes_provider_stays_mapped_and_hears_of_new_keys(make: Make) -> None:
+    """A provider whose new link overtakes the end of its old one is told of no more keys, and replays none of them."""
+    cluster = make(2)
+    far = cluster.b.client()  # joins first, so that it also returns before the provider
+    pools = [cluster.b.start_pool(device=device) for device in range(2)]
+    wait_until(lambda: far.put("first", size=SIZE) == 0, what="the pool takes a block")
+    # With many keys, the MetaService takes its time to clear each lost rank.
+    for batch in range(20):
+        far.put_many([f"old-{batch}-{n}" for n in range(250)], size=64)
+    time.sleep(RECONNECT_SECONDS)
+
+    def cut_and_wait() -> None:
+        cluster.a.do("cut")
+        cluster.b.until(lambda status: status["survivors"]["back"] == 0)
+        cluster.b.await_back(1 + len(pools))
+        cluster.open_up()
+        cluster.a.wait_for_saves()
+
+    cut_and_wait()
+    keys = [f"new-{n}" for n in range(40)]
+    assert far.put_many(keys, size=SIZE) == [0] * len(keys)
+    time.sleep(1.0)  # the MetaService tells providers of their keys every 0.2 s
+    cut_and_wait()
+    check_values(far, keys, ok_at_least=1.0)
+    assert "REMWLST" not in far.unit.output(), "the client has unmapped a provider that was on its way back"
 
 
 def test_the_masters_endpoint_stops_only_after_a_replication(make: Make) -> None:

@@ -274,12 +274,19 @@ class StoreConnection(ClientConnection):
     def __init__(self, events: ConnectionEvents) -> None:
         super().__init__(events)
         self.process: ClientProcess | None = None  # ``client``, or one of the processes behind its address
+        self.store_id = 0  # the instance id of the store's MetaService
+        self.on_rejoined: Callable[[], None] = lambda: None  # the store that the process had lost accepts it
         self.store_since = 0.0  # since when providers can have reconnected to the store, in Unix seconds
         # Whether the provider of one of these ranks is known to be on its way back.
         self.expects_provider: Callable[[Container[int]], bool] = lambda _ranks: False
         self._handshake_reply: StoreHandshake | None = StoreHandshake()
-        # A placeholder until ``attach``, before which admission sets the three public attributes.
+        # A placeholder until ``attach``, before which admission sets the public attributes.
         self._ranks = RankReuseGuard("", {})
+
+    @property
+    def awaits_answer(self) -> bool:
+        """Whether the store has got the client's handshake, and has neither accepted nor refused it."""
+        return self.server is not None and self._ranks.awaits_answer
 
     def data_received(self, data: bytes) -> None:
         if self.server is None:
@@ -295,7 +302,6 @@ class StoreConnection(ClientConnection):
 
     def attach(self, server: ServerConnection) -> None:
         client = self.process
-        loop = asyncio.get_running_loop()
         if client is not None:
             name = f"{client.identity.pid}.{client.identity.start_ticks}"
             self._ranks = RankReuseGuard(name, client.rank_owners, client.joins, withheld=client.ranks_stale)
@@ -305,11 +311,8 @@ class StoreConnection(ClientConnection):
         self.early = self._ranks.to_server
         self._ranks.to_server = bytearray()
         super().attach(server)
-        # These timers are never cancelled, so each callback must be harmless on a closed connection.
-        loop.call_later(HANDSHAKE_LIMIT_SECONDS, self._finish_handshake)
-        if not self._ranks.up_to_date:
-            loop.call_later(RANK_CHECK_SECONDS, self._check_ranks, RANK_CHECKS)
-            self._look_for_absent(ABSENT_CHECKS)
+        # No timer of this class is ever cancelled, so each callback must be harmless on a closed connection.
+        asyncio.get_running_loop().call_later(HANDSHAKE_LIMIT_SECONDS, self._finish_handshake)
 
     def server_data(self, data: bytes) -> None:
         """Bytes from the config store."""
@@ -319,8 +322,26 @@ class StoreConnection(ClientConnection):
             data = handshake_reply.feed(data)
             if handshake_reply.answered and not was_answered:
                 asyncio.get_running_loop().call_later(HANDSHAKE_SETTLE_SECONDS, self._finish_handshake)
+        was_accepted = self._ranks.is_accepted
         self._ranks.from_server(data)
         self._flush()
+        if self._ranks.is_accepted and not was_accepted:
+            self._record_acceptance()
+
+    def _record_acceptance(self) -> None:
+        """Begins to check the ranks. A store that is clearing lost ranks accepts a client many seconds late."""
+        process = self.process
+        if process is None:
+            return
+        has_rejoined = process.lost_store_id == self.store_id
+        process.lost_store_id = None
+        if has_rejoined:
+            # The providers may have lost this store at the same time, and cannot have returned any sooner.
+            self.store_since = time.time()
+            self.on_rejoined()
+        if not self._ranks.up_to_date:
+            asyncio.get_running_loop().call_later(RANK_CHECK_SECONDS, self._check_ranks, RANK_CHECKS)
+            self._look_for_absent(ABSENT_CHECKS)
 
     def server_gone(self) -> None:
         """The config store closed: nothing is kept back any more."""
@@ -341,6 +362,8 @@ class StoreConnection(ClientConnection):
         if client is None or client.store_connection is not self:
             return
         client.store_connection = None
+        if self._ranks.is_accepted:
+            client.lost_store_id = self.store_id
 
         def withhold() -> None:
             # After the delay of a planned stop, the process may have a new connection that has caught up already.

@@ -70,6 +70,7 @@ class RankReuseGuard:
         self.joins = joins
         self.joined_rank: int | None = None  # the one it has asked for on this connection
         self.left = False  # the client has given up its rank
+        self.is_accepted = False  # the store has accepted the handshake
         # Mapped ranks for which this store has not shown an owner.
         self.absent = {rank for rank, owner in owners.items() if owner != RELEASED}
         self._identity = identity
@@ -77,7 +78,6 @@ class RankReuseGuard:
         self._from_client = bytearray()
         self._from_server = bytearray()
         self._rank: int | None = None  # of the handshake
-        self._accepted = False  # the store has accepted the handshake
         self._transparent = False  # the stream cannot be filtered, and passes unchanged from now on
         self._verified = False  # a check has finished since the client last may have missed something
         self._reading = False  # a request for the owners is unanswered
@@ -90,6 +90,11 @@ class RankReuseGuard:
         self._checked_frames = 0  # those that arrived before the owners did
         self._releasing: dict[int, str] = {}  # the ranks that the client is removing, with their next owners
         self._missed: set[int] = set()  # the ranks that the store must introduce again
+
+    @property
+    def awaits_answer(self) -> bool:
+        """Whether the store has yet to answer the client's handshake."""
+        return not (self.is_accepted or self._transparent)
 
     @property
     def up_to_date(self) -> bool:
@@ -151,11 +156,11 @@ class RankReuseGuard:
     def from_server(self, data: bytes) -> None:
         buffer = self._from_server
         buffer += data
-        if not (self._accepted or self._transparent):
+        if self.awaits_answer:
             if len(buffer) < len(HANDSHAKE_ACCEPTED):
                 return
-            self._accepted = self._rank is not None and buffer.startswith(HANDSHAKE_ACCEPTED)
-            self._transparent = not self._accepted
+            self.is_accepted = self._rank is not None and buffer.startswith(HANDSHAKE_ACCEPTED)
+            self._transparent = not self.is_accepted
             self.to_client += buffer[: len(HANDSHAKE_ACCEPTED)]
             del buffer[: len(HANDSHAKE_ACCEPTED)]
         while frame := self._next_frame(buffer):
@@ -202,7 +207,7 @@ class RankReuseGuard:
 
     def _read_owners(self) -> None:
         check_under_way = self._reading or self._releasing
-        if self._accepted and not check_under_way and not self._transparent:
+        if self.is_accepted and not check_under_way and not self._transparent:
             self._reading = True
             self.to_server += store.StoreMessage(
                 store.GET_PREFIX, (KEY_PREFIX,), sequence=READ_SEQUENCE
@@ -225,7 +230,10 @@ class RankReuseGuard:
         for rank, (kind, owner) in entries.items():
             self._compare_owner(rank, kind, owner)
         if self._releasing:  # additions wait, because the client runs queued ones before queued removals
-            self._missed |= self._releasing.keys() - added
+            # Not a rank without an owner: if its provider has connected but not described itself yet, the client's
+            # attempt to map it would fail, and the store would repeat that only after 2 s.
+            owned = {rank for rank, owner in self._releasing.items() if owner != RELEASED}
+            self._missed |= owned - added
             self.to_client += store.removal(self._rank or 0, self._releasing, REQUEST_ID)
         else:
             self._finish_check()

@@ -70,7 +70,7 @@ class ClientWatcher:
             status.is_open,
             ranks,
             status.meta_instance or "",
-            replaying=status.replaying > 0,
+            is_busy=status.replaying > 0 or status.awaiting_store > 0,
         )
 
     async def sample(self, plan: NodePlan, meta: MetaServiceState, now_seconds: float) -> None:

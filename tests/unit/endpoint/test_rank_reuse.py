@@ -91,6 +91,7 @@ def test_the_rank_of_an_overdue_provider_is_released_once_and_mapped_again_if_it
     assert (guard.to_client, guard.up_to_date) == (REMOVE, False)
     guard.from_client(REMOVED)
     assert (owners, guard.up_to_date) == ({2: RELEASED}, True)
+    assert guard.to_server.endswith(REMOVED), "a rank without an owner cannot be mapped, and is not asked for"
     assert back_before_its_provider(dict(owners)).up_to_date
     guard.to_server.clear()
     guard.look_for_absent(overdue=True)

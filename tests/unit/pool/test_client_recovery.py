@@ -140,5 +140,5 @@ def test_no_engine_is_expected_after_all_were_back_or_without_a_cluster(settled,
 def test_no_holder_is_overdue_in_the_middle_of_a_replay():
     recovery = ClientRecovery()
     for at in (0, 100):
-        assert not step(recovery, at, HOLDER, ranks={}, replaying=True)
+        assert not step(recovery, at, HOLDER, ranks={}, is_busy=True)
     assert step(recovery, 100 + HOLDER_DEADLINE_SECONDS, HOLDER, ranks={}) == {"pool"}
