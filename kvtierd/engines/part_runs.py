@@ -4,7 +4,8 @@ The parts of vLLM and SGLang connect to each other once, at their start. A run o
 first run of each other part that it meets, and is useless once one of those has ended. No part starts while a run that
 was paired with its last one still lives, so one failure costs one restart of each part.
 
-Nothing is concluded from a node that is silent.
+Nothing is concluded from a node that is silent. So a part may start while its old partner there is still loading, and
+connect to that run. When the nodes hear of each other again, these two runs are paired, and end together.
 """
 
 from __future__ import annotations
@@ -32,8 +33,10 @@ class Pairing:
     """What a node remembers of its part.
 
     Attributes:
-        instance: The run that the next four fields are about.
+        instance: The run that the next six fields are about.
         partners: The run of each other node's part that it is paired with.
+        has_served: It has been ready together with a partner, so it connects to no further run.
+        replacements: The runs that have taken a partner's place before that.
         options: A hash of the options that were planned when it began.
         weights: Likewise of the model, the image and ``weights_id``.
         broken: Why it must end; "" while it need not.
@@ -42,12 +45,19 @@ class Pairing:
 
     instance: str = ""
     partners: dict[str, str] = dataclasses.field(default_factory=dict)
+    has_served: bool = False
+    replacements: dict[str, str] = dataclasses.field(default_factory=dict)
     options: str = ""
     weights: str = ""
     broken: str = ""
     order: str = ""
     order_number: int = 0
     paired_at_seconds: float = dataclasses.field(default=float("-inf"), compare=False)
+
+    @property
+    def announced_partners(self) -> dict[str, str]:
+        """The runs that may be connected to this one. The other nodes pair their runs with it accordingly."""
+        return self.partners | self.replacements
 
     def update(self, here: str, local_run: PartRun, others: Others, head: str, now_seconds: float) -> None:
         """Pairs this node's run with the runs of the others, and notes when one of those has ended.
@@ -58,6 +68,8 @@ class Pairing:
         if not local_run.running or local_run.instance != self.instance:
             self.instance = local_run.instance if local_run.running else ""
             self.partners = {}
+            self.has_served = False
+            self.replacements = {}
             self.options = local_run.options
             self.weights = ""
             self.broken = ""
@@ -73,13 +85,30 @@ class Pairing:
                     self.partners[name] = other.instance
                     self.paired_at_seconds = now_seconds
             elif partner == other.instance:
+                self.has_served |= local_run.state == other.state == "ready"
                 # A follower that an operator stops runs on until its head has finished the last requests.
                 follower_ends = not _is_up(other) and name != head and other.order != Order.STOP
                 if not other.running or follower_ends:
                     self.broken = self.broken or f"its part on {name} has ended{_because(other)}"
             elif now_seconds - self.paired_at_seconds >= OVERTAKEN_SECONDS:
                 # Sooner after the pairing, another instance may be the partner's previous run in a late heartbeat.
-                self.broken = self.broken or f"its part on {name} has been restarted"
+                self._follow_replacement(here, name, other, is_head=name == head)
+
+    def _follow_replacement(self, here: str, name: str, other: PartRun, *, is_head: bool) -> None:
+        """Ends this run, since another has replaced its partner. If the two may be connected, they end or serve together."""
+        reason = f"its part on {name} has been restarted"
+        if self.has_served:
+            self.broken = self.broken or reason
+            return
+        self.replacements[name] = other.instance
+        if _is_up(other) and here not in other.partners:
+            return  # if this run ended unseen, the other would be paired with the next one, and hang
+        # A head gets ready only with all its followers, and this node has had no other run meanwhile.
+        is_connected = is_head and other.state == "ready" and other.partners.get(here) == self.instance
+        if is_connected:
+            self.partners[name] = self.replacements.pop(name)
+        else:
+            self.broken = self.broken or reason
 
     def take_order(self, others: Others) -> str:
         """Returns an operator's order from another node that is new here, else ""."""

@@ -32,7 +32,7 @@ STOP_SECONDS = 5.0  # for a part whose partner is gone: it would wait for reques
 QUIET_POLL_SECONDS = 5.0
 MAX_REASON_CHARS = 300
 # The fields of ``Pairing`` that the next daemon gets. ``_read_pairings`` must read the same ones.
-_STORED = ("instance", "partners", "options", "weights", "order", "order_number")
+_STORED = ("instance", "partners", "has_served", "options", "weights", "order", "order_number")
 
 
 class MultiHostEngines:
@@ -190,7 +190,7 @@ class MultiHostEngines:
         elif is_head:
             self._restart_if_asked(view, others)
         return dataclasses.replace(
-            run, partners=dict(pairing.partners), order=pairing.order, order_number=pairing.order_number
+            run, partners=pairing.announced_partners, order=pairing.order, order_number=pairing.order_number
         )
 
     def _waiting_requester(self, unit: str) -> str:
@@ -268,6 +268,7 @@ def _read_pairings(stored: dict[str, Any]) -> dict[str, Pairing]:
         unit: Pairing(
             instance=str(fields["instance"]),
             partners=dict(fields["partners"]),
+            has_served=bool(fields.get("has_served", True)),  # as releases before 0.5.0 took it
             options=str(fields["options"]),
             weights=str(fields.get("weights", "")),
             order=str(fields["order"]),

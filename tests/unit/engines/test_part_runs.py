@@ -10,13 +10,15 @@ from kvtierd.engines.part_runs import Pairing, why_not_start
 
 
 class Part:
-    def __init__(self, name):
+    def __init__(self, name, state="ready"):
         self.name, self.pairing, self.heard = name, Pairing(), {}
-        self.starts, self.running = 1, True
+        self.starts, self.running, self.state = 1, True, state
 
     def run(self, **changes):
-        own = PartRun("e", f"{self.name}{self.starts}", self.running, "ready" if self.running else "backoff")
-        return dataclasses.replace(own, partners=dict(self.pairing.partners), **changes)
+        own = PartRun(
+            "e", f"{self.name}{self.starts}", self.running, self.state if self.running else "backoff"
+        )
+        return dataclasses.replace(own, partners=self.pairing.announced_partners, **changes)
 
     def round(self, now):
         self.pairing.update(self.name, self.run(), self.heard, "a", now)
@@ -44,6 +46,29 @@ def test_one_failure_restarts_every_part_once(seed):
     assert [(part.starts, part.running, len(part.pairing.partners)) for part in parts] == [
         (2, True, len(parts) - 1)
     ] * len(parts)
+
+
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize(
+    ("state_before", "restarted", "state", "starts"),
+    [
+        ("ready", 0, "starting", [2, 2]),  # a run that has served takes no new partner
+        ("starting", 0, "ready", [2, 1]),
+        ("starting", 0, "starting", [3, 2]),
+        ("starting", 1, "ready", [2, 3]),
+    ],
+)
+def test_runs_that_may_have_connected_unseen_end_or_serve_together(
+    seed, state_before, restarted, state, starts
+):
+    pair = [Part("a", state_before), Part("b", state_before)]
+    live(pair, random.Random(seed), 0, 5)
+    part = pair[restarted]
+    part.heard, part.starts, part.state = {}, 2, state
+    part.round(50)
+    live(pair, random.Random(seed), 60)
+    assert [(part.starts, part.running) for part in pair] == [(count, True) for count in starts]
+    assert [part.pairing.partners for part in pair] == [{"b": f"b{starts[1]}"}, {"a": f"a{starts[0]}"}]
 
 
 @pytest.fixture
