@@ -170,7 +170,7 @@ def next_step(restart: Restart, rollout: Rollout | None, node: NodeConditions) -
 def why_start_keeps_revision(
     rollout: Rollout, *, is_forced: bool, is_asked_for: bool, has_crashed: bool
 ) -> str:
-    """Returns why an engine that is down starts with its last good revision; "" if it gets the planned one.
+    """Returns why a unit that is down starts with its last good revision; "" if it gets the planned one.
 
     Args:
         is_forced: A request ignores a halt.

@@ -1,4 +1,4 @@
-"""Rewrites an engine's old command so that it loads what it loaded before. Pure.
+"""Rewrites a unit's old command so that it loads what it loaded before. Pure.
 
 Since that start, links may have been switched, the image's tag moved, and its files edited or replaced.
 """
@@ -88,8 +88,9 @@ class OldStart(NamedTuple):
 def old_files(revision: Revision, plan: NodePlan) -> dict[str, FileSpec]:
     """The files of a revision that the plan lacks or has with another content. See ``OldStart.files``."""
     planned = {file.path: file for file in plan.files}
-    # MemCache's file must fit the pool that runs. Without an endpoint, a failover also rewrites it.
-    needs_current_conf = revision.pool != pool_id(plan) or plan.direct is not None
+    # An engine's file for MemCache must fit the pool that runs. Without an endpoint, a failover also rewrites it.
+    has_other_pool = revision.spec.kind == "engine" and revision.pool != pool_id(plan)
+    needs_current_conf = has_other_pool or plan.direct is not None
     files = {}
     for file in revision.files or ():
         path = PurePosixPath(file.path)

@@ -1,4 +1,4 @@
-"""Asks the host which weights and image an engine would get, and whether the old ones are still there."""
+"""Asks the host which weights and image a unit would get, and whether the old ones are still there."""
 
 from __future__ import annotations
 
@@ -63,8 +63,12 @@ async def prepare_old_start(revision: Revision, plan: NodePlan, identities: Iden
 
 async def _find_old_start(revision: Revision, plan: NodePlan, identities: Identities) -> OldStart:
     contents = revision.contents
-    if revision.spec.kind != "engine" or plan.unit(revision.spec.id) is None:
-        raise HostError("only an engine that keeps its name can start with what it ran with", code=GONE)
+    planned = plan.unit(revision.spec.id)
+    if planned is None:
+        raise HostError("only a unit that keeps its name can start with what it ran with", code=GONE)
+    # A disk that has left the plan may have failed, or hold something else by now.
+    if lost_disks := sorted(set(revision.spec.disks) - set(planned.disks)):
+        raise HostError(f"its old disk {lost_disks[0]} is no longer planned for it", code=GONE)
     if revision.files is None or not contents.readable:
         raise HostError("kvtierd has no complete record of what it ran with", code=GONE)
     if await _image_id(revision, contents.image) == UNREADABLE:

@@ -51,7 +51,7 @@ class Contents(Record):
 
 
 class Revision(Record):
-    """Has enough to start an engine again after its settings, a link or a tag have changed.
+    """Has enough to start a unit again after its settings, a link or a tag have changed.
 
     Attributes:
         files: The generated files that it reads; ``None`` if they are not known.
@@ -186,9 +186,11 @@ def hashed_options(options: dict[str, object]) -> dict[str, str]:
 def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revision:
     """Returns the revision of a unit of this plan, without its contents."""
     pool_values = settings.pool.model_dump(mode="json")
+    files = tuple(file for file in plan.files if file.path in spec.files)
     if spec.kind in POOL_KINDS:
         return Revision(
             spec=spec,
+            files=files,
             pool=_connection_id(plan),
             values=_hashed_values("", {"pool": pool_values, "meta": settings.meta.model_dump(mode="json")}),
         )
@@ -203,7 +205,7 @@ def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revi
     )
     return Revision(
         spec=spec,
-        files=tuple(file for file in plan.files if file.path in spec.files),
+        files=files,
         pool=pool_id(plan),
         values=_hashed_values("", {"engine": engine.model_dump(mode="json"), "pool": pool_values}),
         model=engine.model,

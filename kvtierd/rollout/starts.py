@@ -82,9 +82,9 @@ class UnitStarts:
         revision = await self._read(planned)
         change = history.change_to(revision)
         shared_change = None if is_only_engine else change  # the turn and the halts are for this
-        why_held = why_left_out = ""
+        why_held = await self._why_old_revision(spec, shared_change) if shared_change else ""
+        why_left_out = ""
         if spec.kind == "engine":
-            why_held = await self._why_old_revision(spec, shared_change) if shared_change else ""
             self._edits.record_start(revision, change)
             why_left_out = why_edit_is_left_out(history, settings_id(revision))
         why_old = why_left_out or why_held
@@ -119,7 +119,7 @@ class UnitStarts:
         return redirected_keys(old.spec.kv_keys, old.contents.real_paths | old.copied_paths)
 
     def notes(self) -> list[str]:
-        """Names the engines that could not start with what they ran with."""
+        """Names the units that could not start with what they ran with."""
         return [
             f"{unit_name(unit)}: {text}"
             for unit, text in self._fallback_errors.items()
@@ -162,9 +162,10 @@ class UnitStarts:
         history = attempts.history.of(spec.id)
         await self._wait_for_head(spec.id, change)
         if history.attempt is None:
-            # Of two engines that crash at once, at least one sees the other.
+            # Of two units that crash at once, at least one sees the other.
             history.record_attempt(attempts.new(spec.id, Stage.ASKS, change))
-        await attempts.ask_peers()
+        if spec.kind != "meta":  # after a failover, the whole pool would wait for the lost master's answer
+            await attempts.ask_peers()
         rollout = attempts.rollout(spec.id, change)
         why = self._decide(rollout)
         if why:
@@ -211,7 +212,7 @@ class UnitStarts:
         return self._node.supervisor.instance(unit) is not None and unit not in self._attempts.stopped
 
     async def _prepare_old(self, old: Revision, plan: NodePlan, unit: str, why: str) -> bool:
-        """Returns whether the old revision can start. If not, the engine is down anyway and may try the change."""
+        """Returns whether the old revision can start. If not, the unit is down anyway and may try the change."""
         node = self._node
         try:
             start = await prepare_old_start(old, plan, self._identities)
@@ -222,6 +223,7 @@ class UnitStarts:
             return False
         driver = node.plugins.drivers.get(old.spec.plugin or "")
         self._old_starts[unit] = start._replace(has_served_names=bool(getattr(driver, "served_names", None)))
-        text = f"it starts with the settings, weights and image that it ran with, since {why}"
+        kept = "settings, weights and image" if old.spec.kind == "engine" else "settings"
+        text = f"it starts with the {kept} that it ran with, since {why}"
         node.events.add("warning", "engine.old-revision", text, unit=unit)
         return True

@@ -1,7 +1,9 @@
 """The worst transcripts of ``tests/rollouts`` on real daemons, and rollouts beside nodes of release 0.4.0."""
 
 import time
+from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.cluster.careless_plugin import CARELESS, install_careless_plugin, log_failed_load
@@ -54,6 +56,12 @@ def wait_until_settled(lab):
 def assert_keeps_running(lab, node, pid, unit=ENGINE):
     time.sleep(SECOND_LOOK_SECONDS)
     assert (node.pid(unit), node.unit(unit).state) == (pid, "ready"), lab.told()
+
+
+def crash_and_wait_until_ready(lab, node, unit):
+    pid = node.pid(unit)
+    psutil.Process(pid).kill()
+    wait_until(lambda: node.pid(unit) != pid and node.unit(unit).state == "ready", 60, lab.told, 0.3)
 
 
 def has_healed(node):
@@ -130,11 +138,18 @@ def test_a_bad_interpreter_costs_the_pool_one_unit(tmp_path):
         apply(lab["b"], {"meta": {"python": python}})
         wait_until_failed(lab, lab["b"], "pool-0")
         for name in "ac":
-            apply(lab[name], {"meta": {"python": python}})
+            apply(lab[name], {"meta": {"python": python, "log_level": "warn"}})
             wait_until_halted(lab, lab[name])
         assert_keeps_running(lab, lab["c"], holder_pid, "pool-0")
         assert {unit: lab["a"].pid(unit) for unit in pids} == pids
         assert "pool-0 on b did not come back" in " ".join(lab["c"].status().problems)
+
+        # The control is the holder on b, which the change keeps down.
+        for node, unit in ((lab["c"], "pool-0"), (lab["a"], "meta-main")):
+            crash_and_wait_until_ready(lab, node, unit)
+            environment = psutil.Process(node.pid(unit)).environ()
+            conf_path = environment.get("MMC_META_CONFIG_PATH") or environment["MMC_LOCAL_CONFIG_PATH"]
+            assert "log_level = info" in Path(conf_path).read_text()
 
 
 def test_four_engines_heal_within_the_default_budgets(tmp_path, monkeypatch):

@@ -8,6 +8,7 @@ import textwrap
 from collections.abc import Callable
 from typing import NamedTuple
 
+from kvtierd.engines.part_runs import Pairing
 from kvtierd.policy import limits
 from kvtierd.rollout import decision, halts, outcomes, reader, revision, successors, turn
 from kvtierd.rollout.attempts import Attempts
@@ -71,6 +72,12 @@ MUTANTS = (
            decision._why_not_allowed, "node.paused and", "False and"),
     Mutant("the try of an upgrade is no turn for a change", "upgrade_gives_no_turn_for_a_change",
            UnitHistory.tries_only_upgrade.fget, "return bool(attempt.revision) and", "return False and"),
+    # -- starts of the pool's units, and of the parts of an engine
+    Mutant("the start of a holder obeys a halt", "pool_starts_without_halted_change",
+           UnitStarts.choose, 'shared_change) if shared_change else ""',
+           'shared_change) if shared_change and spec.kind == "engine" else ""'),
+    Mutant("a run is paired with the replacement of its partner", "head_restarts_unseen",
+           Pairing._follow_replacement, "if _is_up(other) and here not in other.partners:", "if False:"),
     # -- renames
     Mutant("a rename takes the turn", "renames_take_turns",
            successors._can_succeed, "if new.services.isdisjoint(old.services):", "if True:"),

@@ -147,7 +147,7 @@ class Judge:
             self._free_runs.add(run)
         elif run.previous in self._planned_stops:
             self._check_planned_restart(run, self._planned_stops[run.previous], wish)
-        elif run.kind == "engine" and run.previous is not None and run.previous.values != run.values:
+        elif run.previous is not None and run.previous.values != run.values:
             self._check_change_after_fault(run, wish)
 
     def _check_planned_restart(self, run, stop, wish):
@@ -173,6 +173,8 @@ class Judge:
         )
         if failure := self.failures.known_halt(run, decided_seconds):
             self._world.violate(name, f"{run} was down, and has got {failure}")
+        if run.kind == "meta":
+            return  # its start does not wait for the other nodes' answers
         new_values = run.values.items() - run.previous.values.items()
         untried = {item for item in new_values if not self.failures.has_served(run.service, dict([item]))}
         for rival in self._world.running(run.kind):
