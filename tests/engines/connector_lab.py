@@ -153,7 +153,10 @@ class Engine:
             self.request("POST", "/flush_cache?timeout=10")
 
     def failed_loads(self) -> int:
-        """What the daemon has counted, once it has sampled all that has happened until now."""
+        return self.wait_for_sample()["failed_loads"] or 0
+
+    def wait_for_sample(self) -> dict[str, Any]:
+        """Returns the engine's figures, once the daemon has sampled all that has happened until now."""
         exporter = self.node.read_settings()["observe"]["exporter"]
         called_at = time.time()
 
@@ -166,7 +169,7 @@ class Engine:
             return status if sampled_at > called_at + SAMPLE_SECONDS else None
 
         status = wait_until(fresh_status, 60, "the daemon takes a sample")
-        return next(each["failed_loads"] or 0 for each in status["engines"] if each["unit"] == self.unit.id)
+        return next(each for each in status["engines"] if each["unit"] == self.unit.id)
 
     @property
     def has_scheduled_ahead(self) -> bool:

@@ -41,7 +41,9 @@ def test_the_status_counts_the_requests_as_their_client_does(lab: ConnectorLab) 
         rows = lab.node.status().models
         return sum(row.requests for row in rows), sum(f.requests for row in rows for f in row.failures)
 
-    wait_until(lambda: {row.source for row in lab.node.status().models} == {"engines"}, what="a first scrape")
+    for engine in lab.engines.values():
+        engine.wait_for_sample()  # requests count from an engine's first scrape
+    assert {row.source for row in lab.node.status().models} == {"engines"}
     wait_until(lambda: figures() == (0, 0), 90, "a minute without requests")
     for engine in lab.engines.values():
         for _ in range(3):
