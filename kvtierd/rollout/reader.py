@@ -66,8 +66,9 @@ async def _find_old_start(revision: Revision, plan: NodePlan, identities: Identi
     planned = plan.unit(revision.spec.id)
     if planned is None:
         raise HostError("only a unit that keeps its name can start with what it ran with", code=GONE)
-    # A disk that has left the plan may have failed, or hold something else by now.
-    if lost_disks := sorted(set(revision.spec.disks) - set(planned.disks)):
+    # A holder's old file names its disks. One that has left the plan may have failed, or hold something else by now.
+    lost_disks = sorted(set(revision.spec.disks) - set(planned.disks))
+    if lost_disks and planned.kind == "pool":
         raise HostError(f"its old disk {lost_disks[0]} is no longer planned for it", code=GONE)
     if revision.files is None or not contents.readable:
         raise HostError("kvtierd has no complete record of what it ran with", code=GONE)

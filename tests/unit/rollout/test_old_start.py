@@ -137,3 +137,13 @@ async def test_a_replaced_file_is_written_beside_the_new_one_with_the_same_key(h
     spec = await host.old_spec(old.model_copy(update={"spec": spec, "files": (before,)}))
     assert Path(value_of(spec, "--config")).read_text() == f"old: {key}"
     assert path.read_text() == f"new: {key}"
+
+
+async def test_a_holder_does_not_go_back_to_a_disk_that_has_left_the_plan(host):
+    settings = plan_lab.configured()
+    host.plan = plan_lab.plan(settings, plan_lab.host("a3-16dies"), load_plugins().drivers)
+    old = planned_revision(host.plan.unit("kvtier-pool-0"), host.plan, settings)
+    assert (await host.old_spec(old)).argv == old.spec.argv
+    with_disk = old.spec.model_copy(update={"disks": ("/dev/nvme1n1",)})
+    with pytest.raises(HostError, match="/dev/nvme1n1 is no longer planned"):
+        await host.old_spec(old.model_copy(update={"spec": with_disk}))
