@@ -245,6 +245,21 @@ def test_after_a_cut_another_nodes_provider_stays_mapped_and_hears_of_new_keys(m
     assert "REMWLST" not in far.unit.output(), "the client has unmapped a provider that was on its way back"
 
 
+def test_a_provider_that_the_store_keeps_waiting_shows_in_the_status(make: Make) -> None:
+    """Its daemon would otherwise restart it for not reconnecting, and lose its blocks."""
+    cluster = make(2)
+    pool = cluster.b.start_pool()
+    pool.signal(signal.SIGSTOP)  # so that it dials only when the MetaService has stalled
+    cluster.a.do("cut")
+    time.sleep(1.0)
+    cluster.meta.signal(signal.SIGSTOP)
+    pool.signal(signal.SIGCONT)
+    cluster.b.until(lambda status: status["awaiting_store"] == 1, limit_seconds=10)
+    cluster.meta.signal(signal.SIGCONT)
+    cluster.b.await_back(1)
+    assert cluster.b.do("status")["awaiting_store"] == 0
+
+
 def test_the_masters_endpoint_stops_only_after_a_replication(make: Make) -> None:
     cluster = make(2)
     pool, far = cluster.a.start_pool(), cluster.b.client()

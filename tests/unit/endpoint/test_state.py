@@ -10,7 +10,7 @@ import pytest
 
 from kvtierd.base.state_file import StateFile, as_stored
 from kvtierd.base.state_formats import ENDPOINT
-from kvtierd.endpoint.clients import Identity
+from kvtierd.endpoint.clients import ClientProcess, Identity
 from kvtierd.endpoint.relay.actions import Mode
 from kvtierd.endpoint.saver import StateSaver, is_of_this_boot, save_state
 from kvtierd.endpoint.state import Admission, EndpointState
@@ -365,3 +365,23 @@ async def test_a_slow_periodic_save_does_not_replace_the_last_one(tmp_path: Path
     assert ended.wait(PATIENCE_SECONDS)
     StateSaver(tmp_path / "state.json", after).restore()
     assert [c.take_carried() for c in after.clients] == [answer]
+
+
+@pytest.mark.parametrize(
+    ("target", "is_provider", "lost_store_id", "waits"),
+    [
+        (PeerTarget("master"), True, 7, True),
+        (PeerTarget("master"), True, 6, False),  # a new MetaService has nothing of the rank to clear
+        (PeerTarget("master"), True, None, False),
+        (PeerTarget("master"), False, 7, False),
+        (TARGET, True, 7, False),
+    ],
+)
+def test_only_a_followers_provider_waits_for_the_store_that_it_has_lost(
+    target, is_provider, lost_store_id, waits
+):
+    state = EndpointState(target, purge_on_unclean=True)
+    state.backend_found(100.0, instance_id=7)
+    client = ClientProcess(Identity(), lost_store_id=lost_store_id)
+    client.provider = is_provider
+    assert state.must_rejoin_store_first(client, client) is waits
