@@ -1,5 +1,6 @@
 """The parts of a multi-host engine agree on L3. Each part is a reference engine."""
 
+import json
 import time
 
 import psutil
@@ -78,6 +79,11 @@ def test_all_parts_leave_the_pool_and_return_together(missing, restarted):
         wait_until(lambda: hits(lab, "a", "b"), 30, lab.told)
 
 
+def has_recorded_service(node):
+    parts = json.loads((node.directory / "run" / "engine-parts.json").read_text())["parts"]
+    return parts["kvtier-engine-ref"]["has_served"]
+
+
 def test_parts_end_restart_stop_and_start_together():
     lab = Cluster(2, STATIC, PARTS)
 
@@ -127,6 +133,8 @@ def test_parts_end_restart_stop_and_start_together():
 
         # A node without its daemon stops nothing, and that daemon later learns what it has missed.
         head, follower = (unit.pid for unit in units())
+        # Without this record, a ready head counts as connected. Unlike a real one, this head gets ready alone.
+        wait_until(lambda: has_recorded_service(lab["b"]), 10, lab.told)
         lab["b"].stop_daemon()
         wait_until(lambda: lab["a"].unit("engine-ref").other_parts[0].state == "unknown", 30, lab.told)
         assert lab["a"].pid("engine-ref") == head
