@@ -66,6 +66,9 @@ async def _find_old_start(revision: Revision, plan: NodePlan, identities: Identi
     planned = plan.unit(revision.spec.id)
     if planned is None:
         raise HostError("only a unit that keeps its name can start with what it ran with", code=GONE)
+    # A MetaService from before the cluster had elections would outlive its lease, beside the next master's.
+    if revision.spec.guard_file != planned.guard_file:
+        raise HostError("it last ran under another mode of the cluster", code=GONE)
     # A holder's old file names its disks. One that has left the plan may have failed, or hold something else by now.
     lost_disks = sorted(set(revision.spec.disks) - set(planned.disks))
     if lost_disks and planned.kind == "pool":

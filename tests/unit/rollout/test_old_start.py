@@ -147,3 +147,14 @@ async def test_a_holder_does_not_go_back_to_a_disk_that_has_left_the_plan(host):
     with_disk = old.spec.model_copy(update={"disks": ("/dev/nvme1n1",)})
     with pytest.raises(HostError, match="/dev/nvme1n1 is no longer planned"):
         await host.old_spec(old.model_copy(update={"spec": with_disk}))
+
+
+async def test_a_metaservice_does_not_go_back_to_a_start_without_the_guard_of_its_lease(host):
+    settings = plan_lab.configured()
+    host.plan = plan_lab.plan(settings, plan_lab.host("a3-16dies"), load_plugins().drivers)
+    old = planned_revision(host.plan.unit("kvtier-meta-main"), host.plan, settings)
+    assert (await host.old_spec(old)).guard_file is None
+    guarded = old.spec.model_copy(update={"guard_file": "/run/kvtierd/lease"})
+    host.plan = host.plan.model_copy(update={"units": (guarded,)})
+    with pytest.raises(HostError, match="another mode of the cluster"):
+        await host.old_spec(old)
