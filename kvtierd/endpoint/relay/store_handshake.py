@@ -1,9 +1,9 @@
 """Reorders the server's first bytes on the config-store port. Pure.
 
 When a rank reconnects, the config store answers its 16-byte hello with two bytes and sends a frame that asks for
-its role. Two server threads send these in either order (both were recorded), and a client that gets the role
-request before it has finished its handshake never replies. Its role then stays ``unknown`` and later joiners hang:
-4 of 10 restarts with two ranks. With the reply first and the role request slightly delayed: 0 of 48.
+its role. Two server threads send these, and the frame takes two writes. So the answer comes before the frame, behind
+it, or between its header and its body. A client that gets the role request before it has finished its handshake never
+replies. Its role then stays ``unknown`` and later joiners hang.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 from kvtierd.memcache import framing
 
 _MAX_BODY_BYTES = 0xFFFF  # of the role request; a leading two-byte reply shifts the length beyond this
+_SIZE_FIELD_BYTES = 8  # a body begins with its own size
 
 
 class StoreHandshake:
@@ -54,5 +55,9 @@ class StoreHandshake:
         body_bytes = framing.HEADER.unpack_from(self._buffer)[2]
         if not 0 < body_bytes <= _MAX_BODY_BYTES:
             return 0
-        start: int = framing.HEADER_BYTES + body_bytes
-        return start if size >= start + framing.SERVER_HANDSHAKE_BYTES else None
+        frame_bytes: int = framing.HEADER_BYTES + body_bytes
+        if size < frame_bytes + framing.SERVER_HANDSHAKE_BYTES:
+            return None
+        body_start = body_bytes.to_bytes(_SIZE_FIELD_BYTES, "little")
+        splits_frame = self._buffer.startswith(framing.HANDSHAKE_ACCEPTED + body_start, framing.HEADER_BYTES)
+        return framing.HEADER_BYTES if splits_frame else frame_bytes

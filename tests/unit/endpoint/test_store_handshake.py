@@ -4,9 +4,12 @@ import pytest
 
 from kvtierd.endpoint.relay.store_handshake import StoreHandshake
 from kvtierd.memcache import framing
+from kvtierd.memcache import store_messages as store
 
-# As recorded when rank 1 connected again: the question for its role, 67 bytes.
-QUESTION = framing.HEADER.pack(0, 0, 51, 0, 0) + bytes(4) + b"\x01" + bytes(46)
+# The question for its role that rank 1 gets when it connects again, 67 bytes.
+QUESTION = store.StoreMessage(store.CONTROL, (b"5",), rank=1).encode()
+HEADER = QUESTION[: framing.HEADER_BYTES]
+BODY = QUESTION[framing.HEADER_BYTES :]
 ANSWER = b"\x00\x00"
 
 
@@ -19,6 +22,13 @@ ANSWER = b"\x00\x00"
         [QUESTION, ANSWER],
         [QUESTION[:9], QUESTION[9:], ANSWER],
         [(QUESTION + ANSWER)[:30], (QUESTION + ANSWER)[30:]],
+        [ANSWER, HEADER, BODY],
+        [ANSWER + HEADER, BODY],
+        [HEADER, BODY, ANSWER],
+        [HEADER, ANSWER, BODY],
+        [HEADER + ANSWER, BODY],
+        [HEADER, ANSWER + BODY],
+        [HEADER + ANSWER + BODY],
     ],
 )
 def test_the_answer_comes_first_in_every_recorded_order(chunks: list[bytes]) -> None:
