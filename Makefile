@@ -161,7 +161,7 @@ sim-mutants: setup  ## takes one rule of the election out at a time; a line for 
 	@nice $(BIN)/python -m tests.sim.mutants $(if $(SEED),--seed $(SEED))
 
 sim-rollouts: setup  ## whole daemons under changes and faults for MINUTES=30, from SEED=S; before that, each rule of a restart taken out
-	@nice $(BIN)/python -m tests.rollouts --mutants
+	@nice $(BIN)/python -m tests.rollouts --processes 2 --mutants
 	@nice $(BIN)/python -m tests.rollouts --processes 2 --minutes $(or $(MINUTES),30) $(if $(SEED),--seed $(SEED))
 
 sim-policy: setup  ## the rules in the loop with a modelled pool, SEEDS=N runs each: hit rate without and with, actions; then each safeguard taken out; then whether the pool pays

@@ -50,7 +50,7 @@ def main():
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the runs' processes and files go too
     if arguments.mutants is not None:
-        sys.exit(0 if are_mutants_noticed(arguments.mutants) else 1)
+        sys.exit(0 if are_mutants_noticed(arguments.mutants, arguments.processes) else 1)
     if arguments.script:
         scripts = [Script.parse(file.read_text(), file.stem) for file in arguments.script]
     else:
@@ -70,24 +70,28 @@ def main():
     sys.exit(1 if runs_by_violation else 0)
 
 
-def are_mutants_noticed(words):
+def are_mutants_noticed(words, processes):
     """Prints a line for each mutant. A crash of the daemon does not count as noticing."""
     from tests.rollouts.mutants import MUTANTS
     from tests.rollouts.runner import run_scripts
     from tests.rollouts.scripts import Script
     from tests.rollouts.world.world import INTERNAL_ERROR
 
+    def yield_scripts_with_mutant_applied():
+        """The runner forks a script's process before it asks for the next script, so each inherits one mutant."""
+        for mutant in MUTANTS:
+            if words and not any(word in mutant.rule for word in words):
+                continue
+            file = Path(__file__).parent / "transcripts" / f"{mutant.transcript}.txt"
+            with mutant.applied():
+                yield Script.parse(file.read_text(), mutant.rule)
+
     all_noticed = True
-    for mutant in MUTANTS:
-        if words and not any(word in mutant.rule for word in words):
-            continue
-        file = Path(__file__).parent / "transcripts" / f"{mutant.transcript}.txt"
-        with mutant.applied():
-            (outcome,) = run_scripts([Script.parse(file.read_text(), file.stem)])
+    for outcome in run_scripts(yield_scripts_with_mutant_applied(), processes):
         is_noticed = bool(outcome.violations) and INTERNAL_ERROR not in outcome.violations
         all_noticed &= is_noticed
         print(
-            f"{'noticed' if is_noticed else 'MISSED '}  {mutant.rule}: {', '.join(outcome.violations)}",
+            f"{'noticed' if is_noticed else 'MISSED '}  {outcome.script.name}: {', '.join(outcome.violations)}",
             flush=True,
         )
     return all_noticed
