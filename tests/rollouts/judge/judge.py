@@ -137,7 +137,7 @@ class Judge:
         if not run.serves or wish.asked_seconds is None or run.started_seconds < wish.asked_seconds:
             return
         wish.end_permissions()
-        if all(part.values.items() <= part.host.settings.values.items() for part in (run, *run.partners)):
+        if all(map(_runs_as_written, (run, *run.partners))):
             wish.asked_seconds = None
 
     def unit_started(self, run):
@@ -189,6 +189,12 @@ class Judge:
 
     def _is_first_try(self, run):
         return self.failures.tries_change(run) and run.previous.values != run.values
+
+
+def _runs_as_written(run):
+    settings = run.host.settings
+    has_old_name = run.spec.name != settings.names.get(run.slot, run.spec.name)
+    return run.values.items() <= settings.values.items() and not has_old_name
 
 
 def _proof_seconds(run, parts):
