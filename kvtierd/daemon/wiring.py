@@ -429,6 +429,7 @@ class Wiring:
             incidents=self.healer.incidents.all,
         )
         facts = self.attempts.add_facts(facts)
+        facts = self.changes.follower_halts.add_facts(facts)
         if self.controller is None:
             return facts
         return self.controller.add_facts(self.sources.add_facts(facts, self.observer.snapshot))

@@ -32,7 +32,7 @@ from kvtierd.rollout.revision import (
     Revision,
     planned_revision,
 )
-from kvtierd.rollout.turn import HAS_FAILED, HAS_TURN, ReplicaCount, Stage
+from kvtierd.rollout.turn import HAS_FAILED, HAS_TURN, ReplicaCount, Stage, tries_only_upgrade
 from kvtierd.units.lifecycle import without_advice
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView, placeholder_spec
@@ -81,9 +81,13 @@ class Attempts:
         for spec in specs:
             if view := node.view(spec.id):
                 self._follow(spec, view)
-        self._hear(node.membership.peer_facts(math.inf))
+        self.record_heartbeats()
         self._disprove_failures()
         self.publish()
+
+    def record_heartbeats(self) -> None:
+        """Takes the peers' attempts from their last heartbeats."""
+        self._hear(self._node.membership.peer_facts(math.inf))
 
     def publish(self) -> None:
         """Saves the history and tells the peers, if it has changed."""
@@ -124,8 +128,12 @@ class Attempts:
         """Whether an engine's change needs no check: there is no other engine, and no removed one has failed."""
         if not is_alone(self._node):
             return False
-        failures = [failure for failure in self._open_failures() if failure.services != (POOL_SERVICE,)]
+        failures = [failure for failure in self.open_failures() if failure.services != (POOL_SERVICE,)]
         return all((failure.node, failure.unit) == (self._node.name, unit) for failure in failures)
+
+    def is_follower(self, unit: str) -> bool:
+        """Whether the unit is part of an engine whose head is on another node."""
+        return self._node.name in self._nodes_of(unit)[1:]
 
     def new(self, unit: str, stage: Stage, change: Change | None) -> Attempt:
         """Makes an attempt of one of this node's units."""
@@ -167,13 +175,15 @@ class Attempts:
         for attempt in self._all(silent):
             is_disproved = attempt.stage in HAS_FAILED and attempt.id in self.history.disproved
             if (attempt.node, attempt.unit) in parts:
-                partner_changes |= attempt.stage in {Stage.TRYING, Stage.FAILED}
+                is_for_change = attempt.stage in {Stage.TRYING, Stage.FAILED}
+                partner_changes |= is_for_change and not tries_only_upgrade(attempt)
             elif attempt is history.attempt or is_disproved:
                 continue
             elif not services.isdisjoint(attempt.services) or self._is_same_change_here(
                 attempt, unit, change
             ):
                 rivals.append(attempt)
+        brings_values = change is not None and bool(change.values)
         return Rollout(
             node=node.name,
             unit=unit,
@@ -182,6 +192,7 @@ class Attempts:
             can_keep_revision=can_keep_revision,
             other_parts=self._read_other_parts(successor or unit),
             partner_changes=partner_changes,
+            follower_halt=self._read_follower_halt(unit, successor) if brings_values else "",
             old_head_node=self._node_with_old_head(unit, successor) if successor else "",
             rivals=rivals,
             silent_nodes=silent,
@@ -206,6 +217,16 @@ class Attempts:
         if head is None or not head.has_process:
             return OtherParts.HEAD_UNDECIDED
         return OtherParts.HEAD_RUNS_OLD if head.runs_old else OtherParts.HEAD_RUNS_PLANNED
+
+    def _read_follower_halt(self, unit: str, successor: str) -> str:
+        """Returns why the change of one of a head's followers is halted, or ""."""
+        follower_nodes = self._nodes_of(successor or unit)[1:]
+        if not follower_nodes or self._node.name in follower_nodes:
+            return ""
+        for name, facts in self._node.membership.peer_facts(math.inf).items():
+            if name in follower_nodes and (why := facts.follower_halts.get(unit)):
+                return f"its part on {name} still has a halted change: {why}"
+        return ""
 
     def _node_with_old_head(self, unit: str, successor: str) -> str:
         """Returns the other node on which the head of a renamed engine still runs under its old name, or ""."""
@@ -259,7 +280,7 @@ class Attempts:
             is_loading = view.state is UnitState.STARTING
             if view.kind != "engine" or not (view.serving or is_loading):
                 continue
-            if self._nodes_of(view.id)[:1] in {(), (self._node.name,)}:
+            if not self.is_follower(view.id):
                 spec = self._node.supervisor.running_spec(placeholder_spec(view.id))
                 role = spec.setup.role if spec.setup else "both"
                 services = tuple(sorted(self._services(view.id)))
@@ -312,13 +333,14 @@ class Attempts:
             if attempt.id in disproved:
                 self.history.record_disproved(attempt.id)
 
-    def _open_failures(self) -> list[Attempt]:
+    def open_failures(self) -> list[Attempt]:
+        """Returns the failures on all nodes that no unit has disproved."""
         attempts = self._all(self._silent_peers())
         return [a for a in attempts if a.stage in HAS_FAILED and a.id not in self.history.disproved]
 
     def _disprove_failures(self) -> None:
         """Ends the halts of the failures with whose values a unit here serves."""
-        failures = [failure for failure in self._open_failures() if failure.values]
+        failures = [failure for failure in self.open_failures() if failure.values]
         if not failures:
             return
         serving = []
@@ -398,7 +420,7 @@ class Attempts:
     def _record_ready(self, unit: str, revision: Revision, instance: str | None) -> None:
         history = self.history.of(unit)
         change = history.change_to(revision)
-        for failure in self._open_failures() if change else ():
+        for failure in self.open_failures() if change else ():
             # This is for failures whose values are not known; ``_disprove_failures`` has the others.
             is_rival = change is not None and not change.services.isdisjoint(failure.services)
             is_about_readiness = not failure.values and not failure.turns_clients_away

@@ -66,6 +66,7 @@ class Rollout:
         change: From its last good revision to the planned one.
         can_keep_revision: All of that good revision is still there.
         partner_changes: Another part has the turn for a change, or has failed with one.
+        follower_halt: For a head with new values, why the change of one of its followers is halted.
         old_head_node: For a renamed follower, the node on which its head still needs it.
         rivals: The attempts that concern it, without its own open one and without disproved failures.
         silent_nodes: Those of the rivals' nodes that cannot be reached.
@@ -78,6 +79,7 @@ class Rollout:
     can_keep_revision: bool = False
     other_parts: OtherParts = OtherParts.FOLLOW
     partner_changes: bool = False
+    follower_halt: str = ""
     old_head_node: str = ""
     rivals: Sequence[Attempt] = ()
     silent_nodes: frozenset[str] = frozenset()
@@ -256,10 +258,17 @@ def why_halted(rollout: Rollout) -> str:
     """Names the failure that halts the unit's change; "" if there is none."""
     halting = halting_failures(rollout)
     if not halting:
-        return ""
+        return _why_follower_halts(rollout)
     failure = halting[-1]
     taken_back = ", which was taken back there" if failure.stage == Stage.TAKEN_BACK else ""
     return f"{_unit_and_node(failure)} did not come back from a change{taken_back} ({failure.cause})"
+
+
+def _why_follower_halts(rollout: Rollout) -> str:
+    """Halts a head's change for a follower, which would take its own halted change along with the head."""
+    tried = rollout.history.tried_change
+    is_down_by_change = tried is not None and bool(tried.values)
+    return "" if is_down_by_change else rollout.follower_halt
 
 
 def halting_failures(rollout: Rollout) -> list[Attempt]:
@@ -402,8 +411,10 @@ def _needs_turn(unit: UnitView, rollout: Rollout, stage: Stage) -> bool:
     held = _held_stage(rollout)
     # A shared turn does not allow a restart that must be the only one.
     has_turn = held in {Stage.RESTARTING, Stage.TRYING} or held == stage
-    # A hung engine, or one restarted with --now, has not asked for the turn that it holds.
-    if held == Stage.RESTARTING and stage is Stage.TRYING:
+    # A hung engine, or one restarted with --now, has not asked for the turn that it holds. And a rival that was down
+    # waits for nobody before it tries a correction, so it may have begun during this unit's drain.
+    can_give_way = held == Stage.RESTARTING or (held == Stage.TRYING and not history.begun)
+    if can_give_way and stage is Stage.TRYING:
         has_turn = not any(rival.stage == Stage.TRYING for rival in rollout.rivals)
     is_down_by_change = history.tried_change is not None and not history.tries_only_upgrade
     if has_turn or history.has_never_served or is_down_by_change:

@@ -10,7 +10,7 @@ from kvtierd.cluster.peers.facts import MAX_DISPROVED, MAX_FAILED_VALUES, Attemp
 from kvtierd.rollout import halts
 from kvtierd.rollout.edits import UnappliedEdit
 from kvtierd.rollout.revision import Change, Revision, Values, change_between
-from kvtierd.rollout.turn import KEEPS_REVISION, Stage
+from kvtierd.rollout.turn import KEEPS_REVISION, Stage, tries_only_upgrade
 
 MAX_SERVED = 8  # revisions of a unit
 MAX_FAILED = 4  # attempts of a unit
@@ -68,14 +68,7 @@ class UnitHistory(BaseModel):
 
     @property
     def tries_only_upgrade(self) -> bool:
-        """Whether its attempt brings a new release's command line, but no new value.
-
-        Every restart after an upgrade does, also one that has no turn of its own. So that allows no further change.
-        """
-        attempt = self.attempt
-        if attempt is None or attempt.stage != Stage.TRYING:
-            return False
-        return bool(attempt.revision) and not attempt.change
+        return self.attempt is not None and tries_only_upgrade(self.attempt)
 
     @property
     def turns_clients_away(self) -> bool:

@@ -13,12 +13,11 @@ from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan
 from kvtierd.rollout.attempts import Attempts
 from kvtierd.rollout.decision import Rollout, why_halted
-from kvtierd.rollout.reader import can_start_again, read_options, with_contents
+from kvtierd.rollout.follower_halts import FollowerHalts
+from kvtierd.rollout.reader import READ_AGAIN_SECONDS, can_start_again, read_options, with_contents
 from kvtierd.rollout.revision import POOL_KINDS, Change, Revision, planned_revision
 from kvtierd.settings import Settings
 from kvtierd.units.views import UnitView
-
-READ_AGAIN_SECONDS = 5.0  # while a restart waits
 
 
 @dataclasses.dataclass(slots=True)
@@ -42,6 +41,7 @@ class PendingChanges:
         self._attempts = attempts
         self._identities = identities
         self._readings: dict[Restart, _Reading] = {}
+        self.follower_halts = FollowerHalts(node, attempts, identities)
 
     def round(self, plan: NodePlan) -> None:
         for restart in [restart for restart in self._readings if not restart.pending]:
@@ -53,8 +53,10 @@ class PendingChanges:
             reading = self._readings.setdefault(restart, _Reading())
             if not self._is_current(restart, reading) or monotonic_seconds() >= reading.due_seconds:
                 reading.job.start(self._read, restart, reading, planned, plan)
+        self.follower_halts.round()
 
     def cancel(self) -> None:
+        self.follower_halts.cancel()
         for reading in self._readings.values():
             reading.job.cancel()
 

@@ -19,6 +19,7 @@ from kvtierd.rollout.old_start import OldStart, old_files, redirected_keys
 from kvtierd.rollout.revision import UNREADABLE, Contents, Revision, hashed_options
 
 GONE = "engine.old-revision-gone"
+READ_AGAIN_SECONDS = 5.0  # while a restart waits, or may have to
 
 
 async def with_contents(revision: Revision, identities: Identities) -> Revision:

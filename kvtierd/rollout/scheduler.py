@@ -107,6 +107,7 @@ class RestartScheduler:
         if unit is None or unit.state is UnitState.STOPPING or not (restart.pending and restart.is_for(unit)):
             return False
         restart.budgeted = False  # it has been charged
+        self._attempts.record_heartbeats()  # a rival may have failed or begun a try since the last round
         step, rollout = self._decide(restart)
         if isinstance(step, Begin):
             self._record_turn(restart.unit, step.stage, rollout)

@@ -42,6 +42,14 @@ class ReplicaCount(NamedTuple):
     loading: int = 0
 
 
+def tries_only_upgrade(attempt: Attempt) -> bool:
+    """Whether the attempt brings a new release's command line, but no new value.
+
+    Every restart after an upgrade does, also one that has no turn of its own. So that allows no further change.
+    """
+    return attempt.stage == Stage.TRYING and bool(attempt.revision) and not attempt.change
+
+
 def holders(rivals: Sequence[Attempt]) -> list[Attempt]:
     return [rival for rival in rivals if rival.stage in HAS_TURN]
 

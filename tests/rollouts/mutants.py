@@ -12,6 +12,7 @@ from kvtierd.engines.part_runs import Pairing
 from kvtierd.policy import limits
 from kvtierd.rollout import decision, halts, outcomes, reader, revision, successors, turn
 from kvtierd.rollout.attempts import Attempts
+from kvtierd.rollout.follower_halts import FollowerHalts
 from kvtierd.rollout.good_settings import SettingsHistory
 from kvtierd.rollout.history import UnitHistory
 from kvtierd.rollout.pending_changes import PendingChanges
@@ -71,7 +72,7 @@ MUTANTS = (
     Mutant("a pause holds automatic restarts back", "pause_holds_a_healing_back",
            decision._why_not_allowed, "node.paused and", "False and"),
     Mutant("the try of an upgrade is no turn for a change", "upgrade_gives_no_turn_for_a_change",
-           UnitHistory.tries_only_upgrade.fget, "return bool(attempt.revision) and", "return False and"),
+           UnitHistory.tries_only_upgrade.fget, "tries_only_upgrade(self.attempt)", "False"),
     # -- starts of the pool's units, and of the parts of an engine
     Mutant("the start of a holder obeys a halt", "pool_starts_without_halted_change",
            UnitStarts.choose, 'shared_change) if shared_change else ""',
@@ -174,7 +175,19 @@ MUTANTS = (
     Mutant("--now does not hurry the change", "restart_now_beside_a_try_waits_with_its_change",
            outcomes.follow, "restart.urgent &= restart.ignores_halt", "pass"),
     Mutant("a turn that was not asked for brings no change", "restart_now_beside_a_try_waits_with_its_change",
-           decision._needs_turn, "if held == Stage.RESTARTING and", "if False and"),
+           decision._needs_turn, "held == Stage.RESTARTING or", "False or"),
+    Mutant("a drained engine gives way to a rival's try", "failed_engine_tries_the_correction_first",
+           decision._needs_turn, "held == Stage.TRYING and not history.begun", "False"),
+    Mutant("a follower's halt holds its head", "correction_on_the_head_alone",
+           decision.why_halted, "_why_follower_halts(rollout)", '""'),
+    Mutant("a head's upgrade releases no follower", "upgraded_head_leaves_its_follower_halted",
+           Attempts.rollout, " and not tries_only_upgrade(attempt)", ""),
+    Mutant("a follower's halt holds a rename", "rename_waits_for_a_halted_follower",
+           FollowerHalts._find_revisions_to_judge, "self._node.successors.get(unit, unit)", "unit"),
+    Mutant("ignoring a follower's halt releases its head", "ignored_halt_of_a_follower",
+           FollowerHalts.add_facts, " or unit in forced_units", ""),
+    Mutant("a follower's files are read without a request", "follower_has_a_failed_config_file",
+           PendingChanges.round, "self.follower_halts.round()", "pass"),
     Mutant("a record of 0.4.0 gains the config file", "config_file_is_followed_after_an_upgrade",
            Attempts._complete_old_record, "if good is None or", "if True or"),
 )  # fmt: skip

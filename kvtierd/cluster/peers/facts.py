@@ -231,6 +231,7 @@ class NodeFacts:
         why_crash_purges: "" if it lets the pool keep its blocks through a crash; ``None`` from a node before 0.4.
         takes_turns: It announces each planned stop in ``attempts``; a node before 0.5 announces only changes.
         disproved_attempts: The ids of failed attempts with whose values a unit has served.
+        follower_halts: By unit, why the change of a multi-host engine's follower on this node is halted.
     """
 
     node: str
@@ -266,6 +267,7 @@ class NodeFacts:
     disproved_attempts: tuple[str, ...] = ()
     replicas: tuple[Replica, ...] = ()
     linked_ranks: tuple[int, ...] = ()
+    follower_halts: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
 
 def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:

@@ -329,6 +329,9 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         disproved_attempts=facts.disproved_attempts,
         replicas=[pb.Replica(**replica._asdict()) for replica in facts.replicas[:MAX_ENGINES]],
         linked_ranks=facts.linked_ranks[:MAX_RANKS],
+        follower_halts={
+            unit: why[:MAX_TEXT_CHARS] for unit, why in list(facts.follower_halts.items())[:MAX_ENGINES]
+        },
         incidents=[_incident_to_wire(incident) for incident in facts.incidents],
     )
 
@@ -339,6 +342,7 @@ def _attempt_to_wire(attempt: Attempt) -> pb.Attempt:
         unit=attempt.unit,
         stage=attempt.stage,
         services=attempt.services,
+        revision=attempt.revision,
         change=attempt.change,
         cause=attempt.cause,
         serves_with=attempt.serves_with,
@@ -475,6 +479,10 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
             text("id", name) for name in bounded("disproved attempts", wire.disproved_attempts, MAX_DISPROVED)
         ),
         linked_ranks=tuple(bounded("linked ranks", wire.linked_ranks, MAX_RANKS)),
+        follower_halts={
+            text("unit", unit): text("halt", why)
+            for unit, why in bounded("halted followers", list(wire.follower_halts.items()), MAX_ENGINES)
+        },
         replicas=tuple(
             Replica(
                 text("unit", replica.unit),
@@ -498,6 +506,7 @@ def _attempt_from_wire(node: str, wire: pb.Attempt) -> Attempt:
         unit=text("unit", wire.unit),
         stage=text("stage", wire.stage),
         services=_services_from_wire(wire.services),
+        revision=text("revision", wire.revision),
         change=text("change", wire.change),
         cause=text("cause", wire.cause),
         serves_with=text("serves_with", wire.serves_with),

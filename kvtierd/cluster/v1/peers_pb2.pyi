@@ -149,8 +149,15 @@ class WatchRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ...) -> None: ...
 
 class NodeFacts(_message.Message):
-    __slots__ = ("node", "version", "memcache_version", "hash_seed", "world_size", "protocol", "settings_digest", "role", "epoch", "master", "uptime_seconds", "endpoint_life", "survivors_missing", "clean_epoch", "memory", "ranks", "engines", "busy_groups", "engine_parts", "engine_keys", "part_runs", "shared_settings", "max_rank_bytes", "members_run", "meta_runs", "farewell", "incidents", "attempts", "why_crash_purges", "takes_turns", "disproved_attempts", "replicas", "linked_ranks")
+    __slots__ = ("node", "version", "memcache_version", "hash_seed", "world_size", "protocol", "settings_digest", "role", "epoch", "master", "uptime_seconds", "endpoint_life", "survivors_missing", "clean_epoch", "memory", "ranks", "engines", "busy_groups", "engine_parts", "engine_keys", "part_runs", "shared_settings", "max_rank_bytes", "members_run", "meta_runs", "farewell", "incidents", "attempts", "why_crash_purges", "takes_turns", "disproved_attempts", "replicas", "linked_ranks", "follower_halts")
     class SharedSettingsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class FollowerHaltsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -190,6 +197,7 @@ class NodeFacts(_message.Message):
     DISPROVED_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     LINKED_RANKS_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWER_HALTS_FIELD_NUMBER: _ClassVar[int]
     node: str
     version: str
     memcache_version: str
@@ -223,7 +231,8 @@ class NodeFacts(_message.Message):
     disproved_attempts: _containers.RepeatedScalarFieldContainer[str]
     replicas: _containers.RepeatedCompositeFieldContainer[Replica]
     linked_ranks: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, node: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., hash_seed: _Optional[str] = ..., world_size: _Optional[int] = ..., protocol: _Optional[str] = ..., settings_digest: _Optional[str] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., endpoint_life: _Optional[str] = ..., survivors_missing: _Optional[int] = ..., clean_epoch: _Optional[int] = ..., memory: _Optional[_Union[HostMemory, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[OwnRank, _Mapping]]] = ..., engines: _Optional[_Iterable[_Union[EngineIdentity, _Mapping]]] = ..., busy_groups: _Optional[_Iterable[str]] = ..., engine_parts: _Optional[_Iterable[_Union[EnginePart, _Mapping]]] = ..., engine_keys: _Optional[_Iterable[_Union[EngineKeys, _Mapping]]] = ..., part_runs: _Optional[_Iterable[_Union[PartRun, _Mapping]]] = ..., shared_settings: _Optional[_Mapping[str, str]] = ..., max_rank_bytes: _Optional[int] = ..., members_run: _Optional[bool] = ..., meta_runs: _Optional[bool] = ..., farewell: _Optional[str] = ..., incidents: _Optional[_Iterable[_Union[Incident, _Mapping]]] = ..., attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., why_crash_purges: _Optional[str] = ..., takes_turns: _Optional[bool] = ..., disproved_attempts: _Optional[_Iterable[str]] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ..., linked_ranks: _Optional[_Iterable[int]] = ...) -> None: ...
+    follower_halts: _containers.ScalarMap[str, str]
+    def __init__(self, node: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., hash_seed: _Optional[str] = ..., world_size: _Optional[int] = ..., protocol: _Optional[str] = ..., settings_digest: _Optional[str] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., endpoint_life: _Optional[str] = ..., survivors_missing: _Optional[int] = ..., clean_epoch: _Optional[int] = ..., memory: _Optional[_Union[HostMemory, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[OwnRank, _Mapping]]] = ..., engines: _Optional[_Iterable[_Union[EngineIdentity, _Mapping]]] = ..., busy_groups: _Optional[_Iterable[str]] = ..., engine_parts: _Optional[_Iterable[_Union[EnginePart, _Mapping]]] = ..., engine_keys: _Optional[_Iterable[_Union[EngineKeys, _Mapping]]] = ..., part_runs: _Optional[_Iterable[_Union[PartRun, _Mapping]]] = ..., shared_settings: _Optional[_Mapping[str, str]] = ..., max_rank_bytes: _Optional[int] = ..., members_run: _Optional[bool] = ..., meta_runs: _Optional[bool] = ..., farewell: _Optional[str] = ..., incidents: _Optional[_Iterable[_Union[Incident, _Mapping]]] = ..., attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., why_crash_purges: _Optional[str] = ..., takes_turns: _Optional[bool] = ..., disproved_attempts: _Optional[_Iterable[str]] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ..., linked_ranks: _Optional[_Iterable[int]] = ..., follower_halts: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class Traffic(_message.Message):
     __slots__ = ("models", "outages")
@@ -291,7 +300,7 @@ class Replica(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., serving: _Optional[bool] = ..., served_name: _Optional[str] = ..., role: _Optional[str] = ..., has_process: _Optional[bool] = ..., runs_old: _Optional[bool] = ...) -> None: ...
 
 class Attempt(_message.Message):
-    __slots__ = ("id", "unit", "stage", "services", "change", "cause", "serves_with", "values", "turns_clients_away", "earlier_values")
+    __slots__ = ("id", "unit", "stage", "services", "change", "cause", "serves_with", "values", "turns_clients_away", "earlier_values", "revision")
     class ValuesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -316,6 +325,7 @@ class Attempt(_message.Message):
     VALUES_FIELD_NUMBER: _ClassVar[int]
     TURNS_CLIENTS_AWAY_FIELD_NUMBER: _ClassVar[int]
     EARLIER_VALUES_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
     id: str
     unit: str
     stage: str
@@ -326,7 +336,8 @@ class Attempt(_message.Message):
     values: _containers.ScalarMap[str, str]
     turns_clients_away: bool
     earlier_values: _containers.ScalarMap[str, str]
-    def __init__(self, id: _Optional[str] = ..., unit: _Optional[str] = ..., stage: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., cause: _Optional[str] = ..., serves_with: _Optional[str] = ..., values: _Optional[_Mapping[str, str]] = ..., turns_clients_away: _Optional[bool] = ..., earlier_values: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    revision: str
+    def __init__(self, id: _Optional[str] = ..., unit: _Optional[str] = ..., stage: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., cause: _Optional[str] = ..., serves_with: _Optional[str] = ..., values: _Optional[_Mapping[str, str]] = ..., turns_clients_away: _Optional[bool] = ..., earlier_values: _Optional[_Mapping[str, str]] = ..., revision: _Optional[str] = ...) -> None: ...
 
 class Incident(_message.Message):
     __slots__ = ("plugin", "weights", "cause", "number", "opened_by", "healed", "suspects", "hands_over")

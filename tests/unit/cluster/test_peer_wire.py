@@ -128,6 +128,7 @@ def test_facts_there_and_back():
         ranks=(OwnRank(0, "kvtier-pool-0"), OwnRank(7, "kvtier-engine-e")),
         engines=(EngineFacts("kvtier-engine-e", "g", "0", "qwen", 128), EngineFacts("kvtier-engine-f")),
         busy_groups=("g", "*"),
+        follower_halts={"kvtier-engine-e": "engine-f on a did not come back from a change (exit 1)"},
     )
     assert facts_from_wire(facts_to_wire(more)) == more
     unknown = dataclasses.replace(more, memory=HostMemory(), engines=(EngineFacts("e", hash_seed=""),))
@@ -136,6 +137,8 @@ def test_facts_there_and_back():
         {"ranks": [pb.OwnRank()] * 1025},
         {"engines": [pb.EngineIdentity()] * 65},
         {"memory": pb.HostMemory(holders=["x"] * 65)},
+        {"follower_halts": {f"e{number}": "why" for number in range(65)}},
+        {"follower_halts": {"e": "\x1b[2J"}},
         {"engines": [pb.EngineIdentity(model="\x1b[2J")]},
     ):
         with pytest.raises(ClusterError, match="malformed"):

@@ -1,0 +1,75 @@
+"""Tells the head of a multi-host engine that the change of its follower on this node is halted.
+
+When a head takes a change, all parts take their planned revisions. Each host has its own settings, so the head may
+have a correction while a follower still has the values that failed.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+
+from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.tasks import Job
+from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.node.identities import Identities
+from kvtierd.node.state import Node
+from kvtierd.rollout.attempts import Attempts
+from kvtierd.rollout.decision import why_halted
+from kvtierd.rollout.reader import READ_AGAIN_SECONDS, with_contents
+from kvtierd.rollout.revision import Contents, Revision
+
+
+class FollowerHalts:
+    """Judges the planned revisions of this node's followers, also of those that nobody has asked to restart."""
+
+    def __init__(self, node: Node, attempts: Attempts, identities: Identities) -> None:
+        self._node = node
+        self._attempts = attempts
+        self._identities = identities
+        self._contents: dict[str, Contents] = {}
+        self._reading = Job("check what the followers of engines would start with")
+        self._read_at_seconds = 0.0
+
+    def round(self) -> None:
+        """Reads the followers' weights, images and ``config`` files while some change has failed."""
+        revisions = self._find_revisions_to_judge()
+        if not revisions:
+            self._contents = {}
+        elif monotonic_seconds() >= self._read_at_seconds:
+            self._reading.start(self._read_contents, revisions)
+
+    def cancel(self) -> None:
+        self._reading.cancel()
+
+    def add_facts(self, facts: NodeFacts) -> NodeFacts:
+        """Adds the halts. They are judged now, so that a head hears of a failure and of its effect together."""
+        forced_units = {restart.unit for restart in self._node.restarts.pending() if restart.ignores_halt}
+        halts = {}
+        for unit, planned in self._find_revisions_to_judge().items():
+            history = self._attempts.history.find(unit)
+            if history.good is None or unit in forced_units:
+                continue
+            contents = self._contents.get(unit, history.good.contents)
+            change = history.change_to(planned.model_copy(update={"contents": contents}))
+            successor = self._node.successors.get(unit, "")
+            if why := why_halted(self._attempts.rollout(unit, change, successor=successor)):
+                halts[unit] = why
+        return dataclasses.replace(facts, follower_halts=halts)
+
+    def _find_revisions_to_judge(self) -> dict[str, Revision]:
+        """Returns each follower's planned revision, by the name that it runs under; none if nothing has failed."""
+        attempts = self._attempts
+        if not attempts.open_failures():
+            return {}
+        revisions = {}
+        for unit in attempts.history.engines:
+            planned_unit = self._node.successors.get(unit, unit)
+            if attempts.is_follower(planned_unit) and (planned := attempts.planned(planned_unit)):
+                revisions[unit] = planned
+        return revisions
+
+    async def _read_contents(self, revisions: dict[str, Revision]) -> None:
+        self._read_at_seconds = monotonic_seconds() + READ_AGAIN_SECONDS
+        for unit, planned in revisions.items():
+            revision = await with_contents(planned, self._identities)
+            self._contents[unit] = revision.contents
