@@ -70,7 +70,13 @@ def test_the_figures_are_the_clients_own_and_no_made_up_name_gets_a_row(node):
         return {row.model: (row.requests, {f.status: f.requests for f in row.failures}) for row in rows}
 
     wait_until(lambda: figures() == {"refengine": (8, {"400": 2}), "": (3, {"404": 3})}, what=figures)
-    assert 0 < row_of(node).ttft_p50_seconds <= max(answer.seconds for answer in answers) * 3
+
+    def ask_and_read_ttft():
+        """The TTFT is the engine's, whose first scrape may have come after the requests above."""
+        answers.append(ask(node.url, "a short prompt"))
+        return row_of(node).ttft_p50_seconds
+
+    assert wait_until(ask_and_read_ttft, what="a TTFT") <= max(answer.seconds for answer in answers) * 3
     assert "2 with 400" in kvtierctl(node, "status")
     assert "2 with 400" in kvtierctl(node, "status", "--cluster")
 
