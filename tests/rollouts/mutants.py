@@ -61,7 +61,7 @@ MUTANTS = (
            decision._needs_turn, "return _is_in_service(unit) or stage is Stage.TRYING", "return False"),
     Mutant("the answers to an announcement must leave room", "restarts_that_ask_at_once_take_turns",
            turn.may_take, "len(holders(rivals)) + len(askers)", "len(holders(rivals))"),
-    Mutant("of two that ask, one gives way", "restarts_that_ask_at_once_take_turns",
+    Mutant("of two that ask, one gives way", "one_of_two_askers_gives_way",
            turn.may_ask, "asker < (node, unit)", "False"),
     Mutant("a silent node loses the turn", "silent_node_loses_the_turn",
            Attempts._all, "name not in silent or", "True or"),
