@@ -221,7 +221,7 @@ class Attempts:
     def _read_follower_halt(self, unit: str, successor: str) -> str:
         """Returns why the change of one of a head's followers is halted, or ""."""
         follower_nodes = self._nodes_of(successor or unit)[1:]
-        if not follower_nodes or self._node.name in follower_nodes:
+        if not follower_nodes or self.is_follower(successor or unit):
             return ""
         for name, facts in self._node.membership.peer_facts(math.inf).items():
             if name in follower_nodes and (why := facts.follower_halts.get(unit)):

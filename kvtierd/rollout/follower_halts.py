@@ -16,7 +16,7 @@ from kvtierd.node.state import Node
 from kvtierd.rollout.attempts import Attempts
 from kvtierd.rollout.decision import why_halted
 from kvtierd.rollout.reader import READ_AGAIN_SECONDS, with_contents
-from kvtierd.rollout.revision import Contents, Revision
+from kvtierd.rollout.revision import Contents, Revision, may_be_in_contents
 
 
 class FollowerHalts:
@@ -31,11 +31,17 @@ class FollowerHalts:
         self._read_at_seconds = 0.0
 
     def round(self) -> None:
-        """Reads the followers' weights, images and ``config`` files while some change has failed."""
-        revisions = self._find_revisions_to_judge()
-        if not revisions:
-            self._contents = {}
-        elif monotonic_seconds() >= self._read_at_seconds:
+        """Reads the followers' weights, images and ``config`` files while a failure may concern those.
+
+        A read starts processes, and a failure that was taken back stays open for good.
+        """
+        revisions = {
+            unit: planned
+            for unit, planned in self._find_revisions_to_judge().items()
+            if any(may_be_in_contents(failure.values, planned) for failure in self._attempts.open_failures())
+        }
+        self._contents = {unit: contents for unit, contents in self._contents.items() if unit in revisions}
+        if revisions and monotonic_seconds() >= self._read_at_seconds:
             self._reading.start(self._read_contents, revisions)
 
     def cancel(self) -> None:

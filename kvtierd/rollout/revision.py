@@ -178,6 +178,15 @@ def _shortened(values: Mapping[str, str | None]) -> dict[str, str]:
     return {short_hash(key)[:_HASH_CHARS]: (value or "")[:_HASH_CHARS] for key, value in values.items()}
 
 
+def may_be_in_contents(values: Values, revision: Revision) -> bool:
+    """Whether the revision's contents must be read to compare it with these values. Unknown values may be any."""
+    # A key's hash does not show whether the key is an option of the ``config`` file.
+    if not values or revision.option_file:
+        return True
+    content_keys = _shortened({"weights": None, "image": None}).keys()
+    return not content_keys.isdisjoint(values)
+
+
 def hashed_options(options: dict[str, object]) -> dict[str, str]:
     """Returns ``Contents.options`` for the options of a ``config`` file."""
     return _hashed_values(_OPTIONS, options)

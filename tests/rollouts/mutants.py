@@ -188,6 +188,10 @@ MUTANTS = (
            FollowerHalts.add_facts, " or unit in forced_units", ""),
     Mutant("a follower's files are read without a request", "follower_has_a_failed_config_file",
            PendingChanges.round, "self.follower_halts.round()", "pass"),
+    Mutant("a follower's weights are read after weights have failed", "follower_has_failed_weights",
+           revision.may_be_in_contents, "not content_keys.isdisjoint(values)", "False"),
+    Mutant("a follower's weights are not read for other failures", "follower_is_idle_after_a_rollback",
+           revision.may_be_in_contents, "not content_keys.isdisjoint(values)", "True"),
     Mutant("a record of 0.4.0 gains the config file", "config_file_is_followed_after_an_upgrade",
            Attempts._complete_old_record, "if good is None or", "if True or"),
 )  # fmt: skip

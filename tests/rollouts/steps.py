@@ -316,6 +316,14 @@ class Steps:
             has_proved = any(entry["digest"] == history["in_force"] for entry in history["entries"])
             self._expect(has_proved == (answer == "yes"), f"proved good on {host.name}: {has_proved}")
 
+    async def expect_no_reads(self, name, seconds):
+        """Waits, and expects that the host's daemon does not read any weights meanwhile."""
+        host = self._world.hosts[name]
+        reads_before = host.weights_reads
+        await self.wait(seconds)
+        reads = host.weights_reads - reads_before
+        self._expect(not reads, f"{name} has read weights {reads} times")
+
     def expect_done(self):
         work = unfinished_work(self._world)
         self._expect(not work, "; ".join(work))

@@ -72,6 +72,7 @@ class Host:
         self.clock = HostClock(world)
         self.backend = SimulatedBackend(world, self)
         self.plugin_release = 1
+        self.weights_reads = 0
         self.weights_read_seconds = 0.05
         self.mounted_seconds = 0.0
         self.writes_until_kill = 0

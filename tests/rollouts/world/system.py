@@ -97,6 +97,7 @@ class SimulatedSystem:
         return PathAnswer(errno.ENOENT, 0, "", "")
 
     async def sample_weights(self, files, cache, user, version):
+        self._host.weights_reads += 1
         await asyncio.sleep(self._host.weights_read_seconds * self._host.world.noise.uniform(0.5, 1))
         for path, fingerprints in files.items() if self._host.has_weights else ():
             fingerprints["model.safetensors"] = self._host.real_path(path)
