@@ -16,6 +16,7 @@ _KINDS = {
     "change": 10, "link": 2, "take-back": 2, "rename": 1, "drop": 0.3, "restart": 2, "stop": 1, "start": 1, "ask": 1,
     "pause": 0.3, "crash": 3, "hang": 1.5, "fail-load": 2.5, "reboot": 1, "kill-daemon": 1.5, "kill-after-writes": 3,
     "restart-daemon": 1, "upgrade": 0.7, "partition": 1.5, "remove-host": 0.4, "slow-weights": 0.5,
+    "correct": 4,
 }  # fmt: skip
 
 
@@ -127,6 +128,8 @@ class _StepDrawer:
                 return [f"link {self._hosts if len(parts) > 1 else some_hosts} {value}"]
             case "take-back" if self._written_values:
                 return [f"apply {some_hosts} {pick(self._written_values)[0]}=0"]
+            case "correct":
+                return self._correct_host_by_host(number)
             case "rename":
                 return [f"rename {parts if len(parts) > 1 else some_hosts} {engine}"]
             case "drop" if len(self._layout.engines_by_host[host]) > 1 and engine.endswith("2"):
@@ -159,6 +162,17 @@ class _StepDrawer:
             case "slow-weights":
                 return [f"slow-weights {host} 2"]
         return []
+
+    def _correct_host_by_host(self, number):
+        """Gives the key of the last bad value a good one, on one host after the other in any order."""
+        bad_assignments = [assignment for assignment in self._written_values if "=bad" in assignment]
+        if not bad_assignments:
+            return []
+        key = bad_assignments[-1].partition("=")[0]
+        steps = []
+        for host in self._rng.sample(self._hosts, len(self._hosts)):
+            steps += [f"wait {self._rng.choice(PAUSES_SECONDS)}", f"apply {host} {key}={number}"]
+        return steps
 
     def _change(self, hosts, value):
         pick = self._rng.choice
