@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from kvtierd.base.accounts import runs_as
-from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.extras import LOCAL_PLUGINS, install_hint, is_packaged
 from kvtierd.base.files import write_atomic
 from kvtierd.base.readable import readable, readable_lines
@@ -82,7 +82,7 @@ class EngineProcesses:
         redact = Redactor(secrets_in((self._spec.argv, self._spec.env)))
         directory = logs / "stacks" / self._spec.id
         directory.mkdir(parents=True, exist_ok=True)
-        path = directory / time.strftime("%Y%m%dT%H%M%SZ.txt", time.gmtime())
+        path = directory / time.strftime("%Y%m%dT%H%M%SZ.txt", time.gmtime(unix_seconds()))
         write_atomic(path, f"{readable_lines(redact(os.linesep.join(lines)))}\n".encode(), mode=0o640)
         # The names sort by time. The new file is kept even if the clock was set back, and counts as one of the dumps.
         for old in sorted(set(directory.glob("*Z.txt")) - {path}, reverse=True)[MAX_DUMPS - 1 :]:

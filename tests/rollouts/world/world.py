@@ -77,8 +77,7 @@ class World:
 
     def trace(self, text):
         without_chance = re.sub(r"\b[0-9a-f]{12,}\b", "HASH", text.replace(str(self.directory), ""))
-        without_dates = re.sub(r"\b\d{8}T\d{6}Z\b", "DATE", without_chance)  # as in a stack dump's name
-        self.trace_lines.append(f"{self.now_seconds:7.2f} {without_dates}")
+        self.trace_lines.append(f"{self.now_seconds:7.2f} {without_chance}")
 
     def violate(self, name, text):
         self.trace(f"!!! {name}: {text}")
