@@ -426,6 +426,7 @@ class Attempts:
             is_about_readiness = not failure.values and not failure.turns_clients_away
             if change is not None and is_rival and is_about_readiness and halts.repeats(change, failure):
                 self.history.record_disproved(failure.id)
+        self.history.record_corrections(unit, revision)
         history.record_ready(revision, instance, self.new(unit, Stage.TRYING, change) if change else None)
 
 

@@ -5,7 +5,7 @@ of them, until some unit serves with them.
 
 Hosts may get the same mistake with different values, such as a path of their own. So while the failed unit is down, the
 first change of the same keys on another unit counts as the same change. It waits until one of its values is edited, or the
-failed unit serves with a correction. Taking the change back there releases nobody.
+failed unit or its replacement serves with a correction. Taking the change back there releases nobody.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 from kvtierd.base.wording import unit_name
 from kvtierd.cluster.peers.facts import Attempt
-from kvtierd.rollout.revision import UNREADABLE, Change, Values
+from kvtierd.rollout.revision import UNREADABLE, Change, Revision, Values
 from kvtierd.rollout.turn import Stage
 
 HALT_ADVICE = "kvtierctl rollback takes the change back here (other ways: kvtierctl why)"
@@ -51,6 +51,20 @@ def has_failed_alike(own_failures: Sequence[Attempt], failure: Attempt) -> bool:
     """Whether a unit has made its own mistake with these keys already, so that its next values are a correction."""
     uncorrected = [own for own in own_failures if not own.serves_with]
     return any(not own.values.keys().isdisjoint(failure.values) for own in uncorrected)
+
+
+def is_corrected_by(failure: Attempt, revision: Revision, change: Change | None) -> bool:
+    """Whether another unit's revision gives the failed keys new values, neither the failed nor the earlier ones.
+
+    Args:
+        change: What has led to the revision; ``None`` for a unit that has never served.
+    """
+    if revision.services.isdisjoint(failure.services):
+        return False
+    if change is not None and change.values.keys().isdisjoint(failure.values):
+        return False  # the unit has had its own values for these keys all along
+    values = revision.all_values
+    return not has_values(values, failure.values) and not has_values(values, failure.earlier_values)
 
 
 def own_values(change: Change, failure: Attempt) -> Values:

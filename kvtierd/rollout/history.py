@@ -226,6 +226,15 @@ class UnitHistory(BaseModel):
         self._take_back("")
         return UnitHistory(failed=self.failed)
 
+    def record_replacement(self, revision: Revision, change: Change | None) -> None:
+        """Marks the failures of this removed unit that another unit has corrected by serving with the revision."""
+        self.failed = [
+            dataclasses.replace(failure, serves_with=revision.id)
+            if not failure.serves_with and halts.is_corrected_by(failure, revision, change)
+            else failure
+            for failure in self.failed
+        ]
+
     def _take_back(self, serves_with: str) -> None:
         self.failed = [
             dataclasses.replace(
@@ -289,6 +298,19 @@ class ChangeHistory(BaseModel):
     def record_disproved(self, failure_id: str) -> None:
         if failure_id not in self.disproved:
             self.disproved = (*self.disproved, failure_id)[-MAX_DISPROVED:]
+
+    def record_corrections(self, unit: str, revision: Revision) -> None:
+        """Lets a unit's new revision correct the failures of removed units, which will never serve again themselves."""
+        history = self.find(unit)
+        change = history.change_to(revision)
+        is_mere_restart = history.good is not None and change is None
+        if is_mere_restart:
+            return
+        for other in self.engines.values():
+            # Only a unit that has served can fail with a change, and only its removal erases what it served with.
+            was_removed = bool(other.failed) and other.good is None
+            if was_removed:
+                other.record_replacement(revision, change)
 
     def record_rename(self, unit: str, successor: str) -> None:
         """Passes an engine's good revision and its turn on to the engine that takes its place."""

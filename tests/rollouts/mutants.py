@@ -125,6 +125,10 @@ MUTANTS = (
            halts.own_values, "failure.earlier_values.get(key) != value", "True"),
     Mutant("a unit that has failed alike brings a correction", "two_failed_engines_do_not_halt_each_others_correction",
            halts.has_failed_alike, "if not own.serves_with", "if False"),
+    Mutant("a replacement can bring the correction", "correction_under_a_new_name_ends_the_halt",
+           Attempts._record_ready, "self.history.record_corrections(unit, revision)", "pass"),
+    Mutant("a replacement with the earlier values corrects nothing", "way_back_under_a_new_name_releases_nobody",
+           halts.is_corrected_by, " and not has_values(values, failure.earlier_values)", ""),
     Mutant("a successor that is renamed again passes the turn on", "second_rename_before_the_start_keeps_the_turn",
            Renames._pass_on_unused_names, "if successor is not None:", "if False:"),
     # -- starts
