@@ -51,12 +51,12 @@ from kvtierd.plan.known_failures import despite_known_failures
 from kvtierd.plan.model import NodePlan, PoolPlan, Refusal
 from kvtierd.plan.pool_wait import without_pool
 from kvtierd.plan.units import META_ID, engine_id
-from kvtierd.plan.upgrade import accept_earlier_forms
+from kvtierd.plan.upgrade import accept_earlier_forms, has_recorded_settings
 from kvtierd.plugins import PluginSet
 from kvtierd.quantities import format_size
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy, load_and_copy, load_copies
-from kvtierd.settings.difference import differences
+from kvtierd.settings.difference import differences, value_differences
 from kvtierd.settings.load import InvalidSettingsError
 from kvtierd.units.unit_state import UnitState
 
@@ -511,7 +511,8 @@ class SettingsApplier:
         if restart_changed and self._refresh_workers is not None:
             await self._refresh_workers()  # for the cost of the restarts; after planning, which can take long
         revision = await asyncio.to_thread(revision_of, settings, plan, plugins)
-        plan = self._accept_earlier_forms(plan, settings, adjusted)
+        is_unchanged = adjusted == node.adjusted and self._is_plan_made_from(settings, revision)
+        plan = self._accept_earlier_forms(plan, same_settings=is_unchanged)
         return _Candidate(settings, plan, adjusted, inventory, revision)
 
     async def _with_edited_engines(self, new: _Candidate) -> _Candidate:
@@ -520,7 +521,20 @@ class SettingsApplier:
             return new
         return dataclasses.replace(new, edited=await self._with_edited_options(new.plan))
 
-    def _accept_earlier_forms(self, plan: NodePlan, settings: Settings, adjusted: Adjustments) -> NodePlan:
+    def _is_plan_made_from(self, settings: Settings, snapshot: SettingsSnapshot) -> bool:
+        """Whether the plan in force, which an earlier daemon may have stored, was made from these settings."""
+        node = self.node
+        if node.plan is None or settings != node.settings:
+            return False
+        if self.accepted or stored_plan_is_newer(settings, node.settings_file):
+            return True
+        # The files were saved since, but perhaps with the same values, as after a new comment or a chmod.
+        recorded = node.applied.in_force
+        if recorded is None or not has_recorded_settings(node.plan):
+            return False
+        return not value_differences(recorded.values, snapshot.values)
+
+    def _accept_earlier_forms(self, plan: NodePlan, *, same_settings: bool) -> NodePlan:
         """Marks the running units that differ from ``plan`` only by an upgrade, so that they keep running."""
         node = self.node
         before = self.node.plan
@@ -530,13 +544,7 @@ class SettingsApplier:
         actual = node.supervisor.running_digests()
         # ``planned`` is ``actual`` with harmless differences from the old plan removed.
         up_to_date = {u.id: actual[u.id] for u in before.units if planned.get(u.id) == u.digest}
-        # An earlier daemon did not store its settings, so only the files' times tell whether they are the same.
-        same = settings == node.settings and (
-            self.accepted or stored_plan_is_newer(settings, node.settings_file)
-        )
-        return accept_earlier_forms(
-            plan, before, up_to_date, same_settings=same and adjusted == node.adjusted
-        )
+        return accept_earlier_forms(plan, before, up_to_date, same_settings=same_settings)
 
     async def _check(self, new: _Candidate, *, restart_changed: bool) -> None:
         plan = new.plan

@@ -47,6 +47,15 @@ def accept_earlier_forms(
     return marked(plan)
 
 
+def has_recorded_settings(plan: NodePlan) -> bool:
+    """Whether the release that made the plan keeps ``applied-settings.json`` up to date, as all do from 0.4.0.
+
+    After a downgrade to an earlier release, that file is left over and may have other settings than the plan.
+    """
+    is_before_0_3 = not plan.made_by
+    return not is_before_0_3 and not plan.made_by.startswith("kvtierd 0.3.")
+
+
 def upgrade_notes(plan: NodePlan, running: Mapping[str, str]) -> list[str]:
     """Names the units that still run in an earlier form. ``running``: unit id -> the digest of its process."""
     names = [u.id for u in plan.units if u.earlier_digest and running.get(u.id) == u.earlier_digest]

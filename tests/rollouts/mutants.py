@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from kvtierd.engines.part_runs import Pairing
+from kvtierd.node.apply import SettingsApplier
 from kvtierd.policy import limits
 from kvtierd.rollout import decision, halts, outcomes, reader, revision, successors, turn
 from kvtierd.rollout.attempts import Attempts
@@ -129,6 +130,8 @@ MUTANTS = (
            Attempts._record_ready, "self.history.record_corrections(unit, revision)", "pass"),
     Mutant("a replacement with the earlier values corrects nothing", "way_back_under_a_new_name_releases_nobody",
            halts.is_corrected_by, " and not has_values(values, failure.earlier_values)", ""),
+    Mutant("a file with the same values is no change at an upgrade", "upgrade_after_saving_the_same_settings",
+           SettingsApplier._is_plan_made_from, "recorded is None or", "True or"),
     Mutant("a successor that is renamed again passes the turn on", "second_rename_before_the_start_keeps_the_turn",
            Renames._pass_on_unused_names, "if successor is not None:", "if False:"),
     # -- starts

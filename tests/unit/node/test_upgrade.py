@@ -56,8 +56,27 @@ async def test_a_unit_that_was_stale_before_the_upgrade_stays_so(node):
     assert queued(node) == [A]
 
 
-async def test_settings_that_changed_before_the_upgrade_are_not_passed_over(node):
+def save_before_upgrade(node, made_by, text):
+    """Saves the settings file after the earlier release has stored its plan."""
+    node.plan = node.plan.model_copy(update={"made_by": made_by})
+    node.settings_file.write_text(text)
+    node.settings = node_from_file(node.settings_file).settings
     os.utime(node.state / "plan.json", (1, 1))
+
+
+async def test_a_file_that_was_saved_with_the_same_values_restarts_nothing(node):
+    save_before_upgrade(node, "kvtierd 0.4.0 in /usr", "# a comment\n" + node.settings_file.read_text())
+    reply = await make_applier(node).reload(True)
+    assert (list(reply.stale_units), queued(node)) == ([], [])
+
+
+@pytest.mark.parametrize(
+    ("made_by", "port"),
+    [("kvtierd 0.4.0 in /usr", "28115"), ("kvtierd 0.3.0 in /usr", "28114"), ("", "28114")],
+    ids=["another value", "0.3.0 records no values", "0.2.0 records no values"],
+)
+async def test_settings_that_may_have_changed_before_the_upgrade_are_not_passed_over(node, made_by, port):
+    save_before_upgrade(node, made_by, node.settings_file.read_text().replace("28114", port))
     applier = make_applier(node)
     with pytest.raises(PlanError) as refused:
         await applier.reload(False)
