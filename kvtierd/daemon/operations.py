@@ -55,6 +55,8 @@ class UnitOperations:
     def restart(self, unit_id: str, *, now: bool, ignore_halt: bool) -> Restart:
         """Queues an operator's restart. Parts on other nodes that are stopped or have failed start too."""
         log.debug("restart.requested", unit=unit_id, requester="operator", now=now, ignore_halt=ignore_halt)
+        # If the stop ended while the request waits, the request would be dropped although it came later.
+        self._node.supervisor.cancel_unfinished_stop(unit_id)
         self._whole.order(unit_id, Order.START)
         restart = Restart(
             unit_id, "operator", "kvtierctl restart", drain=False, urgent=now, ignores_halt=ignore_halt

@@ -302,6 +302,11 @@ class Supervisor:
             managed.stopped_for_now = True
         self._wake.set()
 
+    def cancel_unfinished_stop(self, unit_id: str) -> None:
+        """Withdraws an operator's stop that is still under way. A process that is ending is then started again."""
+        if unit_id in self._intents and self._get(unit_id).status.state is not UnitState.STOPPED:
+            self.request_start(unit_id)
+
     def request_start(self, unit_id: str) -> None:
         """Cancels a stop, ends a backoff, or retries a failed unit."""
         managed = self._get(unit_id)

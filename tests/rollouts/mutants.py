@@ -132,6 +132,8 @@ MUTANTS = (
            halts.is_corrected_by, " and not has_values(values, failure.earlier_values)", ""),
     Mutant("a file with the same values is no change at an upgrade", "upgrade_after_saving_the_same_settings",
            SettingsApplier._is_plan_made_from, "recorded is None or", "True or"),
+    Mutant("a restart cancels a stop under way", "restart_that_waits_outlasts_an_earlier_stop",
+           Supervisor.cancel_unfinished_stop, "self.request_start(unit_id)", "pass"),
     Mutant("a successor that is renamed again passes the turn on", "second_rename_before_the_start_keeps_the_turn",
            Renames._pass_on_unused_names, "if successor is not None:", "if False:"),
     # -- starts
