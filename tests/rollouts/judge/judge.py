@@ -95,8 +95,10 @@ class Judge:
         served = run.previous
         while served is not None and not self.failures.is_noticed(served):
             served = served.previous
-        if self.failures.is_noticed(run) or served is None or run.previous in self._planned_stops:
+        if self.failures.is_noticed(run) or served is None:
             return False
+        if run.previous in self._planned_stops:
+            return self._is_down_by_change(run.previous)  # then that stop has taken nothing away either
         return served.values != run.values or served.spec.digest != run.spec.digest
 
     def _is_lost_anyway(self, run):

@@ -45,17 +45,18 @@ class Turns:
             for run in host.backend.last_runs.values()
             if run.kind == "engine" and run.service == model and run.is_head
         ]
-        # The rest were decided on, and left the gateway, before a crash during their drain.
-        heads = [self._just_crashed(run) or run for run in heads]
-        clean = [run for run in heads if (run.serves or self._just_crashed(run)) and not run.has_wrong_blocks]
+        # The rest were decided on, and left the gateway, before a clean engine was lost during their drain.
+        heads = [self._just_lost(run) or run for run in heads]
+        clean = [run for run in heads if (run.serves or self._just_lost(run)) and not run.has_wrong_blocks]
         clean = [run for run in clean if run.identity not in self._stopped_runs]
         available = [run for run in heads if run.serves or run.identity in self._stopped_runs]
         return down_engines <= max(1, len(heads) // 2) or len(clean) >= max(1, len(available) // 2)
 
-    def _just_crashed(self, run):
-        """Returns the run, or the one before it, if that has served until a crash within the time of a drain."""
+    def _just_lost(self, run):
+        """Returns the run, or the one before it, if that has served within the time of a drain, but does no longer."""
         for each in filter(None, (run, run.previous)):
-            has_crashed = each.ended_by == "crash" and each.loaded_seconds is not None
-            if has_crashed and self._world.now_seconds - each.ended_seconds <= DRAIN_SECONDS:
+            if each.is_active or each.loaded_seconds is None:
+                continue
+            if self._world.now_seconds - (each.stopping_seconds or each.ended_seconds) <= DRAIN_SECONDS:
                 return each
         return None
