@@ -141,6 +141,9 @@ class OutageWatch:
         if failure := self._find_failure(now_seconds):
             self._set(failure=failure, has_outlasted_change=True)
             self._failed_seconds = now_seconds
+        elif failure := self._find_failure_across_starts(now_seconds):
+            self._set(failure=failure)  # too early to blame what runs now
+            self._failed_seconds = now_seconds
         if is_ready and not self.record.changed_nodes and not self.record.failure:
             self._record_usual(now_seconds, model)
 
@@ -207,15 +210,27 @@ class OutageWatch:
         self._set(changed_nodes=(), failure="")
 
     def _find_failure(self, now_seconds: float) -> str:
-        record = self.record
         for seconds in (JUDGED_SECONDS, WINDOW_SECONDS):  # the longer one is for few requests
             if now_seconds - self._judged_from_seconds < seconds:
                 break
-            responses = self._responses.since(now_seconds - seconds)
-            is_after_change = bool(record.changed_nodes)
-            if failure := find_failure(responses, seconds, record.usual, is_after_change=is_after_change):
+            if failure := self._find_failure_within(seconds, now_seconds):
                 return failure
         return ""
+
+    def _find_failure_across_starts(self, now_seconds: float) -> str:
+        """Finds a minute without service in which an engine became ready, so that restarts do not hide an outage."""
+        judged_seconds = now_seconds - self._judged_from_seconds
+        has_seen_minute = now_seconds - self._began_seconds >= WINDOW_SECONDS
+        if not has_seen_minute or not RECOVERY_SECONDS <= judged_seconds < JUDGED_SECONDS:
+            return ""
+        if not self._find_failure_within(WINDOW_SECONDS, now_seconds):
+            return ""
+        return self._find_failure_within(judged_seconds, now_seconds)
+
+    def _find_failure_within(self, seconds: float, now_seconds: float) -> str:
+        responses = self._responses.since(now_seconds - seconds)
+        is_after_change = bool(self.record.changed_nodes)
+        return find_failure(responses, seconds, self.record.usual, is_after_change=is_after_change)
 
     def _record_usual(self, now_seconds: float, model: str) -> None:
         recent = self._responses.since(now_seconds - RECOVERY_SECONDS)
