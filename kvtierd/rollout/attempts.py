@@ -39,6 +39,7 @@ from kvtierd.units.views import UnitView, placeholder_spec
 
 SILENT_SECONDS = 30.0  # longer than the restart of a peer's daemon takes
 MAX_REMOVED_PEERS = 8  # whose failures are kept
+DOWN_STATES = frozenset({UnitState.BACKOFF, UnitState.FAILED})
 
 
 def is_alone(node: Node) -> bool:
@@ -65,6 +66,7 @@ class Attempts:
         self._file = StateFile(node.state / CHANGES.name, CHANGES, node.events.damaged)
         self.history = self._file.load(_parse, ChangeHistory())
         self.stopped: set[str] = set()
+        self._started_units: set[str] = set()  # by this daemon
         self._saved = self.history.snapshot()
         self._announced = (self.history.own, self.history.disproved)
         self._started_seconds = monotonic_seconds()
@@ -88,6 +90,20 @@ class Attempts:
     def record_heartbeats(self) -> None:
         """Takes the peers' attempts from their last heartbeats."""
         self._hear(self._node.membership.peer_facts(math.inf))
+
+    def record_start(self, unit: str) -> None:
+        """Records that this daemon is about to start the unit."""
+        self.stopped.discard(unit)
+        self._started_units.add(unit)
+
+    def was_start_interrupted(self, view: UnitView) -> bool:
+        """Whether the last daemon ended after it had recorded a start, and before the process existed.
+
+        The unit's state then shows the failure of the run before, which says nothing about the new revision.
+        """
+        if view.state not in DOWN_STATES or view.id in self._started_units:
+            return False
+        return view.instance is not None and view.instance == self.history.find(view.id).last_instance
 
     def publish(self) -> None:
         """Saves the history and tells the peers, if it has changed."""
@@ -375,6 +391,8 @@ class Attempts:
         if self._node.supervisor.is_suspended(spec.id):
             history.release_turn()  # a MetaService whose node is no longer the master
             return
+        if self.was_start_interrupted(view):
+            history.record_interrupted_start()
         if cause := _why_not_back(view, has_started=history.begun):
             history.record_failure(cause)
             if attempt.stage == Stage.TRYING and attempt.revision:
@@ -426,6 +444,7 @@ class Attempts:
             is_about_readiness = not failure.values and not failure.turns_clients_away
             if change is not None and is_rival and is_about_readiness and halts.repeats(change, failure):
                 self.history.record_disproved(failure.id)
+        # Before ``record_ready`` replaces the good revision, which tells a correction from a mere restart.
         self.history.record_corrections(unit, revision)
         history.record_ready(revision, instance, self.new(unit, Stage.TRYING, change) if change else None)
 
@@ -434,7 +453,7 @@ def _why_not_back(view: UnitView, *, has_started: bool) -> str:
     """Returns why a unit that holds the turn will not serve soon, or ""."""
     has_waited_too_long = unix_seconds() - view.since_unix_seconds > RESTART_SECONDS
     cannot_start = view.port_held or (view.state is UnitState.PLANNED and has_waited_too_long)
-    has_crashed = has_started and view.state in {UnitState.BACKOFF, UnitState.FAILED}
+    has_crashed = has_started and view.state in DOWN_STATES
     if cannot_start or has_crashed:
         return without_advice(view.reason) or str(view.state)
     if has_started and view.state is UnitState.STOPPED:

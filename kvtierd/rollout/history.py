@@ -9,7 +9,7 @@ from pydantic import BaseModel, Field
 from kvtierd.cluster.peers.facts import MAX_DISPROVED, MAX_FAILED_VALUES, Attempt
 from kvtierd.rollout import halts
 from kvtierd.rollout.edits import UnappliedEdit
-from kvtierd.rollout.revision import Change, Revision, Values, change_between
+from kvtierd.rollout.revision import Change, Revision, Values, change_between, is_mere_rename
 from kvtierd.rollout.turn import KEEPS_REVISION, Stage, tries_only_upgrade
 
 MAX_SERVED = 8  # revisions of a unit
@@ -25,7 +25,7 @@ class UnitHistory(BaseModel):
         good, good_instance: The revision and the run that have last served.
         served: The ids of its last good revisions.
         starting, last_instance: The revision of a start that has not served yet, and the run before that start.
-        runs_old: Its last start had ``good`` in place of a change.
+        runs_old: Its last start had ``fallback_for`` in place of a change.
         attempt: The attempt that asks for the turn or has it. ``begun``: the unit has been started for it.
         failed: The attempts that have failed.
         last_change: The change that has led to ``good``, until clients have been served with it or turned away.
@@ -79,6 +79,16 @@ class UnitHistory(BaseModel):
         """Returns the good revision, or that of the last start if the unit has not served since it got this name."""
         is_inherited = self.good is not None and self.good.spec.id != unit
         return self.starting if is_inherited else self.good
+
+    def fallback_for(self, unit: str) -> Revision | None:
+        """Returns the revision of a start that must leave a change out.
+
+        A renamed engine cannot start under its old name. Its last start stands in, if that had the same values.
+        """
+        last = self.revision_under(unit)
+        if last is None or self.good is None or last is self.good:
+            return self.good
+        return last if is_mere_rename(self.good, last) else self.good
 
     def is_down_by(self, failure: Attempt) -> bool:
         """Whether the unit has been stopped for the values of this failure, and has not served since."""
@@ -141,11 +151,14 @@ class UnitHistory(BaseModel):
         self.last_instance = last_instance
         self.runs_old = False
 
-    def record_old_start(self, last_instance: str | None) -> None:
-        """Records a start with the last good revision in place of the planned one."""
-        assert self.good is not None
-        self.record_start(self.good, None, last_instance)
+    def record_old_start(self, fallback: Revision, last_instance: str | None) -> None:
+        """Records a start with the ``fallback_for`` the unit in place of the planned revision."""
+        self.record_start(fallback, None, last_instance)
         self.runs_old = True
+
+    def record_interrupted_start(self) -> None:
+        """Records that the open attempt's start has not been made."""
+        self.begun = False
 
     def record_unread_start(self) -> None:
         """Records a start with the planned revision, which is only read once the unit serves."""

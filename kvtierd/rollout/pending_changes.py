@@ -130,8 +130,9 @@ class PendingChanges:
         change = history.change_to(revision)
         may_keep_revision = restart.target is RestartTarget.RUNNING or restart.requester == "operator"
         can_keep_revision = False
-        if good is not None and change is not None and change.values and may_keep_revision:
-            can_keep_revision = await can_start_again(good, plan, self._identities)
+        fallback = history.fallback_for(restart.unit)
+        if fallback is not None and change is not None and change.values and may_keep_revision:
+            can_keep_revision = await can_start_again(fallback, plan, self._identities)
         if change is not None and change != reading.change:
             await self._attempts.ask_peers()
         if restart.waits_for is Wait.HALT and change != reading.change:

@@ -18,8 +18,9 @@ UNREADABLE: Final = "unreadable"
 POOL_KINDS: Final = frozenset({"pool", "meta"})
 POOL_SERVICE: Final = "pool"
 KINDS_WITH_REVISIONS: Final = POOL_KINDS | {"engine"}
+_NAME_KEY: Final = ".engine.name"
 # These differ between the engines of a model, and would keep two equal changes from being recognised.
-_OWN_KEYS: Final = frozenset({".engine.name", ".engine.port", ".engine.devices"})
+_OWN_KEYS: Final = frozenset({_NAME_KEY, ".engine.port", ".engine.devices"})
 OPTION_COPY_STEM: Final = "old-config"
 OPTION_FILE_KEY: Final = ".engine.args.config"
 _OPTIONS: Final = ".config"
@@ -157,6 +158,10 @@ def differing_values(old: Revision, new: Revision) -> dict[str, str | None]:
     after = _named_values(new)
     changed_keys = [key for key in before | after if before.get(key) != after.get(key)]
     return {key: after.get(key) for key in changed_keys if _is_known(key, old, new)}
+
+
+def is_mere_rename(old: Revision, new: Revision) -> bool:
+    return differing_values(old, new).keys() == {_NAME_KEY}
 
 
 def _is_known(key: str, old: Revision, new: Revision) -> bool:

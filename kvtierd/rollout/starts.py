@@ -46,7 +46,7 @@ class UnitStarts:
     def expected(self, spec: UnitSpec) -> UnitSpec:
         """Returns what ``choose`` is likely to. The ports and cards of a change that is left out must not block a start."""
         history = self._attempts.history.find(spec.id)
-        good = history.good
+        good = history.fallback_for(spec.id)
         planned = self._attempts.planned(spec.id)
         if spec.kind != "engine" or good is None or planned is None:
             return spec
@@ -76,7 +76,7 @@ class UnitStarts:
             history.release_turn()
         if is_only_engine and not self._may_bring_edit(planned):  # so its start need not wait for a read
             history.record_unread_start()
-            self._attempts.stopped.discard(spec.id)
+            self._attempts.record_start(spec.id)
             return spec
 
         revision = await self._read(planned)
@@ -89,15 +89,16 @@ class UnitStarts:
             why_left_out = why_edit_is_left_out(history, settings_id(revision))
         why_old = why_left_out or why_held
         last_instance = node.supervisor.instance(spec.id)
-        if why_old and history.good and await self._prepare_old(history.good, plan, spec.id, why_old):
-            history.record_old_start(last_instance)
+        fallback = history.fallback_for(spec.id)
+        if why_old and fallback and await self._prepare_old(fallback, plan, spec.id, why_old):
+            history.record_old_start(fallback, last_instance)
             if not why_left_out:
                 self._ask_for_change(spec.id)
-            spec = self._old_spec(spec, history.good)
+            spec = self._old_spec(spec, fallback)
         else:
             tried = self._attempts.new(spec.id, Stage.TRYING, change) if shared_change else None
             history.record_start(revision, tried, last_instance)
-        self._attempts.stopped.discard(spec.id)
+        self._attempts.record_start(spec.id)
         self._attempts.publish()  # before the process exists, so that the next daemon knows what it runs with
         return spec
 
@@ -138,7 +139,7 @@ class UnitStarts:
 
     def _old_revision(self, unit: str) -> Revision | None:
         engine = self._attempts.history.engines.get(unit)
-        return engine.good if engine and engine.runs_old else None
+        return engine.fallback_for(unit) if engine and engine.runs_old else None
 
     def _old_spec(self, spec: UnitSpec, old: Revision) -> UnitSpec:
         """The old specification, with L3 off if ``spec`` has it off."""

@@ -14,7 +14,7 @@ from kvtierd.cluster.peers.facts import Attempt
 from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.rollout import halts
-from kvtierd.rollout.attempts import Attempts
+from kvtierd.rollout.attempts import DOWN_STATES, Attempts
 from kvtierd.rollout.decision import why_edit_is_left_out
 from kvtierd.rollout.edits import UnappliedEdit, find_edit, is_edit_to_blame, settings_id
 from kvtierd.rollout.history import UnitHistory
@@ -27,7 +27,6 @@ from kvtierd.units.views import UnitView
 LEFT_OUT = (
     "it was started without its change"  # the reason of a request that a start has queued, not an operator
 )
-_DOWN_STATES = frozenset({UnitState.BACKOFF, UnitState.FAILED})
 
 
 class UnappliedEdits:
@@ -48,7 +47,7 @@ class UnappliedEdits:
         for unit, history, planned in self._engines():
             self._record_requests(unit, history, planned)
             view = self._node.view(unit)
-            if view is not None and view.state in _DOWN_STATES and not history.runs_old:
+            if view is not None and view.state in DOWN_STATES and not history.runs_old:
                 self._record_failure(view, history)
                 self._start_again(unit, history, planned)
         self._attempts.publish()
@@ -119,7 +118,7 @@ class UnappliedEdits:
         """Blames the edit for a start that has failed. An engine that waits for its cards has not been started."""
         tried = history.starting
         good = history.good
-        if tried is None or good is None:
+        if tried is None or good is None or self._attempts.was_start_interrupted(view):
             return
         if is_edit_to_blame(good, tried, has_given_up=view.state is UnitState.FAILED):
             history.record_failed_edit(without_advice(view.reason))

@@ -24,6 +24,7 @@ from kvtierd.rollout.starts import UnitStarts
 from kvtierd.rollout.unapplied_edits import UnappliedEdits
 from kvtierd.traffic.gateway_source import GatewaySource
 from kvtierd.traffic.monitor import TrafficMonitor
+from kvtierd.traffic.outage import OutageWatch
 from kvtierd.units.supervisor import Supervisor
 
 
@@ -87,6 +88,8 @@ MUTANTS = (
            Renames._removed_engines, "if is_running or is_restarting:", "if is_running:"),
     Mutant("a follower is renamed after its head", "follower_is_renamed_after_its_head",
            decision.next_step, "elif rollout.old_head_node:", "elif False:"),
+    Mutant("a successor that is renamed again passes the turn on", "second_rename_before_the_start_keeps_the_turn",
+           Renames._pass_on_unused_names, "if successor is not None:", "if False:"),
     # -- healing
     Mutant("a healing stops half of the engines", "healing_takes_turns",
            turn.healing_places, "if others.clean >= half", "if True"),
@@ -130,12 +133,6 @@ MUTANTS = (
            Attempts._record_ready, "self.history.record_corrections(unit, revision)", "pass"),
     Mutant("a replacement with the earlier values corrects nothing", "way_back_under_a_new_name_releases_nobody",
            halts.is_corrected_by, " and not has_values(values, failure.earlier_values)", ""),
-    Mutant("a file with the same values is no change at an upgrade", "upgrade_after_saving_the_same_settings",
-           SettingsApplier._is_plan_made_from, "recorded is None or", "True or"),
-    Mutant("a restart cancels a stop under way", "restart_that_waits_outlasts_an_earlier_stop",
-           Supervisor.cancel_unfinished_stop, "self.request_start(unit_id)", "pass"),
-    Mutant("a successor that is renamed again passes the turn on", "second_rename_before_the_start_keeps_the_turn",
-           Renames._pass_on_unused_names, "if successor is not None:", "if False:"),
     # -- starts
     Mutant("a start obeys a halt", "crash_in_a_halt_keeps_the_revision",
            decision.why_start_keeps_revision, "if why := why_halted(rollout):", 'if why := "":'),
@@ -145,6 +142,10 @@ MUTANTS = (
            reader._find_old_start, "moved |= revision.copied_paths", "pass"),
     Mutant("a change that a start has left out follows", "apply_reaches_an_engine_that_was_down",
            UnitStarts._ask_for_change, "if not self._has_crashed(unit) and", "if False and"),
+    Mutant("a start that was never made has not failed", "interrupted_start_has_not_failed",
+           Attempts.was_start_interrupted, "view.instance is not None and", "False and"),
+    Mutant("a renamed engine falls back on its first start", "renamed_engine_crashes_in_a_halt",
+           UnitHistory.fallback_for, "if last is None or", "if True or"),
     # -- edits that nobody applied
     Mutant("an unapplied edit that fails is left out", "unapplied_edit_goes_back_after_a_power_loss",
            decision.why_edit_is_left_out, "if edit is None or", "if True or"),
@@ -168,7 +169,13 @@ MUTANTS = (
     Mutant("the status sees the clients", "typo_in_the_served_name", TrafficMonitor.problems, "outage.is_current", "False"),
     Mutant("a name can be retired from its clients", "retired_name_is_no_outage",
            GatewaySource.update, "model in retired or ", ""),
+    Mutant("restarts do not hide an outage", "restarts_do_not_hide_an_outage",
+           OutageWatch._find_failure_across_starts, "if not has_seen_minute or", "if True or"),
     # -- requests
+    Mutant("a file with the same values is no change at an upgrade", "upgrade_after_saving_the_same_settings",
+           SettingsApplier._is_plan_made_from, "recorded is None or", "True or"),
+    Mutant("a restart cancels a stop under way", "restart_that_waits_outlasts_an_earlier_stop",
+           Supervisor.cancel_unfinished_stop, "self.request_start(unit_id)", "pass"),
     Mutant("a request outlives its daemon", "restart_outlives_its_daemon",
            RestartRecord._resume, "in interrupted.requests or ():", "in ():"),
     Mutant("an edit drops only the requests of its own units", "apply_outlives_an_edit_of_other_units",
