@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from kvtierd.cli import main
 from kvtierd.errors import KvtierError
 from tests.support.demo_node import kvtierctl, told, units
 from tests.support.nodes import RealNode
@@ -46,9 +47,12 @@ def test_a_verb_acts_on_the_units_that_are_still_being_planned(planning_node, wo
     assert [unit.state for unit in units(planning_node).values()] == [state] * 4
 
 
-def test_a_verb_that_may_not_wait_says_that_there_are_no_units_yet(planning_node):
-    said = json.loads(kvtierctl(planning_node, "stop", "--all", "--wait", "0", "--json", code=1))
-    assert said["error"]["code"] == "plan.none"
+def test_a_verb_that_may_not_wait_says_that_there_are_no_units_yet(planning_node, capsys):
+    # In this process: the plan waits only 5 s for an interpreter, and on a busy host a new one may take as long to start.
+    with pytest.raises(SystemExit) as ended:
+        main(["--settings", str(planning_node.settings), "stop", "--all", "--wait", "0", "--json"])
+    assert ended.value.code == 1
+    assert json.loads(capsys.readouterr().out)["error"]["code"] == "plan.none"
     assert json.loads(kvtierctl(planning_node, "stop", "ref", "--json"))["state"] == "stopped"
 
 
