@@ -57,6 +57,22 @@ def test_refusals_after_a_long_load_are_still_put_down_to_the_change(model):
     assert model.run(45, {"400": 4}) == "400"
 
 
+def test_after_a_minute_without_service_an_outage_is_found_before_the_change_is_blamed(model):
+    model.change()
+    assert model.run(1200, {"5xx": 4}, is_ready=False) == "5xx"
+    assert model.run(12, {"400": 4}) == "400"
+    assert model.watch.record.blamed_nodes == ()
+    model.run(20, {"400": 4})
+    assert model.watch.record.blamed_nodes == ("a",)
+
+
+def test_the_last_failures_of_a_long_load_are_no_outage_of_the_engine_that_has_come(model):
+    model.change()
+    model.run(1200, {"5xx": 4}, is_ready=False)
+    assert model.run(5, {"5xx": 4}) == ""
+    assert not any(model.run(1, {SERVED: 4}) for _ in range(60))
+
+
 def test_a_few_short_prompts_that_get_through_do_not_hide_an_outage(model):
     model.change()
     rng = random.Random(1)
