@@ -58,6 +58,13 @@ class Judge:
 
     def daemon_started(self, host):
         self.contact.end_outage(("daemon", host.name))
+        loop = self._world.loop
+        loop.call_later(NOTICE_SECONDS, self._drop_edited_wishes, host, context=loop.context)
+
+    def _drop_edited_wishes(self, host):
+        """Lets a new daemon drop an apply's restart that would bring an edit which nobody has applied."""
+        for slot, run in host.backend.last_runs.items():
+            self.wish(host, slot).drop_if_edited(host, "XY" if run.kind == "engine" else "P")
 
     def daemon_ended(self, host):
         self.contact.begin_outage(("daemon", host.name), host.name, self._world.hosts.keys() - {host.name})

@@ -37,6 +37,12 @@ class Wish:
         for key, value in host.settings.values.items():
             self.acceptable_values.get((host.name, key), set()).add(value)
 
+    def drop_if_edited(self, host, keys):
+        """Owes nothing for the host's last apply if one of these keys has got another value since."""
+        if any(len(self.acceptable_values.get((host.name, key), ())) > 1 for key in keys):
+            for key in "XYCP":
+                self.acceptable_values.pop((host.name, key), None)
+
     def owe_nothing(self):
         self.restart_seconds = None
         self.acceptable_values.clear()
