@@ -129,7 +129,7 @@ class AppliedSettings:
         self._stored = _Stored(in_force=new, replaced=tuple(replaced), changes=tuple(changes[-MAX_CHANGES:]))
 
     def save(self) -> None:
-        """Writes what has changed. The file only explains, so a full disk refuses no settings for its sake."""
+        """Writes what has changed. No unit needs the file to run, so a full disk refuses no settings for its sake."""
         stored = self._stored
         if stored != self._saved:
             with suppressed("save the applied settings", StateError):
