@@ -61,7 +61,7 @@ def engine_outage(record: ServiceRecord, unit: str, served_name: str, *, is_read
 def lost_address(model: str, url: str, *, is_gateway: bool, is_starting: bool) -> str:
     """Describes a gateway or an engine that was removed while it served clients."""
     if is_starting:
-        return _still_starting(model)
+        return _still_starting(model, "the gateway" if is_gateway else "its engine")
     what = "the gateway" if is_gateway else "its last engine"
     return (
         f"clients of {model} cannot connect: {what} at {url} was removed while in use;"
@@ -69,10 +69,8 @@ def lost_address(model: str, url: str, *, is_gateway: bool, is_starting: bool) -
     )
 
 
-def _still_starting(model: str) -> str:
-    return (
-        f"clients of {model} are not served yet: its engine is being started again; kvtierctl status --watch"
-    )
+def _still_starting(model: str, what: str = "its engine") -> str:
+    return f"clients of {model} are not served yet: {what} is being started again; kvtierctl status --watch"
 
 
 def _what_clients_get(record: ServiceRecord) -> str:

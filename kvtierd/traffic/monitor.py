@@ -218,12 +218,15 @@ class TrafficMonitor:
             return can_replace(roles | self._roles_elsewhere(lost.model, only_serving=True), lost.role)
         rows = (row for traffic in self._gateway.traffic().values() for row in traffic.models)
         is_served = any(row.model == lost.model and row.responses.get(SERVED) for row in rows)
-        return is_served or _port_of(lost.url) == _port_of(self._gateway_url)
+        return is_served or (self._is_replacement_planned(lost) and self._is_gateway_serving())
 
-    def _is_replacement_starting(self, lost: _LostAddress) -> bool:
-        """Whether an engine that does not serve yet, on this node or another, will take a removed engine's clients."""
+    def _is_gateway_serving(self) -> bool:
+        return any(view.kind == "gateway" and view.serving for view in self._node.supervisor.views())
+
+    def _is_replacement_planned(self, lost: _LostAddress) -> bool:
+        """Whether a unit will take the clients once it serves: a gateway at the same port, or an engine on any node."""
         if lost.is_gateway:
-            return False
+            return _port_of(lost.url) == _port_of(self._gateway_url)
         if any(source.model == lost.model for source in self._engines.values()):
             return True
         return can_replace(self._roles_elsewhere(lost.model), lost.role)
@@ -269,7 +272,7 @@ class TrafficMonitor:
         for lost in self._lost:
             if self._is_replaced(lost):
                 continue
-            is_starting = self._is_replacement_starting(lost)
+            is_starting = self._is_replacement_planned(lost)
             traffic.outages.add(
                 model=lost.model,
                 text=causes.lost_address(

@@ -171,6 +171,8 @@ MUTANTS = (
            GatewaySource.update, "model in retired or ", ""),
     Mutant("restarts do not hide an outage", "restarts_do_not_hide_an_outage",
            OutageWatch._find_failure_across_starts, "if not has_seen_minute or", "if True or"),
+    Mutant("an outage lasts until the new gateway serves", "gateway_moved_on_one_host_alone",
+           TrafficMonitor._is_replaced, " and self._is_gateway_serving()", ""),
     # -- requests
     Mutant("a file with the same values is no change at an upgrade", "upgrade_after_saving_the_same_settings",
            SettingsApplier._is_plan_made_from, "recorded is None or", "True or"),

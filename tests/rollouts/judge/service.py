@@ -7,6 +7,7 @@ import asyncio
 from kvtierd.traffic.outage import FORGET_SECONDS
 from tests.rollouts.judge.progress import members_of
 from tests.rollouts.world.clients import NO_CONNECTION
+from tests.rollouts.world.world import TRAFFIC_SECONDS
 
 OUTAGE_SECONDS = 60.0
 MIN_REQUESTS = 20  # in that time
@@ -25,7 +26,10 @@ async def watch_status(world, operator):
             if not _have_all_failed(world, model) or not _have_daemons_run(world):
                 continue
             statuses = [await operator.status(host) for host in members_of(world)]
-            if not any(status.problems for status in statuses):
+            if any(status.problems for status in statuses):
+                continue
+            await asyncio.sleep(TRAFFIC_SECONDS)  # the status may show a recovery before the next request
+            if _have_all_failed(world, model):
                 world.violate(
                     "8", f"all clients of {model} have failed for a minute, and no node has a problem"
                 )
