@@ -83,7 +83,9 @@ class Operator:
         )
         if isinstance(reply, pb.ReloadReply):
             # What an old record lacks counts as equal, so no apply brings an edit from before the upgrade.
-            is_config_old = self._judge.failures.configs_at_upgrade.get(host) == host.settings.values["C"]
+            is_config_old = (
+                self._judge.failures.values_at_upgrade.get((host, "C")) == host.settings.values["C"]
+            )
             for slot in self.slots_on(host):
                 self._judge.wish(host, slot).owe_values(host, "XYP" if is_config_old else "XYCP")
         return reply

@@ -37,7 +37,7 @@ class Failures:
         self._failures = []
         self._noticed_runs = set()
         self._served_runs = []
-        self.configs_at_upgrade = {}  # by host
+        self.values_at_upgrade = {}  # by host and key
 
     def unit_serves(self, run):
         self._served_runs.append(run)
@@ -60,7 +60,7 @@ class Failures:
         failure = Failure(run, values, list(filter(None, differences)))
         self._failures.append(failure)
         has_good_record = self.is_noticed(good_runs[-1]) and good_runs[-1].spec.id == run.spec.id
-        has_good_record &= not self.has_unrecorded_config(run)
+        has_good_record &= not self.has_unrecorded_edit(run)
         if run.ended_by == "exit" and any(map(is_bad, values.values())) and has_good_record:
             self._after_daemon_has_run(run.host, STORE_SECONDS, lambda: self._learn(run.host, failure))
 
@@ -97,13 +97,15 @@ class Failures:
         """Lets a host forget, since an older release has rewritten its files."""
         for failure in self._failures:
             failure.known_seconds.pop(host.name, None)
-        self.configs_at_upgrade[host] = host.settings.values["C"]
+        for key in "CP":
+            self.values_at_upgrade[host, key] = host.settings.values[key]
 
-    def has_unrecorded_config(self, run):
-        """Whether the run gets a ``config`` file that was edited under 0.4.0, which kept no copy of the earlier one."""
-        config = run.values.get("C")
-        is_edited = any(good.values.get("C") != config for good in self._last_good_runs(run))
-        return is_edited and self.configs_at_upgrade.get(run.host) == config
+    def has_unrecorded_edit(self, run):
+        """Whether the run gets an edit from under 0.4.0, which recorded neither ``config`` files nor the pool's units."""
+        key = "C" if run.kind == "engine" else "P"
+        value = run.values.get(key)
+        is_edited = any(good.values.get(key) != value for good in self._last_good_runs(run))
+        return is_edited and self.values_at_upgrade.get((run.host, key)) == value
 
     def _after_daemon_has_run(self, host, seconds, action):
         """Calls ``action`` once a daemon of the host's present boot has run for so long without a break."""

@@ -152,7 +152,7 @@ class Judge:
     def unit_started(self, run):
         wish = self.wish(run.host, run.slot)
         is_forced = wish.ignores_halt and not wish.is_advised
-        if wish.starts_freely or is_forced or self.failures.has_unrecorded_config(run):
+        if wish.starts_freely or is_forced or self.failures.has_unrecorded_edit(run):
             self._free_runs.add(run)
         elif run.previous in self._planned_stops:
             self._check_planned_restart(run, self._planned_stops[run.previous], wish)
