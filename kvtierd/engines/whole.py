@@ -252,7 +252,9 @@ class MultiHostEngines:
             restart = Restart(view.id, "settings", reason)
         else:
             restart = Restart(view.id, "recovery", reason, target=RestartTarget.RUNNING)
-        self._restarts[view.id] = self._node.queue_restart(restart)
+        # It would replace the head's own request, which would then be lost when the follower stops asking.
+        if not self._node.restarts.find_waiting(view.id, restart.requester):
+            self._restarts[view.id] = self._node.queue_restart(restart)
 
     def _content(self) -> dict[str, Any]:
         """A copy of the pairings in the form that ``_read_pairings`` reads."""

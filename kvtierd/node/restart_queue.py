@@ -143,11 +143,14 @@ class RestartQueue:
         return restart
 
     def withdraw(self, unit: str, requester: Requester, why: str) -> None:
-        """Drops a request that still waits; one that has begun goes on. A rename lasts as long as the settings have it."""
-        for restart in self.requests:
-            is_match = (restart.unit, restart.requester, restart.state) == (unit, requester, "waiting")
-            if is_match and not restart.successor:
-                restart.end("dropped", why)
+        """Drops a request that still waits; one that has begun goes on."""
+        for restart in self.find_waiting(unit, requester):
+            restart.end("dropped", why)
+
+    def find_waiting(self, unit: str, requester: Requester) -> list[Restart]:
+        """Returns the requests that a new one would replace. A rename lasts as long as the settings have it."""
+        waiting = [r for r in self.requests if r.state == "waiting" and not r.successor]
+        return [restart for restart in waiting if (restart.unit, restart.requester) == (unit, requester)]
 
     def drop(self, unit: str, why: str) -> None:
         """Drops all requests for a unit, also those that have begun."""

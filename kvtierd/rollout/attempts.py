@@ -187,12 +187,11 @@ class Attempts:
         silent = self._silent_peers()
         history = self.history.find(unit)
         rivals = []
-        partner_changes = False
+        partner_attempts = []
         for attempt in self._all(silent):
             is_disproved = attempt.stage in HAS_FAILED and attempt.id in self.history.disproved
             if (attempt.node, attempt.unit) in parts:
-                is_for_change = attempt.stage in {Stage.TRYING, Stage.FAILED}
-                partner_changes |= is_for_change and not tries_only_upgrade(attempt)
+                partner_attempts.append(attempt)
             elif attempt is history.attempt or is_disproved:
                 continue
             elif not services.isdisjoint(attempt.services) or self._is_same_change_here(
@@ -207,7 +206,11 @@ class Attempts:
             change=change,
             can_keep_revision=can_keep_revision,
             other_parts=self._read_other_parts(successor or unit),
-            partner_changes=partner_changes,
+            partner_changes=any(
+                attempt.stage in {Stage.TRYING, Stage.FAILED} and not tries_only_upgrade(attempt)
+                for attempt in partner_attempts
+            ),
+            partner_failures=[attempt for attempt in partner_attempts if attempt.stage in HAS_FAILED],
             follower_halt=self._read_follower_halt(unit, successor) if brings_values else "",
             old_head_node=self._node_with_old_head(unit, successor) if successor else "",
             rivals=rivals,

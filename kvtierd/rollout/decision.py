@@ -66,6 +66,7 @@ class Rollout:
         change: From its last good revision to the planned one.
         can_keep_revision: All of that good revision is still there.
         partner_changes: Another part has the turn for a change, or has failed with one.
+        partner_failures: Those of the other parts.
         follower_halt: For a head with new values, why the change of one of its followers is halted.
         old_head_node: For a renamed follower, the node on which its head still needs it.
         rivals: The attempts that concern it, without its own open one and without disproved failures.
@@ -79,6 +80,7 @@ class Rollout:
     can_keep_revision: bool = False
     other_parts: OtherParts = OtherParts.FOLLOW
     partner_changes: bool = False
+    partner_failures: Sequence[Attempt] = ()
     follower_halt: str = ""
     old_head_node: str = ""
     rivals: Sequence[Attempt] = ()
@@ -285,7 +287,8 @@ def _is_halted_by(failure: Attempt, rollout: Rollout) -> bool:
     is_own = (failure.node, failure.unit) == (rollout.node, rollout.unit)
     has_served_before = change.revision in rollout.history.served
     is_down = rollout.history.tried_change is not None
-    is_correction = is_own or halts.has_failed_alike(rollout.history.failed, failure)
+    engine_failures = [*rollout.history.failed, *rollout.partner_failures]
+    is_correction = is_own or halts.has_failed_alike(engine_failures, failure)
     if is_correction or has_served_before or is_down or failure.node in rollout.silent_nodes:
         return False
     return halts.resembles(change, failure, rollout.history.first_values_for(change, failure))

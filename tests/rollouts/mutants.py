@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from kvtierd.engines.part_runs import Pairing
+from kvtierd.engines.whole import MultiHostEngines
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.policy import limits
 from kvtierd.rollout import decision, halts, outcomes, reader, revision, successors, turn
@@ -196,6 +197,10 @@ MUTANTS = (
            decision._needs_turn, "held == Stage.RESTARTING or", "False or"),
     Mutant("a drained engine gives way to a rival's try", "failed_engine_tries_the_correction_first",
            decision._needs_turn, "held == Stage.TRYING and not history.begun", "False"),
+    Mutant("a follower's request does not replace its head's", "apply_on_the_head_outlasts_its_followers_request",
+           MultiHostEngines._restart_if_asked, "if not self._node.restarts.find_waiting(", "if True or ("),
+    Mutant("a follower whose head has failed alike brings a correction", "two_failed_heads_do_not_halt_each_others_followers",
+           decision._is_halted_by, ", *rollout.partner_failures", ""),
     Mutant("a follower's halt holds its head", "correction_on_the_head_alone",
            decision.why_halted, "_why_follower_halts(rollout)", '""'),
     Mutant("a head's upgrade releases no follower", "upgraded_head_leaves_its_follower_halted",
