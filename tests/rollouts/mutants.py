@@ -199,7 +199,7 @@ MUTANTS = (
            decision._needs_turn, "held == Stage.TRYING and not history.begun", "False"),
     Mutant("a follower's request does not replace its head's", "apply_on_the_head_outlasts_its_followers_request",
            MultiHostEngines._restart_if_asked, "if not self._node.restarts.find_waiting(", "if True or ("),
-    Mutant("a follower whose head has failed alike brings a correction", "two_failed_heads_do_not_halt_each_others_followers",
+    Mutant("a head's failure counts for its follower", "two_failed_heads_do_not_halt_each_others_followers",
            decision._is_halted_by, ", *rollout.partner_failures", ""),
     Mutant("a follower's halt holds its head", "correction_on_the_head_alone",
            decision.why_halted, "_why_follower_halts(rollout)", '""'),
