@@ -66,7 +66,7 @@ class Rollout:
         change: From its last good revision to the planned one.
         can_keep_revision: All of that good revision is still there.
         partner_changes: Another part has the turn for a change, or has failed with one.
-        partner_failures: Those of the other parts.
+        partner_failures: The failed attempts of the engine's other parts.
         follower_halt: For a head with new values, why the change of one of its followers is halted.
         old_head_node: For a renamed follower, the node on which its head still needs it.
         rivals: The attempts that concern it, without its own open one and without disproved failures.

@@ -15,6 +15,7 @@ from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.record import Record
+from kvtierd.rollout.attempts import DOWN_STATES
 from kvtierd.units.unit_state import UnitState
 
 
@@ -135,7 +136,7 @@ class RestartRecord:
         """Says which restarts are under way, and which units wait for an apply."""
         node = self._node
         views = node.supervisor.views()
-        down = {v.id for v in views if v.state in {UnitState.BACKOFF, UnitState.FAILED}}
+        down = {view.id for view in views if view.state in DOWN_STATES}
         halted = {restart.unit for restart in node.restarts.halted()}
         under_way = {restart.unit for restart in node.restarts.pending()}
         if self._interrupted is not None and self._interrupted.applying:

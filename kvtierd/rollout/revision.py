@@ -161,7 +161,9 @@ def differing_values(old: Revision, new: Revision) -> dict[str, str | None]:
 
 
 def is_mere_rename(old: Revision, new: Revision) -> bool:
-    return differing_values(old, new).keys() == {_NAME_KEY}
+    """Whether the revisions differ in the engine's name, and otherwise at most in its port and cards."""
+    changed_keys = differing_values(old, new).keys()
+    return _NAME_KEY in changed_keys and changed_keys <= _OWN_KEYS
 
 
 def _is_known(key: str, old: Revision, new: Revision) -> bool:

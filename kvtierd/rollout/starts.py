@@ -46,20 +46,20 @@ class UnitStarts:
     def expected(self, spec: UnitSpec) -> UnitSpec:
         """Returns what ``choose`` is likely to. The ports and cards of a change that is left out must not block a start."""
         history = self._attempts.history.find(spec.id)
-        good = history.fallback_for(spec.id)
+        fallback = history.fallback_for(spec.id)
         planned = self._attempts.planned(spec.id)
-        if spec.kind != "engine" or good is None or planned is None:
+        if spec.kind != "engine" or fallback is None or planned is None:
             return spec
-        if good.spec.id != spec.id or planned.spec.accepts(good.spec.digest):
+        if fallback.spec.id != spec.id or planned.spec.accepts(fallback.spec.digest):
             return spec
         if why_edit_is_left_out(history, settings_id(planned)):
-            return self._old_spec(spec, good)
+            return self._old_spec(spec, fallback)
         if self._attempts.is_unrivalled(spec.id):
             return spec
         # Weights and image are not read here. They change neither ports nor cards.
-        change = history.change_to(planned.model_copy(update={"contents": good.contents}))
+        change = history.change_to(planned.model_copy(update={"contents": fallback.contents}))
         keeps_revision = self._decide(self._attempts.rollout(spec.id, change))
-        return self._old_spec(spec, good) if keeps_revision else spec
+        return self._old_spec(spec, fallback) if keeps_revision else spec
 
     async def choose(self, spec: UnitSpec) -> UnitSpec:
         """Returns what to start, and records that. ``spec`` is the plan's, or its variant with L3 off."""

@@ -1,9 +1,9 @@
-"""Which other engine can correct the failure of an engine."""
+"""Which other engine can correct the failure of an engine, and what a renamed engine falls back on."""
 
 import pytest
 
 from kvtierd.cluster.peers.facts import Attempt
-from kvtierd.rollout.history import ChangeHistory, attempt_with
+from kvtierd.rollout.history import ChangeHistory, UnitHistory, attempt_with
 from kvtierd.rollout.revision import Revision
 from kvtierd.rollout.turn import Stage
 from tests.support.node_lab import unit_spec
@@ -66,3 +66,29 @@ def test_an_engine_that_is_removed_and_added_again_can_correct_itself(history):
     history.keep_only(set())
     history.record_corrections(FAILED, make_revision(FAILED, "new"))
     assert is_corrected(history)
+
+
+@pytest.mark.parametrize(
+    ("other_values", "fallback_unit"),
+    [
+        pytest.param({}, OTHER, id="only the name"),
+        pytest.param({".engine.port": "8001", ".engine.devices": "[1]"}, OTHER, id="port and cards"),
+        pytest.param({".engine.env.X": "untried"}, FAILED, id="a value that other engines share"),
+    ],
+)
+def test_a_renamed_engine_falls_back_on_its_first_start_unless_that_tried_a_change(
+    other_values, fallback_unit
+):
+    old_values = {
+        ".engine.name": "old",
+        ".engine.port": "8000",
+        ".engine.devices": "[0]",
+        ".engine.env.X": "0",
+    }
+    new_values = old_values | {".engine.name": "new"} | other_values
+    engine = UnitHistory(
+        good=Revision(spec=unit_spec(FAILED), values=old_values),
+        starting=Revision(spec=unit_spec(OTHER), values=new_values),
+    )
+
+    assert engine.fallback_for(OTHER).spec.id == fallback_unit
