@@ -201,6 +201,8 @@ MUTANTS = (
            MultiHostEngines._restart_if_asked, "if not self._node.restarts.find_waiting(", "if True or ("),
     Mutant("a head's failure counts for its follower", "two_failed_heads_do_not_halt_each_others_followers",
            decision._is_halted_by, ", *rollout.partner_failures", ""),
+    Mutant("a failure without keys halts any first change", "failure_from_before_an_upgrade_halts_any_first_change",
+           halts.own_values, " or not failure.values", ""),
     Mutant("a follower's halt holds its head", "correction_on_the_head_alone",
            decision.why_halted, "_why_follower_halts(rollout)", '""'),
     Mutant("a head's upgrade releases no follower", "upgraded_head_leaves_its_follower_halted",

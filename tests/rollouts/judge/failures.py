@@ -18,12 +18,14 @@ class Failure:
         values: The values that differ from the unit's last good ones. If the daemon may have missed that a run served,
             they are all that differ from any run which it may take for the last good one.
         known_seconds: By host, since when it is sure to know. Only the failures of bad values must become known.
+        has_unknown_keys: Release 0.4.0 recorded it, without its keys, and its unit was still down at the upgrade.
     """
 
     run: object
     values: dict[str, str]
     possible_values: list[dict[str, str]]
     known_seconds: dict[str, float] = dataclasses.field(default_factory=dict)
+    has_unknown_keys: bool = False
 
     def __str__(self):
         return (
@@ -97,6 +99,8 @@ class Failures:
         """Lets a host forget, since an older release has rewritten its files."""
         for failure in self._failures:
             failure.known_seconds.pop(host.name, None)
+            if failure.run.host is host and not self.is_noticed(host.backend.last_runs[failure.run.slot]):
+                failure.has_unknown_keys = True
         for key in "CP":
             self.values_at_upgrade[host, key] = host.settings.values[key]
 
@@ -157,7 +161,8 @@ class Failures:
         """Whether the host changes a key that has failed elsewhere, and has not been corrected there in the same way."""
         for failure in self._failures:
             earlier_runs = self._last_good_runs(failure.run)
-            for key in failure.values if failure.run.service == service else ():
+            suspect_keys = failure.run.values if failure.has_unknown_keys else failure.values
+            for key in suspect_keys if failure.run.service == service else ():
                 corrections = {failure.run.host.settings.values[key]} - {
                     run.values[key] for run in earlier_runs
                 }
