@@ -19,8 +19,10 @@ ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples/laptop-cluster"
 DIRECTORY = Path("/tmp/kvtierd-laptop")
 MARK = "LAPTOP_EXAMPLE_TEST"
+# Ends an ``until`` loop that never succeeds. Beside two other clusters on two cores, the commands take about four minutes.
+DEADLINE_SECONDS = 600
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(DEADLINE_SECONDS + 40)]
 
 
 def left_running():
@@ -63,7 +65,7 @@ def test_it_runs_as_written(tmp_path):
     env |= {"PATH": f"{Path(sys.executable).parent}:{env['PATH']}", MARK: "1"}
     with (tmp_path / "output").open("w") as file:
         done = subprocess.run(
-            ["timeout", "200", "bash", "-exc", "\n".join(commands)],
+            ["timeout", str(DEADLINE_SECONDS), "bash", "-exc", "\n".join(commands)],
             cwd=ROOT, env=env, stdin=subprocess.DEVNULL, stdout=file, stderr=file, check=False,
         )  # fmt: skip
     output = (tmp_path / "output").read_text()
