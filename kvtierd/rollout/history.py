@@ -83,7 +83,7 @@ class UnitHistory(BaseModel):
     def fallback_for(self, unit: str) -> Revision | None:
         """Returns the revision of a start that must leave a change out.
 
-        A renamed engine cannot start under its old name. Its last start stands in, if that had the same values.
+        A renamed engine cannot start under its old name. Its last start stands in, if that was a mere rename.
         """
         last = self.revision_under(unit)
         if last is None or self.good is None or last is self.good:

@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples/laptop-cluster"
 DIRECTORY = Path("/tmp/kvtierd-laptop")
 MARK = "LAPTOP_EXAMPLE_TEST"
-# Ends an ``until`` loop that never succeeds. Beside two other clusters on two cores, the commands take about four minutes.
+# Ends an ``until`` loop that never succeeds. Beside two other clusters on two cores, the commands take more than 200 s.
 DEADLINE_SECONDS = 600
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(DEADLINE_SECONDS + 40)]
