@@ -18,7 +18,7 @@ from typing import Any, BinaryIO, Final, Literal, NamedTuple
 from kvtierd.base.files import replacing
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.dataset.conversations import parse_conversation
-from kvtierd.workload.dataset.forms import form_of, is_one_request, why_not_a_request
+from kvtierd.workload.dataset.forms import form_of, is_one_request, use_input_as_prompt, why_not_a_request
 from kvtierd.workload.dataset.records import read_values
 from kvtierd.workload.dataset.skips import KNOWN_FORMS, Skips
 from kvtierd.workload.dataset.times import number
@@ -314,6 +314,8 @@ def _own_length(record: dict[str, Any], options: ConvertOptions, skips: Skips, w
 
 
 def _question(record: dict[str, Any], fields: tuple[str, ...], skips: Skips, where: str) -> str | None:
+    if not fields:
+        record = use_input_as_prompt(record)
     is_longbench_v1 = "context" in record and "choice_A" not in record
     form = None if fields or is_longbench_v1 else form_of(record)
     if form and (reason := why_not_a_request(record)):

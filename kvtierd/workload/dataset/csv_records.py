@@ -45,7 +45,7 @@ def find_header(head: str, columns: Iterable[str]) -> CsvHeader | None:
         cells = next(csv.reader([line[:65536]], delimiter=delimiter, skipinitialspace=True), [])
         fields = [wanted.get(field, field) for field in map(_field, cells)]
         looks_like_json = '":' in line
-        has_known_form = form_of(dict.fromkeys(fields, "")) is not None
+        has_known_form = form_of(dict.fromkeys(fields, "")) is not None or {"input", "output"} <= set(fields)
         has_wanted_column = any(column in fields for column in wanted.values())
         if not looks_like_json and (has_known_form or has_wanted_column):
             return CsvHeader(number, delimiter, cells, fields)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final, Literal
 
+from kvtierd.workload.dataset.times import number
+
 Form = Literal["qa", "longbench", "sharegpt", "openai", "aiperf", "mooncake", "lengths", "vllm-log"]
 
 MESSAGE_LISTS: Final = ("messages", "conversations", "conversation", "conversation_a", "turns")
@@ -68,6 +70,24 @@ def form_of(record: dict[str, Any]) -> Form | None:
                 return form
             empty = empty or form  # tables are exported with null in unused columns
     return empty
+
+
+def use_input_as_prompt(record: dict[str, Any]) -> dict[str, Any]:
+    """Returns the record with ``input`` as its whole prompt, unless another field holds one.
+
+    ``form_of`` does not know this field, since it also tells requests from the objects around and inside them.
+    """
+    if "input" not in record:
+        return record
+    filled = {field: value for field, value in record.items() if value is not None}
+    if form_of(filled) is not None:
+        return record
+    match record["input"]:
+        case str(text) if number(text) is None:  # a number is a count of tokens
+            return filled | {"prompt": text}
+        case [{"role": _}, *_] as messages:
+            return filled | {"body": {"messages": messages}}
+    return record
 
 
 def prompt_of(record: dict[str, Any], form: Form) -> str:

@@ -16,7 +16,7 @@ from kvtierd.workload.dataset.conversations import (
     parse_conversation,
     parse_trace_request,
 )
-from kvtierd.workload.dataset.forms import Form, form_of, why_not_a_request
+from kvtierd.workload.dataset.forms import Form, form_of, use_input_as_prompt, why_not_a_request
 from kvtierd.workload.dataset.records import read_records
 from kvtierd.workload.dataset.sessions import WHOLE_PROMPT, unpacked
 from kvtierd.workload.dataset.skips import KNOWN_FORMS, Skips
@@ -132,7 +132,8 @@ class RequestReader:
     def _with_known_form(
         self, records: Iterator[tuple[str, dict[str, Any]]], given: Form | None
     ) -> Iterator[tuple[str, dict[str, Any], Form]]:
-        for where, record in records:
+        for where, written in records:
+            record = use_input_as_prompt(written)
             if reason := why_not_a_request(record):
                 self._skips.add(reason, where)
             elif form := given or form_of(record):

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 KNOWN_FORMS: Final = (
-    "give JSON, JSON lines or CSV with a header, with a field question, prompt, context, conversations, messages or"
-    " hash_ids; or the log of a vLLM with --enable-log-requests and VLLM_LOGGING_LEVEL=DEBUG"
+    "give JSON, JSON lines or CSV with a header, with a field question, prompt, input, context, conversations, messages"
+    " or hash_ids; or the log of a vLLM with --enable-log-requests and VLLM_LOGGING_LEVEL=DEBUG"
 )
 
 

@@ -40,6 +40,13 @@ def turn(session, *ids, **more):
         ([{"context": "C", "input": "Q", "length": 2}], ["C\n\nQ"]),
         ([{"context": "C", "question": "Q", "choice_A": "a", "choice_B": "b"}], ["C\n\nQ\n\n(A) a\n(B) b"]),
         ([{"instruction": "I", "input": "Q", "output": "A"}], ["I\n\nQ"]),
+        ([{"input": "Q", "output": "A"}], ["Q"]),
+        ([{"input": "Q", "messages": None}], ["Q"]),
+        ([{"input": "a file", "text": "Q"}], ["Q"]),
+        ([{"input": [{"role": r, "content": r[0]} for r in ("user", "ai", "user")]}], ["u\n\na\n\nu"]),
+        ([{"input": "a file", "data": [{"input": "Q"}]}], ["Q"]),
+        ([{"cases": [{"input": "x", "output": "y"}], "question": "Q"}], ["Q"]),
+        (["\ufeffInput,Output\r", "Q,A\r"], ["Q"]),
         ([{"custom_id": "1", "body": {"prompt": "Q"}}], ["Q"]),
         ([{"prompt": "Q", "messages": None}], ["Q"]),
         ([{"prompt": [{"role": "user", "content": "Q"}]}], ["Q"]),
@@ -60,6 +67,20 @@ def test_the_questions_of_each_form(write, lines, questions):
     (session,) = bench(write(*lines))
     assert list(session.questions()) == questions
     assert size(write(*lines)).requests == len(questions)
+
+
+def test_input_is_the_whole_prompt_within_a_session_too(write):
+    prompts = ["plan the trip", "plan the trip, then book it"]
+    path = write(*({"session_id": "agent", "input": prompt, "output": "ok"} for prompt in prompts))
+    (session,) = bench(path)
+    assert list(session.questions()) == prompts
+    assert all(options.whole_prompt for options in session.options)
+
+
+@pytest.mark.parametrize("lines", [[{"input": 900, "output": 30}], ["input,output", "900,30"]])
+def test_a_number_in_input_is_no_prompt(write, lines):
+    with pytest.raises(WorkloadError, match="no request that can be used"):
+        size(write(*lines))
 
 
 def test_repeated_ids_are_numbered(write):
