@@ -12,6 +12,7 @@ from typing import Final
 
 from kvtierd.units.cann_report import CannReport
 from kvtierd.units.output_lines import OutputLine, shortened
+from kvtierd.units.triton_report import TritonReport, begins_triton_report
 
 MAX_PROCESSES: Final = 256
 CANN_LINES: Final = 100  # after an error, in which CANN may still explain it
@@ -126,6 +127,7 @@ class ProcessErrors:
         self._error: LoggedError | None = None  # the newest, until another traceback begins
         self._lines_after_error = 0
         self._detail_lines_left = 0
+        self._triton: TritonReport | None = None  # of the newest error, until its closing banner
         self._in_crashed_thread = False
         # What the lines before a traceback have said about its exception.
         self._origin: LoggedError | None = None
@@ -138,6 +140,9 @@ class ProcessErrors:
         self._count_line()
         if self._read_heading(line.text) or self._read_frame(line):
             return None
+        # This comes first, since an abort within the report is the compiler's and not the engine's.
+        if self._read_triton_report(line):
+            return self._error
         if _NATIVE.match(line.text):
             return self._read_abort(line)
         ends_traceback = self.frame is not None and _CLASS.match(line.text)
@@ -148,6 +153,7 @@ class ProcessErrors:
     def end_error(self) -> None:
         """Further lines do not belong to the newest error."""
         self._error = None
+        self._triton = None
 
     def _count_line(self) -> None:
         self._lines_after_frame += 1
@@ -195,6 +201,21 @@ class ProcessErrors:
         self._lines_after_frame = 0
         return True
 
+    def _read_triton_report(self, line: OutputLine) -> bool:
+        error = self._error
+        if error is None or line.header not in {"", error.header}:
+            return False
+        if self._triton is None and self._detail_lines_left and begins_triton_report(line.text):
+            self._triton = TritonReport(error.message)
+            self._detail_lines_left = 0
+        if self._triton is None:
+            return False
+        self._triton.read_line(line.text)
+        error.message = self._triton.describe()
+        if self._triton.is_complete:
+            self._triton = None
+        return True
+
     def _read_exception(self, line: OutputLine) -> LoggedError:
         is_harmless = self._is_ignored or line.level in _HARMLESS_LEVELS
         role = ErrorRole.NOISE if is_harmless else _role_of(line.text)
@@ -220,6 +241,7 @@ class ProcessErrors:
 
     def _begin(self, error: LoggedError) -> LoggedError:
         self._error = error
+        self._triton = None
         self._lines_after_error = 0
         error.cann.read(error.message)
         if _VALIDATION.search(error.message):

@@ -95,3 +95,27 @@ def test_no_word_is_cut(words):
     text = shortened("advice " * words)
     assert set(text.split()) <= {"advice", "..."}
     assert len(text) == 700 if words == 100 else len(text) <= MAX_CAUSE_CHARS
+
+
+@pytest.mark.parametrize("prefix", ["", WORKER])
+@pytest.mark.parametrize(
+    ("output", "message"),
+    [
+        ("compiler: unknown chip\nsee --help\n", "compiler: unknown chip"),
+        ("compiler: no line break", "compiler: no line break"),
+        ("k.py:3:1: remark: slow\n  x = y\n  ^\nk.py:9:2: error: bad mask\n", "k.py:9:2: error: bad mask"),
+        (
+            'loc("k.mlir":1:1): error: Failed to run the pipeline\n\nloc("k.mlir":4:2): error: buffer full\n',
+            "error: buffer full",
+        ),
+        ("LLVM ERROR: no such type\nStack dump:\n", "LLVM ERROR: no such type"),
+    ],
+)
+def test_a_failed_triton_compile_is_reported_by_the_compilers_line(prefix, output, message):
+    text = (
+        'Traceback (most recent call last):\n  File "a/b.py", line 1, in build\n    raise failure\n'
+        "triton.MLIRCompilationError: \n///---[ERROR][Triton][BEG]---\n[Lowering] encounters error:\n"
+        f"{output}///---[ERROR][Triton][END]---\ncleanup: error: unrelated"
+    )
+    cause = crash(*(prefix + line for line in text.splitlines()), FATAL).cause
+    assert cause.removesuffix(" (a/b.py:1 in build)") == f"triton.MLIRCompilationError: [Lowering] {message}"
