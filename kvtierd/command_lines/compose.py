@@ -85,6 +85,15 @@ def _line_of(node: Any) -> int:
     return int(node.start_mark.line) + 1
 
 
+def _format_volume(fields: Mapping[str, Any]) -> str:
+    """Converts a volume's long form to ``SOURCE:TARGET[:ro]``."""
+    source = str(fields["source"])
+    if fields.get("type") == "bind" and not source.startswith(("/", ".", "~")):
+        source = f"./{source}"  # in the short form, it would be the name of a volume
+    mode = ":ro" if fields.get("read_only") == "true" else ""
+    return f"{source}:{fields.get('target')}{mode}"
+
+
 class _BoundedLoader(yaml.SafeLoader):
     def __init__(self, text: str, budget: ExpansionBudget) -> None:
         super().__init__(text)
@@ -176,7 +185,7 @@ class _Reader:
             if not isinstance(item, dict):
                 yield str(item).lower() if key == "privileged" else str(item)
             elif key == "volumes" and item.get("source"):
-                yield f"{item['source']}:{item.get('target')}{':ro' if item.get('read_only') == 'true' else ''}"
+                yield _format_volume(item)
             elif key == "ports" and not any(isinstance(field, list | dict) for field in item.values()):
                 yield ":".join(filter(None, (item.get(name) for name in ("host_ip", "published", "target"))))
             else:

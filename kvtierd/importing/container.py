@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import posixpath
 import re
 from pathlib import PurePosixPath
@@ -28,6 +29,11 @@ _DROPPED: Final = re.compile(
     r"name|rmi?|replace|cidfile|workdir|log-driver|log-opt|a|attach|sig-proxy"
     r"|[ditPq]+(=\w+)?|publish-all|expose|link|ip6?|net(work)?-alias|mac-address"
 )
+
+_RELATIVE_SOURCES: Final = {
+    "volume": re.compile(r"(?P<key>^)(?P<path>\.[^:]*)"),
+    "mount": re.compile(r"(?P<key>(^|,)(source|src)=)(?P<path>\.[^,]*)"),
+}
 
 
 def container_settings(line: DockerLine, remarks: list[str]) -> dict[str, Any]:
@@ -78,6 +84,22 @@ def container_settings(line: DockerLine, remarks: list[str]) -> dict[str, Any]:
     if line.values("entrypoint"):
         lists["docker_args"].append("--entrypoint=")  # the old one was a part of the command
     return settings | {key: values for key, values in lists.items() if values}
+
+
+def resolve_mounts(line: DockerLine, directory: str) -> DockerLine:
+    """Makes the relative sources of its mounts absolute. ``directory`` is "" if it is not known."""
+    has_separator = re.search("[:,]", directory)  # it would split the option's value
+    if not directory.startswith("/") or has_separator:
+        return line
+
+    def resolve_source(match: re.Match[str]) -> str:
+        return match["key"] + posixpath.normpath(posixpath.join(directory, match["path"]))
+
+    options = []
+    for name, value in line.options:
+        pattern = _RELATIVE_SOURCES.get(name)
+        options.append((name, pattern.sub(resolve_source, value) if pattern else value))
+    return dataclasses.replace(line, options=tuple(options))
 
 
 def container_dies(line: DockerLine, env: dict[str, str]) -> list[int] | None:
@@ -131,7 +153,7 @@ def _mount_parts(name: str, value: str) -> tuple[str, ...]:
 
 def _add_mount(name: str, value: str, lists: dict[str, list[str]]) -> None:
     source, target, mode = _mount_parts(name, value)
-    if source.startswith("."):
+    if source.startswith((".", "~")):
         raise ValueError(
             f"the mount {value} is relative to a directory that is not known; write its absolute path"
         )

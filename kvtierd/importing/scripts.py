@@ -19,6 +19,7 @@ from kvtierd.command_lines.docker import CLIENT_PROGRAMS, DockerLine, read_docke
 from kvtierd.command_lines.script import BlockKind, Command, Script, read_script
 from kvtierd.command_lines.words import NOT_SET, PASTE_MARK, as_written, unknowns
 from kvtierd.errors import KvtierError
+from kvtierd.importing.container import resolve_mounts
 from kvtierd.importing.container_client import beyond_client, file_variables
 from kvtierd.importing.found import FoundEngine, StartsEngine, read_named, unknown_error
 from kvtierd.importing.given_files import GivenFiles
@@ -48,6 +49,7 @@ _PLACEHOLDER: Final = re.compile(r"\bx{1,3}\.x{1,3}\.|^x{3,}\d*$|/path/to/|<[\w 
 _KNOWN_AT_START: Final = re.compile(r"\$\{?(\w*PATH|LD_PRELOAD|(ASCEND|ATB)_\w+)(:?-)?\}?")
 _KEY_OR_CARDS: Final = re.compile(r"\w*API_KEY|ASCEND_RT_VISIBLE_DEVICES")
 _COMMAND_IN_VARIABLE: Final = re.compile(r'((exec|eval|nohup) )?"?\$[{\w]')
+_DIRECTORY_OF_STREAMS: Final = re.compile(r"/dev|/dev/fd|/proc/\w+/fd")  # as in /dev/stdin
 _SHEBANG: Final = re.compile(rf"#!.*\b{SHELL.pattern}\b")
 
 
@@ -463,8 +465,21 @@ class _Search:
             command, f"the engine is started through {command.program} compose, which is not read"
         )
 
-    def _make_container(self, command: Invocation, container: DockerLine) -> None:
-        made = self._through_client(command, container)
+    def _find_mount_directory(self, command: Invocation) -> str:
+        """Returns the host's directory from which the command's relative mounts count; "" if it is not known."""
+        if command.container is not None:
+            return ""
+        if not is_compose(self._files.texts.get(command.file, "")):
+            return command.directory
+        directory = command.file.absolute().parent
+        return "" if _DIRECTORY_OF_STREAMS.fullmatch(str(directory)) else str(directory.resolve())
+
+    def _make_container(self, command: Invocation, written: DockerLine) -> None:
+        made = self._through_client(command, written)
+        directory = self._find_mount_directory(command)
+        container = resolve_mounts(written, directory)
+        if container != written:
+            made = made.with_remark(f"its relative mounts are taken from {directory}")
         made = dataclasses.replace(
             made.with_faults(*self.faults_in(command, [container.image], {})),
             container=dataclasses.replace(
