@@ -15,7 +15,7 @@ class EngineCommand(Record):
     Attributes:
         argv: It may begin with other programs, such as ``nohup``.
         files: The text of each ``@FILE`` in it that could be read, by that word, and of its ``--config`` file, by
-            the path as it is written.
+            the path as it is written. The file of a variable ``*_CONFIG_PATH`` is there as ``@FILE`` too.
         secret_stem: How the names of files for its secrets begin: an absolute path without an extension.
         keep_store: If its L3 is another store than MemCache, it is to keep that and get no pool.
     """
@@ -39,7 +39,7 @@ class ImportedEngine(Record):
         memcache: Keys of mmc-local.conf that the command itself has.
         api_key: The key that clients must send.
         secret_files: The content of files that ``settings`` name, by path. They get mode 0600.
-        moved_variables: Variables whose secrets are in those files now.
+        moved_variables: Variables that are left out, since those files or the settings replace them.
         reasons: Why the planned command differs in an option or variable, by the beginning of its name.
         remarks: What else the operator should know.
         device_indexes: The places of its devices among those that it sees, if they are not the first ones.

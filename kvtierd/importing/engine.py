@@ -24,6 +24,7 @@ from kvtierd.plan.keys import path_on_host
 
 VISIBLE_DEVICES: Final = "ASCEND_RT_VISIBLE_DEVICES"
 LOCAL_CONF: Final = "MMC_LOCAL_CONFIG_PATH"
+_MAX_FILE_VARIABLES: Final = 16
 OWN_VARIABLES: Final = {
     VISIBLE_DEVICES: "kvtierd sets it from devices; in a container the driver numbers them from 0",
     "ASCEND_VISIBLE_DEVICES": "kvtierd gives the container its devices and extra_devices",
@@ -133,8 +134,10 @@ def _is_file(engine: FoundEngine, mounts: Collection[str], path: str) -> bool:
 
 
 def _command_with_files(engine: FoundEngine, mounts: Collection[str], paths: RelativePaths) -> EngineCommand:
-    """The command, with the text of each readable ``@FILE`` that it names, and that of its ``--config`` file."""
+    """The command, with the text of each readable file that ``EngineCommand.files`` describes."""
     references = {word[word.index("@") :] for word in engine.argv if re.match(r"(--[\w-]+=)?@", word)}
+    variables = [name for name in engine.env if name.endswith("_CONFIG_PATH") and name not in OWN_VARIABLES]
+    references.update(f"@{engine.env[name]}" for name in variables[:_MAX_FILE_VARIABLES])
     files = {}
     for reference in references:
         if text := read_engine_file(engine, mounts, reference.removeprefix("@")):

@@ -18,6 +18,7 @@ from kvtierd_sglang.flags import BACKEND_FLAG, EXTRA_CONFIG, read_options
 from kvtierd_sglang.sizing import ranks_of
 
 _SECRETS: Final = ("api-key", "admin-api-key")
+_POOL_FILE_VARIABLE: Final = "SGLANG_HICACHE_MEMCACHE_CONFIG_PATH"
 _L2_SWITCHES: Final = ("enable-hierarchical-cache", "enable-hicache")
 # Keys of the storage backend's JSON, and their names in mmc-local.conf.
 _POOL_KEYS: Final = {
@@ -44,6 +45,7 @@ REASONS: Final = {
     **dict.fromkeys(_SECRETS, "secrets are in a file of mode 0600: every user can read a command line"),
     "config": "options are in the settings, and secrets in a file of mode 0600: every user can read a command line",
     **dict.fromkeys(CARD_FLAGS, "the engine sees only its devices"),
+    _POOL_FILE_VARIABLE: "kvtierd configures the pool from its own settings",
     "PYTHONHASHSEED": "engines find each other's blocks only with the same seed",
 }
 
@@ -79,7 +81,9 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     storage_option = args.pop(EXTRA_CONFIG, {})
     backend = args.pop(BACKEND_FLAG, "")
     other_store = "" if line.uses_memcache else str(backend)
-    storage = {} if other_store else _storage(storage_option, command, remarks)
+    storage = _read_pool_file(command, remarks) if line.uses_memcache else {}
+    # As in SGLang, the option's keys win over the file's.
+    storage |= {} if other_store else _storage(storage_option, command, remarks)
     if other_store and command.keep_store:
         args |= _kept_store(other_store, storage_option, command)
     elif other_store:
@@ -133,6 +137,7 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         memcache=memcache,
         api_key=secrets.get("api-key", ""),
         secret_files=files,
+        moved_variables=(_POOL_FILE_VARIABLE,),
         reasons=REASONS,
         remarks=tuple(remarks),
     )
@@ -149,7 +154,17 @@ def _kept_store(backend: str, storage_option: Any, command: EngineCommand) -> di
     return args | {EXTRA_CONFIG: storage_option} if storage_option else args
 
 
-def _storage(value: Any, command: EngineCommand, remarks: list[str]) -> dict[str, Any]:
+def _read_pool_file(command: EngineCommand, remarks: list[str]) -> dict[str, Any]:
+    """Returns the storage backend's options from the file that SGLang's variable names."""
+    path = command.env.get(_POOL_FILE_VARIABLE)
+    if not path:
+        return {}
+    return _storage(f"@{path}", command, remarks, source=f"{path}, which {_POOL_FILE_VARIABLE} names,")
+
+
+def _storage(
+    value: Any, command: EngineCommand, remarks: list[str], *, source: str = f"--{EXTRA_CONFIG}"
+) -> dict[str, Any]:
     """The storage backend's options, given as JSON or as ``@FILE``."""
     if isinstance(value, str) and value.startswith("@") and value not in command.files:
         remarks.append(f"{value[1:]} cannot be read here, so the pool's settings in it are not taken over")
@@ -158,4 +173,4 @@ def _storage(value: Any, command: EngineCommand, remarks: list[str]) -> dict[str
         table = json.loads(command.files.get(value, value)) if isinstance(value, str) else value
         return {key: item for key, item in table.items() if item is not None}
     except (ValueError, AttributeError) as error:
-        raise ValueError(f"--{EXTRA_CONFIG} is not a JSON object: {error}") from None
+        raise ValueError(f"{source} is not a JSON object: {error}") from None
