@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-import re
 from typing import Final
 
 from kvtierd.base.tasks import suppressed
 from kvtierd.checks import CannotTellError, CheckContext
 from kvtierd.command_lines.docker import read_docker_line
 from kvtierd.command_lines.engine import EngineLine, read_line
+from kvtierd.command_lines.shebang import parse_interpreter
 from kvtierd.doctor.processes import host_processes
 from kvtierd.errors import HostError
 from kvtierd.host.interpreters import probe_interpreter
@@ -136,7 +136,6 @@ def _interpreter_of(context: CheckContext, program: str) -> str | None:
             continue
         if program.startswith("python"):
             return path
-        text = context.view.text(path) or ""
-        shebang = re.match(r"#!\s*(/\S*python[\d.]*)\s", text)
-        return shebang[1] if shebang else None
+        interpreter = parse_interpreter(context.view.text(path) or "")
+        return interpreter if interpreter.startswith("/") else None
     return None

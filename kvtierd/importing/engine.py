@@ -17,6 +17,7 @@ from kvtierd.command_lines.imported import EngineCommand, ImportedEngine
 from kvtierd.drivers import BoundedDriver
 from kvtierd.importing.container import container_dies, container_settings, port_remarks, published
 from kvtierd.importing.found import FoundEngine, unknown_error
+from kvtierd.importing.interpreter import find_interpreter
 from kvtierd.importing.owners import read_as, read_as_process
 from kvtierd.importing.relative_paths import REASON, RelativePaths
 from kvtierd.importing.rights import reader_of
@@ -100,7 +101,7 @@ def engine_table(
         raise unknown_error([f"{engine.where}: {error}"]) from None
     python = str(settings.pop("python", ""))
     args = settings.pop("args", {})
-    python = python if python.startswith("/") else engine.python
+    python = find_interpreter(engine, python, functools.partial(_peek_at_file, engine, mounts), remarks)
     env = {
         k: v for k, v in engine.env.items() if k not in OWN_VARIABLES and k not in imported.moved_variables
     }
@@ -129,8 +130,12 @@ def engine_table(
 
 
 def _is_file(engine: FoundEngine, mounts: Collection[str], path: str) -> bool:
-    """Nothing is taken from the file, so it does not count among the engine's ``files_read``."""
-    return read_engine_file(dataclasses.replace(engine, files_read=[]), mounts, path) is not None
+    return _peek_at_file(engine, mounts, path) is not None
+
+
+def _peek_at_file(engine: FoundEngine, mounts: Collection[str], path: str) -> str | None:
+    """Reads a file from which no secret is taken, and which so does not count among the engine's ``files_read``."""
+    return read_engine_file(dataclasses.replace(engine, files_read=[]), mounts, path)
 
 
 def _command_with_files(engine: FoundEngine, mounts: Collection[str], paths: RelativePaths) -> EngineCommand:

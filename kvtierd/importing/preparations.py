@@ -89,7 +89,7 @@ def after_source(surroundings: Invocation, command: Invocation) -> Invocation:
 
 
 def with_interpreter_of_path(engine: Invocation) -> Invocation:
-    """Finds a virtual environment that was put at the front of PATH instead of being activated."""
+    """Finds the virtual environment, or else the program, that was put at the front of PATH."""
     is_started_by_systemd = (
         bool(engine.disable_command) and engine.depth == 0
     )  # which ignores the unit's PATH
@@ -101,6 +101,9 @@ def with_interpreter_of_path(engine: Invocation) -> Invocation:
     for directory in own:
         if all(os.access(f"{directory}/{name}", os.X_OK) for name in (engine.program, "python3")):
             return dataclasses.replace(engine, python=posixpath.join(directory, "python3"))
+        program = posixpath.join(directory, engine.program)
+        if os.access(program, os.X_OK):  # as after pip install --user
+            return engine.running((program, *engine.argv[1:]))
     if not own:
         return engine
     return engine.with_remark(
