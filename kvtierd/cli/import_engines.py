@@ -33,6 +33,15 @@ def import_engines(
             help="Start scripts, systemd units, docker run lines or compose files; default: what runs.",
         ),
     ] = None,
+    script_arguments: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--args",
+            metavar="WORDS",
+            help="The arguments of the first FILE, a script, in one pair of quotes; '' for none. Repeat it for a"
+            " script that is started several times.",
+        ),
+    ] = None,
     output: Annotated[
         Path | None,
         typer.Option("--output", metavar="FILE", help="Write the settings to this new file."),
@@ -60,7 +69,13 @@ def import_engines(
     from kvtierd.base.secrets.redact import Redactor, secrets_in
     from kvtierd.importing.toml_text import toml_text
 
-    result = _import(files or (), (output or DEFAULT_OUTPUT).absolute(), inventory, keep_store=keep_store)
+    result = _import(
+        files or (),
+        script_arguments or (),
+        (output or DEFAULT_OUTPUT).absolute(),
+        inventory,
+        keep_store=keep_store,
+    )
     text = toml_text(result.tables)
     written = _write(output.absolute(), text, result) if output else []
     redact = Redactor(s for e in result.engines for s in secrets_in((e.found.argv, dict(e.found.env))))
@@ -78,14 +93,25 @@ def import_engines(
         raise typer.Exit(1)
 
 
-def _import(files: Sequence[Path], output: Path, inventory: Path | None, *, keep_store: bool) -> ImportResult:
+def _import(
+    files: Sequence[Path],
+    script_arguments: Sequence[str],
+    output: Path,
+    inventory: Path | None,
+    *,
+    keep_store: bool,
+) -> ImportResult:
     from kvtierd.command_lines.imported import EngineCommand
     from kvtierd.importing.result import import_engines as convert
     from kvtierd.importing.rights import check_can_be_asked
+    from kvtierd.importing.script_arguments import arguments_error, split_arguments
     from kvtierd.importing.scripts import engines_in_files
     from kvtierd.node.assembly import inventory_of_this_host, read_inventory
     from kvtierd.plugins import load_plugins
 
+    if script_arguments and not files:
+        raise arguments_error("no script is named")
+    argument_lists = [split_arguments(text) for text in script_arguments]
     plugins = load_plugins()
 
     def starts_engine(argv: tuple[str, ...]) -> bool:
@@ -98,7 +124,7 @@ def _import(files: Sequence[Path], output: Path, inventory: Path | None, *, keep
     meta_conf = ""
     remarks: list[str] = []
     if files:
-        engines = engines_in_files(files, starts_engine)
+        engines = engines_in_files(files, starts_engine, argument_lists)
     else:
         engines, node, meta_conf = _running(starts_engine, remarks)
     if inventory is None:

@@ -14,6 +14,7 @@ from typing import Any, Final
 from kvtierd.base.secrets.redact import redact
 from kvtierd.command_lines.engine import read_line
 from kvtierd.command_lines.imported import EngineCommand, ImportedEngine
+from kvtierd.command_lines.words import MISSING_ARGUMENT
 from kvtierd.drivers import BoundedDriver
 from kvtierd.importing.container import container_dies, container_settings, port_remarks, published
 from kvtierd.importing.found import FoundEngine, unknown_error
@@ -98,7 +99,8 @@ def engine_table(
         dies = container_dies(engine.container, dict(engine.env)) if engine.container else None
         devices = _devices(engine, dies, imported)
     except ValueError as error:
-        raise unknown_error([f"{engine.where}: {error}"]) from None
+        missing_arguments = [remark for remark in engine.remarks if remark.endswith(MISSING_ARGUMENT)]
+        raise unknown_error([f"{engine.where}: {error}", *missing_arguments]) from None
     python = str(settings.pop("python", ""))
     args = settings.pop("args", {})
     python = find_interpreter(engine, python, functools.partial(_peek_at_file, engine, mounts), remarks)

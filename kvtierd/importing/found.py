@@ -63,11 +63,12 @@ def read_named(path: str | Path, named_by: Path) -> str | None:
     return read_as(other_owner(named_by), path)
 
 
-def unknown_error(reasons: Iterable[str]) -> KvtierError:
+def unknown_error(reasons: Iterable[str], *, first_hint: str = "") -> KvtierError:
     """The error for what cannot be known. Each reason begins with its place."""
+    hint = "correct these places in a copy, or run kvtierctl import without a file while the engine runs"
     return KvtierError(
         "nothing is imported, since kvtierctl would have to guess",
         why="\n       ".join(list(dict.fromkeys(reasons))[:MAX_LISTED]),
-        hint="correct these places in a copy, or run kvtierctl import without a file while the engine runs",
+        hint=f"{first_hint}; otherwise {hint}" if first_hint else hint,
         code="import.unknown",
     )

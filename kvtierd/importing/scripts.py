@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import posixpath
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -33,6 +33,7 @@ from kvtierd.importing.preparations import (
     only_mentions,
     with_interpreter_of_path,
 )
+from kvtierd.importing.script_arguments import ARGUMENTS_HINT, arguments_error, may_need_arguments
 from kvtierd.importing.service_files import file_or_template, is_drop_in, is_unit, writes_unit
 from kvtierd.importing.services import read_service
 from kvtierd.importing.wrappers import SHELL, bare_engine, shell_call, steps_to_unwrap, unwrap
@@ -53,15 +54,21 @@ _DIRECTORY_OF_STREAMS: Final = re.compile(r"/dev|/dev/fd|/proc/\w+/fd")  # as in
 _SHEBANG: Final = re.compile(rf"#!.*\b{SHELL.pattern}\b")
 
 
-def engines_in_files(paths: Sequence[Path], starts_engine: StartsEngine) -> list[FoundEngine]:
+def engines_in_files(
+    paths: Sequence[Path], starts_engine: StartsEngine, argument_lists: Sequence[Sequence[str]] = ()
+) -> list[FoundEngine]:
     """The engines of these files, in whatever order. A container without an engine takes those of the scripts.
 
+    The first file is read once with each of ``argument_lists``.
+
     Raises:
-        KvtierError: ``import.unknown``, ``import.no-engine``, or a file cannot be read.
+        KvtierError: ``import.unknown``, ``import.arguments``, ``import.no-engine``, or a file cannot be read.
     """
     files = GivenFiles(paths)
     outermost = files.paths
-    search = _Search(files, starts_engine).read_files(outermost)
+    search = _Search(files, starts_engine, argument_lists).read_files(outermost)
+    if argument_lists:
+        _check_takes_arguments(files, search.started)
     if search.started:
         # A file that another one starts counts only there, with the variables and arguments that it gets.
         outermost = [path for path in files.paths if path not in search.started]
@@ -69,28 +76,36 @@ def engines_in_files(paths: Sequence[Path], starts_engine: StartsEngine) -> list
             raise unknown_error(
                 [f"{', '.join(map(str, paths))} start each other, so none is known to be the first"]
             )
-        search = _Search(files, starts_engine).read_files(outermost)
+        search = _Search(files, starts_engine, argument_lists).read_files(outermost)
     # Among the scripts that plan has written, a container without an engine is a pool holder's.
     is_from_plan = any(map(find_script_directory, files.texts.values()))
     if len(search.idle) == 1 and not is_from_plan and not any(engine.container for engine in search.engines):
         ((name, idle),) = search.idle.items()
         remark = f"it is taken to run in the container of {idle.where}"
         inside = dataclasses.replace(idle, remarks=(*idle.remarks, remark), is_conditional=False)
-        search = _Search(files, starts_engine, inside).read_files(outermost)
+        search = _Search(files, starts_engine, argument_lists, inside).read_files(outermost)
         if any(engine.container for engine in search.engines):
             search.without_engine.pop(name, None)
     if search.faults:
-        raise unknown_error(search.faults)
+        needs_arguments = may_need_arguments(search.faults, search.texts_without_arguments)
+        raise unknown_error(search.faults, first_hint=ARGUMENTS_HINT if needs_arguments else "")
     idle_remarks = [
         f"{idle.where} starts a container, but what runs in it is not there" for idle in search.idle.values()
     ]
     if not search.engines:
+        hint = (
+            "name the script with the engine's command as a further file, or run kvtierctl import without a file"
+            " while the engine runs"
+        )
+        if argument_lists:
+            hint = f"check that --args has all that {files.paths[0]} needs; otherwise {hint}"
+        elif may_need_arguments(search.dead_ends, search.texts_without_arguments):
+            hint = f"{ARGUMENTS_HINT}; otherwise {hint}"
         raise KvtierError(
             f"{', '.join(map(str, paths))} starts no engine that a plugin can import",
             why="; ".join([*search.dead_ends[:5], *idle_remarks[:5]])
             or "it has no command such as vllm serve or python -m sglang.launch_server",
-            hint="name the script with the engine's command as a further file, or run kvtierctl import without a file"
-            " while the engine runs",
+            hint=hint,
             code="import.no-engine",
         )
     engines: list[FoundEngine] = []
@@ -106,6 +121,15 @@ def engines_in_files(paths: Sequence[Path], starts_engine: StartsEngine) -> list
         engines[-1], remarks=(*engines[-1].remarks, *search.dead_ends[:5], *unused)
     )
     return engines
+
+
+def _check_takes_arguments(files: GivenFiles, started: Collection[Path]) -> None:
+    first = files.paths[0]
+    text = files.texts[first]
+    if is_drop_in(first, text) or is_unit(first, text) or is_compose(text):
+        raise arguments_error(f"it is for the first file, and {first} is not a script")
+    if first in started:
+        raise arguments_error(f"it is for the first file, but another given file starts or sources {first}")
 
 
 def _why_unused(path: Path, engines: Sequence[FoundEngine]) -> str:
@@ -127,10 +151,15 @@ class _Search:
         without_engine: The places of all containers that no engine is known to run in, likewise.
         started: The given files that another one starts or reads.
         dead_ends: Where an engine may be that the search has not reached.
+        texts_without_arguments: The scripts whose arguments are not known.
     """
 
     def __init__(
-        self, files: GivenFiles, starts_engine: StartsEngine, inside: Invocation | None = None
+        self,
+        files: GivenFiles,
+        starts_engine: StartsEngine,
+        argument_lists: Sequence[Sequence[str]],
+        inside: Invocation | None = None,
     ) -> None:
         self.engines: list[Invocation] = []
         self.idle: dict[str, Invocation] = {}
@@ -138,6 +167,8 @@ class _Search:
         self.started: set[Path] = set()
         self.dead_ends: list[str] = []
         self.faults: list[str] = []
+        self.texts_without_arguments: list[str] = []
+        self._argument_lists = argument_lists
         self._files = files
         self._starts_engine = starts_engine
         self._inside = inside  # the container in which the scripts are run
@@ -190,7 +221,15 @@ class _Search:
                 self.dead_ends.append(
                     f"{file} writes a unit, which is not read there; import the unit's own file"
                 )
-            self._run_file(self._inside or start, file, None)
+            self._run_outermost_script(self._inside or start, file)
+
+    def _run_outermost_script(self, start: Invocation, file: Path) -> None:
+        if self._argument_lists and file == self._files.paths[0]:
+            for arguments in self._argument_lists:
+                self._run_file(start, file, arguments)
+        else:
+            self.texts_without_arguments.append(self._files.texts[file])
+            self._run_file(start, file, None)
 
     def _read_service(self, file: Path) -> None:
         service = read_service(file, self._files, self._budget)

@@ -11,7 +11,16 @@ from kvtierd.command_lines.bash import tree
 from kvtierd.command_lines.bash.arithmetic import assigned_names, calculate
 from kvtierd.command_lines.bash.state import ARGUMENTS, DEFAULT_IFS, EXPORT_ALL, NewValue, ShellState
 from kvtierd.command_lines.budget import ExpansionBudget
-from kvtierd.command_lines.words import NOT_READ, NOT_SET, Unknown, UnknownWords, first_mark, is_known
+from kvtierd.command_lines.words import (
+    IS_ARGUMENT,
+    MISSING_ARGUMENT,
+    NOT_READ,
+    NOT_SET,
+    Unknown,
+    UnknownWords,
+    first_mark,
+    is_known,
+)
 
 _IS_PATTERN: Final = "is a pattern that the shell expands"
 # *.jinja, /dev/davinci*, /dev/davinci[0-3]. Other words with these characters, such as [1,2,4], match no file.
@@ -155,7 +164,7 @@ class WordExpander:
         action = part.operator.removeprefix(":")
         if items is None:
             if not part.name.isidentifier():
-                return self._unknown(part, "is an argument of the script")
+                return self._unknown(part, IS_ARGUMENT)
             if action not in {"-", "="}:
                 return self._unknown(part, NOT_SET)
             self._assumed.append(Unknown(part.line, part.written, f"{NOT_SET}, so its default is taken"))
@@ -173,6 +182,9 @@ class WordExpander:
             return self._as_pieces(part, items[skipped:])
         if action:
             return self._value_or_operand(part, items)
+        is_outside_functions = not any(ARGUMENTS in scope for scope in self.state.hidden)
+        if part.name.isdigit() and not items and is_outside_functions:
+            self._assumed.append(Unknown(part.line, part.written, MISSING_ARGUMENT))
         return self._as_pieces(part, items)
 
     def _value_or_operand(self, part: tree.VariablePart, items: Sequence[str]) -> list[_WordPiece]:
