@@ -30,7 +30,8 @@ def import_engines(
         list[Path] | None,
         typer.Argument(
             metavar="[FILE]...",
-            help="Start scripts, systemd units, docker run lines or compose files; default: what runs.",
+            help="Start scripts, systemd units, docker run lines, compose files, or a pool holder's mmc-local.conf;"
+            " default: what runs.",
         ),
     ] = None,
     script_arguments: Annotated[
@@ -151,7 +152,7 @@ def _running(
     """The engines that run here, the keys of ``[node]`` that they need, and the text of their MetaService's file."""
     from kvtierd.doctor.processes import read_processes
     from kvtierd.host.view import HostView
-    from kvtierd.importing.processes import CLIENTS, running_engines, running_meta_conf
+    from kvtierd.importing.processes import CLIENTS, add_possible_holders, running_engines, running_meta_conf
     from kvtierd.settings.model import PathsSettings
     from kvtierd.units.owned import owned_pids
 
@@ -169,7 +170,7 @@ def _running(
     meta_conf = running_meta_conf(others, engines, view, remarks)
     # The first client is the default of [node] container_client, and need not be written.
     node = {} if client == CLIENTS[0] else {"container_client": client}
-    return engines, node, meta_conf
+    return add_possible_holders(engines, others, view), node, meta_conf
 
 
 def _write(output: Path, text: str, result: ImportResult) -> list[str]:

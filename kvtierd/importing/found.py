@@ -13,6 +13,7 @@ from kvtierd.importing.owners import other_owner, read_as
 
 MAX_FILE_BYTES = 1024 * 1024
 MAX_LISTED = 20
+MAX_POSSIBLE_HOLDERS = 64
 StartsEngine = Callable[[tuple[str, ...]], bool]
 
 
@@ -34,6 +35,8 @@ class FoundEngine:
         script_directory: Where ``plan --scripts`` has written its script; "" for any other engine.
         process_ids: The uid, gid and groups of its process.
         files_read: The files of this host that ``read_engine_file`` has read for it; copies share the list.
+        possible_holders: The commands or processes that name a mmc-local.conf and are no engines.
+        given_confs: The text of each mmc-local.conf among the given files.
     """
 
     where: str
@@ -52,6 +55,8 @@ class FoundEngine:
     numa_nodes: tuple[int, ...] = ()
     disable_command: str = ""
     script_directory: str = ""
+    possible_holders: tuple[FoundEngine, ...] = dataclasses.field(default=(), compare=False)
+    given_confs: Mapping[Path, str] = dataclasses.field(default_factory=dict)
 
 
 def read_named(path: str | Path, named_by: Path) -> str | None:

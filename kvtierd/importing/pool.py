@@ -18,6 +18,7 @@ from kvtierd.plan.pool import host_reserve_bytes
 from kvtierd.quantities import GIB, size_setting
 from kvtierd.settings import PoolSettings
 
+_URL: Final = re.compile(r"tcp://\[?(.*?)\]?:(\d{1,5})/?")
 _PORTS: Final = {META_URL: ("port", 5000), LOCAL_STORE_URL: ("config_store_port", 6000)}
 # Keys that kvtierd sets from its own settings, and those of features that it sets up itself.
 _OWN: Final = re.compile(
@@ -30,6 +31,13 @@ _NOT_TAKEN: Final = re.compile(r".*(\.tls\.|hbm\.size|ubsio|\.storage\.|\.ha\.).
 def conf_values(text: str) -> dict[str, str]:
     """The keys and values of one of MemCache's files."""
     return {entry.key: entry.value.partition("#")[0].strip() for entry in parse_conf(text.encode()).entries}
+
+
+def is_local_conf(text: str) -> bool:
+    """Whether the text is a mmc-local.conf with a size. A script that writes one is not."""
+    lines = map(str.strip, text.splitlines())
+    first = next((line for line in lines if line and not line.startswith("#")), "")
+    return first.startswith(("ock.", "ubsio.")) and DRAM in conf_values(text)
 
 
 def old_pool(
@@ -46,7 +54,7 @@ def old_pool(
     if meta.get(LEASE_TTL, "").isdecimal():
         meta_table["lease_ttl"] = f"{meta[LEASE_TTL]}ms"
     for key, (name, default) in _PORTS.items():
-        if url := re.fullmatch(r"tcp://\[?(.*?)\]?:(\d{1,5})/?", local.get(key, "")):
+        if url := _URL.fullmatch(local.get(key, "")):
             host, port = url.groups()
             if int(port) != default:
                 meta_table[name] = int(port)
@@ -54,6 +62,7 @@ def old_pool(
                 remarks.append(
                     f"the old MetaService is at {host}; to share the pool with other hosts again, add [cluster]"
                 )
+    remarks += describe_ssd(local)
     further = {"local_conf": _further("local", local, remarks), "conf": _further("meta", meta, remarks)}
     return pool, meta_table | {name: keys for name, keys in further.items() if keys}
 
@@ -64,6 +73,34 @@ def rank_bytes(local: Mapping[str, str]) -> int:
         return parse_mmc_size(local.get(DRAM, "0"))
     except ValueError:
         return 0
+
+
+def gives_no_memory(local: Mapping[str, str]) -> bool:
+    """Whether the size is written as 0, as for a client of a pool that other processes hold."""
+    try:
+        return DRAM in local and parse_mmc_size(local[DRAM]) == 0
+    except ValueError:
+        return False
+
+
+def meta_port(local: Mapping[str, str]) -> int:
+    """The port of the MetaService, which tells the pools of one host apart."""
+    _, default = _PORTS[META_URL]
+    url = _URL.fullmatch(local.get(META_URL, ""))
+    return int(url[2]) if url else default
+
+
+def describe_ssd(local: Mapping[str, str]) -> list[str]:
+    """Returns a remark if the file turns the SSD tier on."""
+    disks = local.get("ubsio.disk.path", "").replace(":", ", ")
+    is_enabled = local.get("ock.mmc.local_service.storage.enabled", "").lower() in {"true", "1"}
+    if not (disks and is_enabled):
+        return []
+    remark = (
+        f"the old pool's SSD tier on {disks} is not taken over; to keep it, list its disks as ssd under [pool], and"
+        " run kvtierctl ssd prepare for each once the old pool has stopped (docs/ssd.md)"
+    )
+    return [remark]
 
 
 def proposed_dram(inventory: Inventory, ranks: int, l2_bytes: int) -> str:

@@ -20,7 +20,8 @@ from kvtierd.errors import HostError
 from kvtierd.host.containers import docker_client
 from kvtierd.host.docker_client import OWNER_LABEL
 from kvtierd.host.view import HostView
-from kvtierd.importing.found import FoundEngine, StartsEngine, unknown_error
+from kvtierd.importing.engine import LOCAL_CONF
+from kvtierd.importing.found import MAX_POSSIBLE_HOLDERS, FoundEngine, StartsEngine, unknown_error
 from kvtierd.importing.invocation import Invocation
 from kvtierd.importing.owners import read_as_process, rights_error
 from kvtierd.importing.wrappers import bare_engine
@@ -113,6 +114,27 @@ def running_meta_conf(
             return text
     remarks += [f"{path} is not taken over: {why}" for path, why in skipped.items()]
     return ""
+
+
+def add_possible_holders(
+    engines: Sequence[FoundEngine], processes: Iterable[Process], view: HostView
+) -> list[FoundEngine]:
+    """Returns the engines with the processes that name a mmc-local.conf, if root or the engines' one user runs them."""
+    engine_uids = {engine.process_ids[0] for engine in engines}
+    by_file: dict[tuple[str, str, int], FoundEngine] = {}
+    for process in processes:
+        path = (process.env or {}).get(LOCAL_CONF, "")
+        if not path or not (ids := _ids(view, process.pid)):
+            continue
+        uid = ids[0]
+        if uid != 0 and engine_uids != {uid}:
+            continue
+        with contextlib.suppress(psutil.Error):  # it has ended
+            path = os.path.normpath(Path(psutil.Process(process.pid).cwd(), path))
+            holder = FoundEngine(process.shown, (), {LOCAL_CONF: path}, pid=process.pid, process_ids=ids)
+            by_file.setdefault((path, container_id(view, process.pid), uid), holder)
+    holders = tuple(by_file.values())[:MAX_POSSIBLE_HOLDERS]
+    return [dataclasses.replace(engine, possible_holders=holders) for engine in engines]
 
 
 def _ids(view: HostView, pid: int) -> tuple[int, ...]:

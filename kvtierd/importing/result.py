@@ -13,6 +13,7 @@ from kvtierd.importing.cards import keep_spare_cards, use_cpus_of_nodes, use_log
 from kvtierd.importing.differences import Difference, differences, planned_env
 from kvtierd.importing.engine import LOCAL_CONF, EngineTable, engine_table, read_engine_file
 from kvtierd.importing.found import FoundEngine, unknown_error
+from kvtierd.importing.holders import count_holder_bytes
 from kvtierd.importing.meta import meta_remarks, meta_runner
 from kvtierd.importing.plain_scripts import remove_planned_options
 from kvtierd.importing.pool import conf_values, old_pool, proposed_dram, rank_bytes
@@ -200,7 +201,9 @@ def _add_pool(
     confs = [(_local_conf(engine), len(engine.table["devices"])) for engine in engines]
     # There is one pool: the first engine with a configuration gives its settings, and all add to its size.
     local = next((conf for conf, _ in confs if conf), {})
-    pool, meta_table = old_pool(local, meta, sum(rank_bytes(conf) * ranks for conf, ranks in confs), remarks)
+    engine_bytes = sum(rank_bytes(conf) * ranks for conf, ranks in confs)
+    holder_bytes = count_holder_bytes(engines[0].found, [conf for conf, _ in confs], remarks)
+    pool, meta_table = old_pool(local, meta, engine_bytes + holder_bytes, remarks)
     if "dram" not in pool:
         if dram := proposed_dram(host, sum(ranks for _, ranks in confs), l2_bytes):
             remarks.append(

@@ -21,10 +21,12 @@ from kvtierd.command_lines.words import NOT_SET, PASTE_MARK, as_written, unknown
 from kvtierd.errors import KvtierError
 from kvtierd.importing.container import resolve_mounts
 from kvtierd.importing.container_client import beyond_client, file_variables
-from kvtierd.importing.found import FoundEngine, StartsEngine, read_named, unknown_error
+from kvtierd.importing.engine import LOCAL_CONF
+from kvtierd.importing.found import MAX_POSSIBLE_HOLDERS, FoundEngine, StartsEngine, read_named, unknown_error
 from kvtierd.importing.given_files import GivenFiles
 from kvtierd.importing.invocation import Invocation
 from kvtierd.importing.plain_scripts import find_script_directory, restore_command
+from kvtierd.importing.pool import is_local_conf
 from kvtierd.importing.preparations import (
     ENVIRONMENT_OF_CANN,
     after_command,
@@ -65,13 +67,15 @@ def engines_in_files(
         KvtierError: ``import.unknown``, ``import.arguments``, ``import.no-engine``, or a file cannot be read.
     """
     files = GivenFiles(paths)
-    outermost = files.paths
+    confs = {path: files.texts[path] for path in files.paths if is_local_conf(files.texts[path])}
+    start_files = [path for path in files.paths if path not in confs]
+    outermost = start_files
     search = _Search(files, starts_engine, argument_lists).read_files(outermost)
     if argument_lists:
         _check_takes_arguments(files, search.started)
     if search.started:
         # A file that another one starts counts only there, with the variables and arguments that it gets.
-        outermost = [path for path in files.paths if path not in search.started]
+        outermost = [path for path in start_files if path not in search.started]
         if not outermost:
             raise unknown_error(
                 [f"{', '.join(map(str, paths))} start each other, so none is known to be the first"]
@@ -111,10 +115,15 @@ def engines_in_files(
     engines: list[FoundEngine] = []
     for engine in search.engines:
         found = dataclasses.replace(
-            engine, env=_with_references(engine.env), remarks=engine.all_remarks(), files_read=[]
+            engine,
+            env=_with_references(engine.env),
+            remarks=engine.all_remarks(),
+            files_read=[],
+            possible_holders=tuple(search.possible_holders.values()),
+            given_confs=confs,
         )
         engines.append(restore_command(found, files.texts.get(engine.file, "")))
-    unused = [remark for path in files.paths if (remark := _why_unused(path, engines))]
+    unused = [remark for path in start_files if (remark := _why_unused(path, engines))]
     if places := ", ".join(search.without_engine.values()):
         unused.append(f"not taken over, since no engine was found in them: the containers of {places}")
     engines[-1] = dataclasses.replace(
@@ -126,7 +135,7 @@ def engines_in_files(
 def _check_takes_arguments(files: GivenFiles, started: Collection[Path]) -> None:
     first = files.paths[0]
     text = files.texts[first]
-    if is_drop_in(first, text) or is_unit(first, text) or is_compose(text):
+    if is_drop_in(first, text) or is_unit(first, text) or is_compose(text) or is_local_conf(text):
         raise arguments_error(f"it is for the first file, and {first} is not a script")
     if first in started:
         raise arguments_error(f"it is for the first file, but another given file starts or sources {first}")
@@ -151,6 +160,7 @@ class _Search:
         without_engine: The places of all containers that no engine is known to run in, likewise.
         started: The given files that another one starts or reads.
         dead_ends: Where an engine may be that the search has not reached.
+        possible_holders: The other commands that name a mmc-local.conf, one for each way to find that file.
         texts_without_arguments: The scripts whose arguments are not known.
     """
 
@@ -167,6 +177,7 @@ class _Search:
         self.started: set[Path] = set()
         self.dead_ends: list[str] = []
         self.faults: list[str] = []
+        self.possible_holders: dict[tuple[str, str, DockerLine | None], Invocation] = {}
         self.texts_without_arguments: list[str] = []
         self._argument_lists = argument_lists
         self._files = files
@@ -333,8 +344,17 @@ class _Search:
             )
         self.engines.append(with_interpreter_of_path(engine))
 
+    def _note_possible_holder(self, command: Invocation) -> None:
+        path = as_written(command.env.get(LOCAL_CONF, ""))
+        if path and len(self.possible_holders) < MAX_POSSIBLE_HOLDERS:
+            holder = dataclasses.replace(command, env={LOCAL_CONF: command.path_of(path) or path})
+            self.possible_holders.setdefault(
+                (holder.env[LOCAL_CONF], command.user, command.container), holder
+            )
+
     def _stop_at(self, command: Invocation, why: str) -> Invocation:
         """Stops the import if a command that cannot be followed names an engine, or a given script with one."""
+        self._note_possible_holder(command)
         words = _plain_words(command.argv)
         reasons = [*command.faults, *self.faults_in(command, command.argv, {}), f"{command.where}: {why}"]
         if self._starts_engine(words):
