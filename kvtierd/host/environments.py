@@ -149,10 +149,12 @@ class Asker:
     async def _with_host_cann(
         self, start: StartEnvironment, unit: UnitSettings, seconds: float
     ) -> StartEnvironment:
-        home = self.inventory.ascend.cann_home
+        home = start.cann_home or self.inventory.ascend.cann_home
         if home is None or self.settings.node.series == "emulated":
             return start
         scripts = cann_scripts(home, {})
+        if start.cann_home:
+            scripts = await self._find_scripts_of_chosen_cann(home)
         # Root does not run what another user can change.
         owner = next(filter(None, map(runs_as, scripts)), None)
         run = self.runner(unit, start.env, user=str(owner.owner[0]) if owner else None)
@@ -160,7 +162,24 @@ class Asker:
         if CANN_VARIABLE not in cann_env:
             who = f" for the user {unit.user}" if unit.user else ""
             raise HostError(f"{scripts[0]} does not set {CANN_VARIABLE}{who}", code="host.cann-scripts")
+        if start.cann_home:
+            cann_env = _pin_version(cann_env, home)
         return start.model_copy(update={"cann_env": cann_env})
+
+    async def _find_scripts_of_chosen_cann(self, home: str) -> list[str]:
+        """Returns its scripts, with the host's ATB if it has none. Raises ``HostError`` if it is not there."""
+        toolkit, compiler, atb = cann_scripts(home, {})
+        for path in (home, toolkit):
+            if error_number := (await look_at(path)).error_number:
+                raise HostError(
+                    f"{path}: {os.strerror(error_number)}; correct cann_home in [[engine]], or remove it to use the"
+                    " host's newest CANN",
+                    code="host.cann-scripts",
+                )
+        newest = self.inventory.ascend.cann_home
+        if newest and (await look_at(atb)).error_number:
+            *_, atb = cann_scripts(newest, {})
+        return [toolkit, compiler, atb]
 
     async def _in_image(
         self, start: StartEnvironment, unit: UnitSettings, packages: Sequence[str], seconds: float
@@ -212,6 +231,15 @@ def cann_scripts(cann_home: str, env: Mapping[str, str]) -> list[str]:
         f"{home}/share/info/ascendnpu-ir/bin/set_env.sh",
         *([] if "ATB_HOME_PATH" in env else [f"{ascend_root(cann_home)}/nnal/atb/set_env.sh"]),
     ]
+
+
+def _pin_version(cann_env: dict[str, str], cann_home: str) -> dict[str, str]:
+    """Points the variables at this version. Up to CANN 8.3, all versions share one script, which names ``latest``."""
+    exported = cann_env.get("ASCEND_HOME_PATH")
+    home = PurePosixPath(cann_home)
+    if not exported or home.parent.name != "ascend-toolkit" or home.name == "latest":
+        return cann_env
+    return {name: value.replace(exported, cann_home) for name, value in cann_env.items()}
 
 
 async def read_scripts(run: Run, scripts: Sequence[str], seconds: float) -> dict[str, str]:

@@ -13,7 +13,7 @@ from kvtierd.settings import EngineSettings
 
 DIGEST_CHARS = 12
 # Besides ``args`` and ``env``. The other keys say where the engine runs, or how kvtierd watches it.
-_COMPARED_KEYS = {"plugin", "runner", "python", "l2", "l3_switch"}
+_COMPARED_KEYS = {"plugin", "runner", "python", "cann_home", "l2", "l3_switch"}
 # The last words of the names that say where an engine runs: ports, addresses, cards, CPUs, and its own number.
 _PLACEMENT = re.compile(
     r"""(^|[-.])(

@@ -70,6 +70,8 @@ def start_environment(
 ) -> StartEnvironment:
     """Where this engine or MemCache's processes start; with its key alone if the inventory does not have it."""
     wanted = StartEnvironment(user=unit.user)
+    if isinstance(unit, EngineSettings) and unit.cann_home:
+        wanted = StartEnvironment(user=unit.user, cann_home=normalize_cann_home(unit.cann_home))
     if unit.runner == "docker":
         python = unit.python or settings.meta.python or IMAGE_PYTHON
         wanted = StartEnvironment(image=unit.image or "", python=python, user=unit.user, mounts=unit.mounts)
@@ -102,9 +104,16 @@ def ascend_env(start: StartEnvironment, inventory: Inventory) -> dict[str, str]:
     base = f"{ascend.driver_home}/driver/lib64"
     driver = {"LD_LIBRARY_PATH": f"{base}:{base}/common:{base}/driver"} if ascend.driver_home else {}
     has_answered = start.install is not None or start.cann_env
-    if has_answered or ascend.cann_home is None:
+    cann_home = start.cann_home or ascend.cann_home
+    if has_answered or cann_home is None:
         return merge_env(driver, start.cann_env)
-    return merge_env(driver, usual_cann_env(ascend.cann_home, inventory.machine))
+    return merge_env(driver, usual_cann_env(cann_home, inventory.machine))
+
+
+def normalize_cann_home(directory: str) -> str:
+    """Returns the toolkit's home, also for the directory of its set_env.sh. Up to CANN 8.3, these two differ."""
+    path = PurePosixPath(directory)
+    return str(path / "latest" if path.name == "ascend-toolkit" else path)
 
 
 def usual_cann_env(cann_home: str, machine: str) -> dict[str, str]:

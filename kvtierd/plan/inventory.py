@@ -139,6 +139,7 @@ class StartEnvironment(Record):
 
     Attributes:
         image, python, user, mounts: Whose it is, as the settings say. On the host only ``user`` is set.
+        cann_home: The toolkit that an engine on the host has chosen; "" for the host's newest.
         image_id: The image that answered.
         env: Its variables, without secrets: the user's ``HOME``, or what the image and its entrypoint set.
         cann_env: What CANN's scripts export beyond ``env``.
@@ -152,6 +153,7 @@ class StartEnvironment(Record):
     python: str = ""
     user: str | None = None
     mounts: tuple[str, ...] = ()
+    cann_home: str = ""
     image_id: str = ""
     env: dict[str, str] = Field(default_factory=dict)
     cann_env: dict[str, str] = Field(default_factory=dict)
@@ -161,10 +163,11 @@ class StartEnvironment(Record):
     problem: str = ""
 
     @property
-    def key(self) -> tuple[str, str, str | None, tuple[str, ...]]:
+    def key(self) -> tuple[str | tuple[str, ...] | None, ...]:
         """Units with the same key start in the same environment."""
         # kvtierd.host.environments stores its answers under this tuple; after a change it finds none of the old ones.
-        return self.image, self.python, self.user, self.mounts
+        key = (self.image, self.python, self.user, self.mounts)
+        return (*key, self.cann_home) if self.cann_home else key
 
 
 class Disk(Record):

@@ -86,6 +86,11 @@ class EngineSettings(RunnerSettings):
         description="Python interpreter of the engine; default: [meta] python",
         examples=["/usr/bin/python3"],
     )
+    cann_home: AbsolutePath | None = Field(
+        None,
+        description="directory of the engine's CANN toolkit (runner = host); default: the host's newest",
+        examples=["/usr/local/Ascend/cann-8.5.0"],
+    )
     cpus: str = Field(
         "auto",
         description="CPU affinity: auto or all (no limit), numa (the NUMA nodes of its devices), or a CPU list",
@@ -132,6 +137,10 @@ class EngineSettings(RunnerSettings):
             raise ValueError(f"host {self.host!r} is not an IP address") from None
         if len(set(self.devices)) != len(self.devices):
             raise ValueError("devices names one device twice")
+        if self.cann_home and self.runner == "docker":
+            raise ValueError(
+                "cann_home is for engines on the host; remove it, since a container has its image's CANN"
+            )
         if self.cpus not in {"auto", "all", "numa"}:
             parse_cpu_list(self.cpus)
         return self

@@ -20,6 +20,7 @@ from kvtierd.checks import (
 )
 from kvtierd.host.ascend import DEFAULT_HOME, INSTALL_INFO, find_ascend, parse_info
 from kvtierd.plan.docker import container_of
+from kvtierd.plan.environment import normalize_cann_home
 from kvtierd.plan.fabric_memory import ABOVE_LIMIT
 from kvtierd.plan.hardware import series_defaults
 from kvtierd.plan.minimums import find_unmet_minimums
@@ -189,6 +190,10 @@ def cann(context: CheckContext) -> Outcome:
     runners = {settings.meta.runner, *(engine.runner for engine in settings.engine)}
     if runners == {"docker"}:
         return ok("none on the host: MemCache and engines run in containers")
+    pool_needs_it = settings.has_pool and settings.meta.runner == "host"
+    chosen_homes = [engine.cann_home for engine in settings.engine if engine.runner == "host"]
+    if chosen_homes and all(chosen_homes) and not pool_needs_it:
+        return ok("none in the usual places: each engine on the host has a cann_home")
     return fail(detail)
 
 
@@ -231,6 +236,8 @@ async def home_path(context: CheckContext) -> Outcome:
     if plan is None:
         return absent("no valid settings")
     cann_home = (await context.inventory()).ascend.cann_home
+    engines = context.settings.engine if context.settings else ()
+    chosen_homes = {normalize_cann_home(engine.cann_home) for engine in engines if engine.cann_home}
     outcomes = []
     homes = set()
     for unit in plan.units:
@@ -242,7 +249,10 @@ async def home_path(context: CheckContext) -> Outcome:
             outcomes.append(fail(f"{unit.id} has no ASCEND_HOME_PATH", fix))
         elif not context.view.exists(home):
             next_step = f"kvtierd then uses {cann_home}" if cann_home else INSTALL_CANN
-            fix = f"remove ASCEND_HOME_PATH from [engine.env]; {next_step}"
+            setting = (
+                "cann_home from [[engine]]" if home in chosen_homes else "ASCEND_HOME_PATH from [engine.env]"
+            )
+            fix = f"remove {setting}; {next_step}"
             outcomes.append(fail(f"{unit.id}: ASCEND_HOME_PATH is {home}, which does not exist", fix))
         else:
             homes.add(home)

@@ -41,10 +41,10 @@ def cann(tmp_path):
     return home
 
 
-def asker(cann):
+def asker(cann, settings=SETTINGS):
     ascend = AscendInstall(cann_home=str(cann))
     inventory = Inventory(hostname="h", memory_total_bytes=1, memory_available_bytes=1, ascend=ascend)
-    return Asker(HostView(), SETTINGS, TOOLS, inventory)
+    return Asker(HostView(), settings, TOOLS, inventory)
 
 
 async def test_all_three_scripts_are_read_in_a_clean_shell(cann, tmp_path, monkeypatch):
@@ -91,3 +91,34 @@ async def test_a_shell_that_ends_early_is_no_answer(cann):
     (cann / "set_env.sh").write_text("exit 0")
     with pytest.raises(HostError):
         await read_scripts(asker(cann).runner(SETTINGS.engine[0], {}), [f"{cann}/set_env.sh"], 30)
+
+
+async def ask_with_cann_home(cann, home, cache):
+    """Returns the environments of an engine without the setting, and of one with it."""
+    chosen = {"name": "old", "plugin": "any", "devices": [1], "cann_home": str(home)}
+    return await asker(cann, Settings(engine=[*SETTINGS.engine, chosen])).environments([], cache)
+
+
+async def test_only_the_engine_with_a_cann_home_gets_that_toolkit(cann, tmp_path):
+    home = tmp_path / "own/cann-8.5.1"
+    home.mkdir(parents=True)
+    (home / "set_env.sh").write_text(TOOLKIT)
+    usual, chosen = await ask_with_cann_home(cann, f"{home}/", tmp_path)
+    assert (usual,) == await asker(cann).environments([], tmp_path)
+    assert usual.key == ("", "", None, ())  # under which earlier releases have stored their answer
+    assert chosen.cann_env["LD_LIBRARY_PATH"] == f"/atb/cxx_abi_1/lib:{home}/lib64"
+
+
+@pytest.mark.parametrize(("written", "version"), [("", "latest"), ("8.1.RC1", "8.1.RC1")])
+async def test_a_version_is_chosen_although_its_script_names_latest(cann, tmp_path, written, version):
+    toolkit = tmp_path / "ascend-toolkit"
+    (toolkit / version).mkdir(parents=True)
+    (toolkit / "set_env.sh").write_text(TOOLKIT.replace("=$here", "=$here/latest"))
+    _, chosen = await ask_with_cann_home(cann, toolkit / written, tmp_path)
+    assert chosen.cann_env["ASCEND_OPP_PATH"] == f"{toolkit}/{version}/opp"
+
+
+async def test_a_missing_cann_home_is_reported_and_not_replaced(cann, tmp_path):
+    _, chosen = await ask_with_cann_home(cann, tmp_path / "none", tmp_path)
+    assert "correct cann_home" in chosen.problem
+    assert chosen.cann_env == {}

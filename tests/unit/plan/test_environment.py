@@ -218,3 +218,14 @@ def test_a_driver_learns_the_memcache_of_the_engine_s_image():
     planned(IMAGE, driver=driver)
     context = driver.contexts[-1]
     assert context.inventory.install_in(context.python) == IMAGE.install
+
+
+def test_an_engine_with_a_cann_home_gets_no_path_of_the_hosts_cann():
+    env = engine_env(ON_HOST, cann_home="/opt/cann-8.5.1")
+    assert env["ASCEND_OPP_PATH"] == "/opt/cann-8.5.1/opp"
+    assert "/cann/lib" not in env["LD_LIBRARY_PATH"]
+
+
+def test_a_container_has_no_cann_home():
+    with pytest.raises(ValueError, match="cann_home is for engines on the host"):
+        planned(IMAGE, cann_home="/opt/cann-8.5.1")
