@@ -37,7 +37,9 @@ def beyond_client(command: Invocation, line: DockerLine, from_files: Mapping[str
     if limits:
         command = command.dropping(f"{' and '.join(limits)} of {command.program}'s client")
     command = command.with_faults(*(f"{command.where}: {fault}" for fault in faults))
-    return dataclasses.replace(command, env=env, python="", settings={}, numa_nodes=(), lost_variables={})
+    return dataclasses.replace(
+        command, env=env, python="", sourced_cann=(), settings={}, numa_nodes=(), lost_variables={}
+    )
 
 
 def file_variables(text: str, client_env: Mapping[str, str], *, for_compose: bool) -> dict[str, str]:

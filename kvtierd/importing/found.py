@@ -35,6 +35,7 @@ class FoundEngine:
         script_directory: Where ``plan --scripts`` has written its script; "" for any other engine.
         process_ids: The uid, gid and groups of its process.
         files_read: The files of this host that ``read_engine_file`` has read for it; copies share the list.
+        sourced_cann: The home of the toolkit whose set_env.sh its script has sourced; several if a condition chooses.
         possible_holders: The commands or processes that name a mmc-local.conf and are no engines.
         given_confs: The text of each mmc-local.conf among the given files.
     """
@@ -55,6 +56,7 @@ class FoundEngine:
     numa_nodes: tuple[int, ...] = ()
     disable_command: str = ""
     script_directory: str = ""
+    sourced_cann: tuple[str, ...] = ()
     possible_holders: tuple[FoundEngine, ...] = dataclasses.field(default=(), compare=False)
     given_confs: Mapping[Path, str] = dataclasses.field(default_factory=dict)
 

@@ -11,7 +11,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvtierd.command_lines.words import as_written
+from kvtierd.host.ascend import DEFAULT_HOME
 from kvtierd.importing.invocation import MAX_NOTED, Invocation
+from kvtierd.plan.environment import ascend_root, normalize_cann_home
 
 # These leave nothing behind that the engine could miss, or the script's reader has followed them.
 _WITHOUT_EFFECT: Final = re.compile(
@@ -26,8 +28,13 @@ _HANDLES_TEXT_OR_FILES: Final = re.compile(
 _SHAPES: Final = re.compile(r"ulimit|umask|renice|taskset|prlimit|sysctl|cpupower|swapoff|modprobe")
 _KERNEL_SETTING: Final = re.compile(r"(^|[> \"'])/(proc/)?sys/")
 SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-ENVIRONMENT_OF_CANN: Final = re.compile(
-    r"(ascend-toolkit|cann[^/]{0,60}|atb|memcache_hybrid|memfabric_hybrid)/(latest/)?set_env\.sh"
+# Only the installer's own names: kvtierd runs the set_env.sh of a cann_home, and import runs no script of the operator's.
+TOOLKIT_SCRIPT: Final = re.compile(
+    r"(^|/)(?P<home>ascend-toolkit(/(latest|\d[^/]{0,60}))?|cann(-\d[^/]{0,60})?(/latest)?)"
+    r"(/\w{1,20}-linux)?(/bin|/script)?/(set_env\.sh|setenv\.bash)$"
+)
+LIBRARY_SCRIPT: Final = re.compile(
+    r"(atb|memcache_hybrid|memfabric_hybrid|ascendnpu-ir/bin)/(latest/)?set_env\.sh"
 )
 
 
@@ -68,6 +75,12 @@ def after_conditional_activation(surroundings: Invocation, python_before: str) -
     return surroundings.with_remark(f"{doubt}; {surroundings.python} is taken")
 
 
+def after_conditional_cann(surroundings: Invocation, homes_before: Sequence[str]) -> Invocation:
+    """Keeps the earlier toolkits as possible ones, since the command that has replaced them may not run."""
+    homes = tuple(dict.fromkeys((*homes_before, *surroundings.sourced_cann)))
+    return dataclasses.replace(surroundings, sourced_cann=homes[:MAX_NOTED])
+
+
 def after_source(surroundings: Invocation, command: Invocation) -> Invocation:
     """The surroundings after ``conda activate``, or ``source`` of a file that was not given."""
     arguments = command.argv[1:]
@@ -77,7 +90,13 @@ def after_source(surroundings: Invocation, command: Invocation) -> Invocation:
         return dataclasses.replace(surroundings, python=f"{prefix}/bin/python3")
     if what.endswith("/bin/activate") and (script := command.path_of(what)):
         return dataclasses.replace(surroundings, python=f"{posixpath.dirname(script)}/python3")
-    if ENVIRONMENT_OF_CANN.search(what):
+    script = (command.path_of(arguments[0]) or as_written(arguments[0])) if arguments else ""
+    if toolkit := TOOLKIT_SCRIPT.search(script):
+        home = normalize_cann_home(script[: toolkit.end("home")])
+        return dataclasses.replace(surroundings, sourced_cann=(home,))
+    if _is_atb_of_another_cann(script, surroundings):
+        return surroundings.dropping(*command.argv)
+    if LIBRARY_SCRIPT.search(what):
         return surroundings  # kvtierd gives every engine what these set
     if len(surroundings.remarks) >= MAX_NOTED:
         return surroundings.dropping(*command.argv)
@@ -86,6 +105,11 @@ def after_source(surroundings: Invocation, command: Invocation) -> Invocation:
         surroundings = dataclasses.replace(surroundings, python="")
         advice = "write its interpreter as python in [[engine]] and [meta]"
     return surroundings.with_remark(f"what {as_written(what)} sets is not read; {advice}")
+
+
+def _is_atb_of_another_cann(script: str, surroundings: Invocation) -> bool:
+    roots = (DEFAULT_HOME, *map(ascend_root, surroundings.sourced_cann))
+    return "/atb/" in script and not any(script.startswith(f"{root}/nnal/") for root in roots)
 
 
 def with_interpreter_of_path(engine: Invocation) -> Invocation:

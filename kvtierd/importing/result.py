@@ -9,6 +9,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from kvtierd.command_lines.imported import EngineCommand
+from kvtierd.importing.cann import keep_cann
 from kvtierd.importing.cards import keep_spare_cards, use_cpus_of_nodes, use_logical_numbers
 from kvtierd.importing.differences import Difference, differences, planned_env
 from kvtierd.importing.engine import LOCAL_CONF, EngineTable, engine_table, read_engine_file
@@ -83,7 +84,10 @@ def import_engines(
     pool_users = [engine for engine in engines if gets_pool(engine, trial)]
     trial_meta = tables["meta"]
     tables = _tables(node, engines, pool_users)
-    if tables["meta"] != trial_meta and pool_users:
+    for engine in engines:
+        keep_cann(engine, host.ascend.cann_home)
+    has_other_cann = any("cann_home" in engine.table for engine in engines)
+    if has_other_cann or (tables["meta"] != trial_meta and pool_users):
         host = _ask_host(tables, engines, take_inventory)
     use_logical_numbers(engines, host.npus)
     use_cpus_of_nodes(engines, host.numa_nodes)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
+import stat
 from pathlib import Path
 
 from kvtierd.base.accounts import Account, find_account, who_can_change
 from kvtierd.errors import HostError
+from kvtierd.host.environments import cann_scripts
 from kvtierd.importing.found import FoundEngine
 from kvtierd.importing.owners import is_public, other_owner, read_as, rights_error
 from kvtierd.plan.environment import SEARCH_PATHS
@@ -93,7 +95,8 @@ def _engine_to_ask(engine: EngineSettings) -> EngineSettings:
         env = dict(engine.env)
         for name in SEARCH_PATHS & env.keys():
             env[name] = ":".join(filter(_is_roots, env[name].split(":")))
-        return engine.model_copy(update={"env": env})
+        cann_home = engine.cann_home if engine.cann_home and _is_roots_cann(engine.cann_home) else None
+        return engine.model_copy(update={"env": env, "cann_home": cann_home})
     # The inventory reads a container's model as root, whoever runs the client.
     if engine.runner == "docker" and (account := account_of(engine)):
         config = path_on_host(f"{engine.model}/config.json", engine.mounts)
@@ -107,6 +110,15 @@ def _is_roots(entry: str) -> bool:
     if entry.startswith("$"):  # one of kvtierd's or CANN's own paths
         return True
     return entry.startswith("/") and os.access(entry, os.F_OK) and not who_can_change(entry)
+
+
+def _is_roots_cann(home: str) -> bool:
+    """Whether only root can change this toolkit's scripts, or create those that are missing."""
+    for script in map(Path, cann_scripts(home, {})):
+        existing = next(path for path in (script, *script.parents) if os.access(path, os.F_OK))
+        if who_can_change(str(existing)) or existing.stat().st_mode & stat.S_IWOTH:
+            return False
+    return True
 
 
 def is_private(engine: FoundEngine) -> bool:

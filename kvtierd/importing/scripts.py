@@ -28,9 +28,11 @@ from kvtierd.importing.invocation import Invocation
 from kvtierd.importing.plain_scripts import find_script_directory, restore_command
 from kvtierd.importing.pool import is_local_conf
 from kvtierd.importing.preparations import (
-    ENVIRONMENT_OF_CANN,
+    LIBRARY_SCRIPT,
+    TOOLKIT_SCRIPT,
     after_command,
     after_conditional_activation,
+    after_conditional_cann,
     after_source,
     only_mentions,
     with_interpreter_of_path,
@@ -428,7 +430,7 @@ class _Search:
         def sourced(name: str, directory: str) -> tuple[str, int] | None:
             file = self._given(dataclasses.replace(command, directory=directory), name)
             # CANN's set_env.sh is not meant by a given file that happens to have its name.
-            if file is None or ENVIRONMENT_OF_CANN.search(name):
+            if file is None or TOOLKIT_SCRIPT.search(name) or LIBRARY_SCRIPT.search(name):
                 return None
             sourced_files[file] = posixpath.join(directory, name)
             return self._files.texts[file], self._files.first_line(file)
@@ -452,17 +454,23 @@ class _Search:
         surroundings = dataclasses.replace(surroundings, remarks=(*surroundings.remarks, *assumed))
         # An environment that a subshell has activated ends with it.
         pythons: dict[tuple[int, ...], str] = {(): surroundings.python}
+        toolkits: dict[tuple[int, ...], tuple[str, ...]] = {(): surroundings.sourced_cann}
         for command in script.commands:
             if command.words:
                 shell = command.subshells
                 while shell not in pythons:
                     shell = shell[:-1]
                 where = self._files.place(command.line, file)
-                here = dataclasses.replace(surroundings, where=where, python=pythons[shell])
+                here = dataclasses.replace(
+                    surroundings, where=where, python=pythons[shell], sourced_cann=toolkits[shell]
+                )
                 surroundings = self._read_command(command, here)
                 if command.within and surroundings.python != here.python:
                     surroundings = after_conditional_activation(surroundings, here.python)
+                if command.within and surroundings.sourced_cann != here.sourced_cann:
+                    surroundings = after_conditional_cann(surroundings, here.sourced_cann)
                 pythons[command.subshells] = surroundings.python
+                toolkits[command.subshells] = surroundings.sourced_cann
         for command in script.unreached:
             is_mention = only_mentions(surroundings.running(command.words))
             place = self._files.place(command.line, file)
