@@ -102,7 +102,7 @@ class Asker:
         units: list[UnitSettings] = [self.settings.meta] if self.settings.has_pool else []
         units += self.settings.engine
         starts = [(start_environment(self.settings, u, None), u) for u in units]
-        places = {json.dumps(start.key): (start, unit) for start, unit in starts}
+        places = {json.dumps(start.full_key): (start, unit) for start, unit in starts}
         cache_file, cached = earlier_answers(cache, ENVIRONMENTS)
 
         new: dict[str, Any] = {}

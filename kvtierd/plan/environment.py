@@ -77,7 +77,7 @@ def start_environment(
         wanted = StartEnvironment(image=unit.image or "", python=python, user=unit.user, mounts=unit.mounts)
     if inventory is not None:
         for environment in inventory.environments:
-            if environment.key == wanted.key:
+            if environment.full_key == wanted.full_key:
                 return environment
     return wanted
 

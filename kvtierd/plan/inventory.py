@@ -163,11 +163,15 @@ class StartEnvironment(Record):
     problem: str = ""
 
     @property
-    def key(self) -> tuple[str | tuple[str, ...] | None, ...]:
-        """Units with the same key start in the same environment."""
+    def key(self) -> tuple[str, str, str | None, tuple[str, ...]]:
+        """Units with the same key and ``cann_home`` start in the same environment."""
+        return self.image, self.python, self.user, self.mounts
+
+    @property
+    def full_key(self) -> tuple[object, ...]:
+        """Units with the same full key start in the same environment."""
         # kvtierd.host.environments stores its answers under this tuple; after a change it finds none of the old ones.
-        key = (self.image, self.python, self.user, self.mounts)
-        return (*key, self.cann_home) if self.cann_home else key
+        return (*self.key, self.cann_home) if self.cann_home else self.key
 
 
 class Disk(Record):

@@ -176,7 +176,7 @@ async def minimums(context: CheckContext) -> Outcome:
     unless=no_npus,
 )
 def cann(context: CheckContext) -> Outcome:
-    """CANN for this architecture is installed, unless all units run in containers."""
+    """CANN for this architecture is installed, unless all units run in containers or have a ``cann_home``."""
     ascend = find_ascend(context.view)
     cann_problems = "; ".join(problem for problem in ascend.problems if "CANN" in problem)
     home = ascend.install.cann_home

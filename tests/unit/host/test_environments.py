@@ -105,7 +105,7 @@ async def test_only_the_engine_with_a_cann_home_gets_that_toolkit(cann, tmp_path
     (home / "set_env.sh").write_text(TOOLKIT)
     usual, chosen = await ask_with_cann_home(cann, f"{home}/", tmp_path)
     assert (usual,) == await asker(cann).environments([], tmp_path)
-    assert usual.key == ("", "", None, ())  # under which earlier releases have stored their answer
+    assert usual.full_key == ("", "", None, ())  # under which earlier releases have stored their answer
     assert chosen.cann_env["LD_LIBRARY_PATH"] == f"/atb/cxx_abi_1/lib:{home}/lib64"
 
 

@@ -90,6 +90,9 @@ def test_missing_cann_is_a_failure_only_where_something_on_the_host_needs_it(tmp
     assert examined("ascend.cann", tmp_path, settings=settings).severity == "fail"
     boxed = {**settings, "meta": {"runner": "docker", "image": "i", "version": "1.3.0"}}
     assert examined("ascend.cann", tmp_path, settings=boxed).severity == "ok"
+    own = {"engine": [{"name": "e", "plugin": "vllm-ascend", "cann_home": "/opt/cann"}]}
+    assert examined("ascend.cann", tmp_path, settings=boxed | own).severity == "ok"
+    assert examined("ascend.cann", tmp_path, settings=settings | own).severity == "fail"
 
 
 @pytest.mark.parametrize("what", ["pipe", "directory", "binary", "huge"])
