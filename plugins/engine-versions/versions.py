@@ -126,8 +126,17 @@ def source(package: str, version: Version, scratch: Path) -> Path:
             wheel.extractall(place, names)  # noqa: S202 - zipfile keeps to the directory
         return place
     with tarfile.open(archive) as sources:
-        files = [member for member in sources if member.name.endswith((".py", ".json"))]
-        sources.extractall(place, files, filter="data")
+        # Without extractall: Debian 12's Python lacks the filter that keeps it to the directory.
+        for member in sources:
+            target = (place / member.name).resolve()
+            is_wanted = member.isfile() and member.name.endswith((".py", ".json"))
+            if (
+                is_wanted
+                and target.is_relative_to(place.resolve())
+                and (content := sources.extractfile(member))
+            ):
+                target.parent.mkdir(parents=True, exist_ok=True)
+                target.write_bytes(content.read())
     return next(path for path in place.iterdir() if path.is_dir())
 
 
