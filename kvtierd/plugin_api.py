@@ -72,6 +72,7 @@ from kvtierd.plan.interfaces import interface_env
 from kvtierd.plan.inventory import Inventory, Record
 from kvtierd.plan.model import (
     SECRET_MARK,
+    EnginePatch,
     FailedLoad,
     FileSpec,
     Handover,
@@ -85,6 +86,7 @@ from kvtierd.plan.model import (
     StopPolicy,
     TcpProbe,
 )
+from kvtierd.plan.model_cache import LayerSizes, ModelCache, PoolSupport
 from kvtierd.plan.series import detect_series
 
 __all__ = [
@@ -107,6 +109,7 @@ __all__ = [
     "EngineLaunch",
     "EngineLine",
     "EngineObservation",
+    "EnginePatch",
     "EngineProfile",
     "FailedLoad",
     "FileSpec",
@@ -123,12 +126,15 @@ __all__ = [
     "JoinedOptions",
     "KvInputs",
     "KvtierError",
+    "LayerSizes",
     "LocalConf",
     "LogProbe",
     "MetaConf",
     "MmcVersion",
+    "ModelCache",
     "Note",
     "Outcome",
+    "PoolSupport",
     "PrefillEngine",
     "Probe",
     "ProfileSource",

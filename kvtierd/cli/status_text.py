@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 
 from rich.console import Group, RenderableType
 
-from kvtierd.base.wording import counted, listed
+from kvtierd.base.wording import HEADLESS_PART, counted, listed
 from kvtierd.cli.console import Console, FittedTable, state_cell, styled
 from kvtierd.cli.model_table import model_table
 from kvtierd.cli.problem_text import reason_beside, said_once
@@ -63,7 +63,7 @@ def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) 
         workers = [
             w
             for w in reply.gateway.workers
-            if in_full or (w.state != "in" and (w.node, w.unit) not in unready)
+            if in_full or (w.state != "in" and w.reason != HEADLESS_PART and (w.node, w.unit) not in unready)
         ]
         parts += [_workers(workers, reply.problems), ""] if workers else []
     if in_full and reply.clients:
@@ -233,7 +233,8 @@ def _gateway_line(gateway: pb.Gateway, node: str) -> str:
     counts = [(count.model, count.role, count.routed, count.engines) for count in gateway.counts]
     routed = Counter[str]()
     engines = Counter[str]()
-    local_counts = [(worker.model, worker.role, int(worker.state == "in"), 1) for worker in gateway.workers]
+    workers = [worker for worker in gateway.workers if worker.reason != HEADLESS_PART]
+    local_counts = [(worker.model, worker.role, int(worker.state == "in"), 1) for worker in workers]
     for model, role, routed_count, engine_count in counts or local_counts:
         name = " ".join(filter(None, (model, role.replace("both", ""))))
         routed[name] += routed_count

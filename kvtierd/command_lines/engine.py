@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from kvtierd.command_lines.docker import DockerLine
+from kvtierd.plan.model_cache import ModelCache
 
 TRANSFER: Final = "kv-transfer-config"
 STORES: Final = frozenset(
@@ -33,12 +34,6 @@ _SERVER_MODULE: Final = re.compile(r"vllm\.entrypoints\.[\w.]*_server[\w.]*|sgla
 _SHORT: Final = {"tp": "tensor-parallel-size", "pp": "pipeline-parallel-size", "dp": "data-parallel-size"}
 _SGLANG_NAMES: Final = {"tp-size": "tensor-parallel-size", "pp-size": "pipeline-parallel-size",
                         "dp-size": "data-parallel-size", "enable-hicache": "enable-hierarchical-cache"}  # fmt: skip
-# Models whose layers do not all keep the same kind of KV, by name: those that vllm-ascend's and SGLang's documents name.
-_HYBRID: Final = re.compile(
-    r"deepseek[-_. ]?v4|qwen[-_]?3[._]5|qwen[-_]?3[-_.]?next|kimi[-_.]?(linear|k3)|gpt[-_.]?oss|nemotron[-_.]?h"
-    r"|minimax[-_. ]?(text|vl|m1)|jamba",
-    re.IGNORECASE,
-)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -88,7 +83,9 @@ class EngineLine:
     @property
     def hybrid(self) -> bool:
         """Whether the model has several kinds of KV: by its config.json, else by its name."""
-        return bool(_HYBRID.search(self.model)) if self.hybrid_by_config is None else self.hybrid_by_config
+        if self.hybrid_by_config is not None:
+            return self.hybrid_by_config
+        return bool(ModelCache.from_name(self.model).is_hybrid)
 
     @property
     def transfer(self) -> Mapping[str, Any] | None:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from kvtierd.daemon import status
 from kvtierd.daemon.component_table import CloseStage, Component, Topic
 from kvtierd.daemon.wiring import Wiring
+from kvtierd.engines.patches import describe_missing_patches
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 
@@ -145,6 +146,7 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             step=parts.engines.round,
             topic=Topic.ENGINES,
             problems=parts.engines.problems,
+            notes=lambda: describe_missing_patches(node),
             close=parts.engines.close,
             close_stage=CloseStage.WATCHES,
         ),
@@ -227,6 +229,7 @@ def _components_without_steps(parts: Wiring) -> list[Component]:
         Component(name="tasks", problems=lambda: status.task_problems(parts.pool), cancel=parts.tasks.cancel),
         Component(name="quarantine", cancel=parts.healer.quarantine.job.cancel),
         Component(name="unconfirmed-loads", cancel=parts.healer.unconfirmed.job.cancel),
+        Component(name="replaced-weights", cancel=parts.healer.replaced.job.cancel),
         Component(name="cluster-status", cancel=parts.cluster_status.job.cancel),
         Component(name="observer", close=parts.observer.close, close_stage=CloseStage.OBSERVER),
         Component(name="curve", close=parts.curve.job.close, close_stage=CloseStage.OBSERVER),

@@ -112,7 +112,8 @@ class NodeSources:
             view = node.view(unit.id)
             if unit.kind != "engine" or view is None:
                 continue
-            observation, at_seconds = self._monitor.scraper.samples.get(unit.id, (None, None))
+            sample = self._monitor.scraper.samples.get(unit.id)
+            observation, at_seconds = (sample.observation, sample.at_seconds) if sample else (None, None)
             # The log fills gaps in the metrics.
             if observation is not None and unit.id in self._monitor.lines.readings:
                 observation = merged(self._monitor.lines.readings[unit.id], observation)
@@ -138,6 +139,7 @@ class NodeSources:
                 hash_seed=unit.env.get(HASH_SEED),
                 l2_capacity_bytes=unit.l2_bytes,
                 hung=self._monitor.hangs.reason(unit.id),
+                handovers=self._monitor.handovers.state_of(unit.id),
                 benefit=self._monitor.benefits.of(unit),
                 has_metrics=bool(unit.metrics_url),
                 ignores_failed_loads=unit.on_failed_load == "ignores",

@@ -39,6 +39,7 @@ from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.load_check import LoadCheck
 from kvtierd.engines.monitor import EngineMonitor
 from kvtierd.engines.output_parser import logs_client_text
+from kvtierd.engines.patches import remove_markers
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.proof import GenerationProof
 from kvtierd.engines.whole import MultiHostEngines
@@ -64,6 +65,7 @@ from kvtierd.plan.units import META_ID
 from kvtierd.policy.actions import NodeActions
 from kvtierd.policy.controller import PolicyController
 from kvtierd.policy.healing.healer import Healer
+from kvtierd.policy.healing.replaced_weights import ReplacedWeights
 from kvtierd.policy.proposals import WRONG_BLOCKS
 from kvtierd.pool.clients.watch import ClientWatcher
 from kvtierd.pool.curve.feed import CurveFeed
@@ -151,10 +153,11 @@ class Wiring:
         self.loads = LoadCheck(node, identities, self._report_wrong_blocks)
         self.keys = KeyKeeper(node, identities, self.loads, self.starts.old_keys)
         self.engines = engines = EngineMonitor(node, pool, probes, lambda: self.healer.incidents.open)
-        self.healer: Healer = Healer(
-            node, pool, self.keys, engines.lines.failed_loads, self._why_healing_waits
-        )
         self.l3 = L3Control(node, pool, engines.scraper, identities)
+        replaced = ReplacedWeights(node, engines.scraper, self.l3)
+        self.healer: Healer = Healer(
+            node, pool, self.keys, engines.lines.failed_loads, replaced, self._why_healing_waits
+        )
         self.multi_host = MultiHostEngines(node)
         self.gateway = gateway = GatewayMembership(
             node, self._why_unfit, engines.hangs.suspicion, self.starts.old_worker
@@ -456,6 +459,7 @@ class Wiring:
 
     async def _prepare(self, spec: UnitSpec) -> UnitSpec:
         await asyncio.to_thread(homes.prepare_home, self.node.settings.paths.state, spec)
+        remove_markers(self.node.state, spec)
         spec = await self.keys.prepare(self.starts.redirect(spec))
         return self.engines.log_tags.add_new_tag(spec, self._driver(spec.plugin or ""))
 

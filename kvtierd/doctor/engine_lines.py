@@ -14,7 +14,7 @@ from kvtierd.doctor.processes import host_processes
 from kvtierd.errors import HostError
 from kvtierd.host.interpreters import probe_interpreter
 from kvtierd.host.mounted_paths import look_at
-from kvtierd.models.layers import is_hybrid
+from kvtierd.models.cache import read_model_cache
 from kvtierd.plan.inventory import MemcacheInstall
 from kvtierd.plan.model import UnitSpec
 from kvtierd.settings.engine import EngineSettings
@@ -78,7 +78,7 @@ async def _with_model_kind(context: CheckContext, line: EngineLine) -> EngineLin
             config = (await look_at(path, with_text=True, seconds=_PROBE_SECONDS)).text
         except HostError:
             return line  # the inventory names the path, and the other engines are still checked
-    return dataclasses.replace(line, hybrid_by_config=is_hybrid(config) if config else None)
+    return dataclasses.replace(line, hybrid_by_config=read_model_cache(config).is_hybrid if config else None)
 
 
 async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:

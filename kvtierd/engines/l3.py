@@ -11,7 +11,7 @@ from kvtierd.engines.l3_switch import CALL_SECONDS, Switched, calls_of, switch
 from kvtierd.engines.scraper import EngineScraper
 from kvtierd.engines.talk import ask
 from kvtierd.errors import StateError, UnitError
-from kvtierd.node.detached import OPERATOR
+from kvtierd.node.detached import OPERATOR, WEIGHTS_GUARD
 from kvtierd.node.identities import Identities
 from kvtierd.node.state import Node
 from kvtierd.plan.engine import EngineObservation
@@ -79,6 +79,14 @@ class L3Control:
             return await self._scraper.observe_now(spec.id)
 
         try:
+            observation = await sample() if on else None
+            if observation is not None and observation.weights_replaced:
+                raise UnitError(
+                    f"the weights of {spec.id} were replaced through its API",
+                    why="its keys name the old weights, so it would exchange wrong blocks with the pool",
+                    hint="write the new weights as its model, and run kvtierctl apply",
+                    code="engine.weights-replaced",
+                )
             if on and node.plan is not None and node.detached.is_off(spec.id, instance):
                 await release_before_attach(self._pool, node.plan, spec)
             async with contextlib.AsyncExitStack() as drain:
@@ -123,7 +131,9 @@ class L3Control:
             return f"L3 attached by {by} {done.describe()}"
         plan = self._node.plan
         text = f"L3 detached by {by} {done.describe()}: it computes what L1 and L2 do not have, until"
-        text += f" kvtierctl l3 attach {unit_name(spec.id)}, or until it restarts"
+        if by != WEIGHTS_GUARD:
+            text += f" kvtierctl l3 attach {unit_name(spec.id)}, or until"
+        text += " it restarts"
         if plan is not None and plan.pool.placement == "engine" and plan.pool.providers:
             text += ". Its own part of the pool went with it, and what others had in that"
         return text

@@ -11,6 +11,7 @@ from kvtierd.base.http import fetch_text
 from kvtierd.base.tasks import Job, next_tick
 from kvtierd.cluster.peers.facts import Incident
 from kvtierd.engines.benefit.watch import BenefitWatch
+from kvtierd.engines.handovers import HandoverWatch
 from kvtierd.engines.hangs.watch import HangWatch
 from kvtierd.engines.load_evidence import LoadEvidence
 from kvtierd.engines.log_tags import LogTags
@@ -31,6 +32,7 @@ class EngineMonitor:
         log_tags: Has the tag of each engine's log records.
         lines: Has what the drivers have read in each engine's output.
         hangs: Knows which engines hang.
+        handovers: Knows to which decode engines no handover succeeds.
         benefits: Knows what each engine gains from the pool.
     """
 
@@ -52,6 +54,7 @@ class EngineMonitor:
         self.lines = LineObserver(node.backend.follow, self.log_tags.tag_of)
         self._evidence = LoadEvidence(node, pool, open_incidents)
         self.hangs = HangWatch(node, self.scraper, probes, lambda: pool.may_block_calls)
+        self.handovers = HandoverWatch(node)
         self._scraping = Job("scrape engines")
         self._next_seconds = 0.0
 
@@ -59,6 +62,7 @@ class EngineMonitor:
         """Follows new runs at once, and starts a scrape in the background when one is due, every ``[observe] interval``."""
         node = self._node
         self.hangs.round(plan)
+        self.handovers.round()
         units = [node.supervisor.running_spec(unit) for unit in plan.units if unit.plugin]
         self._evidence.observe_pool(plan, monotonic_seconds())
         for unit in units:
@@ -72,7 +76,7 @@ class EngineMonitor:
             view = node.view(unit.id)
             driver = node.plugins.drivers.get(unit.plugin or "")
             if view and driver and unit.metrics_url and view.started:
-                targets[unit.id] = ScrapeTarget(unit.id, unit.metrics_url, driver)
+                targets[unit.id] = ScrapeTarget(unit.id, unit.metrics_url, driver, view.instance)
         self._scraping.start(self.scraper.scrape, targets)
 
     def problems(self) -> list[str]:
@@ -86,6 +90,7 @@ class EngineMonitor:
 
     def _record_sample(self, unit_id: str, sample: TimedObservation) -> None:
         self.benefits.take(unit_id, sample)
+        self.handovers.record_sample(unit_id, sample)
         self._evidence.record_metrics(unit_id, sample.observation.l3_failed_tokens, monotonic_seconds())
         self._confirm_failed_loads(unit_id)
 

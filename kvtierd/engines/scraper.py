@@ -18,18 +18,20 @@ Fetch = Callable[[str], Awaitable[str]]
 
 
 class ScrapeTarget(NamedTuple):
-    """An engine's metrics URL and the driver that parses its response."""
+    """An engine's metrics URL, the driver that parses its response, and the instance that answers there."""
 
     unit_id: str
     url: str
     driver: EngineDriver
+    instance: str | None = None
 
 
 class TimedObservation(NamedTuple):
-    """An engine's observation and when it was made (CLOCK_BOOTTIME)."""
+    """An engine's observation, when it was made (CLOCK_BOOTTIME), and of which instance."""
 
     observation: EngineObservation
     at_seconds: float
+    instance: str | None = None
 
 
 class _Parsed(NamedTuple):
@@ -98,7 +100,7 @@ class EngineScraper:
             self.problems[target.unit_id] = f"its driver cannot read its metrics: {describe_exception(error)}"
         else:
             observation = self._adjust(target.unit_id, observation)
-            self.samples[target.unit_id] = TimedObservation(observation, boottime_seconds())
+            self.samples[target.unit_id] = TimedObservation(observation, boottime_seconds(), target.instance)
             self.problems.pop(target.unit_id, None)
             self._on_sample(target.unit_id, self.samples[target.unit_id])
 

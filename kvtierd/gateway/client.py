@@ -7,12 +7,13 @@ from typing import TypeVar
 
 from kvtierd.base.foreign import describe_exception
 from kvtierd.base.http import HttpError, TlsFiles, http_request
-from kvtierd.base.secrets.files import read_secret
+from kvtierd.base.secrets.files import MASK, read_secret
 from kvtierd.errors import KvtierError
 from kvtierd.plan.gateway import GatewayDriver, GatewayObservation, GatewayPlan, WorkerState
 from kvtierd.plan.model import LOCAL_TLS, HttpCall
 
 T = TypeVar("T")
+MAX_EXPLANATION_BYTES = 500
 
 
 class GatewayError(KvtierError):
@@ -26,8 +27,8 @@ class GatewayRefusedError(GatewayError):
 
     code = "gateway.refused"
 
-    def __init__(self, url: str, status: int, *, hint: str = "") -> None:
-        super().__init__(f"{url} answered with status {status}", hint=hint)
+    def __init__(self, url: str, status: int, *, why: str = "", hint: str = "") -> None:
+        super().__init__(f"{url} answered with status {status}", why=why, hint=hint)
         self.status = status
 
 
@@ -79,9 +80,11 @@ async def ask(base_url: str, call: HttpCall | None, read: Callable[[bytes], T], 
     except HttpError as error:
         raise GatewayError(error.message, why=error.why, code="gateway.no-answer") from error
     if answer.status not in call.ok:
+        body = answer.body if key is None else answer.body.replace(key.encode(), MASK.encode())
         raise GatewayRefusedError(
             url,
             answer.status,
+            why=body[:MAX_EXPLANATION_BYTES].decode(errors="replace"),
             hint="it was started with another key: kvtierctl restart gateway" if answer.status == 401 else "",
         )
     try:

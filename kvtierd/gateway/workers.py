@@ -11,6 +11,7 @@ import re
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
+from kvtierd.base.wording import HEADLESS_PART
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.plan.addresses import MAX_PORT, canonical_host
 from kvtierd.plan.gateway import Worker
@@ -72,6 +73,8 @@ def count_engines(reports: Iterable[WorkerReport], routed: Container[str]) -> tu
     """Counts the reported engines by model and role. ``routed`` holds the ids of workers."""
     groups: dict[tuple[str, str], list[bool]] = {}
     for entry in (entry for report in reports for entry in report.engines):
+        if entry.reason == HEADLESS_PART:
+            continue
         is_in = entry.worker is not None and entry.listing != "out" and entry.worker.id in routed
         role = entry.worker.role if entry.worker is not None else entry.role
         groups.setdefault((entry.served_name, role), []).append(is_in)

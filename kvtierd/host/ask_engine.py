@@ -169,6 +169,9 @@ def lookup_keys(node: ast.AST) -> list[Any]:
     candidates: list[ast.AST] = []
     if isinstance(node, ast.Call) and getattr(node.func, "attr", "").startswith(("get", "pop")):
         candidates = list(node.args[:1])
+    elif isinstance(node, ast.Call) and getattr(node.func, "id", "") not in {"getattr", "hasattr", "setattr"}:
+        # A helper that is given the table and then the key: read_value(config, "key", default).
+        candidates = [key for at, key in enumerate(node.args[1:]) if is_config_variable(node.args[at])]
     elif isinstance(node, ast.Subscript):
         candidates = [node.slice]
     elif isinstance(node, ast.Compare) and isinstance(node.ops[0], (ast.In, ast.NotIn)):
@@ -180,6 +183,11 @@ def lookup_keys(node: ast.AST) -> list[Any]:
     return [
         getattr(candidate, "value", None) for candidate in candidates if isinstance(candidate, ast.Constant)
     ]
+
+
+def is_config_variable(node: ast.AST) -> bool:
+    name: str = getattr(node, "id", "") or getattr(node, "attr", "")
+    return name.endswith("config")
 
 
 def raise_message(statement: ast.stmt) -> str:

@@ -76,8 +76,9 @@ def import_engines(
     engines = _engine_tables(found, plugins, secret_directory, keep_store=[keep_store] * len(found))
     tables = _tables(node, engines, engines)
     host = _ask_host(tables, engines, take_inventory)
-    # Only the drivers know which engines can use a pool, so one is tried out.
-    trial = plan_for(_settings(tables | {"pool": {"dram": _TRIAL_POOL}}, engines), host, plugins)
+    # Only the drivers know which engines can use a pool, so one is tried out. No engine is needed to hold this one.
+    trial_pool = {"dram": _TRIAL_POOL, "placement": "standalone"}
+    trial = plan_for(_settings(tables | {"pool": trial_pool}, engines), host, plugins)
     without_pool = [not gets_pool(engine, trial) for engine in engines]
     if any(without_pool):  # these must not lose a store of their own for a pool that they do not get
         engines = _engine_tables(found, plugins, secret_directory, keep_store=without_pool)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Final, Literal
 
@@ -65,17 +64,6 @@ def layers_of(model: TextModel) -> list[Layer]:
     # The last layers may reuse the KV of earlier ones, and then cache nothing.
     unshared_count = count - (model.optional("num_kv_shared_layers", minimum=0) or 0)
     return [layer if index < unshared_count else "none" for index, layer in enumerate(layers)]
-
-
-def is_hybrid(config_json: str) -> bool | None:
-    """Whether some layer has a window or a recurrent state. ``None`` if the file or its model's family is not understood."""
-    try:
-        config = json.loads(config_json)
-        if not isinstance(config, dict):
-            return None
-        return any(layer not in {"full", "none"} for layer in layers_of(TextModel(config)))
-    except (WorkloadError, ValueError, RecursionError):
-        return None
 
 
 def _layer_count(model: TextModel) -> int:
@@ -218,7 +206,7 @@ def latent_shape(model: TextModel) -> tuple[int, int]:
     return model.required("kv_lora_rank"), model.required("qk_rope_head_dim")
 
 
-def state_bytes(model: TextModel, tensor_parallel: int) -> int:
+def state_part_bytes(model: TextModel, tensor_parallel: int) -> tuple[int, int]:
     """One recurrent layer's state over all cards, as vLLM keeps it: the convolution's inputs and the state matrix."""
     field = model.required
     match model.kind.state:
@@ -255,4 +243,4 @@ def state_bytes(model: TextModel, tensor_parallel: int) -> int:
         case None:
             raise model.error("there are recurrent layers, which this family does not have")
     fp32 = model.kind.state == "kda" or model.get("mamba_ssm_dtype", "mamba_ssm_cache_dtype") == "float32"
-    return channels * (kernel - 1) * 2 + matrix * (4 if fp32 else 2)
+    return channels * (kernel - 1) * 2, matrix * (4 if fp32 else 2)

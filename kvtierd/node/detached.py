@@ -10,6 +10,7 @@ from kvtierd.base.state_formats import L3_DETACHED
 
 OPERATOR = "an operator"
 POLICY = "the policy"
+WEIGHTS_GUARD = "the guard against replaced weights"  # such an L3 cannot be attached again
 
 
 class DetachedEngines:
@@ -29,7 +30,7 @@ class DetachedEngines:
         return unit_id in self._detached and self._detached[unit_id][0] == instance
 
     def by(self, unit_id: str) -> str:
-        """Returns who detached the engine's L3: ``OPERATOR`` or ``POLICY``."""
+        """Returns who detached the engine's L3: ``OPERATOR``, ``POLICY`` or ``WEIGHTS_GUARD``."""
         return self._detached[unit_id][1] if unit_id in self._detached else OPERATOR
 
     def mark(self, unit_id: str, instance: str | None, by: str = OPERATOR) -> None:

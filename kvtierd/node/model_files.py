@@ -1,4 +1,4 @@
-"""Adds to the inventory what the files of the engines' models tell: hybrid attention, and whether they embed."""
+"""Adds to the inventory what the files of the engines' models tell: what they cache, and whether they embed."""
 
 from __future__ import annotations
 
@@ -8,15 +8,16 @@ from typing import NamedTuple
 from kvtierd.errors import HostError
 from kvtierd.host.mounted_paths import look_at
 from kvtierd.host.view import HostView
+from kvtierd.models.cache import read_model_cache
 from kvtierd.models.embedding import has_embedding_architecture, has_pooling_module
-from kvtierd.models.layers import is_hybrid
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.keys import path_on_host
+from kvtierd.plan.model_cache import ModelCache
 from kvtierd.settings import Settings
 
 
 class _ModelFacts(NamedTuple):
-    hybrid: bool | None = None
+    cache: ModelCache = ModelCache()
     embedding_file: str = ""
 
 
@@ -40,9 +41,11 @@ async def with_model_facts(
     readers = _readers(settings)
     answers = await asyncio.gather(*(facts_of(directory, user) for directory, user in readers.items()))
     facts = dict(zip(readers, answers, strict=True))
+    caches = {path: f.cache for path, f in facts.items() if f.cache.kind != "unknown"}
     return inventory.model_copy(
         update={
-            "hybrid_models": {path: f.hybrid for path, f in facts.items() if f.hybrid is not None},
+            "hybrid_models": {path: cache.is_hybrid for path, cache in caches.items()},
+            "model_caches": caches,
             "embedding_models": {path: f.embedding_file for path, f in facts.items() if f.embedding_file},
             "problems": (*inventory.problems, *sorted(problems)),
         }
@@ -68,9 +71,9 @@ async def _read(directory: str, user: str | None, host: HostView, seconds: float
         return (await look_at(path, with_text=True, user=user, seconds=seconds)).text
 
     config = await text_of("config.json")
-    hybrid = is_hybrid(config)
+    cache = read_model_cache(config)
     if has_embedding_architecture(config):
-        return _ModelFacts(hybrid, "config.json")
+        return _ModelFacts(cache, "config.json")
     if config and has_pooling_module(await text_of("modules.json")):
-        return _ModelFacts(hybrid, "modules.json")
-    return _ModelFacts(hybrid)
+        return _ModelFacts(cache, "modules.json")
+    return _ModelFacts(cache)

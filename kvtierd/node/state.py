@@ -16,7 +16,7 @@ from kvtierd.errors import StateError
 from kvtierd.node.access import HostAccess
 from kvtierd.node.applied_settings import AppliedSettings
 from kvtierd.node.carry_out import HugepageState
-from kvtierd.node.detached import DetachedEngines
+from kvtierd.node.detached import WEIGHTS_GUARD, DetachedEngines
 from kvtierd.node.restart_queue import Restart, RestartQueue
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.model import NodePlan, PoolPlan, UnitSpec
@@ -262,9 +262,10 @@ class Node:
         """A status note for an engine whose L3 is detached, else ""."""
         if view.pid is None or not self.detached.is_off(view.id, view.instance):
             return ""
-        return (
-            f"without L3: detached by {self.detached.by(view.id)}; kvtierctl l3 attach {unit_name(view.id)}"
-        )
+        by = self.detached.by(view.id)
+        if by == WEIGHTS_GUARD:
+            return "without L3: its weights were replaced"
+        return f"without L3: detached by {by}; kvtierctl l3 attach {unit_name(view.id)}"
 
     def resolve(self, name: str) -> str:
         """Returns the id of the unit that an operator's name for it means. Raises ``UsageError``."""

@@ -18,6 +18,7 @@ from kvtierd.plan.shares import EngineShare
 Tier = Literal["L1", "L2", "L3"]
 """L1: device memory of the engine; L2: host memory of the engine; L3: the pool."""
 TIERS: tuple[Tier, ...] = ("L1", "L2", "L3")
+HandoverState = Literal["unknown", "working", "failing"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -206,6 +207,7 @@ class EngineSnapshot:
         benefit: Whether the pool shortens its TTFT; ``None`` without recent requests.
         has_metrics: It has an address to scrape. The followers of a multi-host engine have none.
         ignores_failed_loads: It computes on with blocks that it could not load.
+        handovers: For a decode engine: whether KV from prefill engines reaches this instance.
     """
 
     unit: str
@@ -245,6 +247,7 @@ class EngineSnapshot:
     benefit: Benefit | None = None
     has_metrics: bool = True
     ignores_failed_loads: bool = False
+    handovers: HandoverState = "unknown"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -46,6 +46,7 @@ _LEFT_OUT: Final = """\
 ## What has no plain form
 
 - Supervision: nothing starts at boot, restarts after a crash, finds a hang, checks the cards or drains an engine.
+- kvtierd's patches: with vllm-ascend up to 0.30, a request for the prompt's log-probabilities can end the engine.
 - The endpoint: calls to a MetaService that has died block for a minute.
 - The policy and what it has changed, such as added pool holders; kvtierd's status, metrics and alerts."""
 _SHARING: Final = """\

@@ -16,6 +16,7 @@ from kvtierd.plan.engine_profile import EngineProfile, ProfileSource
 from kvtierd.plan.inventory import Inventory, Record
 from kvtierd.plan.model import (
     IDENTITY_MARK,
+    EnginePatch,
     FailedLoad,
     FileSpec,
     Handover,
@@ -28,6 +29,7 @@ from kvtierd.plan.model import (
     StopPolicy,
     Tier,
 )
+from kvtierd.plan.model_cache import ModelCache, PoolSupport
 from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.samples import Sample, only_samples, read_buckets, read_samples
 
@@ -85,6 +87,7 @@ class EngineContext(Record):
         model: The model's path or name, as the settings say; it may be empty.
         embedding_file: The model's file which shows that it embeds or reranks: ``config.json`` by its architecture, or
             ``modules.json`` of Sentence Transformers. It is empty if neither does, or if they cannot be read.
+        cache_by_config: What the model's config.json says of its cache, if that is understood. Read ``model_cache``.
         devices: The dies that it may use. Set ``ASCEND_RT_VISIBLE_DEVICES`` to them; kvtierd adapts that to a container.
         host, port: Where its HTTP server must listen; ``0.0.0.0`` and ``::`` are every address. The port has no collision.
         python: The interpreter that the settings name for the engine, else the one for MemCache or the image's own.
@@ -110,6 +113,7 @@ class EngineContext(Record):
         l2_bytes: Host memory for the engine's own second tier, for the whole engine; ``None``: the engine's default.
         runner: With ``docker``, ``argv`` is what runs inside the image, and kvtierd wraps it.
         l3_switch: The operator wants to detach and attach L3 while the engine runs, so the launch must allow that.
+        allows_patches: ``[node] patch_engines``: the launch may bring an ``EnginePatch``.
         profile: What the installed engine reports about its options. The launch is checked against it.
         first_prefill: For what all prefill and decode engines of this plugin must share; ``None``: there is none.
         ready_within_seconds: The operator's ``ready_within``, which replaces the launch's deadline; ``None``: not set.
@@ -155,6 +159,13 @@ class EngineContext(Record):
     gateway_host: str | None = None
     earlier_ports: dict[str, dict[str, int]] = Field(default_factory=dict)
     file_args: dict[str, Any] = Field(default_factory=dict)
+    cache_by_config: ModelCache | None = None
+    allows_patches: bool = True
+
+    @property
+    def model_cache(self) -> ModelCache:
+        """What the model's layers cache: by its config.json, or else by its name."""
+        return self.cache_by_config or ModelCache.from_name(self.model)
 
     @property
     def url(self) -> str:
@@ -209,6 +220,8 @@ class EngineLaunch(Record):
         kv_inputs: What ``IDENTITY_MARK`` is made from. ``None``: it cannot separate the keys of different weights.
         on_failed_load: What a failed load from the pool does to it. Unless it ``recomputes``, its loads wait for a stalled
             MetaService instead of missing. If it ``ignores`` the failure, kvtierd empties the caches afterwards.
+        pool_support: What the pool can do for its model. If it uses the pool, ``plan`` and ``verify`` tell the operator.
+        patches: Those among ``files`` that this node's part of the engine must load.
         readiness, restart, stop: When it counts as ready, how it is restarted, and how it is stopped.
         notes, refusals: What ``kvtierctl plan`` tells the operator. The plan is not applied while there is a refusal.
     """
@@ -229,6 +242,8 @@ class EngineLaunch(Record):
     stop: StopPolicy = StopPolicy()
     notes: tuple[Note, ...] = ()
     refusals: tuple[Refusal, ...] = ()
+    pool_support: PoolSupport = PoolSupport()
+    patches: tuple[EnginePatch, ...] = ()
 
 
 class EmbeddingApi(Record):
@@ -287,6 +302,9 @@ class EngineObservation(Record):
         progress: The sum of the counters that grow only while it computes (tokens, steps); no queue length, clock or count
             of HTTP requests. Without it, an engine is found hung only when its processes are seen not to compute.
         rank_progress: ``progress`` by data-parallel rank, for a driver with ``rank_header``.
+        failed_handovers, aborted_requests: Transfers of KV from prefill to decode that failed, and the requests that
+            clients gave up if the first counts those too. A decode engine that gives no first token meanwhile is restarted.
+        weights_replaced: Its API has been used to load other weights. kvtierd then takes it off the pool.
         paused: Why the engine computes nothing on purpose (sleep mode). It then gets no probe and does not count as hung.
     """
 
@@ -332,6 +350,9 @@ class EngineObservation(Record):
     failed_load_lines: int | None = None
     l3_failed_tokens: int | None = None
     responses: dict[str, int] | None = None
+    failed_handovers: int | None = None
+    aborted_requests: int | None = None
+    weights_replaced: bool | None = None
 
 
 class TierTokens(Record):

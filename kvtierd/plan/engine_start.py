@@ -5,6 +5,8 @@ from __future__ import annotations
 import dataclasses
 from typing import Literal
 
+from kvtierd.plan.model_cache import CacheKind
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class StartFacts:
@@ -20,6 +22,8 @@ class StartFacts:
         used_memory_ratio: The share of the logged KV memory that the cache really takes.
         hybrid: What shows that the cache of a request is not proportional to its tokens.
         condition: Any other limit of "memory divided by tokens", as a sentence.
+        cache_kind, kv_heads: The kind of the model's cache, as in ``ModelCache``, and its key-value heads; MLA has one.
+        head_cards: The cards over which the heads are spread. State it only if the pool keeps a repeated head once.
     """
 
     begins: Literal["server", "engine"] | None = None
@@ -31,6 +35,9 @@ class StartFacts:
     used_memory_ratio: float | None = None
     hybrid: str | None = None
     condition: str | None = None
+    cache_kind: CacheKind | None = None
+    kv_heads: int | None = None
+    head_cards: int | None = None
 
     def updated(self, later: StartFacts) -> StartFacts:
         new_values = {name: value for name in self.__slots__ if (value := getattr(later, name)) is not None}

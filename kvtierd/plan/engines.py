@@ -28,6 +28,7 @@ from kvtierd.plan.model import (
     Tier,
     UnitSpec,
 )
+from kvtierd.plan.model_cache import PoolSupport
 from kvtierd.plan.option_paths import option_paths
 from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.toolchain import Toolchain
@@ -134,6 +135,8 @@ def plan_engine(
     note_file(engine, context, launch.argv, remarks)
     for note in launch.notes:
         remarks.note(note.code, f"engine {engine.name}: {note.message}")
+    if launch.clients != 0:
+        _note_pool_support(engine.name, launch.pool_support, remarks)
     for refusal in launch.refusals:
         remarks.refuse(refusal.code, f"engine {engine.name}: {refusal.message}", refusal.hint)
     # l3_fixed is text: the reason why L3 cannot be switched, or "" if there is none.
@@ -153,6 +156,20 @@ def plan_engine(
     launch = launch.model_copy(update={"files": files, "env": env})
     keys = plan_keys(engine, context.model_link, launch, remarks)
     return PlannedEngine(engine, context, launch, metrics_url, talk, keys)
+
+
+def _note_pool_support(name: str, support: PoolSupport, remarks: Remarks) -> None:
+    if support.obstacle:
+        remarks.note(
+            "engine.pool-cannot-hit",
+            f"engine {name}: the pool can give no hit: {support.obstacle}; {support.remedy}",
+        )
+    elif support.block_tokens:
+        remarks.note(
+            "engine.large-blocks",
+            f"engine {name}: its model is cached in blocks of {support.block_tokens:,} tokens,"
+            " so prompts that share fewer never hit",
+        )
 
 
 def note_driver_fault(engine: EngineSettings, error: Exception, remarks: Remarks) -> None:
@@ -304,6 +321,8 @@ def engine_unit(
         # clients counts the engine's MemCache ranks. None stands for the default, which is at least one.
         uses_pool=launch.clients != 0,
         on_failed_load=launch.on_failed_load,
+        pool_support=launch.pool_support,
+        patches=launch.patches,
         l2_bytes=engine.l2,
         # A container has limits of its own; those of docker's client would not reach it.
         resources=resources if engine.runner == "host" else NO_RESOURCES,

@@ -11,6 +11,7 @@ from typing import Any, Literal
 from pydantic import Field, model_validator
 
 from kvtierd.plan.engine_profile import EngineProfile
+from kvtierd.plan.model_cache import ModelCache
 from kvtierd.plan.record import Record as Record  # noqa: PLC0414 - plugins import it from here
 
 INVENTORY_VERSION = 1
@@ -225,6 +226,8 @@ class Inventory(Record):
     environments: tuple[StartEnvironment, ...] = Field(default=(), exclude_if=lambda value: not value)
     # Model directory -> whether some layer has other than full attention; absent where config.json does not tell.
     hybrid_models: dict[str, bool] = Field(default_factory=dict, exclude_if=lambda value: not value)
+    # The same in detail. The inventories of releases up to 0.4.0 lack it.
+    model_caches: dict[str, ModelCache] = Field(default_factory=dict, exclude_if=lambda value: not value)
     # Model directory on the host -> its file which shows that the model embeds or reranks.
     embedding_models: dict[str, str] = Field(default_factory=dict, exclude_if=lambda value: not value)
     # By engine. These are never recorded: they are private, and belong to the settings more than to the host.

@@ -13,6 +13,7 @@ from pydantic import Field, model_validator
 
 from kvtierd.base.secrets.redact import redact
 from kvtierd.plan.inventory import Record
+from kvtierd.plan.model_cache import PoolSupport
 from kvtierd.plan.shares import EngineShare
 
 Series = Literal["300I-A2", "800I-A2", "A3", "A5", "emulated"]
@@ -250,6 +251,21 @@ class EngineSetup(Record):
     options: dict[str, str] = Field(default_factory=dict)  # name -> a digest of the value
 
 
+class EnginePatch(Record):
+    """Code in a launch's files that mends a fault of the engine with the pool. It must never prevent a start.
+
+    Attributes:
+        name: For messages, after "kvtierd's".
+        marker_name: A file in ``work_dir`` that the patch creates once it is in force. kvtierd removes the file before
+            each start, and ``status`` has a note if a started engine lacks it.
+        harm: What happens without the patch.
+    """
+
+    name: str
+    marker_name: str = Field(pattern=r"^\w[\w.-]*$")
+    harm: str
+
+
 class UnitSpec(Record):
     """A supervised process, complete: nothing else is needed to start it.
 
@@ -296,6 +312,8 @@ class UnitSpec(Record):
     kv_keys: KeyPlan | None = Field(default=None, exclude_if=lambda value: value is None)
     setup: EngineSetup | None = Field(default=None, exclude_if=lambda value: value is None)
     on_failed_load: FailedLoad = Field(default="unknown", exclude_if=lambda value: value == "unknown")
+    pool_support: PoolSupport = Field(default=PoolSupport(), exclude_if=lambda value: value == PoolSupport())
+    patches: tuple[EnginePatch, ...] = Field(default=(), exclude_if=lambda value: not value)
     planned_digest: str = Field(default="", exclude=True)  # the digest before IDENTITY_MARK was filled in
     guard_file: str | None = (
         None  # holds the deadline after which the unit is killed, even if the daemon is down
@@ -576,6 +594,8 @@ _NEW_FIELDS: Final[dict[str, Any]] = {
             "kv_keys": True,
             "setup": True,
             "on_failed_load": True,
+            "pool_support": True,
+            "patches": True,
             "talk": {"names_from_file"},
         }
     },

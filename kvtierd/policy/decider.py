@@ -97,6 +97,7 @@ class Decider:
         # A string is the reason why the pool is not known.
         rate = None if isinstance(pool, str) else hit_rate(pool.windows.get(self.policy.window_seconds))
         self._history.evaluate_trial(rate, self.policy, now)
+        self._history.record_handovers(snapshot.engines)
         self._history.prune(self.policy, now)
         self.limits.prune(now)
         fired: list[Proposal] = []

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from kvtierd.base.state_file import from_stored
+from kvtierd.observe.snapshot import EngineSnapshot
 from kvtierd.policy.proposals import (
+    HANDOVER_FAILING,
     AddHolder,
     AttachL3,
     DetachL3,
@@ -59,6 +61,7 @@ class ActionHistory:
         refused_high_percent: The ``evict_high`` at which allocations failed recently.
         refused_at_seconds: When it was lowered for that reason.
         short_nodes: When each host gave memory back because it was short of memory.
+        restarted_for_handovers: The decode engines to which no handover has succeeded since a rule restarted them.
     """
 
     detached: dict[str, Detached] = dataclasses.field(default_factory=dict)
@@ -68,6 +71,7 @@ class ActionHistory:
     refused_high_percent: int | None = None
     refused_at_seconds: float = 0.0
     short_nodes: dict[str, float] = dataclasses.field(default_factory=dict)
+    restarted_for_handovers: set[str] = dataclasses.field(default_factory=set)
 
     def record_success(self, proposal: Proposal, policy: PolicySettings, now: float) -> None:
         action = proposal.action
@@ -86,6 +90,12 @@ class ActionHistory:
         elif isinstance(action, RemoveHolder | Rebalance | ResizeEngine) and proposal.rule == "host-short":
             removed = action.remove if isinstance(action, Rebalance) else action
             self.short_nodes[removed.node] = now
+        elif proposal.rule == HANDOVER_FAILING:
+            self.restarted_for_handovers.add(proposal.target)
+
+    def record_handovers(self, engines: Iterable[EngineSnapshot]) -> None:
+        """Allows a further restart of the decode engines whose handovers succeed again."""
+        self.restarted_for_handovers -= {engine.unit for engine in engines if engine.handovers == "working"}
 
     def evaluate_trial(self, hit_rate: float | None, policy: PolicySettings, now: float) -> None:
         """Ends the trial once it is due. Repeated futile growths suspend growth for ``[policy] futile``."""
@@ -139,6 +149,7 @@ class ActionHistory:
             "short": dict(self.short_nodes),
             "refused": None if refused is None else [refused, self.refused_at_seconds],
             "futile": [self.futile_in_a_row, self.futile_until_seconds],
+            **({"handovers": sorted(self.restarted_for_handovers)} if self.restarted_for_handovers else {}),
         }
 
     @classmethod
@@ -151,6 +162,7 @@ class ActionHistory:
             futile_in_a_row=int(in_a_row),
             futile_until_seconds=float(until),
             short_nodes={str(node): float(at) for node, at in stored["short"].items()},
+            restarted_for_handovers=set(map(str, stored.get("handovers", ()))),
         )
         if stored["refused"] is not None:
             high, at = stored["refused"]

@@ -25,7 +25,10 @@ WRONG_BLOCKS = "wrong-blocks"
 FROZEN = "unit-frozen"
 """Stands for a rule when the restart of a frozen unit is charged."""
 
-REPAIRS = frozenset({"meta-hung", "engine-hung", FROZEN})
+HANDOVER_FAILING = "handover-failing"
+"""The name of the rule that restarts a decode engine to which no handover succeeds."""
+
+REPAIRS = frozenset({"meta-hung", "engine-hung", HANDOVER_FAILING, FROZEN})
 """The rules that restart a unit which serves nobody."""
 
 EVERYTHING = "*"

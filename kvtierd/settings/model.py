@@ -54,6 +54,12 @@ class NodeSettings(Section):
         " default: the driver is asked",
         examples=[True],
     )
+    patch_engines: bool = Field(
+        True,
+        description="lets drivers mend known faults of an engine with the pool, through files in its work directory;"
+        " false: upstream's code runs unchanged",
+        examples=[False],
+    )
 
 
 class PathsSettings(Section):

@@ -11,6 +11,7 @@ from kvtierd.settings.section import Duration, Section, Size
 RuleName = Literal[
     "meta-hung",
     "engine-hung",
+    "handover-failing",
     "wrong-blocks",
     "failed-loads",
     "failed-loads-everywhere",

@@ -87,6 +87,7 @@ REFUSED = {
     "no `model`": ("/v1/completions", {"prompt": "hi"}),
     "`/tokenize`": ("/tokenize", {"model": "m", "prompt": "hi"}),
     "`/v1/score`": ("/v1/score", {"model": "m"}),
+    "`cache_salt`": ("/v1/responses", {"model": "m", "input": "hi", "cache_salt": "a"}),
     "`/v1/tokenize`": ("/v1/tokenize", {"model": "m", "prompt": "hi"}),
 }
 

@@ -111,6 +111,21 @@ def size(
             rich_help_panel=_HOW,
         ),
     ] = None,
+    plugin: Annotated[
+        str | None,
+        typer.Option(
+            "--plugin", metavar="NAME", help="Its driver; default: vllm-ascend.", rich_help_panel=_HOW
+        ),
+    ] = None,
+    engine_version: Annotated[
+        str | None,
+        typer.Option(
+            "--engine-version",
+            metavar="X.Y",
+            help="For hybrid models; default: the newest.",
+            rich_help_panel=_HOW,
+        ),
+    ] = None,
     requests: Annotated[
         int | None,
         typer.Option("--requests", help="Requests to keep, nothing shared.", rich_help_panel=_DEMAND),
@@ -224,6 +239,8 @@ def size(
         raise UsageError("--engine chooses an engine of a log", hint="add --log FILE")
     if bytes_per_token is not None and gb_per_1k is not None:
         raise UsageError("--bytes-per-token and --gb-per-1k say the same", hint="give one of them")
+    if engine_version is not None:
+        _check_version(engine_version)
     request = SizeRequest(
         bytes_per_token=bytes_per_token if gb_per_1k is None else gb_per_1k * GB / 1000,
         log=log,
@@ -250,6 +267,8 @@ def size(
         nodes=nodes,
         evict_high=evict_high,
         evict_low=evict_low,
+        plugin=plugin,
+        engine_version=engine_version,
     )
     result = estimate(request)
     if as_json:
@@ -260,6 +279,15 @@ def size(
         if as_json:  # the JSON already describes the error
             raise typer.Exit(result.failure.exit_code)
         raise result.failure
+
+
+def _check_version(text: str) -> None:
+    from packaging.version import InvalidVersion, Version
+
+    try:
+        Version(text)
+    except InvalidVersion:
+        raise UsageError(f"--engine-version {text} is no version", hint="write for example 0.23.0") from None
 
 
 def _ssd_setup(

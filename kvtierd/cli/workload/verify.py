@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from kvtierd.workload.verify.subject import EngineUnderTest
 
 PLANNING_SECONDS = 300.0
+CHARACTERS_PER_TOKEN = 6  # English text has about 4, so a prompt of this length fills a block for certain
 SAVE_PAUSE_SECONDS = 30.0  # the longest wait for the pool to take saves again; one pause lasts up to 10 s
 # A label for the name of every step that ``kvtierd.workload.verify.proof`` records.
 _STEPS = {
@@ -72,8 +73,15 @@ def verify(
     seed: Annotated[
         int | None, typer.Option(min=0, help="Random seed; the same seed gives the same prompt.")
     ] = None,
-    length: Annotated[int, typer.Option(min=200, max=2_000_000, help="Characters of the prompt.")] = 3000,
-    max_tokens: Annotated[int, typer.Option(min=1, max=4096, help="Tokens to generate.")] = 16,
+    length: Annotated[
+        int,
+        typer.Option(
+            min=200, max=2_000_000, help="Characters of the prompt; unless given, enough for a block."
+        ),
+    ] = 3000,
+    max_tokens: Annotated[
+        int, typer.Option(min=1, max=4096, help="Tokens to generate; unless given, 1 on a prefill engine.")
+    ] = 16,
     model: Annotated[str, typer.Option(help="The model's name; default: the first that is served.")] = "",
     deadline: Annotated[
         float,
@@ -169,6 +177,7 @@ def verify(
     )
     if not url and subject.spec.uses_pool and not answer_only:
         _wait_for_saves(settings, socket)
+    options = _fit_defaults(options, subject, context)
     terminal = sys.stderr.isatty() and not as_json
 
     def say(text: str) -> None:
@@ -190,6 +199,18 @@ def verify(
         _show(proof)
     if proof.fault is not None:
         raise typer.Exit(1)
+
+
+def _fit_defaults(options: ProofOptions, subject: EngineUnderTest, context: typer.Context) -> ProofOptions:
+    """Fits the options that the operator has not given to the engine's role and to its model's blocks."""
+    spec = subject.spec
+    is_prefill = spec.setup is not None and spec.setup.role == "prefill"
+    if is_prefill and not was_given(context, "max_tokens"):
+        options = dataclasses.replace(options, max_tokens=1)  # further tokens are a decode engine's work
+    block_length = (spec.pool_support.block_tokens or 0) * CHARACTERS_PER_TOKEN
+    if block_length > options.length and not was_given(context, "length"):
+        options = dataclasses.replace(options, length=block_length)
+    return options
 
 
 def _verify_handover(
@@ -269,7 +290,7 @@ def _managed(name: str, settings: Path | None, socket: Path | None, limit: WaitL
     from kvtierd.workload.verify.subject import managed
 
     with connect(settings, socket) as client:
-        plan = NodePlan.from_stored(json.loads(client.get_plan().plan_json))
+        plan = NodePlan.from_stored(json.loads(client.get_plan(all_fields=True).plan_json))
         status = client.status()
 
     def restart(unit: str) -> None:

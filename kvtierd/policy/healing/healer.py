@@ -25,6 +25,7 @@ from kvtierd.plan.record import Record
 from kvtierd.plan.units import engine_id
 from kvtierd.policy.healing.incidents import EngineRun, Incidents, remaining_on, takes_part
 from kvtierd.policy.healing.quarantine import Quarantine
+from kvtierd.policy.healing.replaced_weights import ReplacedRun, ReplacedWeights
 from kvtierd.policy.healing.unconfirmed import UnconfirmedLoad, UnconfirmedLoads
 from kvtierd.policy.rules.healing import why_not_heal
 from kvtierd.pool.link import PoolLink
@@ -39,6 +40,7 @@ class _Stored(Record):
     incidents: tuple[Incident, ...] = ()
     counted_lines: dict[str, tuple[str, list[int]]] = {}  # noqa: RUF012 - see ``FailedLoads.save``
     unconfirmed_loads: tuple[UnconfirmedLoad, ...] = ()
+    replaced_weights: dict[str, ReplacedRun] = {}  # noqa: RUF012 - by unit
 
 
 class Healer:
@@ -54,6 +56,7 @@ class Healer:
         pool: PoolLink,
         keys: KeyKeeper,
         failed_loads: FailedLoads,
+        replaced: ReplacedWeights,
         why_policy_waits: Callable[[], str],
     ) -> None:
         self._node = node
@@ -64,6 +67,8 @@ class Healer:
         self._file = StateFile(node.state / HEALING.name, HEALING, node.events.damaged)
         self._saved = self._file.load(_Stored.from_stored, _Stored())
         failed_loads.restore(self._saved.counted_lines)
+        self.replaced = replaced
+        replaced.runs = self._saved.replaced_weights
         self.unconfirmed = UnconfirmedLoads(
             node,
             pool,
@@ -87,6 +92,7 @@ class Healer:
         self._update()
         is_wanted = bool(self.incidents.open) and why_not_heal(self._node.settings.policy) is None
         self.quarantine.round(wanted=is_wanted)
+        self.replaced.round()
         self._tell_peers()
 
     def weights_changed(self, unit: str, load: UnprovenLoad, why: str) -> None:
@@ -106,7 +112,14 @@ class Healer:
         was_open = self.incidents.open
         # Before the runs are read again: a unit may have a new one by now.
         earlier_runs = self._ignoring_runs()
+        newly_replaced = self.replaced.update()
         runs = self._read_runs()
+        for run in filter(None, map(self._last_runs.get, newly_replaced)):
+            text = (
+                "its weights were replaced through its API: its answers and the blocks it saves may be wrong"
+            )
+            node.events.add("error", "engine.weights-changed", text, unit=run.unit)
+            self.incidents.weights_changed(node.name, run, runs)
         ignoring_runs = self._ignoring_runs() | earlier_runs
         failed = self._failed_loads.take_failed_runs()
         ignored = [run for key, run in ignoring_runs.items() if key in failed]
@@ -144,6 +157,8 @@ class Healer:
             role = roles.get(spec.id, "both")
             gets_kv = (spec.uses_pool and not spec.awaits_pool) or role != "both"
             if view is None or view.pid is None or view.instance is None or not gets_kv:
+                continue
+            if self.replaced.is_isolated(spec.id):
                 continue
             weights = weights_by_unit.get(spec.id, "")
             last = self._last_runs.get(spec.id)
@@ -232,9 +247,15 @@ class Healer:
         counted_lines = self._failed_loads.save()
         loads = self.unconfirmed.lasting
         saved = (self._saved.incidents, self._saved.counted_lines, self._saved.unconfirmed_loads)
-        if (self.incidents.all, counted_lines, loads) == saved:
+        replaced = dict(self.replaced.runs)
+        if (self.incidents.all, counted_lines, loads) == saved and replaced == self._saved.replaced_weights:
             return
-        stored = _Stored(incidents=self.incidents.all, counted_lines=counted_lines, unconfirmed_loads=loads)
+        stored = _Stored(
+            incidents=self.incidents.all,
+            counted_lines=counted_lines,
+            unconfirmed_loads=loads,
+            replaced_weights=replaced,
+        )
         with suppressed("save the state of healing", StateError):  # the status reports a full directory
             self._file.write(stored.model_dump(mode="json"))
             self._saved = stored
@@ -272,6 +293,8 @@ class Healer:
         return any(unit in remaining_on(peer, incident) for peer in peers for incident in incidents)
 
     def _why_not_empty(self, unit: str) -> str | None:
+        if unit in self.replaced.runs:
+            return "a restart would undo the replacement of its weights, so its L3 must be detached"
         if not self.quarantine.in_force:
             return self.quarantine.obstacle or "the pool is not in quarantine"
         view = self._node.view(unit)
@@ -285,7 +308,11 @@ class Healer:
         return None
 
     def problems(self) -> list[str]:
-        return [*map(self._describe, self.incidents.open), *self.unconfirmed.problems()]
+        return [
+            *self.replaced.problems(),
+            *map(self._describe, self.incidents.open),
+            *self.unconfirmed.problems(),
+        ]
 
     def _describe_remedy_by_hand(self, incident: Incident) -> str:
         """Returns the commands that heal an incident which is not open, and so has no quarantine."""

@@ -90,10 +90,10 @@ class Incidents:
         self._reopen(node, Incident(run.plugin, run.weights, cause=cause), runs)
         return True
 
-    def weights_changed(self, node: str, ended: EngineRun, runs: Sequence[EngineRun]) -> None:
-        """Records that a run which has ended may have saved blocks of other weights than its keys name."""
-        cause = f"{ended.unit} on {node} may have loaded other weights than its keys named"
-        self._reopen(node, Incident(ended.plugin, ended.weights, cause=cause), runs)
+    def weights_changed(self, node: str, run: EngineRun, runs: Sequence[EngineRun]) -> None:
+        """Records that a run may have saved blocks of other weights than its keys name."""
+        cause = f"{run.unit} on {node} may have loaded other weights than its keys named"
+        self._reopen(node, Incident(run.plugin, run.weights, cause=cause), runs)
 
     def emptied(self, unit: str, instance: str) -> None:
         """Records a flush. The unit must not have been ``exposed`` since the flush began."""

@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kvtierd.policy.finding import Rule
-from kvtierd.policy.rules import benefit, engines, hangs, healing, hits, meta, pool, thresholds
+from kvtierd.policy.rules import benefit, engines, handovers, hangs, healing, hits, meta, pool, thresholds
 from kvtierd.settings.policy import RuleName
 
 RULES: Mapping[RuleName, Rule] = {
     # Hangs need no hold time: the snapshot has timed them already.
     "meta-hung": Rule(meta.meta_hung),
     "engine-hung": Rule(hangs.engine_hung, needs_master=False, target_is_down=True),
+    # The rule itself prevents a futile restart, and requests fail while it waits.
+    "handover-failing": Rule(
+        handovers.handover_failing, cooldown_factor=0.005, needs_master=False, target_is_down=True
+    ),
     # Answers are wrong until it has acted, so only the budgets hold it back for long.
     "wrong-blocks": Rule(healing.wrong_blocks, cooldown_factor=0.005),
     "failed-loads": Rule(engines.failed_loads),

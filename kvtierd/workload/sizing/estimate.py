@@ -15,6 +15,7 @@ from kvtierd.workload.dataset.records import Skips
 from kvtierd.workload.sizing.ask import read_log_figure, read_metrics_figure
 from kvtierd.workload.sizing.config_files import read_config_figure
 from kvtierd.workload.sizing.demand import PoolSize, demand_bytes, size_pool
+from kvtierd.workload.sizing.engine_support import SizingSupport, ask_support
 from kvtierd.workload.sizing.figures import GB, TokenFigure, best_of, disagreements, equal_stages_condition
 from kvtierd.workload.sizing.from_config import Parallelism
 from kvtierd.workload.sizing.hit_rates import hit_rates, size_for
@@ -54,6 +55,8 @@ class SizeRequest:
     nodes: int
     evict_high: int | None
     evict_low: int | None
+    plugin: str | None = None
+    engine_version: str | None = None
 
 
 def estimate(request: SizeRequest) -> Estimate:
@@ -126,7 +129,7 @@ def _figures(request: SizeRequest) -> Iterator[TokenFigure]:
             conditions = tuple(text for text in logged.conditions if text != settled)
             notes = tuple(text for text in logged.notes if text != settled)
             logged = dataclasses.replace(logged, conditions=conditions, notes=notes)
-        yield logged
+        yield _apply_support_to_log(request, logged)
         block_tokens = block_tokens or logged.block_tokens
         cards = logged.cards or cards
         if cards and logged.stages and spread.tensor * spread.pipeline == 1:
@@ -134,9 +137,56 @@ def _figures(request: SizeRequest) -> Iterator[TokenFigure]:
     if request.metrics is not None:
         yield read_metrics_figure(request.metrics, drivers, cards=cards or 1, replicas=spread.data)
     if request.config is not None:
-        yield read_config_figure(
-            request.config, spread=spread, dtype=request.dtype, block_tokens=block_tokens
+        yield _read_config_for_engine(request, request.config, spread, block_tokens)
+
+
+def _read_config_for_engine(
+    request: SizeRequest, config: Path, spread: Parallelism, block_tokens: int | None
+) -> TokenFigure:
+    """Returns the figure of a config.json, for the blocks that the engine makes of this model."""
+    figure = read_config_figure(config, spread=spread, dtype=request.dtype, block_tokens=block_tokens)
+    support = _ask_engine(request, figure, spread.tensor, block_tokens)
+    if support.block_tokens not in {None, figure.block_tokens}:
+        figure = read_config_figure(
+            config, spread=spread, dtype=request.dtype, block_tokens=support.block_tokens
         )
+    return _add_conditions(figure, support.conditions)
+
+
+def _apply_support_to_log(request: SizeRequest, logged: TokenFigure) -> TokenFigure:
+    """Adds the unit of hits, where the log's model makes that larger than the logged block."""
+    support = _ask_engine(request, logged, logged.cards or 1, request.block_tokens or logged.block_tokens)
+    logged = _add_conditions(logged, support.conditions)
+    if support.block_tokens is None:
+        return logged
+    note = f"this model is cached in blocks of {support.block_tokens:,} tokens"
+    return dataclasses.replace(logged, hit_tokens=support.block_tokens, notes=(*logged.notes, note))
+
+
+def _ask_engine(
+    request: SizeRequest, figure: TokenFigure, tensor: int, block_tokens: int | None
+) -> SizingSupport:
+    is_block_settled = (
+        block_tokens or 0
+    ) > DEFAULT_BLOCK_TOKENS  # the log or the operator names the enlarged block
+    has_other_alignment = bool(figure.state_bytes) and block_tokens not in {None, DEFAULT_BLOCK_TOKENS}
+    names_engine = request.plugin is not None or request.engine_version is not None
+    if (is_block_settled or has_other_alignment) and not names_engine:
+        return SizingSupport()
+    support = ask_support(
+        figure.model,
+        request.plugin,
+        request.engine_version,
+        tensor_parallel=tensor,
+        block_tokens=block_tokens,
+    )
+    return dataclasses.replace(support, block_tokens=None) if is_block_settled else support
+
+
+def _add_conditions(figure: TokenFigure, conditions: tuple[str, ...]) -> TokenFigure:
+    return dataclasses.replace(
+        figure, conditions=(*conditions, *figure.conditions), notes=(*figure.notes, *conditions)
+    )
 
 
 def _size(request: SizeRequest, per_token: float, result: Estimate) -> None:
@@ -166,7 +216,8 @@ def _block_tokens(given: int | None, result: Estimate) -> int:
         )
     # A hybrid model's block size wins, since its bytes per token were computed for that size.
     hybrid = next((figure.block_tokens for figure in result.figures if figure.state_bytes), None)
-    return hybrid or given or logged or DEFAULT_BLOCK_TOKENS
+    unit_of_hits = next((figure.hit_tokens for figure in result.figures if figure.hit_tokens), None)
+    return hybrid or unit_of_hits or given or logged or DEFAULT_BLOCK_TOKENS
 
 
 def _size_for_requests(

@@ -11,6 +11,7 @@ import itertools
 from collections.abc import Sequence
 from typing import Final, Literal
 
+from kvtierd.plan.model_cache import ModelCache
 from kvtierd.quantities import GIB
 
 GB: Final = 1000**3
@@ -45,6 +46,8 @@ class TokenFigure:
     block_tokens: int | None = None
     engines: tuple[tuple[str, TokenFigure], ...] = ()
     state_bytes: int = 0  # recurrent state per block: part of bytes_per_token, not of bytes_on_cards
+    hit_tokens: int | None = None  # the unit of hits, if that is a multiple of the engine's block
+    model: ModelCache = dataclasses.field(default_factory=ModelCache)
 
     @property
     def gb_per_1k_tokens(self) -> float | None:
@@ -109,7 +112,8 @@ def best_of(figures: Sequence[TokenFigure]) -> TokenFigure | None:
         assert config.bytes_per_token is not None
         assert config.bytes_on_cards is not None
         copies = config.bytes_on_cards / config.bytes_per_token
-        if copies > 1:
+        counts_every_copy = best.bytes_per_token == best.bytes_on_cards
+        if copies > 1 and counts_every_copy:
             note = (
                 f"each token is on {copies:g} cards alike; the pool keeps one copy, so the {best.source}'s"
                 f" {best.bytes_on_cards:,.0f} bytes count as {best.bytes_on_cards / copies:,.0f}"

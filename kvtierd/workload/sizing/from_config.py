@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-import math
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from kvtierd.errors import WorkloadError
+from kvtierd.models.cache import describe_cache
 from kvtierd.models.config import TextModel
 from kvtierd.models.layers import (
     Layer,
@@ -22,8 +22,9 @@ from kvtierd.models.layers import (
     indexer_layers,
     latent_shape,
     layers_of,
-    state_bytes,
+    state_part_bytes,
 )
+from kvtierd.plan.model_cache import LayerSizes
 from kvtierd.workload.sizing.figures import TokenFigure
 from kvtierd.workload.sizing.kv_dtype import ELEMENT_BYTES, cache_dtype
 
@@ -96,11 +97,13 @@ def figure_of_config(
     states_bytes = 0
     block = None
     conditions = []
+    model_cache = describe_cache(
+        model, tensor_parallel=spread.tensor, element_bytes=ELEMENT_BYTES[types.name]
+    )
     if recurrent := layers.count("state") + layers.count("both"):
-        layer_bytes = state_bytes(model, spread.tensor)
-        states_bytes = recurrent * layer_bytes
-        # ``caches[0]`` is the first attention layer, since the indexers were added at the end.
-        block = _hybrid_block_tokens(layer_bytes, caches[0], block_tokens)
+        states_bytes = recurrent * sum(state_part_bytes(model, spread.tensor))
+        assert model_cache.sizes is not None  # a missing field has raised by now
+        block = _hybrid_block_tokens(model_cache.sizes, spread.tensor, block_tokens)
         formula = f"hybrid, {formula} + {states_bytes:,} bytes of state / {block:,} tokens"
         conditions.append(
             f"{recurrent} of {len(layers)} layers are recurrent: their state adds {states_bytes / block:,.0f} bytes per"
@@ -117,15 +120,16 @@ def figure_of_config(
         conditions=tuple(conditions),
         block_tokens=block,
         state_bytes=states_bytes,
+        model=model_cache,
     )
 
 
-def _hybrid_block_tokens(layer_state_bytes: int, attention: _LayerCache, given: int | None) -> int:
+def _hybrid_block_tokens(sizes: LayerSizes, tensor: int, given: int | None) -> int:
     """vLLM enlarges a block until one layer's KV is as large as one layer's state."""
     step = given or _ASCEND_BLOCK_TOKENS
     if step > _ASCEND_BLOCK_TOKENS:  # enlarged already, by a rule that differs between versions
         return step
-    return step * max(1, math.ceil(layer_state_bytes / (step * attention.size_bytes * attention.copies)))
+    return sizes.fit_block_to_state(tensor, step)
 
 
 def _heads(model: TextModel, shape: tuple[int, int, int], dtype: str, tensor: int) -> _LayerCache:

@@ -53,7 +53,8 @@ def hit_rates(curve: HitCurve, *, block_tokens: int, bytes_per_token: float) -> 
         raise WorkloadError(
             f"no prompt fills a block of {block_tokens} tokens",
             why=f"{curve.requests:,} requests have {curve.prompt_tokens:,} tokens together",
-            hint="only whole blocks are cached: such requests gain nothing from a pool; or give a smaller --block-size",
+            hint="only whole blocks are cached: such requests gain nothing from a pool;"
+            " if the engine has smaller blocks, give --block-size",
             code="sizing.no-blocks",
         )
     block_bytes = block_tokens * bytes_per_token

@@ -14,6 +14,7 @@ from typing import Final
 
 from kvtierd.errors import UsageError, WorkloadError
 from kvtierd.plan.engine_start import StartFacts
+from kvtierd.plan.model_cache import ModelCache
 from kvtierd.quantities import format_size
 from kvtierd.workload.sizing.figures import DISAGREEMENT, TokenFigure, equal_stages_condition
 from kvtierd.workload.sizing.log_lines import LineWriter
@@ -62,6 +63,7 @@ class StartFigure:
         capacity = self._capacity(given_block_tokens)
         cards = self._facts.cards
         on_cards = None
+        in_pool = None
         details = f"{capacity:,} tokens" if capacity else "no memory size"
         if capacity and (card_bytes or self._pools):
             cards = self._cards(given_cards)
@@ -71,10 +73,15 @@ class StartFigure:
                 per_token = card_bytes / capacity
             on_cards = cards * per_token
             details = f"{cards} x {format_size(card_bytes)} / {details}"
+            copies = self._count_copies()
+            in_pool = on_cards / copies
+            if copies > 1:
+                details += f" / {copies} copies"
+                self._notes.append(f"each token is on {copies} cards alike, and the pool keeps one copy")
             self._add_conditions()
         return TokenFigure(
             source="log",
-            bytes_per_token=on_cards,
+            bytes_per_token=in_pool,
             bytes_on_cards=on_cards,
             kv_tokens=capacity,
             kv_bytes=card_bytes * cards if on_cards and cards else None,
@@ -85,7 +92,16 @@ class StartFigure:
             cards=cards,
             stages=self._facts.stages,
             block_tokens=self._facts.block_tokens,
+            # Only an engine that can use the pool states ``head_cards``.
+            model=ModelCache(kind=self._facts.cache_kind or "unknown")
+            if self._facts.head_cards
+            else ModelCache(),
         )
+
+    def _count_copies(self) -> int:
+        """Returns how many cards hold what the pool stores once; 1 if the log does not tell."""
+        facts = self._facts
+        return max(1, facts.head_cards // facts.kv_heads) if facts.head_cards and facts.kv_heads else 1
 
     def _card_bytes(self) -> int:
         """The KV memory of the smallest worker; 0 if none is logged."""

@@ -280,6 +280,7 @@ class _Verification:
             after_restart=self._options.restart,
             hash_seed=self._subject.spec.env.get("PYTHONHASHSEED"),
             pool_lost=self._loses_pool,
+            support=self._subject.spec.pool_support,
         )
         return None if self._record_fault(judge_restored(wanted_tokens, restored, stored)) else restored
 

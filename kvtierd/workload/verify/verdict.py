@@ -6,6 +6,7 @@ import dataclasses
 from typing import Final, Literal
 
 from kvtierd.plan.engine import TierTokens
+from kvtierd.plan.model_cache import PoolSupport
 
 StepName = Literal["cold", "warm", "restored", "again"]
 
@@ -38,6 +39,7 @@ class RestoreContext:
     after_restart: bool = False
     hash_seed: str | None = None  # PYTHONHASHSEED of the engine; None: it is not set, or not known
     pool_lost: bool = False
+    support: PoolSupport = dataclasses.field(default_factory=PoolSupport)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -190,6 +192,8 @@ def judge_again(again: VerifyStep) -> Fault | None:
 def _not_restored(tokens: TierTokens, wanted: int, stored: RestoreContext) -> Fault:
     """The first cause that fits. Certain causes come first, since they also show the symptoms of the later ones."""
     shortfall = f"L3 gave back {tokens.l3 or 0} of {wanted} tokens"
+    if stored.support.obstacle:
+        return Fault("pool-cannot-hit", f"{shortfall}: {stored.support.obstacle}", stored.support.remedy)
     if stored.has_l3 is False:
         return Fault(
             "no-l3",

@@ -152,3 +152,15 @@ def test_a_request_is_unfinished_in_every_queue_and_while_its_call_is_open() -> 
     assert observe(scrape(*idle, scraping, prefill)).unfinished == 3
     assert observe(scrape(*idle, *transfer)).unfinished == 2
     assert observe(scrape('sglang:prompt_tokens_total{model_name="m"} 1')).unfinished is None
+
+
+def test_a_failed_handover_counts_once_however_many_ranks_report_it() -> None:
+    failed = [f"sglang:num_transfer_failed_reqs_total{{{RANK.format(rank)}}} 5" for rank in range(2)]
+    found = observe(scrape(*failed, 'sglang:num_aborted_requests_total{model_name="m"} 2'))
+    assert (found.failed_handovers, found.aborted_requests) == (5, 2)
+
+
+def test_weights_count_as_replaced_only_after_an_update() -> None:
+    recorded = (RECORDED / "metrics-storage-hit.txt").read_text()
+    assert not observe(recorded).weights_replaced
+    assert observe(recorded + '\nsglang:weight_load_duration_seconds{source="tensor"} 0.0\n').weights_replaced

@@ -167,14 +167,14 @@ def test_the_declared_versions_are_those_of_the_table() -> None:
 
 
 def test_a_dropped_switch_goes_when_it_is_off_and_is_left_to_the_profile_when_on() -> None:
-    off = with_args(additional_config={"ascend_scheduler_config": {"enabled": False}})
+    def launch_strict(table):
+        return launch(version="0.27.1rc1", args={"tensor-parallel-size": 2, "additional-config": table})
+
+    off = launch_strict({"ascend_scheduler_config": {"enabled": False}})
     assert noted(off) == ["engine.option-dropped"]
     assert "--additional-config" not in off.argv
     on = {"ascend_scheduler_config": {"enabled": True}, "x": False}
-    assert (
-        option(with_args(additional_config=on), "--additional-config")
-        == '{"ascend_scheduler_config":{"enabled":true}}'
-    )
+    assert option(launch_strict(on), "--additional-config") == '{"ascend_scheduler_config":{"enabled":true}}'
     old = launch(version="0.13.0", args={"tensor-parallel-size": 2, "additional_config": on})
     assert (refused(old), noted(old)) == ([], [])
 

@@ -33,7 +33,7 @@ def notes(made):
 
 
 def test_one_setting_turns_it_on_with_all_that_it_needs():
-    made = launch(ON, env={"PYTHONPATH": "/mine", "VLLM_PLUGINS": "ascend"})
+    made = launch(ON, env={"PYTHONPATH": "/mine", "VLLM_PLUGINS": "ascend"}, allows_patches=False)
     config = transfer(made)
     assert (config["kv_connector"], config["kv_load_failure_policy"]) == (
         "GuardedAscendStoreConnector",
@@ -44,7 +44,7 @@ def test_one_setting_turns_it_on_with_all_that_it_needs():
     assert (others, made.env["VLLM_PLUGINS"]) == (["/mine"], "ascend")
     module = config["kv_connector_module_path"].replace(".", "/")
     assert f"{directory}/{module}.py" in [file.path for file in made.files]
-    assert (made.on_failed_load, made.notes, made.refusals) == ("recomputes", (), ())
+    assert (made.on_failed_load, notes(made), made.refusals) == ("recomputes", ["engine.unpatched"], ())
     assert made.kv_inputs == launch({}).kv_inputs, "it shares blocks with engines that have no guard"
 
 
@@ -53,7 +53,8 @@ def test_it_is_off_and_recommended_until_the_operator_decides():
     declined = launch({"load-guard": False})
     assert set(notes(undecided)) - set(notes(declined)) == {RECOMMENDED}
     assert undecided.argv == declined.argv
-    assert (undecided.on_failed_load, undecided.files) == ("ignores", ())
+    assert undecided.on_failed_load == "ignores"
+    assert not any("load-guard" in file.path for file in undecided.files)
     assert refused(launch({"load-guard": ["on"]})) == ["engine.bad-argument"]
 
 
@@ -79,7 +80,7 @@ def test_an_engine_without_the_pool_needs_none():
             {"fingerprints": OTHER_CODE, "version": "0.23.0"},
             "does not know",
         ),
-        ({}, {"model": "/data/Qwen3-Next-80B"}, "hybrid"),
+        ({}, {"model": "/data/gpt-oss-20b"}, "hybrid"),
         ({"kv-transfer": SPLIT}, {"role": "prefill"}, "prefill"),
         ({"kv-transfer": {"use_layerwise": True}}, {}, "use_layerwise"),
         ({"kv-transfer": {"load_async": False}}, {}, "load_async"),
@@ -105,7 +106,7 @@ def test_what_it_cannot_cover_is_refused_and_not_recommended(args, changes, reas
 
 
 def test_the_copy_needs_nothing_of_kvtierd(tmp_path):
-    made = launch(ON, work_dir=str(tmp_path))
+    made = launch(ON, work_dir=str(tmp_path), allows_patches=False)
     sync_files(made.files)
     for file in made.files:
         ast.parse(file.content, feature_version=(3, 10))

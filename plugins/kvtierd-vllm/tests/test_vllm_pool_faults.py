@@ -61,7 +61,8 @@ def test_loads_are_recomputed_where_that_is_right(options, more, policy, load_as
         policy,
         load_async,
     )
-    assert (refused(made), [note.code for note in made.notes]) == ([], notes)
+    on_faults = [note.code for note in made.notes if note.code != "engine.no-save-after-hit"]
+    assert (refused(made), on_faults) == ([], notes)
 
 
 def test_a_hybrid_model_is_warned_of_until_upstream_reports_its_failed_loads():

@@ -66,7 +66,6 @@ def refused(launch: EngineLaunch) -> list[str]:
 
 
 def noted(launch: EngineLaunch) -> list[str]:
-    """Codes of the notes, without those on what a failed load costs, which nearly every launch has."""
-    return [
-        n.code for n in launch.notes if n.code not in {"engine.load-faults", "engine.saves-after-failed-load"}
-    ]
+    """Codes of the notes, without those on what its way of loading costs, which nearly every launch has."""
+    usual = {"engine.load-faults", "engine.saves-after-failed-load", "engine.no-save-after-hit"}
+    return [n.code for n in launch.notes if n.code not in usual]

@@ -6,6 +6,7 @@ import hashlib
 import os
 import sys
 
+from kvtierd.host.ask_engine import keys_in
 from kvtierd.host.engine_profiles import Installation, ask_engines
 from kvtierd.host.view import SystemRunner
 from kvtierd.plan.engine_profile import ProfileSource
@@ -106,3 +107,13 @@ async def test_fingerprints_follow_an_edit_and_new_overlays(tmp_path):
     os.utime(code, (1, 1))
     assert await queries_after_asking() == 2
     assert await queries_after_asking(overlays=("/patch:/engine",)) == 3
+
+
+def test_a_key_that_is_read_through_a_helper_is_found(tmp_path, monkeypatch):
+    (tmp_path / "some_engine").mkdir()
+    source = (
+        'a = read(extra_config, "helped", 1)\nb = getattr(model_config, "attribute")\nlog(level, "text")\n'
+    )
+    (tmp_path / "some_engine" / "options.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    assert keys_in("some_engine/options.py")["keys"] == ["helped"]

@@ -13,12 +13,15 @@ from kvtierd.cluster.peers.facts import EngineKeys, NodeFacts
 from kvtierd.endpoint.relay.actions import Mode
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.engines.failed_loads import FailedLoads
+from kvtierd.engines.l3 import L3Control
+from kvtierd.engines.scraper import EngineScraper, TimedObservation
 from kvtierd.node.restart_queue import Restart
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.policy.actions import restart_of
 from kvtierd.policy.decider import Decider
 from kvtierd.policy.healing.healer import Healer
+from kvtierd.policy.healing.replaced_weights import ReplacedWeights
 from kvtierd.policy.limits import DecisionContext
 from kvtierd.policy.proposals import WRONG_BLOCKS, Purge
 from kvtierd.pool.endpoint_status import EndpointStatus
@@ -50,8 +53,10 @@ class HealingNode:
         self.loads = FailedLoads(400)
         self.decider = Decider(self.node.settings.policy)
         keys = SimpleNamespace(own=(EngineKeys(A, "w"), EngineKeys(B, "w")))
+        self.scraper = EngineScraper(mock.AsyncMock())
+        replaced = ReplacedWeights(self.node, self.scraper, mock.create_autospec(L3Control, instance=True))
         self.healer = Healer(
-            self.node, self.pool, keys, self.loads, lambda: self.decider.why_held_back(WRONG_BLOCKS)
+            self.node, self.pool, keys, self.loads, replaced, lambda: self.decider.why_held_back(WRONG_BLOCKS)
         )
 
     async def rounds(self):
@@ -63,6 +68,10 @@ class HealingNode:
     async def fail(self, unit=A):
         await self.rounds()
         self.loads.count(unit, "1", "a line", EngineObservation(failed_loads=1), 0.0)
+        await self.rounds()
+
+    async def replace_weights(self, unit):
+        self.scraper.samples[unit] = TimedObservation(EngineObservation(weights_replaced=True), 0.0, "1")
         await self.rounds()
 
     async def report_unconfirmed(self):
@@ -314,3 +323,31 @@ def test_a_quarantine_outlasts_a_recovery_and_the_endpoint():
     assert second.link_mode is Mode.RECOVER
     second.set_quarantine(on=False)
     assert second.link_mode is Mode.SERVE
+
+
+async def test_an_engine_with_replaced_weights_is_never_restarted_and_holds_the_quarantine(lab):
+    await lab.replace_weights(A)
+    for _ in ("this daemon", "a new one that has not scraped it yet"):
+        assert [proposal.target for proposal in lab.decide()] == [B]
+        lab.start_daemon()
+        await lab.rounds()
+    lab.node.supervisor.show(B, run="2")
+    await lab.purge()
+    assert lab.status["quarantined"]
+    assert "without l3_switch" in lab.healer.problems()[0]
+
+    lab.node.detached.mark(A, "1")
+    await lab.purge()
+    await lab.replace_weights(A)
+    assert not lab.status["quarantined"]
+    assert event_kinds(lab.node) == ["engine.weights-changed", "tier.healed"]
+
+    lab.node.supervisor.show(A, run="2")  # the old run's sample is still there
+    await lab.rounds()
+    assert lab.healer.problems() == []
+
+
+async def test_weights_that_are_replaced_while_l3_is_detached_harm_nobody(lab):
+    lab.node.detached.mark(A, "1")
+    await lab.replace_weights(A)
+    assert (lab.healer.problems(), event_kinds(lab.node)) == ([], [])

@@ -22,6 +22,8 @@ from kvtierd.plugin_api import (
     HttpProbe,
     ImportedEngine,
     LogProbe,
+    ModelCache,
+    PoolSupport,
     Probe,
     ProfileSource,
     Readiness,
@@ -42,6 +44,7 @@ from kvtierd_sglang.command_rules import RULES
 from kvtierd_sglang.flags import BACKEND_FLAG, Options, arguments_of, read_options
 from kvtierd_sglang.importing import import_command
 from kvtierd_sglang.kv_inputs import kv_inputs
+from kvtierd_sglang.model_support import SINGLE_CACHE_FLAG, judge_model
 from kvtierd_sglang.pool_use import why_not_pool
 from kvtierd_sglang.sizing import ranks_of, size_l2
 from kvtierd_sglang.storage import (
@@ -105,6 +108,10 @@ class SglangDriver:
         """See :func:`kvtierd_sglang.importing.import_command`. A command is never taken for a CPU's."""
         return import_command(command, self.profile(None).recorded) if self.uses_memcache else None
 
+    def pool_support(self, model: ModelCache, version: str | None, **_sizes: int | None) -> PoolSupport:
+        """Says what the pool can do for the model with SGLang's default options."""
+        return judge_model(model, version)
+
     # -- the launch
 
     def launch(self, context: EngineContext) -> EngineLaunch:
@@ -144,6 +151,7 @@ class SglangDriver:
         argv += options.arguments()
         probes = self._probes(context, options, remarks, serves_http=serves_http)
         self._add_notes(context, options, tiers, remarks)
+        has_single_cache = _with_file(context, options).on(SINGLE_CACHE_FLAG)
         return EngineLaunch(
             argv=tuple(argv),
             env=hosts_env | store_env | self._env(context, tiers, remarks),
@@ -154,6 +162,7 @@ class SglangDriver:
             serves_http=serves_http,
             clients=ranks_here if tiers.l3 and self.uses_memcache else 0,
             on_failed_load="recomputes",
+            pool_support=judge_model(context.model_cache, context.version, has_single_cache=has_single_cache),
             kv_inputs=kv_inputs(context, options),
             readiness=Readiness(
                 probes=probes,

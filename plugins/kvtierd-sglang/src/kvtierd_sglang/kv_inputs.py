@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from kvtierd.plugin_api import EngineContext, KvInputs
 from kvtierd_sglang.flags import Options
+from kvtierd_sglang.model_support import SINGLE_CACHE_FLAG
 
 # They change the numbers in a page, their order, or which rank has which.
 # Identities of version 1 count them too: a new flag needs a list of its own.
@@ -30,11 +31,13 @@ _SIZES: Final = (
 )
 # Where these name an absolute path, its files count in place of it.
 _PATHS: Final = ("speculative-draft-model-path", "quantization-param-path")
-_VARIABLES: Final = ("SGLANG_USE_FIA_NZ",)  # switches that reorder the cache
+# One reorders the cache, and the other says which layers a pipeline stage has.
+_VARIABLES: Final = ("SGLANG_USE_FIA_NZ", "SGLANG_PP_LAYER_PARTITION")
 _COUNTED: Final = (
     *_FLAGS,
     *(name for names in _SIZES for name in names),
     *("dp-size", "data-parallel-size", "lora-paths"),
+    SINGLE_CACHE_FLAG,
 )
 
 
@@ -47,6 +50,8 @@ def kv_inputs(context: EngineContext, options: Options) -> KvInputs:
     if "speculative-draft-model" in flags:
         flags["speculative-draft-model-path"] = flags.pop("speculative-draft-model")
     weights, kv_options = _select(context, dataclasses.replace(options, flags=flags))
+    if flags.get(SINGLE_CACHE_FLAG) is True:
+        kv_options[SINGLE_CACHE_FLAG] = True
     for name in _PATHS:
         if _is_absolute(kv_options.get(name)):
             weights += (kv_options[name],)

@@ -44,6 +44,10 @@ _TTFT_COUNT: Final = "sglang:time_to_first_token_seconds_count"
 _TTFT_SUM: Final = "sglang:time_to_first_token_seconds_sum"
 _RESPONSES: Final = "sglang:http_responses_total"
 _MODEL_PATHS: Final = ("/v1/", "/generate", "/encode", "/classify", "/invocations")
+_FAILED_HANDOVERS: Final = "sglang:num_transfer_failed_reqs_total"  # a decode engine counts aborts here too
+_ABORTED: Final = "sglang:num_aborted_requests_total"
+# Appears with the first update of the weights. A failed one counts too, since it may have replaced some of them.
+_WEIGHT_UPDATE: Final = "sglang:weight_load_duration_seconds"
 _UNFULFILLED: Final = "sglang:storage_prefetch_unfulfilled_tokens_total"
 # Exported from the start by a scheduler that has a storage backend, and by no other.
 _STORAGE: Final = (_UNFULFILLED, "sglang:prefetched_tokens_total")
@@ -66,6 +70,9 @@ NAMES: Final = frozenset(
         _TTFT_SUM,
         _RESPONSES,
         _OPEN_CALLS,
+        _FAILED_HANDOVERS,
+        _ABORTED,
+        _WEIGHT_UPDATE,
         *_QUEUES,
         *_STORAGE,
         *_PROGRESS,
@@ -127,6 +134,9 @@ def observe(text: str) -> EngineObservation:
         prefill_computed_tokens=_scheduled(samples, "input"),
         prefill_local_tokens=None if device is None else device + (_scheduled(samples, "host_hit") or 0),
         prefill_l3_tokens=_scheduled(samples, "storage_hit"),
+        failed_handovers=_over_replicas(samples.get(_FAILED_HANDOVERS, ())),
+        aborted_requests=_total(samples, _ABORTED),
+        weights_replaced=True if samples.get(_WEIGHT_UPDATE) else None,
     )
 
 

@@ -20,7 +20,7 @@ def default_api_servers(args_by_name: Mapping[str, Any], env: Mapping[str, str])
         or args_by_name.get(_MULTI_PORT)
         or args_by_name.get("enable-elastic-ep")
         or _is_on(env, "VLLM_USE_RUST_FRONTEND")
-        or _is_on(env, _LORA_UPDATES)
+        or loads_adapters_at_run_time(env)
     )
     if has_only_one:
         return 1
@@ -33,7 +33,7 @@ def default_api_servers(args_by_name: Mapping[str, Any], env: Mapping[str, str])
 def needs_serve(args_by_name: Mapping[str, Any], env: Mapping[str, str], remarks: Remarks) -> bool:
     """Whether the options ask for several API servers. Notes it if the engine gets fewer than one might expect."""
     wants_several = count_of(args_by_name, API_SERVERS_OPTION, Remarks()) > 1
-    if wants_several and _is_on(env, _LORA_UPDATES):
+    if wants_several and loads_adapters_at_run_time(env):
         remarks.note("engine.api-servers", f"it runs one API server, since {_LORA_UPDATES} allows no more")
         return False
     default = default_api_servers(args_by_name, env)
@@ -43,6 +43,10 @@ def needs_serve(args_by_name: Mapping[str, Any], env: Mapping[str, str], remarks
             f"it runs one API server; for one per data-parallel rank, write {API_SERVERS_OPTION} = {default} in args",
         )
     return wants_several or args_by_name.get(_MULTI_PORT) is True
+
+
+def loads_adapters_at_run_time(env: Mapping[str, str]) -> bool:
+    return _is_on(env, _LORA_UPDATES)
 
 
 def _is_on(env: Mapping[str, str], variable: str) -> bool:

@@ -11,7 +11,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
-from kvtierd.plugin_api import Remarks
+from kvtierd.plugin_api import EngineContext, Remarks
 
 _KEY: Final = re.compile(r"[A-Za-z](?:[A-Za-z0-9]|[-_.](?=[A-Za-z0-9]))+")
 
@@ -35,6 +35,11 @@ def canonical(key: str) -> str:
 def by_name(args: Mapping[str, Any]) -> dict[str, Any]:
     """The arguments keyed by canonical name."""
     return {canonical(key): value for key, value in args.items()}
+
+
+def options_in_effect(context: EngineContext) -> dict[str, Any]:
+    """Returns the options of the engine's ``config`` file and of its args, which win, by canonical name."""
+    return context.file_args | by_name(context.args)
 
 
 def count_of(

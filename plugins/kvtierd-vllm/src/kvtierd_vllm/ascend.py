@@ -11,7 +11,6 @@ from kvtierd.plugin_api import (
     EngineCommand,
     EngineContext,
     EngineLaunch,
-    EngineProfile,
     HttpCall,
     ImportedEngine,
     ProfileSource,
@@ -21,24 +20,41 @@ from kvtierd.plugin_api import (
     recorded_profile,
 )
 from kvtierd_vllm.api_servers import needs_serve
-from kvtierd_vllm.arguments import by_name, command_line, count_of
+from kvtierd_vllm.arguments import by_name, command_line, count_of, options_in_effect
 from kvtierd_vllm.ascend_env import (
     DEFAULT_HASH_SEED,
+    allocator_env,
     card_links,
     check_env,
     complete_env,
 )
 from kvtierd_vllm.command_rules import RULES
-from kvtierd_vllm.forms import NEWEST, VERSIONS, Form, form_of, predates_connector
+from kvtierd_vllm.forms import (
+    NEWEST,
+    STRICT_KEYS_SINCE,
+    VERSIONS,
+    Form,
+    form_of,
+    parsed_version,
+    predates_connector,
+)
 from kvtierd_vllm.guard_plan import GUARD_KEY, guard_directory, guard_files, guarded_transfer, uses_guard
 from kvtierd_vllm.hosts import Placement, count_workers, follower_readiness, place
 from kvtierd_vllm.importing import import_command
-from kvtierd_vllm.kv_inputs import ascend_kv_inputs, with_identity
-from kvtierd_vllm.kv_port import KV_PORT_PURPOSE
+from kvtierd_vllm.kv_inputs import ascend_kv_inputs, note_runtime_adapters, with_identity
+from kvtierd_vllm.kv_port import KV_PORT_PURPOSE, count_ports_of_lower_ranks
 from kvtierd_vllm.load_guard.known_code import KNOWN_CODE
 from kvtierd_vllm.model_path import KEEP_PATH_KEY, args_beside_link, note_kept_path, why_not_linked
-from kvtierd_vllm.pool_faults import failed_load_outcome, note_faults, own_conf, with_safe_loads
-from kvtierd_vllm.pool_use import gets_pool
+from kvtierd_vllm.model_support import HYBRID_MANAGER_OFF, judge_engine, judge_model, needs_hybrid_manager
+from kvtierd_vllm.patch_plan import patch_directory, patch_files, plan_patch
+from kvtierd_vllm.pool_faults import (
+    failed_load_outcome,
+    note_faults,
+    note_skipped_saves,
+    own_conf,
+    with_safe_loads,
+)
+from kvtierd_vllm.pool_use import find_option_obstacle, gets_pool
 from kvtierd_vllm.serving import (
     DEV_MODE,
     VllmServer,
@@ -66,10 +82,10 @@ from kvtierd_vllm.transfer import (
 READY_SECONDS: Final = 1800.0  # hundreds of GB of weights, then graph capture
 _STOP_SECONDS: Final = 60
 _ADDITIONAL_CONFIG: Final = "additional-config"
-_HYBRID_CACHE: Final = "disable-hybrid-kv-cache-manager"
 # Where vllm-ascend reads the keys of its JSON options.
 TABLES: Final = {
-    _ADDITIONAL_CONFIG: "vllm_ascend/ascend_config.py vllm_ascend/platform.py vllm_ascend/observability",
+    _ADDITIONAL_CONFIG: "vllm_ascend/ascend_config.py vllm_ascend/platform.py vllm_ascend/utils.py"
+    " vllm_ascend/observability",
     STORE_OPTIONS: "vllm_ascend/distributed",
 }
 _PIPELINE: Final = "pipeline-parallel-size"
@@ -86,6 +102,7 @@ class VllmAscendDriver(VllmServer):
     ready_seconds = READY_SECONDS
     command_rules = RULES
     value_without_pool = staticmethod(without_store)
+    pool_support = staticmethod(judge_model)
 
     def profile(self, version: str | None) -> ProfileSource:
         recorded = recorded_profile("kvtierd_vllm.profiles", "vllm-ascend", version)
@@ -112,7 +129,11 @@ class VllmAscendDriver(VllmServer):
         options = with_identity(read_options(args_by_name.get(OPTIONS_KEY), context, remarks))
         options = with_safe_loads(context, args_by_name, options, remarks)
         has_connector = not predates_connector(context.version)
-        uses_pool = gets_pool(context, args_by_name, remarks, has_connector=has_connector)
+        model_support = judge_engine(context, options)
+        support = find_option_obstacle(context) or model_support
+        # An option may let the engine start. Without its share of the pool's memory, the node's plan could be refused.
+        deciding = model_support if context.pool_placement == "engine" else support
+        uses_pool = gets_pool(context, args_by_name, remarks, has_connector=has_connector, support=deciding)
         transfer = ascend_transfer(context, form, options, remarks, with_pool=uses_pool)
         placement = place(context, args_by_name, remarks)
         # Differs from uses_pool only for a decode engine whose NPU driver is too old to open the pool.
@@ -120,6 +141,8 @@ class VllmAscendDriver(VllmServer):
         workers = _check_devices(context, placement, remarks)
         if uses_pool_itself:
             _check_pool(context, args_by_name, form, remarks)
+            note_runtime_adapters(context, remarks)
+            note_skipped_saves(context, options, remarks)
         conf = own_conf(context, options) if uses_pool_itself else None
         files = [conf] if conf else []
         env = _env(context, form, placement, conf.path if conf else context.local_conf_path)
@@ -131,11 +154,15 @@ class VllmAscendDriver(VllmServer):
             on_failed_load = "recomputes"
         elif uses_pool_itself:
             note_faults(context, args_by_name, options, remarks)
+        patch = plan_patch(context, remarks) if uses_pool_itself else None
+        if patch is not None:
+            files += patch_files(context)
+            env = merge_env(env, {"PYTHONPATH": patch_directory(context)})
         _check_graphs(args_by_name, options, remarks)
         check_env(context, remarks)
-        args = _args_for(context.args, form, context.profile, remarks)
-        if uses_pool_itself and _wants_hybrid_cache(context, args_by_name, form):
-            args[_HYBRID_CACHE] = False
+        args = _drop_removed_switches(context, remarks)
+        if uses_pool_itself and needs_hybrid_manager(context, options):
+            args[HYBRID_MANAGER_OFF] = False
         stop_argv, stop = graceful_stop(context, remarks, default_seconds=_STOP_SECONDS)
         has_path_in_keys = uses_pool_itself and context.model.startswith("/")
         why_path_is_kept = why_not_linked(context, args_by_name, remarks)
@@ -162,6 +189,8 @@ class VllmAscendDriver(VllmServer):
         ports = dict(placement.ports)
         if context.role != "both":
             ports[KV_PORT_PURPOSE] = kv_port(context, options)
+            if options.kv_port:  # the default is another for each engine, and is read back from here
+                ports[KV_PORT_PURPOSE] += count_ports_of_lower_ranks(args_by_name)
         return EngineLaunch(
             argv=argv,
             env=env,
@@ -171,6 +200,8 @@ class VllmAscendDriver(VllmServer):
             serves_http=not placement.headless,
             clients=workers if uses_pool_itself else 0,
             on_failed_load=on_failed_load,
+            pool_support=support,
+            patches=(patch,) if patch is not None and placement.has_scheduler else (),
             kv_inputs=ascend_kv_inputs(context, options) if separates_keys else None,
             readiness=follower_readiness(placement, READY_SECONDS)
             if placement.headless
@@ -203,13 +234,15 @@ def _program(
     return (context.python, "-m", "vllm.entrypoints.openai.api_server", f"--model={model}")
 
 
-def _args_for(
-    args: Mapping[str, Any], form: Form, profile: EngineProfile, remarks: Remarks
-) -> dict[str, Any]:
-    """Drops disabled options that this version does not know. The planner checks the enabled ones."""
-    supported_args = dict(args)
-    for key, value in args.items():
-        if form.old or by_name({key: None}).keys() != {_ADDITIONAL_CONFIG} or not isinstance(value, Mapping):
+def _drop_removed_switches(context: EngineContext, remarks: Remarks) -> dict[str, Any]:
+    """Returns the args without disabled switches that would stop this version. The planner checks the enabled ones."""
+    profile = context.profile
+    supported_args = dict(context.args)
+    if not _stops_at_unknown_keys(context):
+        # The profile may lack a key that the engine reads, and dropping "false" would turn that switch on.
+        return supported_args
+    for key, value in context.args.items():
+        if by_name({key: None}).keys() != {_ADDITIONAL_CONFIG} or not isinstance(value, Mapping):
             continue
         gone = [k for k, v in value.items() if _is_off(v) and profile.has_key(_ADDITIONAL_CONFIG, k) is False]
         for name in gone:
@@ -223,22 +256,17 @@ def _args_for(
     return supported_args
 
 
+def _stops_at_unknown_keys(context: EngineContext) -> bool:
+    """Whether an unknown key of additional-config ends the start: by the engine's own answer, else by its version."""
+    version = parsed_version(context.version or "")
+    if context.profile.recorded and version is not None:
+        return version >= STRICT_KEYS_SINCE
+    table = context.profile.tables.get(_ADDITIONAL_CONFIG)
+    return table is not None and table.strict
+
+
 def _is_off(value: object) -> bool:
     return value is False or (isinstance(value, Mapping) and value.get("enabled") is False)
-
-
-def _wants_hybrid_cache(context: EngineContext, args_by_name: Mapping[str, Any], form: Form) -> bool:
-    """DeepSeek-V4 over the pool runs out of memory at its start without vLLM's hybrid KV cache manager."""
-    explicit_switches = {
-        _HYBRID_CACHE,
-        f"no-{_HYBRID_CACHE}",
-        "enable-hybrid-kv-cache-manager",
-    } & args_by_name.keys()
-    return (
-        form.new
-        and not explicit_switches
-        and re.search(r"deepseek[-_]?v4", context.model, re.IGNORECASE) is not None
-    )
 
 
 def _check_pool(
@@ -263,7 +291,7 @@ def _check_pool(
 def _check_devices(context: EngineContext, placement: Placement, remarks: Remarks) -> int:
     """Worker processes on this node, each with a device and a MemCache rank of its own."""
     workers_by_args = len(context.devices) if placement.workers is None else placement.workers
-    options = context.file_args | by_name(context.args)
+    options = options_in_effect(context)
     workers = count_workers(options, Remarks()) or workers_by_args
     device_ids = re.findall(r"\b[0-9]{1,2}\b", str(options.get("device-ids", "")))
     if any(int(index) >= len(context.devices) for index in device_ids):
@@ -309,7 +337,7 @@ def _env(context: EngineContext, form: Form, placement: Placement, conf_path: st
         "MMC_LOCAL_CONFIG_PATH": conf_path,
         "ASCEND_RT_VISIBLE_DEVICES": ",".join(map(str, context.devices)),
         "ACL_OP_INIT_MODE": "1",
-        "PYTORCH_NPU_ALLOC_CONF": "expandable_segments:True",
+        **allocator_env(context),
         "PYTHONHASHSEED": DEFAULT_HASH_SEED,
         "HCCL_BUFFSIZE": "1024",
         **ready_timeout_env(context, READY_SECONDS),

@@ -14,6 +14,7 @@ from kvtierd.plugin_api import (
     is_hash_seed,
     merge_env,
 )
+from kvtierd_vllm.arguments import options_in_effect
 
 DEFAULT_HASH_SEED: Final = "0"
 _LINKS: Final = {
@@ -37,6 +38,13 @@ def complete_env(context: EngineContext, *layers: Mapping[str, str]) -> dict[str
     others = {name: value for name, value in context.env.items() if name not in SEARCH_PATHS}
     programs = {"PATH": context.python.rpartition("/")[0]}
     return merge_env(ENGINE_BASE_ENV, paths, *layers, programs, others)
+
+
+def allocator_env(context: EngineContext) -> dict[str, str]:
+    """Turns on expandable segments, except in sleep mode, whose allocator stops the engine when it finds them."""
+    if options_in_effect(context).get("enable-sleep-mode") is True:
+        return {}
+    return {"PYTORCH_NPU_ALLOC_CONF": "expandable_segments:True"}
 
 
 def card_links(context: EngineContext) -> dict[str, str]:

@@ -14,6 +14,7 @@ VERSIONS: Final = ">=0.13,<0.36,!=0.14.*,!=0.15.*,!=0.16.*"  # what FORMS covers
 FIRST_WITH_CONNECTOR: Final = "0.12.0rc1"  # AscendStoreConnector, and its back end memcache
 LOOKUP_PORT_SINCE: Final = (0, 13)  # lookup_rpc_port; mooncake_rpc_port is still read after that
 NEW_STORE_SINCE: Final = (0, 17)  # no Mooncake libraries, and kv_load_failure_policy works
+STRICT_KEYS_SINCE: Final = (0, 27)  # an unknown key of additional-config ends the start
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -22,7 +23,7 @@ class Form:
 
     Attributes:
         rpc_port_key: Of the lookup channel between scheduler and workers.
-        old: kv_load_failure_policy does nothing, VLLM_USE_V1 exists, and what was switched off is passed on.
+        old: kv_load_failure_policy does nothing, and VLLM_USE_V1 exists.
         new: Pipeline parallelism works over the pool, A3 wants the pool in a process of its own, decode engines need
             HDK 26.1 for it, and vLLM is about to remove the module that ``vllm serve`` replaces.
     """

@@ -46,6 +46,11 @@ class Placement:
     ports: Mapping[str, int] = dataclasses.field(default_factory=dict)
     handled: frozenset[str] = frozenset()
 
+    @property
+    def has_scheduler(self) -> bool:
+        """Whether an EngineCore runs on this node. A part may have only API servers, or only workers."""
+        return self.workers != 0 and (not self.headless or self.ready_line == _CORE_READY)
+
 
 def count_workers(args_by_name: Mapping[str, Any], remarks: Remarks) -> int | None:
     """The worker processes on each host, which need a device each; ``None`` if the options do not tell."""

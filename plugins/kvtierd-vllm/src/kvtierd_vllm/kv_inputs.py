@@ -6,8 +6,10 @@ import json
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from kvtierd.plugin_api import IDENTITY_MARK, EngineContext, KvInputs
-from kvtierd_vllm.arguments import by_name
+from kvtierd.plugin_api import IDENTITY_MARK, EngineContext, KvInputs, Remarks
+from kvtierd_vllm.api_servers import loads_adapters_at_run_time
+from kvtierd_vllm.arguments import by_name, options_in_effect
+from kvtierd_vllm.model_support import HYBRID_MANAGER_OFF
 from kvtierd_vllm.transfer import TransferOptions
 
 # They change the numbers in a block or their order. NAME.KEY is a key of a JSON option.
@@ -33,6 +35,7 @@ _OPTIONS: Final = _VERSION_1_OPTIONS | {
 _PATHS: Final = frozenset({"default-mm-loras", "hf-config-path", "speculative-config.model"})
 _MAX_LENGTH: Final = "max-model-len"  # LongRoPE chooses the rotation of all positions by it
 _ADAPTERS: Final = "lora-modules"
+_PARTITION: Final = "VLLM_PP_LAYER_PARTITION"
 # vllm-ascend's keys have a worker's rank, but not how many ranks share a block.
 _SPLIT: Final = (
     *("tensor-parallel-size", "pipeline-parallel-size"),
@@ -57,7 +60,32 @@ def kv_inputs(context: EngineContext) -> KvInputs:
 
 def ascend_kv_inputs(context: EngineContext, transfer: TransferOptions) -> KvInputs:
     """Adds the release and how blocks are split, in a form that is equal on prefill and decode engines."""
-    return _inputs(context, lambda flat_args: _ascend_options(context, transfer, flat_args))
+    inputs = _inputs(context, lambda flat_args: _ascend_options(context, transfer, flat_args))
+    return inputs.model_copy(update={"options": inputs.options | _find_layer_grouping(context, transfer)})
+
+
+def note_runtime_adapters(context: EngineContext, remarks: Remarks) -> None:
+    """Warns of adapters that come through the API: the identity is made before, and vLLM hashes only their names."""
+    if loads_adapters_at_run_time(context.env):
+        remarks.note(
+            "engine.runtime-adapters",
+            "adapters that are loaded at run time share their blocks by name, so two adapters under one name give wrong"
+            " answers, even after a restart. It is safe to give each version of an adapter a new name, or to list it in"
+            f" {_ADAPTERS}",
+        )
+
+
+def _find_layer_grouping(context: EngineContext, transfer: TransferOptions) -> dict[str, Any]:
+    """Returns the settings that change which layers a block holds. Unset ones are left out, so that keys stay."""
+    grouping: dict[str, Any] = {}
+    is_decode = context.role == "decode"  # it uses the form of the prefill engines
+    partition = transfer.prefill_pp_layer_partition if is_decode else context.env.get(_PARTITION)
+    if partition:
+        grouping[_PARTITION] = partition.replace(" ", "")
+    has_no_manager = options_in_effect(context).get(HYBRID_MANAGER_OFF) is True
+    if has_no_manager and context.model_cache.is_hybrid:
+        grouping[HYBRID_MANAGER_OFF] = True
+    return grouping
 
 
 def _inputs(context: EngineContext, further_options: Callable[[dict[str, Any]], dict[str, Any]]) -> KvInputs:

@@ -7,10 +7,13 @@ guide to disaggregation over several nodes). A rank whose port it has taken fail
 from __future__ import annotations
 
 import itertools
-from typing import Final
+import math
+from collections.abc import Mapping
+from typing import Any, Final
 
 from kvtierd.plugin_api import EngineContext, Remarks
 from kvtierd_vllm.arguments import by_name, count_of
+from kvtierd_vllm.hosts import WORKER_OPTIONS
 
 KV_PORT_PURPOSE: Final = (
     "KV transfer between prefill and decode"  # stored plans have the port under these words
@@ -39,6 +42,12 @@ def default_kv_port(context: EngineContext) -> int:
         if all(abs(port - taken) >= _PORTS_PER_ENGINE for taken in earlier.values())
     )
     return next(itertools.islice(free_ports, context.index, None))
+
+
+def count_ports_of_lower_ranks(args_by_name: Mapping[str, Any]) -> int:
+    """Returns how far above ``kv_port`` an engine that is one data-parallel rank begins. Each worker takes a port."""
+    rank = count_of(args_by_name, "data-parallel-rank", Remarks(), default=0, minimum=0)
+    return rank * math.prod(count_of(args_by_name, name, Remarks()) for name in WORKER_OPTIONS)
 
 
 def note_random_port(context: EngineContext, port: int, remarks: Remarks) -> None:

@@ -41,6 +41,7 @@ _LOSES_ASYNCHRONOUS_FAILURES: Final = "0.23.0rc1"  # its loading thread collects
 # From this version on it reports hybrid loads too, saves nothing after a failed load, and survives a failed copy.
 _SURVIVES_MORE: Final = (0, 31)
 _SAVES_AFTER_LOADS: Final = (0, 30)  # and no longer in the step that loads
+_SKIPS_SAVES_AFTER_HIT: Final = (0, 28)
 _LAYERWISE_RAISES: Final = (0, 26)  # at a failed copy, which earlier versions only log
 # vllm-ascend's guide names the first two, and Qwen3-Next mixes linear and full attention as well.
 _HYBRID_NAMES: Final = re.compile(r"deepseek[-_]?v4|qwen[-_]?3[._]5|qwen[-_]?3[-_]next", re.IGNORECASE)
@@ -126,6 +127,20 @@ def note_faults(
     """Says what a fault costs an engine without the guard, beyond a miss. ``options`` are from ``with_safe_loads``."""
     for harm in _harms(context, args_by_name, options):
         remarks.note(harm.code, harm.message)
+
+
+def note_skipped_saves(context: EngineContext, options: TransferOptions, remarks: Remarks) -> None:
+    """Says that synchronous loads cost a dialogue its later hits: the connector saves nothing in a step that loads."""
+    loads_in_step = not options.load_async and not options.use_layerwise
+    if not loads_in_step or context.role == "decode" or _version(context) < _SKIPS_SAVES_AFTER_HIT:
+        return
+    is_tested = is_hybrid(context, options) is False
+    remarks.note(
+        "engine.no-save-after-hit",
+        f"with synchronous loads, {_who(context)} may not store what follows a hit, so a growing dialogue hits only on"
+        f" its first turn. {OPTIONS_KEY}.load_async = true stores every turn"
+        + ("" if is_tested else ", but its failed loads are tested only for models with full attention"),
+    )
 
 
 def _harms(context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions) -> list[_Harm]:
@@ -268,7 +283,9 @@ def is_hybrid(context: EngineContext, options: TransferOptions) -> bool | None:
     """Whether the layers keep different kinds of KV: by the settings, the name or config.json. ``None`` is unknown."""
     if options.hybrid is not None:
         return options.hybrid
-    return _is_named_hybrid(context, options) or context.inventory.hybrid_models.get(context.model)
+    if _is_named_hybrid(context, options):
+        return True
+    return context.inventory.hybrid_models.get(context.model, context.model_cache.is_hybrid)
 
 
 def _loads_asynchronously(options: TransferOptions) -> bool:

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvtierd.plugin_api import EngineContext, Remarks
+from kvtierd.plugin_api import EngineContext, PoolSupport, Remarks
+from kvtierd_vllm.arguments import options_in_effect
 from kvtierd_vllm.forms import FIRST_WITH_CONNECTOR
+from kvtierd_vllm.hosts import ray_spans_hosts
 from kvtierd_vllm.transfer import L3_KEY, wants_l3
 
 # The values of --convert, and of --task in older versions, with which the engine generates no text.
@@ -14,7 +16,12 @@ _POOLING_TASKS: Final = ("embed", "embedding", "classify", "score", "reward")
 
 
 def gets_pool(
-    context: EngineContext, args_by_name: Mapping[str, Any], remarks: Remarks, *, has_connector: bool = True
+    context: EngineContext,
+    args_by_name: Mapping[str, Any],
+    remarks: Remarks,
+    *,
+    has_connector: bool = True,
+    support: PoolSupport | None = None,
 ) -> bool:
     """As ``args.l3`` says. Without that, an engine gets the node's pool if it can use it; a note says why it cannot."""
     if not wants_l3(args_by_name, remarks, has_pool=bool(context.local_conf_path)):
@@ -28,10 +35,29 @@ def gets_pool(
         sign := embedding_sign({**context.file_args, **args_by_name}, context.embedding_file)
     ) and not is_demanded:
         why = f"it embeds or reranks, as {sign} shows"
+    elif support is not None and support.obstacle and not is_demanded:
+        why = f"{support.obstacle}; for the pool, {support.remedy}"
     else:
         return True
     remarks.note("engine.no-pool", f"it runs without the pool: {why}")
     return False
+
+
+def find_option_obstacle(context: EngineContext) -> PoolSupport | None:
+    """Names the option that keeps the engine from the pool, whatever its model is."""
+    options = options_in_effect(context)
+    if options.get("kv-offloading-size") is not None:
+        return PoolSupport(
+            obstacle="with kv-offloading-size, vLLM replaces the pool's connector by its own",
+            remedy="remove kv-offloading-size",
+        )
+    is_clustered = len(context.addresses) > 1
+    if ray_spans_hosts(context, options) and not is_clustered:
+        return PoolSupport(
+            obstacle="Ray starts workers on other hosts, which cannot reach this host's pool",
+            remedy="run kvtierd on all these hosts as one [cluster]",
+        )
+    return None
 
 
 def embedding_sign(args_by_name: Mapping[str, Any], embedding_file: str = "") -> str:

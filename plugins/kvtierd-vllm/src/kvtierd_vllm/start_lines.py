@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from kvtierd.plugin_api import StartFacts
+from kvtierd.plugin_api import ModelCache, StartFacts
 
 # Each costs one pass over the log, and none may occur in the lines that a serving engine repeats.
 MARKERS: Final = (
@@ -28,6 +28,8 @@ _HYBRID_SIGNS: Final = {
 }
 # Before vLLM logged its cache groups, only the name of these models showed their kind.
 _HYBRID_MODEL: Final = re.compile(r"deepseek[-_]?v4|gpt[-_]?oss|qwen3[-_]?next|qwen3[._]5", re.IGNORECASE)
+# Not by a model's name: many that are called DeepSeek are distilled into other architectures.
+_LATENT_ARCHITECTURE: Final = re.compile(r"(?:DeepseekV32?|GlmMoeDsa)ForCausalLM")
 _INDEXER_MODEL: Final = re.compile(r"glm[-_]?(?:5|moedsa)", re.IGNORECASE)
 _INDEXERS: Final = (
     "layers of this model may share indexers: the figure is what this engine version reserves, and the pool may store"
@@ -47,8 +49,12 @@ def read_start(text: str) -> StartFacts | None:
         tensor = _setting(text, "tensor_parallel_size")
         stages = _setting(text, "pipeline_parallel_size")
         context = _setting(text, "prefill_context_parallel_size") or 1
+        # vLLM Ascend's connector stores a head once, however many cards hold it. Context parallelism splits tokens.
+        splits = _setting(text, "decode_context_parallel_size") or 1
+        head_cards = max(1, (tensor or 1) // splits) if "device_config=npu" in text else None
         return facts.updated(
             StartFacts(
+                head_cards=head_cards,
                 begins="server" if is_server else "engine",
                 cards=(tensor or 1) * (stages or 1) * context if tensor or stages else None,
                 stages=stages or (1 if tensor else None),
@@ -77,8 +83,12 @@ def _model(text: str) -> StartFacts:
     match = _MODEL.search(text)
     name = match[1] if match else ""
     hybrid = _HYBRID_MODEL.search(name)
+    is_compressed = ModelCache.from_name(name).kind == "compressed"
     return StartFacts(
-        hybrid=hybrid[0] if hybrid else None, condition=_INDEXERS if _INDEXER_MODEL.search(name) else None
+        cache_kind="compressed" if is_compressed else None,
+        kv_heads=1 if is_compressed or _LATENT_ARCHITECTURE.fullmatch(name) else None,
+        hybrid=hybrid[0] if hybrid else None,
+        condition=_INDEXERS if _INDEXER_MODEL.search(name) else None,
     )
 
 

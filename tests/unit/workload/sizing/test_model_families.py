@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.models.config import TextModel
-from kvtierd.models.layers import head_shape, layers_of, state_bytes
+from kvtierd.models.layers import head_shape, layers_of, state_part_bytes
 from kvtierd.quantities import GIB
 from kvtierd.workload.sizing.figures import TokenFigure, best_of
 from kvtierd.workload.sizing.from_config import Parallelism, figure_of_config
@@ -45,7 +45,7 @@ def test_a_recurrent_state_has_the_size_that_vllm_gives_it(name):
         "linear_value_head_dim": 192,
     }
     config = model(name, **(olmo if name == "olmo_hybrid" else {}))
-    assert state_bytes(TextModel(config), 2) == RESOLVED[name]["state_bytes"]
+    assert sum(state_part_bytes(TextModel(config), 2)) == RESOLVED[name]["state_bytes"]
 
 
 def test_the_log_of_the_tiny_model_in_a_real_vllm():
@@ -99,7 +99,7 @@ def test_block_size_and_padding_that_vllm_logged(config, cards, block, padding_p
 def test_the_state_that_vllm_ascend_reported():
     """Qwen3.5-35B-A3B on 8 cards, https://github.com/vllm-project/vllm-ascend/issues/7393: 262,144 bytes of matrix."""
     config = model("qwen3_5_moe", mamba_ssm_dtype="float32", linear_conv_kernel_dim=1)  # no convolution state
-    assert state_bytes(TextModel(config), 8) == 8 * 262_144
+    assert sum(state_part_bytes(TextModel(config), 8)) == 8 * 262_144
 
 
 @pytest.mark.parametrize(("given", "block"), [(None, 640), (128, 640), (1024, 1024)])

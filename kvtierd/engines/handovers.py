@@ -1,0 +1,111 @@
+"""Finds a decode engine to which no handover succeeds, although it passes every probe.
+
+After one failed transfer, SGLang's prefill engine bans the decode engine until that registers anew. This module restarts
+nothing: the rule ``handover-failing`` does.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvtierd.base.wording import unit_name
+from kvtierd.engines.scraper import TimedObservation
+from kvtierd.node.state import Node
+from kvtierd.observe.snapshot import HandoverState
+from kvtierd.plan.engine import EngineObservation
+
+# When a prefill engine dies, all its requests fail at once. Only failures that go on show a lasting fault.
+MIN_FAILING_SCRAPES: Final = 3
+MIN_FAILING_SECONDS: Final = 15.0
+# A gateway that has other decode engines sends this one nothing, so no success could end the verdict.
+FORGET_SECONDS: Final = 600.0
+PROBLEM_SOURCE: Final = "handover"
+
+
+class HandoverDetector:
+    """Judges the handovers to one run of a decode engine by its successive scrapes. Pure."""
+
+    def __init__(self) -> None:
+        self.state: HandoverState = "unknown"
+        self._first_tokens: int | None = None
+        self._counted_failures = 0
+        self._failing_scrapes = 0
+        self._first_failure_seconds = 0.0
+        self._last_failure_seconds = 0.0
+
+    def record_scrape(self, observation: EngineObservation, now_seconds: float) -> None:
+        """Takes an observation without kvtierd's probes, which need no handover."""
+        first_tokens = max((observation.ttft_buckets or {}).values(), default=0)
+        # An abort is counted before the failure that it causes, so this difference never rises above its earlier value.
+        failures = (observation.failed_handovers or 0) - (observation.aborted_requests or 0)
+        if self._first_tokens is None:
+            self._reset("unknown", failures)
+        elif first_tokens > self._first_tokens:
+            self._reset("working", failures)
+        elif failures > self._counted_failures:
+            self._record_failure(failures, now_seconds)
+        elif self._failing_scrapes and now_seconds - self._last_failure_seconds >= FORGET_SECONDS:
+            self._reset("unknown", failures)
+        self._first_tokens = first_tokens
+
+    def _reset(self, state: HandoverState, failures: int) -> None:
+        self.state = state
+        self._counted_failures = failures
+        self._failing_scrapes = 0
+
+    def _record_failure(self, failures: int, now_seconds: float) -> None:
+        if not self._failing_scrapes:
+            self._first_failure_seconds = now_seconds
+        self._counted_failures = failures
+        self._failing_scrapes += 1
+        self._last_failure_seconds = now_seconds
+        has_lasted = now_seconds - self._first_failure_seconds >= MIN_FAILING_SECONDS
+        if has_lasted and self._failing_scrapes >= MIN_FAILING_SCRAPES:
+            self.state = "failing"
+
+
+class HandoverWatch:
+    """Keeps a detector for each decode engine, and degrades the engine while its handovers fail."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._detectors: dict[tuple[str, str | None], HandoverDetector] = {}  # by unit and instance
+
+    def round(self) -> None:
+        """Forgets the runs that have ended."""
+        supervisor = self._node.supervisor
+        for unit_id, instance in list(self._detectors):
+            if supervisor.instance(unit_id) != instance:
+                del self._detectors[unit_id, instance]
+                supervisor.set_problem(unit_id, PROBLEM_SOURCE, None)
+
+    def record_sample(self, unit_id: str, sample: TimedObservation) -> None:
+        node = self._node
+        if not self._is_decode_engine(unit_id):
+            return
+        detector = self._detectors.setdefault((unit_id, sample.instance), HandoverDetector())
+        was_failing = detector.state == "failing"
+        detector.record_scrape(sample.observation, sample.at_seconds)
+        is_failing = detector.state == "failing"
+        if is_failing == was_failing:
+            return
+        problem = (
+            "every handover from a prefill engine fails, and so does its request;"
+            f" kvtierctl why {unit_name(unit_id)} says what is done, and the prefill engines' logs have the cause"
+        )
+        node.supervisor.set_problem(
+            unit_id, PROBLEM_SOURCE, problem if is_failing else None, outage=True, has_event=True
+        )
+        if is_failing:
+            node.events.add("error", "engine.handover-failing", problem, unit=unit_id)
+
+    def state_of(self, unit_id: str) -> HandoverState:
+        detector = self._detectors.get((unit_id, self._node.supervisor.instance(unit_id)))
+        return detector.state if detector is not None else "unknown"
+
+    def _is_decode_engine(self, unit_id: str) -> bool:
+        planned = self._node.plan.unit(unit_id) if self._node.plan else None
+        if planned is None:
+            return False
+        setup = self._node.supervisor.running_spec(planned).setup or planned.setup  # 0.3.0 has recorded none
+        return setup is not None and setup.role == "decode"

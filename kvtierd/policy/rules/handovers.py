@@ -1,0 +1,46 @@
+"""The rule that restarts a decode engine to which no handover succeeds. ``engines.handovers`` detects that."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvtierd.base.wording import unit_name
+from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
+from kvtierd.policy.finding import Finding, FindingState
+from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.proposals import HANDOVER_FAILING, Proposal, RestartUnit
+from kvtierd.policy.rules.readings import unit_group
+from kvtierd.settings.policy import PolicySettings
+
+
+def handover_failing(
+    snapshot: Snapshot, _policy: PolicySettings, history: ActionHistory
+) -> Iterator[Finding]:
+    """Restarts each such engine once. A further restart needs a handover that has succeeded since."""
+    for engine in snapshot.engines:
+        if engine.handovers == "working":
+            yield Finding(HANDOVER_FAILING, engine.unit, FindingState.CLEAR, "handovers to it succeed")
+        elif engine.handovers == "failing":
+            yield _judge_failing_engine(engine, was_restarted=engine.unit in history.restarted_for_handovers)
+
+
+def _judge_failing_engine(engine: EngineSnapshot, *, was_restarted: bool) -> Finding:
+    text = f"every handover to {engine.unit} fails"
+    if was_restarted:
+        waiting = (
+            "a restart has not helped, so there is no second one. Mend the prefill engines or the network, then:"
+            f" kvtierctl restart {unit_name(engine.unit)}"
+        )
+        return Finding(HANDOVER_FAILING, engine.unit, FindingState.HOLDS, text, waiting=waiting)
+    proposal = Proposal(
+        HANDOVER_FAILING,
+        engine.unit,
+        RestartUnit(engine.unit, drained=False, rolling=True),
+        text,
+        severity="error",
+        group=unit_group(engine),
+        urgent=True,
+        expected="it registers anew with the prefill engines",
+        verified_by="its new run generates a token",
+    )
+    return Finding(HANDOVER_FAILING, engine.unit, FindingState.HOLDS, text, proposal)

@@ -1,0 +1,98 @@
+"""Knows for each kind of model and each version of vllm-ascend whether the pool works, how, and in which blocks.
+
+The plugin's README has this as a table. Sources: the connector, ``patch_mamba_config.py`` and ``utils.py`` of
+vllm-ascend 0.13 to 0.35, and ``config/vllm.py`` of vLLM 0.20 to 0.30.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvtierd.plugin_api import EngineContext, ModelCache, PoolSupport, Remarks
+from kvtierd_vllm.arguments import count_of, options_in_effect
+from kvtierd_vllm.forms import NEWEST, parsed_version
+from kvtierd_vllm.transfer import TransferOptions
+
+HYBRID_MANAGER_OFF: Final = "disable-hybrid-kv-cache-manager"
+_MANAGER_SWITCHES: Final = frozenset(
+    {HYBRID_MANAGER_OFF, f"no-{HYBRID_MANAGER_OFF}", "enable-hybrid-kv-cache-manager"}
+)
+# With these options, the layers have other sizes than config.json says.
+_SIZE_OPTIONS: Final = ("kv-cache-dtype", "mamba-cache-dtype", "mamba-ssm-cache-dtype", "hf-overrides")
+
+_FIRST_WITH_CONNECTOR: Final = (0, 12)
+_CONNECTOR_HAS_MANAGER_SINCE: Final = (0, 20)  # vLLM's hybrid KV cache manager, which recurrent layers need
+_MANAGER_IS_DEFAULT_SINCE: Final = (0, 22)  # before, vLLM turns the manager off for any connector
+_BLOCK_FITS_STATE_SINCE: Final = (0, 30)  # before, the keys alone are matched to the state's matrix
+_SMALL_COMPRESSED_BLOCKS_SINCE: Final = (0, 23)
+_USUAL_BLOCK_TOKENS: Final = 128
+_COMPRESSED_BLOCK_SIZES: Final = (32, 64, 128)  # the first replaces any other
+_COMPRESSION_RATIO: Final = 128  # DeepSeek-V4's highest: one entry of a block stands for so many tokens
+
+
+def judge_model(
+    model: ModelCache, version: str | None, *, tensor_parallel: int = 1, block_tokens: int | None = None
+) -> PoolSupport:
+    """Says what the pool can do for the model. ``block_tokens`` is --block-size; an unknown version is the newest."""
+    release = _parse_release(version) or NEWEST.first
+    has_manager = release >= _CONNECTOR_HAS_MANAGER_SINCE
+    if model.kind == "recurrent" and not has_manager:
+        return PoolSupport(
+            obstacle=f"vllm-ascend {version} cannot start a model with recurrent layers together with the pool",
+            remedy="run vllm-ascend 0.20.2rc1 or later",
+        )
+    if model.kind == "recurrent" and model.sizes is not None:
+        fits_state = release >= _BLOCK_FITS_STATE_SINCE
+        fit_block = model.sizes.fit_block_to_state if fits_state else model.sizes.fit_block_to_matrix
+        return PoolSupport(
+            block_tokens=max(block_tokens or 0, fit_block(tensor_parallel, _USUAL_BLOCK_TOKENS))
+        )
+    if model.kind == "compressed" and has_manager:
+        return PoolSupport(block_tokens=_COMPRESSION_RATIO * _count_compressed_entries(release, block_tokens))
+    return PoolSupport()
+
+
+def judge_engine(context: EngineContext, transfer: TransferOptions) -> PoolSupport:
+    """Applies ``judge_model`` to an engine's settings."""
+    options = options_in_effect(context)
+    support = judge_model(
+        _find_model(context, transfer),
+        context.version,
+        tensor_parallel=count_of(options, "tensor-parallel-size", Remarks()),
+        block_tokens=count_of(options, "block-size", Remarks(), default=0) or None,
+    )
+    has_other_sizes = any(options.get(name, "auto") != "auto" for name in _SIZE_OPTIONS)
+    if has_other_sizes or _parse_release(context.version) is None:
+        return support.model_copy(update={"block_tokens": None})
+    return support
+
+
+def needs_hybrid_manager(context: EngineContext, transfer: TransferOptions) -> bool:
+    """Whether the engine starts with the pool only if kvtierd turns on vLLM's hybrid KV cache manager."""
+    release = _parse_release(context.version)
+    if release is None or not _MANAGER_SWITCHES.isdisjoint(options_in_effect(context)):
+        return False
+    if context.model_cache.kind == "compressed":
+        return release >= NEWEST.first  # it would run out of memory
+    is_recurrent = _find_model(context, transfer).kind == "recurrent"
+    return is_recurrent and _CONNECTOR_HAS_MANAGER_SINCE <= release < _MANAGER_IS_DEFAULT_SINCE
+
+
+def _find_model(context: EngineContext, transfer: TransferOptions) -> ModelCache:
+    return ModelCache(kind="full") if transfer.hybrid is False else context.model_cache
+
+
+def _parse_release(version: str | None) -> tuple[int, int] | None:
+    """Returns major and minor. A build from source may have a number such as 0.1.dev7, which tells nothing."""
+    release = parsed_version(version or "")
+    return release if release is not None and release >= _FIRST_WITH_CONNECTOR else None
+
+
+def _count_compressed_entries(release: tuple[int, int], block_size: int | None) -> int:
+    if release < _SMALL_COMPRESSED_BLOCKS_SINCE:
+        return _USUAL_BLOCK_TOKENS
+    return (
+        block_size
+        if block_size is not None and block_size in _COMPRESSED_BLOCK_SIZES
+        else _COMPRESSED_BLOCK_SIZES[0]
+    )

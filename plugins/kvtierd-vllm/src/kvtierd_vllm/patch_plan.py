@@ -1,0 +1,67 @@
+"""Decides whether an engine gets ``kvtierd_vllm.logprobs_patch``, and brings the patch to the engine.
+
+vLLM finds the patch through an entry point on PYTHONPATH, and the command line does not name it. So an engine whose copy
+is missing or damaged starts all the same.
+"""
+
+from __future__ import annotations
+
+import re
+from importlib import resources
+from typing import Final
+
+from kvtierd.plugin_api import EngineContext, EnginePatch, FileSpec, Remarks
+from kvtierd_vllm.arguments import options_in_effect
+from kvtierd_vllm.forms import parsed_version
+from kvtierd_vllm.logprobs_patch import MARKER_NAME
+
+PLUGIN_NAME: Final = "kvtierd_logprobs_patch"
+_HARM: Final = (
+    "a request with prompt_logprobs, or with echo and logprobs, ends the engine if it hits the pool"
+)
+# From this version on, vLLM's scheduler has the condition. The schedulers that vllm-ascend puts in its place do not.
+_MENDED_SINCE: Final = (0, 32)
+_OTHER_SCHEDULER: Final = re.compile(
+    r"scheduler-cls|recompute_scheduler|balance_scheduling|dyntra_lb", re.IGNORECASE
+)
+# Read at import, for the reason that ``guard_plan`` gives.
+_SOURCE: Final = resources.files("kvtierd_vllm").joinpath("logprobs_patch.py").read_text(encoding="utf-8")
+
+
+def plan_patch(context: EngineContext, remarks: Remarks) -> EnginePatch | None:
+    """Returns the patch for an engine with the pool, if it needs one. Notes the harm if a setting keeps the patch out."""
+    if not _has_fault(context):
+        return None
+    if not context.allows_patches:
+        remarks.note("engine.unpatched", f"{_HARM}, since [node] patch_engines is off")
+        return None
+    if PLUGIN_NAME not in context.env.get("VLLM_PLUGINS", PLUGIN_NAME).split(","):
+        remarks.note("engine.unpatched", f"{_HARM}; add {PLUGIN_NAME} to its VLLM_PLUGINS to prevent that")
+    return EnginePatch(name="logprobs patch", marker_name=MARKER_NAME, harm=_HARM)
+
+
+def patch_directory(context: EngineContext) -> str:
+    """Returns the entry for PYTHONPATH. The patch puts its marker into the parent of this directory."""
+    return f"{context.work_dir}/patches"
+
+
+def patch_files(context: EngineContext) -> tuple[FileSpec, ...]:
+    """Returns a copy of the patch, with the metadata of an installed package."""
+    metadata = f"{PLUGIN_NAME}-1.dist-info"
+    contents = {
+        f"{PLUGIN_NAME}.py": _SOURCE,
+        f"{metadata}/METADATA": f"Metadata-Version: 2.1\nName: {PLUGIN_NAME}\nVersion: 1\n",
+        f"{metadata}/entry_points.txt": f"[vllm.general_plugins]\n{PLUGIN_NAME} = {PLUGIN_NAME}:register\n",
+    }
+    return tuple(
+        FileSpec(path=f"{patch_directory(context)}/{name}", content=text) for name, text in contents.items()
+    )
+
+
+def _has_fault(context: EngineContext) -> bool:
+    """An engine of unknown version may have the fault, and the patch does no harm to one that has not."""
+    version = parsed_version(context.version or "")
+    may_replace_scheduler = (
+        _OTHER_SCHEDULER.search(f"{options_in_effect(context)} {list(context.env)}") is not None
+    )
+    return version is None or version < _MENDED_SINCE or may_replace_scheduler

@@ -1,0 +1,144 @@
+"""Which models and options get the pool, with which options, and in which blocks."""
+
+import json
+
+import pytest
+from kvtierd_vllm.ascend import VllmAscendDriver
+from vllm_contexts import TWO_NODES, context, noted, option, refused
+
+from kvtierd.models.cache import read_model_cache
+from tests.support.model_configs import QWEN_3_5_27B, QWEN_3_5_35B
+
+MANAGER_ON = "--no-disable-hybrid-kv-cache-manager"
+RAY = {"tensor-parallel-size": 4, "distributed-executor-backend": "ray"}
+
+
+def launch(args=None, config=None, **changes):
+    cache = read_model_cache(json.dumps(config)) if config else None
+    args = {"tensor-parallel-size": 2, **(args or {})}
+    return VllmAscendDriver().launch(context(args=args, cache_by_config=cache, **changes))
+
+
+@pytest.mark.parametrize(
+    ("config", "version", "args", "block_tokens"),
+    [
+        (QWEN_3_5_27B, "0.23.0", {}, 1536),
+        (QWEN_3_5_27B, "0.29.0rc1", {}, 1536),
+        (QWEN_3_5_27B, "0.30.0rc2", {}, 896),
+        (QWEN_3_5_35B, "0.23.0", {}, 2048),  # as in vllm-ascend's pull request 7103
+        (QWEN_3_5_35B, "0.23.0", {"tensor-parallel-size": 4}, 1024),  # two cards hold each head
+        (QWEN_3_5_27B, "0.23.0", {"block-size": 2048}, 2048),
+        (QWEN_3_5_27B, "0.23.0", {"mamba-ssm-cache-dtype": "float16"}, None),
+        (QWEN_3_5_27B, None, {}, None),
+        ({"model_type": "deepseek_v4"}, "0.23.0", {}, 4096),
+        ({"model_type": "deepseek_v4"}, "0.23.0", {"block-size": 128}, 16384),
+        ({"model_type": "qwen3", "num_hidden_layers": 4}, "0.23.0", {}, None),
+    ],
+)
+def test_the_block(config, version, args, block_tokens):
+    assert launch(args, config, version=version).pool_support.block_tokens == block_tokens
+
+
+@pytest.mark.parametrize("model", [{"model": "/w/Qwen3.5-27B"}, {"model": "/w/m", "config": QWEN_3_5_27B}])
+@pytest.mark.parametrize(
+    ("version", "has_pool", "sets_manager"),
+    [
+        ("0.13.0", False, False),
+        ("0.18.0", False, False),
+        ("0.20.2rc1", True, True),
+        ("0.23.0", True, False),
+        ("0.1.dev7", True, False),
+    ],
+)
+def test_recurrent_layers_need_the_hybrid_manager(model, version, has_pool, sets_manager):
+    made = launch(version=version, **model)
+    assert ("--kv-transfer-config" in made.argv, MANAGER_ON in made.argv) == (has_pool, sets_manager)
+    assert ("engine.no-pool" not in noted(made), refused(made)) == (has_pool, [])
+
+
+def test_the_operator_and_the_models_file_overrule_its_name():
+    named = {"model": "/w/Qwen3.5-distilled", "version": "0.18.0"}
+    assert launch({"l3": "on"}, **named).clients
+    assert launch({"kv-transfer": {"hybrid": False}}, **named).clients
+    assert launch(config={"model_type": "llama", "num_hidden_layers": 4}, **named).clients
+
+
+@pytest.mark.parametrize("args", [{"kv_offloading_size": 100}, RAY])
+def test_an_option_that_defeats_the_pool_is_named_and_never_refused(args):
+    client = launch(args, pool_placement="standalone")
+    assert (client.clients, "engine.no-pool" in noted(client)) == (0, True)
+    provider = launch(args, pool_placement="engine")
+    assert (provider.clients, refused(provider)) == (2, [])
+    assert provider.pool_support.obstacle
+
+
+def test_ray_keeps_the_pool_of_a_cluster():
+    assert launch(RAY, pool_placement="standalone", **TWO_NODES).clients
+
+
+@pytest.mark.parametrize("place", ["args", "file_args"])
+def test_sleep_mode_gets_no_expandable_segments(place):
+    assert "PYTORCH_NPU_ALLOC_CONF" in launch().env
+    assert "PYTORCH_NPU_ALLOC_CONF" not in launch(**{place: {"enable-sleep-mode": True}}).env
+
+
+@pytest.mark.parametrize("version", ["0.13.0", "0.18.0", "0.23.0", "0.26.0rc1"])
+def test_a_version_that_tolerates_unknown_keys_gets_every_switch(version):
+    switches = {"enable_mlapo": False, "read_in_a_file_that_nobody_has_searched": False}
+    made = launch({"additional-config": switches}, version=version)
+    assert json.loads(option(made, "--additional-config")) == switches
+
+
+@pytest.mark.parametrize("version", ["0.23.0", "0.26.0rc1"])
+def test_the_profiles_have_the_keys_that_helpers_and_other_files_read(version):
+    keys = VllmAscendDriver().profile(version).recorded.tables["additional-config"].keys
+    assert keys >= {
+        "enable_mlapo",
+        "enable_flashcomm1",
+        "enable_dsa_cp",
+        "enable_fused_mc2",
+        "weight_nz_mode",
+    }
+    assert keys >= {"enable_balance_scheduling", "enable_transpose_kv_cache_by_block", "msmonitor_use_daemon"}
+
+
+def test_synchronous_loads_are_noted_where_they_lose_later_turns():
+    def is_noted(version, **transfer):
+        made = launch({"kv-transfer": transfer}, version=version)
+        return any(note.code == "engine.no-save-after-hit" for note in made.notes)
+
+    assert is_noted("0.30.0", hybrid=True)
+    assert not is_noted("0.30.0", hybrid=True, load_async=True)
+    assert not is_noted("0.30.0", hybrid=False)
+    assert not is_noted("0.23.0", hybrid=True)
+
+
+def test_adapters_at_run_time_are_noted_only_with_the_pool():
+    env = {"VLLM_ALLOW_RUNTIME_LORA_UPDATING": "True"}
+    assert noted(launch(env=env)) == ["engine.runtime-adapters"]
+    assert noted(launch({"l3": "off"}, env=env)) == []
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"env": {"VLLM_PP_LAYER_PARTITION": "3,1"}}, {"args": {"disable-hybrid-kv-cache-manager": True}}],
+)
+def test_the_grouping_of_layers_is_in_the_identity_only_where_it_is_set(change):
+    usual = launch(model="/w/gpt-oss").kv_inputs
+    changed = launch(model="/w/gpt-oss", **change).kv_inputs
+    assert usual.options == usual.version_1[1] == changed.version_1[1] != changed.options
+
+
+def test_data_parallel_ranks_of_one_host_share_a_kv_port():
+    def claim_port(rank):
+        sides = {"prefill": {"tp_size": 2}, "decode": {"tp_size": 2}}
+        args = {
+            "data-parallel-size": 2,
+            "data-parallel-rank": rank,
+            "kv-transfer": {"kv_port": 36000, **sides},
+        }
+        made = launch(args | {"data-parallel-address": "10.1.0.1"}, role="prefill")
+        assert '"kv_port":"36000"' in option(made, "--kv-transfer-config")
+        return max(made.extra_ports.values())
+
+    assert [claim_port(0), claim_port(1)] == [36000, 36002]

@@ -1,0 +1,48 @@
+import math
+
+import pytest
+
+from kvtierd.engines.handovers import FORGET_SECONDS, HandoverDetector
+from kvtierd.plan.engine import EngineObservation
+
+
+def judge(scrapes, seconds_between=10):
+    """Each word is what has happened before a scrape: s a success, f a counted failure, a an abort."""
+    detector = HandoverDetector()
+    past = ""
+    for number, word in enumerate(scrapes.split()):
+        past += word
+        observation = EngineObservation(
+            ttft_buckets={math.inf: past.count("s")},
+            failed_handovers=past.count("f") or None,
+            aborted_requests=past.count("a") or None,
+        )
+        detector.record_scrape(observation, number * seconds_between)
+    return detector.state
+
+
+@pytest.mark.parametrize(
+    ("scrapes", "state"),
+    [
+        ("s - -", "unknown"),  # the token of the readiness check proves no handover
+        ("- s", "working"),
+        ("- f f f", "failing"),
+        ("- s f - f - f", "failing"),
+        ("- f f f s", "working"),
+        ("- f f fs f f", "working"),  # another prefill engine reaches it
+        ("- s ffffffff - - -", "working"),  # a prefill engine has died
+        ("- s af af a f a f aaff", "working"),
+        ("- saaaa f f f", "failing"),
+        ("ffff - - -", "unknown"),  # before this daemon
+    ],
+)
+def test_the_verdict(scrapes, state):
+    assert judge(scrapes) == state
+
+
+def test_failures_must_last():
+    assert judge("- f f f f f", seconds_between=1) == "unknown"
+
+
+def test_an_engine_that_gets_no_requests_is_given_another_chance():
+    assert judge("- f f f -", seconds_between=FORGET_SECONDS) == "unknown"
