@@ -30,6 +30,7 @@ from typing import Any
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.workload.demo import free_ports
+from tests.engines.model_kinds import model_of_kind
 from tests.support.cluster_lab import STATIC, Cluster, ClusterNode
 from tests.support.environments import SGLANG, STAND_INS, VLLM_ASCEND, environment, make_model
 from tests.support.nodes import SettingsData, merge
@@ -67,6 +68,7 @@ class Wanted:
     Attributes:
         connector: A key of ``CONNECTORS``.
         model: Where its model is put, below the lab's directory.
+        kind: A key of ``model_kinds.KINDS``, for another model than the Llama.
         seed: Of the model's weights.
         ranks: Its tensor-parallel size.
         settings: Merged into its ``[[engine]]`` table: ``{"args": {"max-num-seqs": 1}}``.
@@ -76,6 +78,7 @@ class Wanted:
     connector: str
     node: str = "a"
     model: str = "tiny"
+    kind: str = ""
     seed: int = 0
     ranks: int = 1
     settings: SettingsData = dataclasses.field(default_factory=dict)
@@ -88,6 +91,7 @@ class Answer:
     tokens: tuple[int, ...]
     logprobs: tuple[float, ...]
     pool_tokens: int
+    own_tokens: tuple[int, int] | None = None  # from L1 and L2, which only SGLang tells
 
 
 class RequestError(Exception):
@@ -99,23 +103,30 @@ def prompt(seed: int | str, blocks: int = 4) -> list[int]:
     return random.Random(seed).choices(range(3, 259), k=blocks * BLOCK_TOKENS + 8)
 
 
-class Engine:
-    """A running engine of the lab."""
+@dataclasses.dataclass(eq=False)
+class EngineClient:
+    """Sends requests to an engine or a gateway. ``headers`` go with each request, and ``fields`` with each ``ask``."""
 
-    def __init__(self, wanted: Wanted, node: ClusterNode, models: Path) -> None:
-        self.name, self.connector, self.node = wanted.name, wanted.connector, node
-        self.ranks = wanted.ranks
-        self.model = make_model(models / wanted.model, seed=wanted.seed)
-        (self.port,) = free_ports(1)
-        self.hooks = node.directory / "hooks" / wanted.name  # see in_engine/lab_hooks.py
-        self.hooks.mkdir(parents=True)
+    name: str
+    connector: str
+    model: Path
+    port: int
+    headers: dict[str, str] = dataclasses.field(default_factory=dict)
+    fields: dict[str, Any] = dataclasses.field(default_factory=dict)
 
-    def request(self, method: str, path: str, body: Any = None) -> bytes:
+    def request(
+        self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
+    ) -> bytes:
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=REQUEST_SECONDS)
         try:
             with contextlib.closing(connection):
                 text = None if body is None else json.dumps(body)
-                connection.request(method, path, text, {"Content-Type": "application/json"})
+                connection.request(
+                    method,
+                    path,
+                    text,
+                    {"Content-Type": "application/json", **self.headers, **(headers or {})},
+                )
                 response = connection.getresponse()
                 content = response.read()
         except (OSError, http.client.HTTPException) as error:
@@ -124,13 +135,14 @@ class Engine:
             raise RequestError(f"{self.name}: HTTP {response.status}: {content[:200]!r}")
         return content
 
-    def ask(self, tokens: Sequence[int]) -> Answer:
-        return self._ask_sglang(tokens) if self.connector == "sglang" else self._ask_vllm(tokens)
+    def ask(self, tokens: Sequence[int], **fields: Any) -> Answer:
+        send = self._ask_sglang if self.connector == "sglang" else self._ask_vllm
+        return send(tokens, self.fields | fields)
 
-    def _ask_vllm(self, tokens: Sequence[int]) -> Answer:
+    def _ask_vllm(self, tokens: Sequence[int], fields: dict[str, Any]) -> Answer:
         body = {"prompt": tokens, "max_tokens": ANSWER_TOKENS, "temperature": 0, "ignore_eos": True}
         body |= {"logprobs": 0, "return_tokens_as_token_ids": True}
-        got = json.loads(self.request("POST", "/v1/completions", body))
+        got = json.loads(self.request("POST", "/v1/completions", body | fields))
         logprobs = got["choices"][0]["logprobs"]
         if got["choices"][0]["finish_reason"] != "length":
             raise RequestError(f"{self.name}: {got['choices'][0]}")
@@ -138,19 +150,36 @@ class Engine:
         ids = tuple(int(token.removeprefix("token_id:")) for token in logprobs["tokens"])
         return Answer(ids, tuple(logprobs["token_logprobs"]), cached)
 
-    def _ask_sglang(self, tokens: Sequence[int]) -> Answer:
+    def _ask_sglang(self, tokens: Sequence[int], fields: dict[str, Any]) -> Answer:
         sampling = {"max_new_tokens": ANSWER_TOKENS, "temperature": 0, "ignore_eos": True}
         body = {"input_ids": tokens, "sampling_params": sampling, "return_logprob": True}
-        told = json.loads(self.request("POST", "/generate", body))["meta_info"]
+        told = json.loads(self.request("POST", "/generate", body | fields))["meta_info"]
         if told["finish_reason"]["type"] != "length":
             raise RequestError(f"{self.name}: {told['finish_reason']}")
         logprobs, ids, _texts = zip(*told["output_token_logprobs"], strict=True)
-        return Answer(ids, logprobs, (told.get("cached_tokens_details") or {}).get("storage") or 0)
+        tiers = told.get("cached_tokens_details") or {}
+        return Answer(
+            ids, logprobs, tiers.get("storage") or 0, (tiers.get("device", 0), tiers.get("host", 0))
+        )
 
     def empty_own_tiers(self) -> None:
         """The lab's vLLM has none, unless its settings turn the prefix cache on."""
         if self.connector == "sglang":
             self.request("POST", "/flush_cache?timeout=10")
+
+
+class Engine(EngineClient):
+    """A running engine of the lab."""
+
+    def __init__(self, wanted: Wanted, node: ClusterNode, models: Path) -> None:
+        model = (
+            model_of_kind(wanted.kind) if wanted.kind else make_model(models / wanted.model, seed=wanted.seed)
+        )
+        super().__init__(wanted.name, wanted.connector, model, *free_ports(1))
+        self.node = node
+        self.ranks = wanted.ranks
+        self.hooks = node.directory / "hooks" / wanted.name  # see in_engine/lab_hooks.py
+        self.hooks.mkdir(parents=True)
 
     def failed_loads(self) -> int:
         return self.wait_for_sample()["failed_loads"] or 0
@@ -227,6 +256,7 @@ class ConnectorLab:
             "env": {
                 "PYTHONPATH": IN_ENGINE,
                 "LAB_FORK": "1",
+                "LAB_MODEL": wanted.kind if wanted.kind in {"window", "mla"} else "llama",
                 "LAB_HOOKS": engine.hooks,
                 "VLLM_RPC_BASE_PATH": engine.node.directory,  # the nodes share a host, and so /tmp
             },
@@ -248,6 +278,10 @@ class ConnectorLab:
 
     def __exit__(self, *_: object) -> None:
         self.cluster.close()
+
+    def find_notes(self, code: str) -> list[str]:
+        plan = NodePlan.model_validate_json(self.node.client.get_plan(all_fields=True).plan_json)
+        return [note.message for note in plan.notes if note.code == code]
 
     def wait_ready(self) -> None:
         """Until all units are ready and no node reports a problem."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import threading
 import time
 import uuid
 from collections.abc import Mapping, Sequence
 
-from tests.engines.connector_lab import BLOCK_TOKENS, Answer, Engine, RequestError, prompt
-from tests.engines.reference_model import Reference
+from tests.engines.connector_lab import BLOCK_TOKENS, Answer, EngineClient, RequestError, prompt
+from tests.engines.reference_model import LOGPROB_TOLERANCE, Reference
 from tests.support.waiting import wait_until
 
 BLOCKS = 4  # of a stored prompt
@@ -25,7 +26,7 @@ class Request:
         error: Why there is no answer.
     """
 
-    engine: Engine
+    engine: EngineClient
     prompt: list[int]
     new_at: float
     began: float
@@ -51,7 +52,7 @@ class Conversation:
     stored. One engine could not do that: with use_layerwise it remembers its own miss for 30 s, and SGLang hits in L1.
     """
 
-    def __init__(self, engines: Sequence[Engine], requests: list[Request], blocks: int = 4) -> None:
+    def __init__(self, engines: Sequence[EngineClient], requests: list[Request], blocks: int = 4) -> None:
         self._engines, self._requests, self._blocks = engines, requests, blocks
         self._seed, self._new_at = uuid.uuid4().hex, time.monotonic()
 
@@ -64,7 +65,7 @@ class Conversation:
     def load_all(self) -> Request:
         return self._ask(self._engines[2], self._blocks)
 
-    def _ask(self, engine: Engine, blocks: int) -> Request:
+    def _ask(self, engine: EngineClient, blocks: int) -> Request:
         tokens, began = prompt(self._seed, blocks), time.monotonic()
         try:
             answer, error = engine.ask(tokens), ""
@@ -79,7 +80,9 @@ class Conversation:
 class Load:
     """While it is entered, ``clients`` threads for each connector hold one conversation after the other."""
 
-    def __init__(self, routes: Mapping[str, Sequence[Engine]], *, clients: int, blocks: int = 4) -> None:
+    def __init__(
+        self, routes: Mapping[str, Sequence[EngineClient]], *, clients: int, blocks: int = 4
+    ) -> None:
         self.connectors = tuple(routes)
         self.requests: list[Request] = []
         self._stopping = threading.Event()
@@ -89,7 +92,7 @@ class Load:
             for _ in range(clients)
         ]
 
-    def _run(self, engines: Sequence[Engine], blocks: int) -> None:
+    def _run(self, engines: Sequence[EngineClient], blocks: int) -> None:
         while not self._stopping.is_set():
             conversation = Conversation(engines, self.requests, blocks)
             conversation.store_beginning()
@@ -111,7 +114,9 @@ class Load:
         return [r for r in self.requests if r.engine.connector == connector and r.hit and r.new_at > since]
 
 
-def assert_long_prompts_come_right(connector: str, route: Sequence[Engine], reference: Reference) -> None:
+def assert_long_prompts_come_right(
+    connector: str, route: Sequence[EngineClient], reference: Reference
+) -> None:
     """Four clients at once store and load prompts of 16 blocks."""
     blocks = 16
     with Load({connector: route}, clients=4, blocks=blocks) as load:
@@ -125,7 +130,7 @@ def assert_long_prompts_come_right(connector: str, route: Sequence[Engine], refe
     assert [request.answer for request in load.requests if request.is_wrong(reference)] == []
 
 
-def ask_right(engine: Engine, reference: Reference, tokens: list[int]) -> Answer:
+def ask_right(engine: EngineClient, reference: Reference, tokens: list[int]) -> Answer:
     """Asks with empty L1 and L2, and checks the answer."""
     engine.empty_own_tiers()
     answer = engine.ask(tokens)
@@ -133,14 +138,14 @@ def ask_right(engine: Engine, reference: Reference, tokens: list[int]) -> Answer
     return answer
 
 
-def wait_for_whole_hit(engine: Engine, reference: Reference, tokens: list[int]) -> None:
+def wait_for_whole_hit(engine: EngineClient, reference: Reference, tokens: list[int]) -> None:
     def is_whole() -> bool:
         return ask_right(engine, reference, tokens).pool_tokens == BLOCKS * BLOCK_TOKENS
 
     wait_until(is_whole, 60, f"{engine.name} finds all blocks in the pool")
 
 
-def stored_prompt(engine: Engine, reference: Reference) -> list[int]:
+def stored_prompt(engine: EngineClient, reference: Reference) -> list[int]:
     """A new prompt that is in the pool and nowhere in the engine."""
     tokens = prompt(uuid.uuid4().hex, BLOCKS)
     wait_for_whole_hit(engine, reference, tokens)
@@ -148,3 +153,14 @@ def stored_prompt(engine: Engine, reference: Reference) -> list[int]:
     ask_right(engine, reference, prompt(uuid.uuid4().hex, 3 * BLOCKS))
     engine.empty_own_tiers()
     return tokens
+
+
+def has_right_prompt_logprobs(engine: EngineClient, reference: Reference, tokens: list[int]) -> bool:
+    """Asks a vLLM for the log-probability of each token of the prompt, and compares all of them."""
+    body = {"prompt": tokens, "max_tokens": 1, "echo": True, "logprobs": 1}
+    (choice,) = json.loads(engine.request("POST", "/v1/completions", body))["choices"]
+    told = choice["logprobs"]["token_logprobs"][1 : len(tokens)]
+    computed = reference.score(engine.model, tokens[:1], tokens[1:])
+    return all(
+        abs(one - other) <= LOGPROB_TOLERANCE for one, (other, _best) in zip(told, computed, strict=True)
+    )

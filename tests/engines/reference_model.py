@@ -25,17 +25,26 @@ class Reference:
         self._known: dict[str, list[list[float]]] = {}
 
     def agrees(
-        self, model: Path, prompt: Sequence[int], tokens: Sequence[int], logprobs: Sequence[float]
+        self,
+        model: Path,
+        prompt: Sequence[int],
+        tokens: Sequence[int],
+        logprobs: Sequence[float],
+        tolerance: float = LOGPROB_TOLERANCE,
     ) -> bool:
         """Whether each token is the most probable one after those before it, and has this log-probability."""
+        return all(
+            abs(told - computed) <= tolerance and best - computed <= tolerance
+            for told, (computed, best) in zip(logprobs, self.score(model, prompt, tokens), strict=True)
+        )
+
+    def score(self, model: Path, prompt: Sequence[int], tokens: Sequence[int]) -> list[list[float]]:
+        """Returns for each token its log-probability, and the highest that any token has there."""
         question = json.dumps([str(model), prompt, tokens])
         if question not in self._known:
             print(question, file=self._process.stdin, flush=True)
             self._known[question] = json.loads(self._process.stdout.readline())
-        return all(
-            abs(told - computed) <= LOGPROB_TOLERANCE and best - computed <= LOGPROB_TOLERANCE
-            for told, (computed, best) in zip(logprobs, self._known[question], strict=True)
-        )
+        return self._known[question]
 
     def close(self) -> None:
         self._process.kill()
@@ -47,13 +56,13 @@ def main() -> None:
     import functools
 
     import torch
-    from transformers import LlamaForCausalLM
+    from transformers import AutoModelForCausalLM
     from transformers.utils import logging
 
     logging.disable_progress_bar()
     torch.set_num_threads(1)
     torch.set_grad_enabled(False)
-    load = functools.cache(lambda path: LlamaForCausalLM.from_pretrained(path, dtype=torch.float32))
+    load = functools.cache(lambda path: AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32))
     for line in sys.stdin:
         path, prompt, tokens = json.loads(line)
         logits = load(path)(torch.tensor([prompt + tokens[:-1]]), use_cache=False).logits[0, -len(tokens) :]

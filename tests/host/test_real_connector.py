@@ -50,10 +50,12 @@ enable-prompt-tokens-details = true
 """
 
 
-def ask(host):
+def ask(host, **fields):
     """The answer, and how many tokens of the prompt were not computed."""
     url = "http://127.0.0.1:8113/v1/completions"
-    reply = json.loads(host.run("curl", "--silent", "--fail-with-body", "--json", json.dumps(REQUEST), url))
+    reply = json.loads(
+        host.run("curl", "--silent", "--fail-with-body", "--json", json.dumps(REQUEST | fields), url)
+    )
     return reply["choices"][0], (reply["usage"]["prompt_tokens_details"] or {}).get("cached_tokens", 0)
 
 
@@ -80,3 +82,7 @@ def test_a_container_gets_the_computed_answer_from_the_pool_in_another(boot):
     assert loaded["logprobs"]["token_logprobs"] == pytest.approx(
         computed["logprobs"]["token_logprobs"], abs=0.001
     )
+
+    # The logprobs patch has reached the container: this request must not hit.
+    assert ask(host, prompt_logprobs=0)[1] == 0
+    assert "logprobs patch" not in host.run("kvtierctl", "status", "--json")

@@ -4,7 +4,8 @@ The test creates one of these files in ``$LAB_HOOKS``:
 
 - ``METHOD``: the next call of that method renames it to ``paused``, and waits until the test has removed that.
 - ``lose-RANK``: that rank's next load first removes one of its keys from the pool, and renames the file to ``lost-RANK``.
-- ``hide-failures``: loads of vllm-ascend report success, for the control that shows the harm. Nothing else changes a result.
+- ``hide-failures``: loads of vllm-ascend report success, for the control that shows the harm.
+- ``fail-transfer``: SGLang's next handover fails, and the file is removed. With ``fail-transfers`` all do.
 
 The engine creates ``saved-RANK`` after each save, and ``scheduled-ahead`` when vLLM schedules a request's next step
 before it has the token of the previous one.
@@ -79,7 +80,29 @@ def watch_scheduler(module):
     module.Scheduler._update_after_schedule = watched_update
 
 
-WATCHERS = {"memcache_hybrid": watch_store, "vllm.v1.core.sched.scheduler": watch_scheduler}
+def watch_transfers(module):
+    class WatchedEngine(module.TransferEngine):
+        def batch_transfer_sync_write(self, *arguments):
+            pause_if_asked("transfer")
+            must_fail = any(HOOKS.glob("fail-transfer*"))
+            (HOOKS / "fail-transfer").unlink(missing_ok=True)
+            return -1 if must_fail else super().batch_transfer_sync_write(*arguments)
+
+    module.TransferEngine = WatchedEngine
+
+
+def add_old_pixtral_names(module):
+    """vLLM 0.30's LLaVA imports these for a Pixtral, which no test serves. The environment's transformers lacks them."""
+    for name in ("PixtralRotaryEmbedding", "position_ids_in_meshgrid"):
+        vars(module).setdefault(name, None)
+
+
+WATCHERS = {
+    "transformers.models.pixtral.modeling_pixtral": add_old_pixtral_names,
+    "memcache_hybrid": watch_store,
+    "sglang.srt.disaggregation.ascend.transfer_engine": watch_transfers,
+    "vllm.v1.core.sched.scheduler": watch_scheduler,
+}
 
 
 class WatchingFinder:

@@ -2,11 +2,13 @@
 
 ``LAB_FORK=1`` forks the engine's processes, each of which would otherwise import the engine again.
 ``LAB_HOOKS`` names the directory through which a test talks with ``lab_hooks``.
+``LAB_BROKEN_MODULE`` names a module whose import fails.
 """
 
 import gc
 import multiprocessing.context
 import os
+import sys
 
 # Imports make many objects that all stay. With the default of 700, looking for garbage takes a seventh of their time.
 gc.set_threshold(200_000)
@@ -14,6 +16,9 @@ os.environ.setdefault("SGLANG_EXTERNAL_MODEL_PACKAGE", "sglang_models")
 
 if os.environ.get("LAB_FORK") == "1":
     multiprocessing.context._concrete_contexts["spawn"] = multiprocessing.get_context("fork")
+
+if broken := os.environ.get("LAB_BROKEN_MODULE"):
+    sys.modules[broken] = None
 
 if os.environ.get("LAB_HOOKS"):
     import lab_hooks
