@@ -18,9 +18,11 @@ def handover_failing(
 ) -> Iterator[Finding]:
     """Restarts each such engine once. A further restart needs a handover that has succeeded since."""
     for engine in snapshot.engines:
-        if engine.handovers == "working":
-            yield Finding(HANDOVER_FAILING, engine.unit, FindingState.CLEAR, "handovers to it succeed")
-        elif engine.handovers == "failing":
+        if engine.handovers != "failing":
+            yield Finding(
+                HANDOVER_FAILING, engine.unit, FindingState.CLEAR, "no handovers to it keep failing"
+            )
+        else:
             yield _judge_failing_engine(engine, was_restarted=engine.unit in history.restarted_for_handovers)
 
 
