@@ -58,13 +58,7 @@ def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) 
     parts += ["", _units(reply, summed_up), ""]
     if reply.HasField("gateway"):
         parts.append(styled(_gateway_line(reply.gateway, reply.node)))
-        # An engine of this node that is not ready says why in its own row.
-        unready = {(reply.node, unit.id) for unit in reply.units if unit.state != "ready"}
-        workers = [
-            w
-            for w in reply.gateway.workers
-            if in_full or (w.state != "in" and w.reason != HEADLESS_PART and (w.node, w.unit) not in unready)
-        ]
+        workers = list(reply.gateway.workers) if in_full else _find_workers_to_explain(reply)
         parts += [_workers(workers, reply.problems), ""] if workers else []
     if in_full and reply.clients:
         parts += [_clients(reply), ""]
@@ -228,12 +222,24 @@ def _why(unit: pb.Unit, problems: Sequence[str] = ()) -> str:
     return "; ".join(filter(None, (reason.removeprefix("standby: "), unit.remark, stale)))
 
 
+def _find_workers_to_explain(reply: pb.StatusReply) -> list[pb.GatewayWorker]:
+    """Returns the engines that the gateway does not route to, unless their own row says why."""
+    unready = {(reply.node, unit.id) for unit in reply.units if unit.state != "ready"}
+    unrouted = [worker for worker in _list_engines(reply.gateway) if worker.state != "in"]
+    return [worker for worker in unrouted if (worker.node, worker.unit) not in unready]
+
+
+def _list_engines(gateway: pb.Gateway) -> list[pb.GatewayWorker]:
+    """Returns the workers without the headless parts of multi-host engines."""
+    return [worker for worker in gateway.workers if worker.reason != HEADLESS_PART]
+
+
 def _gateway_line(gateway: pb.Gateway, node: str) -> str:
     """A node without a gateway lists only its own workers, but may have been told the counts of all."""
     counts = [(count.model, count.role, count.routed, count.engines) for count in gateway.counts]
     routed = Counter[str]()
     engines = Counter[str]()
-    workers = [worker for worker in gateway.workers if worker.reason != HEADLESS_PART]
+    workers = _list_engines(gateway)
     local_counts = [(worker.model, worker.role, int(worker.state == "in"), 1) for worker in workers]
     for model, role, routed_count, engine_count in counts or local_counts:
         name = " ".join(filter(None, (model, role.replace("both", ""))))

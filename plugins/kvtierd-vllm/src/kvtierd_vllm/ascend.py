@@ -131,7 +131,8 @@ class VllmAscendDriver(VllmServer):
         has_connector = not predates_connector(context.version)
         model_support = judge_engine(context, options)
         support = find_option_obstacle(context) or model_support
-        # An option may let the engine start. Without its share of the pool's memory, the node's plan could be refused.
+        # An engine with such an option may start and serve. If engines hold the pool's memory, it stays in the pool's
+        # plan, since the planner refuses a pool that nobody holds.
         deciding = model_support if context.pool_placement == "engine" else support
         uses_pool = gets_pool(context, args_by_name, remarks, has_connector=has_connector, support=deciding)
         transfer = ascend_transfer(context, form, options, remarks, with_pool=uses_pool)

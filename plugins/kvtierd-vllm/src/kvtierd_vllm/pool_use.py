@@ -31,9 +31,7 @@ def gets_pool(
         why = f"vllm-ascend {context.version} is older than the pool's connector, which came in {FIRST_WITH_CONNECTOR}"
         if is_demanded:
             remarks.refuse("engine.no-connector", why, f"remove args.{L3_KEY}, or run a newer vllm-ascend")
-    elif (
-        sign := embedding_sign({**context.file_args, **args_by_name}, context.embedding_file)
-    ) and not is_demanded:
+    elif (sign := embedding_sign(options_in_effect(context), context.embedding_file)) and not is_demanded:
         why = f"it embeds or reranks, as {sign} shows"
     elif support is not None and support.obstacle and not is_demanded:
         why = f"{support.obstacle}; for the pool, {support.remedy}"
