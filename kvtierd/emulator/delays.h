@@ -1,7 +1,8 @@
-/* The time that the emulated hardware takes. delays.py writes the files, which hold whole milliseconds. */
+/* The time that the emulated hardware takes. delays.py makes symbolic links whose targets are milliseconds. */
 #pragma once
 #include <stdbool.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
@@ -10,17 +11,16 @@
 #define DELAYS_DIRECTORY "/run/ascend-emulator-delays" /* launch.py redirects it into the emulation root */
 #endif
 
-/* Returns the number in the file, or -1 if there is none. */
+/*
+ * Returns the link's number, or -1 if there is none. Reading a link takes no descriptor: after a refused handshake
+ * MemFabric closes its socket twice, which would close a file that this thread had opened in between.
+ */
 static inline long read_milliseconds(const char *path)
 {
-    long milliseconds = -1;
-    FILE *file = fopen(path, "re");
-    if (!file)
+    char target[32] = "";
+    if (readlink(path, target, sizeof target - 1) <= 0)
         return -1;
-    if (fscanf(file, "%ld", &milliseconds) != 1)
-        milliseconds = -1;
-    fclose(file);
-    return milliseconds;
+    return atol(target);
 }
 
 /* Returns this process's own delay for `work` if it has one, else that of all processes. */

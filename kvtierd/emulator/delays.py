@@ -1,6 +1,6 @@
 """Makes the emulated driver take its time to allocate and to copy, as hardware does.
 
-The delays are files in the emulation root that each call reads, so they can change while processes run.
+The delays are symbolic links in the emulation root that each call reads, so they can change while processes run.
 """
 
 from __future__ import annotations
@@ -42,10 +42,11 @@ def set_delays(
         if seconds is None:
             continue
         name = work if pid is None else f"{work}-{pid}"
-        # A waiting call that read a half-written file would end early.
-        written = directory / f".{name}"
-        written.write_text(str(round(seconds * 1000)), encoding="ascii")
-        written.replace(directory / name)
+        # A waiting call that found no link for a moment would end early.
+        link = directory / f".{name}"
+        link.unlink(missing_ok=True)
+        link.symlink_to(str(round(seconds * 1000)))
+        link.replace(directory / name)
 
 
 def is_waiting(root: Path, work: Literal["allocate", "copy"], pid: int) -> bool:

@@ -1,6 +1,8 @@
 """The delays hold back the real MemCache's allocations and copies."""
 
 import concurrent.futures
+import resource
+import time
 
 import pytest
 
@@ -45,6 +47,13 @@ def test_a_holder_waits_for_its_memory(real_tier, protocol):
     slow = real_tier.start_pool(dram="1GB", max_dram="1GB", wait=False, init_deadline_seconds=LONGEST_SECONDS)
     wait_until(lambda: is_waiting(real_tier.root, "allocate", slow.pid), what="the holder allocates")
     assert "kvtierd-pool ready" not in slow.output()
+
+    # The wait must not depend on a descriptor, since MemFabric can close one that is not its own.
+    limits = resource.prlimit(slow.pid, resource.RLIMIT_NOFILE)
+    resource.prlimit(slow.pid, resource.RLIMIT_NOFILE, (0, limits[1]))
+    time.sleep(0.2)
+    assert is_waiting(real_tier.root, "allocate", slow.pid)
+    resource.prlimit(slow.pid, resource.RLIMIT_NOFILE, limits)
 
     set_delays(real_tier.root, allocate_seconds=0)
     slow.await_output("kvtierd-pool ready", 30)
