@@ -153,8 +153,8 @@ class Wiring:
         self.loads = LoadCheck(node, identities, self._report_wrong_blocks)
         self.keys = KeyKeeper(node, identities, self.loads, self.starts.old_keys)
         self.engines = engines = EngineMonitor(node, pool, probes, lambda: self.healer.incidents.open)
-        self.l3 = L3Control(node, pool, engines.scraper, identities)
-        replaced = ReplacedWeights(node, engines.scraper, self.l3)
+        self.l3 = L3Control(node, pool, engines.scraper, identities, lambda unit: unit in replaced.runs)
+        replaced: ReplacedWeights = ReplacedWeights(node, engines.scraper, self.l3)
         self.healer: Healer = Healer(
             node, pool, self.keys, engines.lines.failed_loads, replaced, self._why_healing_waits
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 
 from kvtierd.base.wording import state_sentence, unit_name
 from kvtierd.control.v1 import control_pb2 as pb
@@ -21,13 +22,25 @@ from kvtierd.pool.rank_release import release_before_attach
 
 
 class L3Control:
-    """Detaching and attaching, one at a time for each engine."""
+    """Detaches and attaches L3, one switch at a time for each engine.
 
-    def __init__(self, node: Node, pool: PoolLink, scraper: EngineScraper, identities: Identities) -> None:
+    Args:
+        has_replaced_weights: Whether an earlier scrape has shown that of a unit's current run.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        pool: PoolLink,
+        scraper: EngineScraper,
+        identities: Identities,
+        has_replaced_weights: Callable[[str], bool],
+    ) -> None:
         self._node = node
         self._pool = pool
         self._scraper = scraper
         self._identities = identities
+        self._has_replaced_weights = has_replaced_weights
         self._locks: dict[str, asyncio.Lock] = {}
 
     async def switch(
@@ -79,14 +92,8 @@ class L3Control:
             return await self._scraper.observe_now(spec.id)
 
         try:
-            observation = await sample() if on else None
-            if observation is not None and observation.weights_replaced:
-                raise UnitError(
-                    f"the weights of {spec.id} were replaced through its API",
-                    why="its keys name the old weights, so it would exchange wrong blocks with the pool",
-                    hint="write the new weights as its model, and run kvtierctl apply",
-                    code="engine.weights-replaced",
-                )
+            if on:
+                await self._refuse_replaced_weights(spec.id)
             if on and node.plan is not None and node.detached.is_off(spec.id, instance):
                 await release_before_attach(self._pool, node.plan, spec)
             async with contextlib.AsyncExitStack() as drain:
@@ -109,6 +116,18 @@ class L3Control:
             note += f". {error.message}: a restarted kvtierd will not know it"
         node.events.add("info" if on else "warning", f"engine.l3-{result}", note, unit=spec.id)
         return pb.SwitchL3Reply(unit=spec.id, on=on, seconds=done.seconds, note=note)
+
+    async def _refuse_replaced_weights(self, unit_id: str) -> None:
+        # The weights may have been replaced since the last scrape, and a new scrape may fail, so both are asked.
+        observation = await self._scraper.observe_now(unit_id)
+        is_reported_now = observation is not None and observation.weights_replaced
+        if is_reported_now or self._has_replaced_weights(unit_id):
+            raise UnitError(
+                f"the weights of {unit_id} were replaced through its API",
+                why="its keys name the old weights, so it would exchange wrong blocks with the pool",
+                hint="write the new weights as its model, and run kvtierctl apply",
+                code="engine.weights-replaced",
+            )
 
     def _instance(self, unit_id: str) -> str:
         """The instance id of the engine, which must be running.

@@ -41,8 +41,9 @@ def node(tmp_path):
     return made
 
 
-def control(node):
-    return L3Control(node, make_pool(node), EngineScraper(None), Identities(node.state, print))
+def control(node, *, replaced=()):
+    identities = Identities(node.state, print)
+    return L3Control(node, make_pool(node), EngineScraper(None), identities, lambda unit: unit in replaced)
 
 
 @pytest.fixture
@@ -100,6 +101,14 @@ async def test_it_stays_off_while_other_clients_may_still_use_its_former_memory(
         await control(node).switch("e", on=True, wait_seconds=5)
     assert engine.asked == ["DELETE"]
     assert "detached" in node.remark(node.view(ID))
+
+
+async def test_replaced_weights_keep_l3_off_even_if_the_engine_cannot_be_scraped(node, engine):
+    verbs = control(node, replaced={ID})
+    await verbs.switch("e", on=False, wait_seconds=5)
+    with pytest.raises(UnitError) as refused:
+        await verbs.switch("e", on=True, wait_seconds=5)
+    assert (refused.value.stable_code, engine.asked) == ("engine.weights-replaced", ["DELETE"])
 
 
 async def test_the_remark_is_of_one_run(node, engine):
