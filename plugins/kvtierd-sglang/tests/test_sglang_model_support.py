@@ -1,6 +1,7 @@
 """For which models the pool can hit, and what a change of their layers' grouping does to the keys."""
 
 import pytest
+from kvtierd_sglang.cpu import SglangCpuDriver
 from kvtierd_sglang.driver import SglangDriver
 from sglang_contexts import context
 
@@ -26,6 +27,12 @@ def test_an_obstacle_is_named_and_the_launch_stays(kind, family, changes, can_hi
     made = SglangDriver().launch(context(cache_by_config=ModelCache(kind=kind, family=family), **changes))
     assert (not made.pool_support.obstacle, made.refusals) == (can_hit, ())
     assert made.argv == SglangDriver().launch(context(**changes)).argv
+
+
+def test_the_file_back_end_has_none_of_memcaches_obstacles():
+    model = ModelCache(kind="window", family="gemma3_text")
+    assert SglangDriver().pool_support(model, "1.0.1").obstacle
+    assert not SglangCpuDriver().pool_support(model, "1.0.1").obstacle
 
 
 @pytest.mark.parametrize("change", [{"env": {"SGLANG_PP_LAYER_PARTITION": "3,1"}}, {"args": SINGLE_CACHE}])

@@ -110,7 +110,12 @@ class SglangDriver:
 
     def pool_support(self, model: ModelCache, version: str | None, **_sizes: int | None) -> PoolSupport:
         """Says what the pool can do for the model with SGLang's default options."""
-        return judge_model(model, version)
+        return self._judge_model(model, version, has_single_cache=False)
+
+    def _judge_model(self, model: ModelCache, version: str | None, *, has_single_cache: bool) -> PoolSupport:
+        if not self.uses_memcache:
+            return PoolSupport()  # the known obstacles are those of SGLang's back end for MemCache
+        return judge_model(model, version, has_single_cache=has_single_cache)
 
     # -- the launch
 
@@ -162,7 +167,9 @@ class SglangDriver:
             serves_http=serves_http,
             clients=ranks_here if tiers.l3 and self.uses_memcache else 0,
             on_failed_load="recomputes",
-            pool_support=judge_model(context.model_cache, context.version, has_single_cache=has_single_cache),
+            pool_support=self._judge_model(
+                context.model_cache, context.version, has_single_cache=has_single_cache
+            ),
             kv_inputs=kv_inputs(context, options),
             readiness=Readiness(
                 probes=probes,
