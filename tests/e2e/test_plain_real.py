@@ -9,6 +9,7 @@ import urllib.request
 
 import pytest
 
+from kvtierd.pool.machine import LOST_ROLE_REMEDY
 from kvtierd.workload.stream import complete
 from tests.support.nodes import RealNode
 from tests.support.waiting import LONGEST_SECONDS, wait_until
@@ -21,6 +22,18 @@ ENGINE = {"engine": {"ref": {"args": {"preset": "tiny", "l3-call-limit": "60s"}}
 def succeed(node, *words):
     done = node.kvtierctl(*words)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def wait_ready_without_endpoint(node):
+    """Follows the advice of ``status`` while MemCache has lost a role report, which only the endpoint mends by itself."""
+
+    def is_settled(status):
+        return status.tier_state == "joinable" or LOST_ROLE_REMEDY in status.tier_reasons
+
+    wait_until(lambda: node.unit("meta-main").state == "ready", what="the MetaService to answer")
+    while node.wait_for("the clients' roles", is_settled).tier_state != "joinable":
+        succeed(node, "restart", "meta")
+    node.wait_ready()
 
 
 @pytest.mark.cluster
@@ -44,7 +57,7 @@ def test_with_the_drop_in_a_crashed_unit_returns_and_a_silent_metaservice_is_lef
         old_meta_pid = node.pid("meta-main")
         succeed(node, "apply")
         wait_until(lambda: node.pid("meta-main") not in {0, old_meta_pid}, what="the MetaService's restart")
-        node.wait_ready()
+        wait_ready_without_endpoint(node)
         assert (node.pid("endpoint-main"), node.pid("engine-ref")) == (0, engine_pid)
         succeed(node, "verify", "ref", "--yes")
         wait_until_replaced("engine-ref", signal.SIGKILL)
