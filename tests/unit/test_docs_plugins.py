@@ -36,6 +36,10 @@ def test_kvtierd_asks_for_what_the_protocol_says() -> None:
     assert set(DRIVER_MEMBERS) == methods | set(EngineDriver.__annotations__)
 
 
+def test_every_required_member_is_documented_and_no_other() -> None:
+    assert first_cells(section("Required members")) == set(DRIVER_MEMBERS)
+
+
 def test_every_hook_is_documented_and_no_other() -> None:
     hooks = {
         name for name, f in inspect.getmembers(hookspecs, inspect.isfunction) if hasattr(f, "kvtierd_spec")
