@@ -43,7 +43,7 @@ _SURVIVES_MORE: Final = (0, 31)
 _SAVES_AFTER_LOADS: Final = (0, 30)  # and no longer in the step that loads
 _SKIPS_SAVES_AFTER_HIT: Final = (0, 28)
 _LAYERWISE_RAISES: Final = (0, 26)  # at a failed copy, which earlier versions only log
-# vllm-ascend's guide names the first two, and Qwen3-Next mixes linear and full attention as well.
+# The names for which "recompute" is refused. ``ModelCache.from_name`` knows more; those would refuse engines that run.
 _HYBRID_NAMES: Final = re.compile(r"deepseek[-_]?v4|qwen[-_]?3[._]5|qwen[-_]?3[-_]next", re.IGNORECASE)
 
 
