@@ -14,6 +14,8 @@ def test_two_api_servers_become_ready_under_the_name_in_the_file(tmp_path):
     config = tmp_path / "vllm.yaml"
     config.write_text("served_model_name: from-file\n")
     settings = {"args": {"api-server-count": 2, "config": config, "keep-model-path": True}}
+    # A forked API server would inherit a prometheus_client that was imported for one process, and have no metrics.
+    settings["env"] = {"LAB_FORK": "0"}
     with ConnectorLab([Wanted("two", "v023", settings=settings)]) as lab:
         engine = lab["two"]
         assert [model["id"] for model in json.loads(engine.request("GET", "/v1/models"))["data"]] == [
