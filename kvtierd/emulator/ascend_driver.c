@@ -496,6 +496,7 @@ API int halMemMap(void *address, size_t size, size_t offset, void *handle, uint6
 API int halMemUnmap(void *address)
 {
     TRACE();
+    take_time("unmap");
     size_t size = forget(&mappings, address);
     if (!size)
         return DRV_INVALID_VALUE;

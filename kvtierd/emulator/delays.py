@@ -1,4 +1,4 @@
-"""Makes the emulated driver take its time to allocate and to copy, as hardware does.
+"""Makes the emulated driver take its time to allocate, copy and unmap, as hardware does.
 
 The delays are symbolic links in the emulation root that each call reads, so they can change while processes run.
 """
@@ -24,6 +24,7 @@ def set_delays(
     *,
     allocate_seconds: float | None = None,
     copy_seconds: float | None = None,
+    unmap_seconds: float | None = None,
     pid: int | None = None,
 ) -> None:
     """Sets delays for the processes of an emulation. A call that waits already follows the new value, so 0 releases it.
@@ -34,11 +35,13 @@ def set_delays(
             Over ``device_rdma`` MemFabric does not ask the driver for that memory. ``None`` changes nothing.
         copy_seconds: How long each call of the driver that copies waits before it moves its bytes. MemCache makes
             one or more such calls for a batch, often one for each key. ``None`` changes nothing.
+        unmap_seconds: How long another rank's memory stays mapped after its release, with ``device_sdma``.
+            ``None`` changes nothing.
         pid: The only process to which the values apply, as it knows itself. Its own values override the common ones.
     """
     directory = delays_dir_for(root)
     make_shared_directory(directory)
-    for work, seconds in (("allocate", allocate_seconds), ("copy", copy_seconds)):
+    for work, seconds in (("allocate", allocate_seconds), ("copy", copy_seconds), ("unmap", unmap_seconds)):
         if seconds is None:
             continue
         name = work if pid is None else f"{work}-{pid}"
@@ -49,6 +52,6 @@ def set_delays(
         link.replace(directory / name)
 
 
-def is_waiting(root: Path, work: Literal["allocate", "copy"], pid: int) -> bool:
+def is_waiting(root: Path, work: Literal["allocate", "copy", "unmap"], pid: int) -> bool:
     """Whether a thread of this process is inside a delay now, or was when the process was killed."""
     return any(delays_dir_for(root).glob(f"waiting-{work}-{pid}-*"))

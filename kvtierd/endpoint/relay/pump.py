@@ -384,7 +384,9 @@ class StoreConnection(ClientConnection):
             self.server_data(handshake_reply.finish())
 
     def _check_ranks(self, times: int) -> None:
-        if times and self.server is not None:
+        # Only a check ends the wait for a successor that has left again before the client could map its memory.
+        is_due = times > 0 or self._ranks.is_replacing_memory
+        if is_due and self.server is not None:
             self._ranks.check()
             self._flush()
             asyncio.get_running_loop().call_later(RANK_CHECK_SECONDS, self._check_ranks, times - 1)
@@ -409,5 +411,11 @@ class StoreConnection(ClientConnection):
             if data and side is not None:
                 side.write(bytes(data))
             data.clear()
-        if ranks.up_to_date and self.process is not None and self.process.store_connection is self:
-            self.process.ranks_stale = False
+        process = self.process
+        if process is None or process.store_connection is not self:
+            return
+        if ranks.up_to_date:
+            process.ranks_stale = False
+        elif ranks.is_replacing_memory and not process.ranks_stale:
+            process.ranks_stale = True
+            asyncio.get_running_loop().call_later(RANK_CHECK_SECONDS, self._check_ranks, 0)

@@ -14,6 +14,9 @@ One *check* has these steps:
 2. ``_compare_owners`` takes the reply, and tells the client to remove the ranks whose owner has changed.
 3. The client acknowledges the removal, if there was one.
 4. ``_finish_check`` records the owners, asks the store to introduce the ranks again and passes the held frames on.
+
+The MetaService grants a new provider's memory without waiting for all that. So from step 2 until it has mapped that memory,
+the client may not use the pool: its copies would go to the old memory, or to none.
 """
 
 from __future__ import annotations
@@ -97,9 +100,19 @@ class RankReuseGuard:
         return not (self.is_accepted or self._transparent)
 
     @property
+    def is_replacing_memory(self) -> bool:
+        """Whether the client has yet to unmap a replaced provider's memory, or to map its successor's."""
+        return self._mapping or any(
+            RELEASED not in (self._owners.get(rank, RELEASED), next_owner)
+            for rank, next_owner in self._releasing.items()
+        )
+
+    @property
     def up_to_date(self) -> bool:
         """Whether the client may use the pool."""
-        return not self._owners or (self._verified and not self._mapping and not self._awaits_absent)
+        return not self._owners or (
+            self._verified and not self.is_replacing_memory and not self._awaits_absent
+        )
 
     def check(self, *, withhold: bool = False) -> None:
         """Reads the owners again. ``withhold``: the client may have missed something, and must wait for the result."""
@@ -149,7 +162,7 @@ class RankReuseGuard:
     def _removal_acknowledged(self) -> None:
         has_new_owner = any(owner != RELEASED for owner in self._releasing.values())
         catching_up = self._first_check or self._awaits_absent
-        if has_new_owner and catching_up:
+        if self.is_replacing_memory or (has_new_owner and catching_up):
             self._mapping = True
         self._finish_check()
 

@@ -64,6 +64,33 @@ def test_a_client_is_up_to_date_when_it_has_mapped_what_it_missed():
     assert not guard.up_to_date
 
 
+@pytest.mark.parametrize("successor_stays", [True, False])
+def test_a_client_that_has_caught_up_is_withheld_again_while_it_replaces_a_providers_memory(successor_stays):
+    guard = connected({2: "old"})
+    guard.from_client(control(store.REPORT))
+    guard.from_server(owner(b"reconnected old"))
+    assert guard.up_to_date
+    guard.from_server(ADD + owner(b"joined new"))
+    guard.check()
+    assert (guard.is_replacing_memory, guard.up_to_date) == (True, False)
+    guard.from_client(REMOVED)
+    assert (guard.is_replacing_memory, guard.up_to_date) == (True, False)
+    if successor_stays:
+        guard.from_client(control(store.CONNECT_ACK))
+    else:
+        guard.check()
+    assert (guard.is_replacing_memory, guard.up_to_date) == (False, True)
+
+
+def test_a_provider_with_a_new_rank_costs_no_misses():
+    guard = connected({1: "other"})
+    guard.from_client(control(store.REPORT))
+    guard.from_server(NO_OWNERS + ADD + owner(b"joined new"))
+    assert (guard.to_client, guard.up_to_date) == (REMOVE, True)
+    guard.from_client(REMOVED)
+    assert guard.up_to_date
+
+
 NO_OWNERS = store.StoreMessage(store.GET_PREFIX, sequence=READ_SEQUENCE).encode()
 
 
