@@ -22,6 +22,8 @@ SIZE = 1024
 class Endpoint:
     """The endpoint as a process in front of a tier, and its commands from synchronous code."""
 
+    program = (sys.executable, "-m", "kvtierd.endpoint")
+
     def __init__(self, tier: RealTier, folder: Path, ports: tuple[int, int], **more: Any) -> None:
         self.folder = folder
         tier.client_meta_port, tier.client_store_port = ports
@@ -42,7 +44,7 @@ class Endpoint:
     def launch(self) -> subprocess.Popen[bytes]:
         with (self.folder / "endpoint.log").open("ab") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "kvtierd.endpoint", "--config", str(self.folder / "e.json")],
+                [*self.program, "--config", str(self.folder / "e.json")],
                 stderr=log,
             )
         return self.process

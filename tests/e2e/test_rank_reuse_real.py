@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
-import subprocess
 import sys
 import time
 from pathlib import Path
 
 import pytest
 
+from kvtierd.emulator import DEVICE_MEMORY_START
+from kvtierd.emulator.delays import is_waiting, set_delays
 from kvtierd.memcache.release_ranks import release_free_ranks
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.workload.demo import free_ports
@@ -72,6 +73,66 @@ def test_a_provider_that_closes_and_joins_again_has_new_memory(
         assert provider.init() == 0
         assert tier.ask(MetaClient.cluster_status).roles() == roles, "the rank was not reused"
         check_shared_memory(survivor, provider)
+
+
+WITHOUT_GUARD = """
+import runpy
+from kvtierd.endpoint.relay.rank_reuse import RankReuseGuard
+RankReuseGuard.is_replacing_memory = False
+runpy.run_module("kvtierd.endpoint", run_name="__main__")
+"""
+
+
+class UnguardedEndpoint(Endpoint):
+    """Lets a client use the pool while it replaces a provider's memory."""
+
+    program = (sys.executable, "-c", WITHOUT_GUARD)
+
+
+@pytest.mark.parametrize(
+    ("kind", "outcome"), [(Endpoint, "miss"), (UnguardedEndpoint, "wrong")], ids=["guarded", "control"]
+)
+def test_a_client_that_is_slow_to_unmap_a_holder_saves_nothing_into_its_old_memory(
+    real_tier, tmp_path, kind, outcome
+):
+    """The MetaService grants the new holder's memory without waiting for the clients to map it."""
+    tier = real_tier
+    tier.protocol = "device_sdma"
+
+    def start_client(device):
+        client = tier.client(device=device, max_dram="1GB")
+        assert client.register_device_memory(address=DEVICE_MEMORY_START, size=1 << 21) == 0
+        return client
+
+    with start_endpoint(tier, tmp_path / "a", kind) as front:
+        meta = tier.start_meta()
+        holder = tier.start_pool(dram="1GB", max_dram="1GB")
+        slow = start_client(1)
+        roles = tier.ask(MetaClient.cluster_status).roles()
+        meta.kill()
+        tier.start_meta()
+        front.await_back(2, 30)
+        await_roles(tier, front, roles)
+        front.do("admit", "all")
+        wait_until(lambda: slow.save_many(["back"], size=SIZE) == [0], what="the client has caught up")
+
+        set_delays(tier.root, unmap_seconds=3600, pid=slow.unit.pid)
+        holder.stop()
+        wait_until(lambda: 0 not in tier.ask(MetaClient.cluster_status).alive, what="its rank is free")
+        tier.start_pool(dram="1GB", max_dram="1GB")
+        assert tier.ask(MetaClient.cluster_status).roles() == roles, "the rank was not reused"
+        wait_until(lambda: is_waiting(tier.root, "unmap", slow.unit.pid), what="the client unmaps")
+        reader = start_client(2)
+        wait_until(lambda: reader.save_many(["served"], size=SIZE) == [0], what="the pool takes saves")
+
+        slow.save_many(["early"], size=SIZE)
+        assert reader.load_many(["early"], size=SIZE) == [outcome]
+
+        set_delays(tier.root, unmap_seconds=0, pid=slow.unit.pid)
+        if kind is UnguardedEndpoint:
+            return  # its next save would race with the unmapping
+        wait_until(lambda: slow.save_many(["late"], size=SIZE) == [0], what="the client saves again")
+        assert reader.load_many(["late"], size=SIZE) == ["ok"]
 
 
 def start_endpoint(
@@ -251,12 +312,7 @@ def test_clients_whose_processes_cannot_be_found_are_guarded_too(real_tier: Real
 class BlindEndpoint(Endpoint):
     """Runs in a pid namespace of its own."""
 
-    def launch(self) -> subprocess.Popen[bytes]:
-        hidden = ["unshare", "--map-current-user", "--pid", "--mount-proc", "--kill-child"]
-        command = [sys.executable, "-m", "kvtierd.endpoint", "--config", str(self.folder / "e.json")]
-        with (self.folder / "endpoint.log").open("ab") as log:
-            self.process = subprocess.Popen([*hidden, *command], stderr=log)
-        return self.process
+    program = ("unshare", "--map-current-user", "--pid", "--mount-proc", "--kill-child", *Endpoint.program)
 
 
 def replace(tier: RealTier, holder: Unit) -> RawClient:
