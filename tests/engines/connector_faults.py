@@ -22,6 +22,11 @@ STOPPED_SECONDS = 6.0  # longer than a request may stall
 HUNG_SECONDS = 30.0  # after which kvtierd restarts a hung MetaService at the latest
 HELD_SECONDS = 2.0  # of an engine between two calls, from the fault on
 NEXT_HIT_SECONDS = 300.0  # time enough to start an engine again
+# SGLang counts a held load as overdue and not as failed, so its line stays a problem for the policy's whole window.
+LATE_FAILURES = tuple(
+    f"kvtier-engine-{name}: its log tells of a failed load that nothing confirms"
+    for name in ("sglang", "sglang-2")
+)
 Routes = Mapping[str, Sequence[Engine]]
 
 
@@ -125,7 +130,7 @@ class Trial:
     """One row of the table: does something to a lab's node, and counts."""
 
     def __init__(self, lab: ConnectorLab, routes: Routes) -> None:
-        lab.wait_ready()
+        lab.wait_ready(tolerated_problems=LATE_FAILURES)
         self._lab, self._routes = lab, routes
         self._pids = {engine: engine.unit.pid for engine in lab.engines.values()}
         self._meta_pid = _pid(lab.node, "meta-main")
@@ -198,7 +203,7 @@ class Trial:
 
     def costs(self, reference: Reference) -> dict[str, Cost]:
         """By connector, once everything is ready again."""
-        self._lab.wait_ready()
+        self._lab.wait_ready(tolerated_problems=LATE_FAILURES)
         restarted = [engine.connector for engine, pid in self._pids.items() if engine.unit.pid != pid]
         meta_restarted = _pid(self._lab.node, "meta-main") != self._meta_pid
         costs = {}

@@ -29,7 +29,7 @@ from typing import Any
 
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.model import NodePlan, UnitSpec
-from kvtierd.workload.demo import free_ports
+from kvtierd.workload.demo import _obstacle, free_ports
 from tests.engines.model_kinds import model_of_kind
 from tests.support.cluster_lab import STATIC, Cluster, ClusterNode
 from tests.support.environments import SGLANG, STAND_INS, VLLM_ASCEND, environment, make_model
@@ -283,11 +283,16 @@ class ConnectorLab:
         plan = NodePlan.model_validate_json(self.node.client.get_plan(all_fields=True).plan_json)
         return [note.message for note in plan.notes if note.code == code]
 
-    def wait_ready(self) -> None:
-        """Until all units are ready and no node reports a problem."""
+    def wait_ready(self, *, tolerated_problems: tuple[str, ...] = ()) -> None:
+        """Waits until all units are ready, and no node reports a problem but those that begin with a tolerated text."""
+
+        def is_ready(status: pb.StatusReply) -> bool:
+            status.problems[:] = [text for text in status.problems if not text.startswith(tolerated_problems)]
+            return not _obstacle(status)
+
         self.node._ready_seconds = READY_SECONDS
         self.node._say = lambda _obstacle: time.sleep(POLL_SECONDS)
-        self.node.wait_ready()
+        self.node.wait_for("the node to be ready", is_ready)
         for node in self.cluster.others("a"):
             wait_until(functools.partial(_follows, node), READY_SECONDS, self.cluster.told, POLL_SECONDS)
 
