@@ -105,7 +105,7 @@ test-gateway: setup  ## the real SMG under replacements and faults; failed reque
 	test -x $(ANSIBLE)/bin/ansible-playbook || { $(BIN)/python -m venv $(ANSIBLE) && $(ANSIBLE)/bin/python -m pip install --quiet --disable-pip-version-check -r tests/gateway/ansible-requirements.txt; }
 	ANSIBLE_PLAYBOOK=$(ANSIBLE)/bin/ansible-playbook $(BIN)/pytest -rs tests/gateway $(PYTEST_ARGS)
 
-test-engines: setup  ## vLLM and SGLang with upstream's connectors on the CPU, and their faults (ROUNDS=2); installs them into a cache (half an hour or more, GBs)
+test-engines: setup  ## vLLM and SGLang with upstream's connectors on the CPU, and their faults (ROUNDS=2); installs them into a cache (an hour, GBs)
 	@$(SET_UP_ASCEND)
 	@$(SET_UP_ASCEND) 0.23
 	@$(SET_UP_SGLANG)

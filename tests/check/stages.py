@@ -153,7 +153,7 @@ STAGES = (
         ("systemd",),
         (*GUEST, OUTSIDE_TMP, MICROMAMBA),
     ),
-    Stage("engines-matrix", Level.RELEASE, 40, ("make test-engines",), ("engines",), ("g++",)),
+    Stage("engines-matrix", Level.RELEASE, 55, ("make test-engines",), ("engines",), ("g++",)),
     Stage("guide", Level.RELEASE, 60, ("make test-guide",), ("guide",)),
     Stage("workload", Level.RELEASE, 20, ("make test-workload",), ("workload",)),
     Stage("conf", Level.RELEASE, 10, ("make test-conf",), ("conf",), (AS_ROOT, "ip")),

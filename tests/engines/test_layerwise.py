@@ -11,6 +11,7 @@ import pytest
 
 from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, Wanted, prompt
 from tests.support.demo_node import endpoint_status
+from tests.support.full_pool import unconfirmed_notices
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
@@ -43,9 +44,11 @@ def test_a_save_that_the_reuse_gate_refuses_costs_no_request() -> None:
         holder = lab.node.pid("pool-0")
         os.kill(holder, signal.SIGSTOP)
         try:
-            lab.node.client.purge()  # the holder cannot confirm that it has forgotten them
-            during = engine.ask(prompt("refused"))
-            wait_until(lambda: endpoint_status(lab.node)["gate"]["refused_saves"])
+            # The gate refuses only if the holder's endpoint cannot vouch for the silent holder either.
+            with unconfirmed_notices(lab.node):
+                lab.node.client.purge()  # the holder cannot confirm that it has forgotten them
+                during = engine.ask(prompt("refused"))
+                wait_until(lambda: endpoint_status(lab.node)["gate"]["refused_saves"])
         finally:
             os.kill(holder, signal.SIGCONT)
 
