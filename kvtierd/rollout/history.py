@@ -117,7 +117,9 @@ class UnitHistory(BaseModel):
             if values := self.first_values_for(change, failure) or met_now:
                 first_values[failure.id] = dict(values)
         self.first_values = first_values
-        self.held = {failure.id: change.revision for failure in halting}
+        # While the failed unit is down, 0.4.0 halts every change that has no entry here. An entry would end the halt after
+        # a downgrade: that release may plan another revision from the same settings, and would take it for a correction.
+        self.held = {failure.id: change.revision for failure in halting if failure.stage != Stage.FAILED}
 
     def record_attempt(self, attempt: Attempt) -> None:
         """Records that the unit asks for the turn, or has it. A change that it is loading stays its attempt."""

@@ -203,8 +203,9 @@ def test_a_halt_outlasts_a_downgrade_and_the_next_upgrade(tmp_path):
         apply(spared, BAD_CHANGE)
         wait_until_halted(lab, spared)
 
-        for release in ("0.4.0", "checkout"):
-            for name in "ab":
+        # The spared node goes first: a new failure under 0.4.0 would halt it anyway, and hide a lost halt.
+        for release, names in (("0.4.0", "a"), ("0.4.0", "b"), ("checkout", "ab")):
+            for name in names:
                 lab.run_release(name, release)
             wait_until(lambda: spared.client.reload(restart_changed=True), 30, lab.told, 1)
             wait_until_halted(lab, spared)
