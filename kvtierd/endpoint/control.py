@@ -29,7 +29,7 @@ reload                                                       ``{"peers"}``: thei
 A switchover adds ``start_relays``, ``preconnect`` (peer), ``delay_replication``, ``hold`` (seconds, meta_pid),
 ``wait_gone``, ``wait_registered`` and ``release`` (serve), which ``hold.CallHold`` describes, and gives ``quiesce`` a
 shorter ``settled_seconds``. ``open_access_log`` passes a descriptor with its answer; see ``access_log``.
-``set_recomputing`` (pids) names the clients that survive a failed load; the loads of all others wait (see ``relay.link``).
+``set_recomputing`` (pids) names the clients that survive a failed load; all other loads wait (see ``relay.routing``).
 
 What a daemon does in a cluster:
 

@@ -15,8 +15,9 @@ One *check* has these steps:
 3. The client acknowledges the removal, if there was one.
 4. ``_finish_check`` records the owners, asks the store to introduce the ranks again and passes the held frames on.
 
-The MetaService grants a new provider's memory without waiting for all that. So from step 2 until it has mapped that memory,
-the client may not use the pool: its copies would go to the old memory, or to none.
+The MetaService grants a new provider's memory without waiting for all that. So from step 2 on the client may not use the
+pool: its copies would go to the old memory, or to none. That wait ends when the client has mapped the new memory, or at the
+next check after the removal, since a rank that has left again is never mapped.
 """
 
 from __future__ import annotations
@@ -102,10 +103,12 @@ class RankReuseGuard:
     @property
     def is_replacing_memory(self) -> bool:
         """Whether the client has yet to unmap a replaced provider's memory, or to map its successor's."""
-        return self._mapping or any(
-            RELEASED not in (self._owners.get(rank, RELEASED), next_owner)
-            for rank, next_owner in self._releasing.items()
-        )
+        for rank, next_owner in self._releasing.items():
+            has_old_memory = self._owners.get(rank, RELEASED) != RELEASED
+            has_successor = next_owner != RELEASED
+            if has_old_memory and has_successor:
+                return True
+        return self._mapping
 
     @property
     def up_to_date(self) -> bool:

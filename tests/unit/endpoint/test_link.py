@@ -11,12 +11,11 @@ from hypothesis import strategies as st
 from kvtierd.endpoint.activity import summarize
 from kvtierd.endpoint.clients import ClientProcess, Identity
 from kvtierd.endpoint.gate.lost_leases import LEASE_SECONDS
-from kvtierd.endpoint.relay.link import (
+from kvtierd.endpoint.relay.actions import (
     Action,
     CloseClient,
     DropServer,
     FinishClient,
-    Link,
     LinkState,
     LinkTimes,
     Mode,
@@ -24,6 +23,7 @@ from kvtierd.endpoint.relay.link import (
     SendClient,
     SendServer,
 )
+from kvtierd.endpoint.relay.link import Link
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import FrameDecoder, Opcode
 from tests.support import list_frames as frames

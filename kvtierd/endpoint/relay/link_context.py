@@ -1,0 +1,149 @@
+"""The state of one link that ``link``, ``routing`` and ``reconnect`` share, and what follows from that state. Pure."""
+
+from __future__ import annotations
+
+import math
+
+from kvtierd.endpoint.clients import ClientProcess
+from kvtierd.endpoint.relay.accounting import (
+    FrameAccounting,
+    LinkActivity,
+)
+from kvtierd.endpoint.relay.actions import (
+    Action,
+    LinkState,
+    LinkTimes,
+    Mode,
+    SendClient,
+)
+from kvtierd.endpoint.relay.in_flight import InFlightRequests
+from kvtierd.memcache.framing import Opcode
+
+
+class LinkContext:
+    """The state, mode, times and open requests of a ``Link``."""
+
+    def __init__(
+        self, client: ClientProcess, mode: Mode, now: float, times: LinkTimes, *, connected: bool
+    ) -> None:
+        self.client = client
+        self.process = client.with_rank(client.rank)  # differs if processes share the client's address
+        self.times = times
+        self.state = LinkState.RELAY if connected else LinkState.ORPHAN
+        self.state_since = now
+        self.mode = mode
+        self.mode_since = now
+        self.has_server = connected
+        self.silent = False  # the server has said nothing for too long
+        self.saves_paused = False  # they get misses; see ``gate.lost_leases``
+        self.accounting = FrameAccounting(client, now)
+        # For the hot path. Reading ``client.counters`` ends the accounting's batch, and no batch changes byte counts.
+        self.byte_counters = client.counters
+        self.server_spoke_at = now
+        self.client_spoke_at = now
+        self.gave_up_at = -math.inf  # when a held load was last overdue
+        self.shutdown_at: float | None = None
+
+    @property
+    def pending(self) -> bool:
+        """Something waits for an answer."""
+        has_gaps = self.client.identity.is_process and self.client.numbers.gaps
+        return bool(self.requests or self.client.carried_requests) or self.silent or has_gaps
+
+    @property
+    def copying_until(self) -> float:
+        """Until when at the latest a save or load goes on; in the past if there is none."""
+        return self.accounting.activity.copies.until()
+
+    @property
+    def layerwise_until(self) -> float:
+        """Like ``copying_until``, for layer-wise saves and loads."""
+        return self.accounting.activity.copies.until(only_layerwise=True)
+
+    @property
+    def activity(self) -> LinkActivity:
+        """What its frames say about the work under way. Up to date until the next frame."""
+        return self.accounting.activity
+
+    def has_waiting_load(self, now: float) -> bool:
+        """Whether a load has waited for longer than other calls may."""
+        return now - self.requests.oldest_load_at > self.times.silence
+
+    @property
+    def registered(self) -> bool:
+        """The server has all of the client's blobs."""
+        last_request = self.accounting.activity.last_register
+        return self.has_server and last_request is not None and last_request not in self.in_flight
+
+    @property
+    def owes_replication(self) -> bool:
+        """The client has not answered a change of its list of keys."""
+        return any(opcode == Opcode.REPLICATE for _, opcode in self.accounting.activity.server_requests)
+
+    @property
+    def traffic_at(self) -> float:
+        """When the MetaService last got a request or sent something."""
+        return max(self.server_spoke_at, self.accounting.activity.forwarded_at)
+
+    @property
+    def in_flight(self) -> dict[tuple[int, int], int]:
+        """Requests that the server has and has not answered: sequence number and opcode, number of keys."""
+        return self.requests.in_flight
+
+    @property
+    def open(self) -> bool:
+        """The client may still be sent something."""
+        return self.state not in (LinkState.LEFT, LinkState.CLOSED)
+
+    @property
+    def requests(self) -> InFlightRequests:
+        return self.accounting.activity.requests
+
+    @property
+    def carries_answers(self) -> bool:
+        """Whether the last answers go out on the client's next link.
+
+        After a shutdown there may be none, so only a client that a lost call would end is left waiting for it.
+        """
+        return self.client.identity.is_process and (self.shutdown_at is None or self._is_layerwise)
+
+    @property
+    def _is_layerwise(self) -> bool:
+        return self.client.traffic.layerwise or self.client.traffic.queries
+
+    @property
+    def relays_data(self) -> bool:
+        return self.has_server and self.mode in (Mode.SERVE, Mode.DRAIN) and not self.process.ranks_stale
+
+    @property
+    def loads_wait(self) -> bool:
+        """Whether this client's loads wait for the server. None will ever answer a fenced client."""
+        return not (self.client.recomputes or self.client.fenced) and self.shutdown_at is None
+
+    @property
+    def awaits_load(self) -> bool:
+        """Whether dropping the server would fail a load that may still succeed."""
+        return self.has_server and self.loads_wait and bool(self.requests.loads)
+
+    @property
+    def carries_loads(self) -> bool:
+        return self.client.identity.is_process and self.loads_wait
+
+    def send_answers(self, answers: list[bytes]) -> list[Action]:
+        self.client.counters.synthetic_answers += len(answers)
+        if not answers:
+            return []
+        data = b"".join(map(self.client.harmless, answers))
+        return [self.to_client(data)]
+
+    def send_answer(self, answer: bytes) -> Action:
+        self.client.counters.synthetic_answers += 1
+        return self.to_client(self.client.harmless(answer))
+
+    def to_client(self, data: bytes) -> SendClient:
+        self.byte_counters.bytes_to_client += len(data)
+        return SendClient(data)
+
+    def enter(self, state: LinkState, now: float) -> None:
+        self.state = state
+        self.state_since = now
