@@ -149,7 +149,7 @@ class AdmissionControl:
         while True:
             if not await self._wait(connection, client, deadline, may_deliver=True):
                 self._state.joined(client)  # or this link would never be cut
-                link = Link(client, self._state.link_mode, time.monotonic(), self._times, connected=False)
+                link = Link(client, self._state.mode, time.monotonic(), self._times, connected=False)
                 connection.start_link(link, None, framing.HANDSHAKE_ACCEPTED)
                 return
             target_generation = self._state.target_generation
@@ -181,7 +181,7 @@ class AdmissionControl:
             self._state.joined(client)
             self._record_generation(client, Port.META, answer)
             client.rank = rank  # another process behind the same address may have connected meanwhile
-            link = Link(client, self._state.link_mode, time.monotonic(), self._times)
+            link = Link(client, self._state.mode, time.monotonic(), self._times)
             gate = self._gate if answer is None else None  # behind a hop, the master's endpoint has it
             recorder = (
                 None if rank is None else HistoryRecorder(client.list_histories, rank, self._after_saving)
@@ -321,7 +321,7 @@ class AdmissionControl:
         if state.route is None or not state.backend.reachable or not state.admits(client):
             return False
         # A plain link is not parsed, so its requests could not be held or answered with misses.
-        return not plain or state.link_mode not in (Mode.RECOVER, Mode.HOLD)
+        return not plain or state.mode not in (Mode.RECOVER, Mode.HOLD)
 
     def _why(self, client: ClientProcess) -> str:
         if client.fenced:
@@ -333,7 +333,7 @@ class AdmissionControl:
         return (
             "only clients of the previous MetaService are admitted"
             if not self._state.admits(client)
-            else f"mode {self._state.mode}"
+            else f"mode {self._state.ordered_mode}"
         )
 
     async def _dial(

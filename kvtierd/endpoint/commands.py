@@ -77,6 +77,7 @@ class Commands:
             await relays.sync()  # for their counters
             return await method(arguments)
         result = await method(arguments)
+        self._service.changed.notify()  # the command may have let waiting clients in
         await relays.sync()  # a command returns when it is in effect in every process
         return result
 
@@ -89,13 +90,11 @@ class Commands:
 
     async def _serve(self, arguments: dict[str, Any]) -> dict[str, Any]:
         self._service.state.serve()
-        self._service.mode_changed()
-        return {"mode": self._service.state.mode.value}
+        return {"mode": self._service.state.ordered_mode.value}
 
     async def _recover(self, arguments: dict[str, Any]) -> dict[str, Any]:
         self._service.state.recover()
-        self._service.mode_changed()
-        return {"mode": self._service.state.mode.value}
+        return {"mode": self._service.state.ordered_mode.value}
 
     async def _forget_keys(self, arguments: dict[str, Any]) -> dict[str, Any]:
         self._service.gate.purge()
@@ -112,7 +111,7 @@ class Commands:
                 await self._service.wait_drained(DRAIN_SECONDS)
             self._service.state.set_quarantine(on=on)
         finally:
-            self._service.end_drain("quarantine")  # which also tells the links their new mode
+            self._service.end_drain("quarantine")
         return {}
 
     async def _set_target(self, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -149,7 +148,6 @@ class Commands:
                 f'who: expected "survivors" or "all", got {who!r}', code="endpoint.request"
             ) from None
         self._service.state.admit(admission)
-        self._service.changed.notify()
         return {"admission": admission.value, "waiting": self._service.admission_control.waiting}
 
     async def _unmount(self, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -226,7 +224,7 @@ class Commands:
         # The held saves must not find a pause for want of a fresh report.
         await self._service.peer_listener.relays.sync()
         self._calls.end(serve=arguments.get("serve") is True)
-        return {"mode": self._service.state.mode.value}
+        return {"mode": self._service.state.ordered_mode.value}
 
     # -- drain and quiesce -----------------------------------------------------------------------
 
@@ -256,25 +254,24 @@ class Commands:
         started = time.monotonic()
         # No await since the check above, or two quiesces could both pass it.
         self._quiescing = True
-        former_mode = state.mode
+        former_mode = state.ordered_mode
         try:
-            before = state.mode, state.backend.connection_generation
+            before = state.ordered_mode, state.backend.connection_generation
             service.begin_drain("quiesce", timeout_seconds)
             await service.wait_drained(timeout_seconds * DRAIN_SHARE)
             drained = time.monotonic()
-            if (state.mode, state.backend.connection_generation) == before:  # no link broke meanwhile
+            if (state.ordered_mode, state.backend.connection_generation) == before:  # no link broke meanwhile
                 state.quiesce(drained)
-            service.mode_changed()
             while self._may_get_quiet(now := time.monotonic(), started, timeout_seconds):
-                if state.mode is not Mode.QUIESCE:
+                if state.ordered_mode is not Mode.QUIESCE:
                     raise EndpointError(
-                        f"the quiesce was overtaken by mode {state.mode.value}",
-                        why=state.mode_reason,
+                        f"the quiesce was overtaken by mode {state.ordered_mode.value}",
+                        why=state.order_reason,
                         code="endpoint.not-quiet",
                     )
                 if service.is_quiet(now, drained, quiet_seconds, settled_seconds):
                     state.mark_quiesced(now)
-                    return {"mode": state.mode.value, "took_seconds": now - started}
+                    return {"mode": state.ordered_mode.value, "took_seconds": now - started}
                 await asyncio.sleep(FAST_POLL_SECONDS)
         except asyncio.CancelledError:
             self._end_quiesce(former_mode)
@@ -300,12 +297,11 @@ class Commands:
     def _end_quiesce(self, former_mode: Mode) -> None:
         state = self._service.state
         # Only an incomplete quiesce is undone. A mode that was set meanwhile, such as ``recover``, must stay.
-        is_incomplete = state.mode is Mode.QUIESCE and not state.quiesced
+        is_incomplete = state.ordered_mode is Mode.QUIESCE and not state.quiesced
         if is_incomplete and former_mode is Mode.RECOVER:
             state.recover()  # a purge may still be due
         elif is_incomplete:
             state.serve()
-        self._service.mode_changed()
 
 
 def _drain_name(arguments: dict[str, Any]) -> str:

@@ -61,12 +61,11 @@ class CallHold:
     async def begin(self, seconds: float) -> None:
         """Holds new calls for at most so long. Returns when those under way are complete."""
         plain = any(link.state is LinkState.PLAIN for _, link in self._service.links())
-        if self._state.link_mode not in (Mode.SERVE, Mode.DRAIN) or plain:
+        if self._state.mode not in (Mode.SERVE, Mode.DRAIN) or plain:
             raise _not_held("the endpoint does not serve, or relays a client without parsing")
         started = time.monotonic()
         # The hold outlasts this call, even if it fails. It lasts until ``end``, or until it expires.
-        self._state.held_until = started + seconds
-        self._service.mode_changed()
+        self._state.begin_hold(until=started + seconds)
         try:
             await self._until(lambda: self._service.is_quiet(time.monotonic(), started, QUIET_SECONDS, 0.0))
         finally:
@@ -90,8 +89,7 @@ class CallHold:
         # Once the hold has expired, or while a provider has not registered, the mode stays as it is.
         if serve and self._state.held_until is not None and self._registered():
             self._state.serve()
-        self._state.held_until = None
-        self._service.mode_changed()
+        self._state.end_hold()
         # Stops what ``start_relays`` has started, unless this node is the master. ``held_until`` must be clear by now.
         self._service.peer_listener.scale()
 

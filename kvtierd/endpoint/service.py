@@ -44,18 +44,10 @@ POLL_SECONDS = 0.02
 CLOSE_SECONDS = 1.0
 RELEASE_SECONDS = 3.0  # how long a cut waits for the MetaService to close a provider's link
 SETTLED_SECONDS = 0.3  # the MetaService tells the pools of what it wrote and evicted within 0.2 s
-_OVERRIDES = {Mode.HOLD: "switchover", Mode.DRAIN: "before a planned action"}
 
 
 class EndpointService:
-    """The running endpoint. ``start`` binds everything, ``run`` serves until ``stop`` is called.
-
-    There are three modes, each derived from the one before:
-
-    1. ``state.mode`` is what the daemon has ordered, or what a death of the MetaService has caused. It is saved.
-    2. ``state.link_mode`` overrides it for a while, as during a drain or without a master.
-    3. ``_applied_mode`` is what the links were last told. Only ``mode_changed`` tells them, so call it after each change.
-    """
+    """The running endpoint. ``start`` binds everything, ``run`` serves until ``stop`` is called."""
 
     def __init__(self, config: EndpointConfig, config_path: Path | None = None) -> None:
         self.config = config
@@ -99,13 +91,13 @@ class EndpointService:
         self._background = Background()
         self._epoch_lock = asyncio.Lock()
         self._stopping = asyncio.Event()
-        self._drained_for_stop = False
         self._wake_ticker = asyncio.Event()  # a deadline of milliseconds has begun
         self.started_unix_seconds = time.time()
         self.refused = 0
         self.overdue_drains = 0
         self._refusal_logged_at = 0.0
-        self._applied_mode = Mode.SERVE
+        self.state.on_mode_change = self._apply_mode
+        self.state.on_new_master = self._leave_master
 
     # -- lifecycle -------------------------------------------------------------------------------
 
@@ -122,8 +114,6 @@ class EndpointService:
         self._saver.save_now()
         self.gate.announce_changes()
         self._numbers.open(self.state.clients)
-        self._applied_mode = self.state.link_mode
-        self.peer_listener.relays.set_mode(self._applied_mode)
         if control is not None:
             await control.start()
             self._control = control
@@ -154,7 +144,7 @@ class EndpointService:
                 task.result()
             self.begin_drain("stop", math.inf)
             await self.wait_drained(DRAIN_SECONDS)
-            self._drained_for_stop = True
+            self.state.begin_stop()
             await self._finish_replication()
         finally:
             await self._shut_down(tasks, listening)
@@ -183,13 +173,12 @@ class EndpointService:
     def begin_drain(self, name: str, seconds: float) -> None:
         """Lets lookups miss and no layer-wise save begin, until all drains have ended or expired."""
         self.state.begin_drain(name, seconds, time.monotonic())
-        self.mode_changed()
 
     async def wait_drained(self, timeout_seconds: float) -> None:
         """Waits until the loads of answered lookups have ended. One that times out counts in ``overdue_drains``."""
         began = time.monotonic()
         # In the other modes no load can go on.
-        while self.state.link_mode is Mode.DRAIN:
+        while self.state.mode is Mode.DRAIN:
             now = time.monotonic()
             summaries = self._summaries(now)
             # An older report of a relay process may be from the previous drain.
@@ -203,7 +192,6 @@ class EndpointService:
 
     def end_drain(self, name: str) -> None:
         self.state.end_drain(name)
-        self.mode_changed()
 
     @property
     def _target_is_local(self) -> bool:
@@ -212,7 +200,6 @@ class EndpointService:
 
     async def _finish_replication(self) -> None:
         """Answers misses until the MetaService has nothing to replicate: it hangs if the reply's link is closed."""
-        self.mode_changed()
         if not self._target_is_local:
             return  # the master's endpoint replies for our clients
         deadline = time.monotonic() + CLOSE_SECONDS
@@ -282,7 +269,7 @@ class EndpointService:
         if isinstance(connection, MetaConnection) and connection.link is not None:
             self.state.gate.lost_leases.record_closed_link(connection.link.copying_until)
         if isinstance(connection, StoreConnection):
-            connection.detach_client(planned=self.state.link_mode in (Mode.HOLD, Mode.QUIESCE))
+            connection.detach_client(planned=self.state.is_planned_pause)
         client = connection.client
         if client is not None:
             # ``AdmissionControl.admit`` counted the link when it set ``connection.client``.
@@ -317,7 +304,7 @@ class EndpointService:
 
     def _backend_changed(self) -> None:
         """Applies the result of a health check."""
-        planned = self.state.link_mode in (Mode.HOLD, Mode.QUIESCE)
+        planned = self.state.is_planned_pause
         if planned:  # clients go on without the store for a while, and would not hear of a new provider
             self.state.newcomers_wait_until = (self.state.held_until or time.monotonic()) + RECONNECT_SECONDS
         if self.state.backend.reachable:
@@ -332,7 +319,7 @@ class EndpointService:
             for store in self._connections:
                 if isinstance(store, StoreConnection):
                     store.verify_ranks()
-        self.mode_changed()
+        self.changed.notify()
 
     def _switch_gate(self) -> None:
         """Does so once for each MetaService, before its first link: the gate must see all of them or none."""
@@ -359,7 +346,7 @@ class EndpointService:
             for _, link in self.links():
                 link.saves_paused = signals.pauses_saves
         self._wake_ticker.set()
-        self.mode_changed()
+        self.changed.notify()
 
     def review_lost_leases(self, now: float) -> None:
         """Lets saves and new clients go on if the copies from before a broken link have ended."""
@@ -382,21 +369,15 @@ class EndpointService:
 
         self._background.start("saving the history of a list", save())
 
-    def mode_changed(self) -> None:
-        """Propagates the mode to all links and wakes the connections that wait for admission."""
-        stopping = self._drained_for_stop
-        # A stopping endpoint answers with misses, as in a recovery, but must not save that mode for its successor.
-        mode = Mode.RECOVER if stopping else self.state.link_mode
-        if mode is not self._applied_mode:
-            self._applied_mode = mode
-            why_misses = "quarantine" if self.state.quarantined else "no master"
-            override = "stopping" if stopping else _OVERRIDES.get(mode, why_misses)
-            _log.warning("mode %s: %s", mode, self.state.mode_reason if mode is self.state.mode else override)
-            now = time.monotonic()
-            self.peer_listener.relays.set_mode(mode)
-            self._wake_ticker.set()
-            for connection, link in self.links():
-                connection.run(link.set_mode(mode, now))
+    def _apply_mode(self, reason: str) -> None:
+        """Gives the state's new mode to all links, and wakes the connections that wait for admission."""
+        _log.warning("mode %s: %s", self.state.mode, reason)
+        now = time.monotonic()
+        self.peer_listener.relays.set_mode(self.state.mode)
+        self._wake_ticker.set()
+        for connection, link in self.links():
+            # Read anew for each link: a call that one link releases can make the gate change the mode again.
+            connection.run(link.set_mode(self.state.mode, now))
         self.changed.notify()
 
     def is_quiet(
@@ -425,7 +406,7 @@ class EndpointService:
         """What the links of this process and of each relay process do; nothing until all have the present mode."""
         reports = self.peer_listener.relays.reports()
         self.peer_listener.relays.request_reports()
-        if any(report.mode is not self._applied_mode for report in reports):
+        if any(report.mode is not self.state.mode for report in reports):
             return []
         return [summarize([link for _, link in self.links()], now), *(report.activity for report in reports)]
 
@@ -460,9 +441,9 @@ class EndpointService:
         self.state.gate.lost_leases.record_closed_link(time.monotonic() + LEASE_SECONDS)  # it cannot say
         link_count = self.cut()
         _log.warning("%d links are cut because a relay process failed", link_count)
-        if self.state.mode is Mode.QUIESCE and not self.state.quiesced:
+        if self.state.ordered_mode is Mode.QUIESCE and not self.state.quiesced:
             self.state.serve()  # the quiesce fails: nobody knows what was in flight
-        self.mode_changed()
+        self.changed.notify()
 
     # -- the master changes ----------------------------------------------------------------------
 
@@ -477,9 +458,7 @@ class EndpointService:
                 await self._saver.save_epochs(epochs, target)
             # No await from here on: no task may find the new target while links to the old one still relay.
             before = self.state.target
-            links_invalid = self.state.set_target(target, epochs, time.monotonic())
-            if links_invalid:
-                self._leave_master()
+            self.state.set_target(target, epochs, time.monotonic())
             if self.state.target != before:
                 self._watcher.target_changed()
             self._master_changed()
@@ -518,7 +497,7 @@ class EndpointService:
 
     def _master_changed(self) -> None:
         self.peer_listener.scale()
-        self.mode_changed()
+        self.changed.notify()
         self._watcher.request_check()
 
     async def reload(self) -> list[str]:
@@ -572,6 +551,6 @@ class EndpointService:
         self.gate.tick(now)
         expired = self.state.expire(now)
         if expired:
-            self.mode_changed()
+            self.changed.notify()
             self.peer_listener.scale()
         return max(pause, MIN_TICK_SECONDS)

@@ -1,6 +1,6 @@
 """The endpoint's state machine: mode, admission, target and MetaService health. No I/O, no clock.
 
-Modes: ``serve``; ``quiesce`` (a planned stop: requests are held, then answered as misses); ``recover`` (the
+Ordered modes: ``serve``; ``quiesce`` (a planned stop: requests are held, then answered as misses); ``recover`` (the
 MetaService died without a quiesce: all lookups miss until the daemon has seen the survivors return, has purged the pool
 unless the reuse gate vouches for it, and sends ``serve``).
 
@@ -18,6 +18,7 @@ from __future__ import annotations
 import base64
 import dataclasses
 import enum
+from collections.abc import Callable
 from typing import Any
 
 from kvtierd.endpoint.clients import ClientProcess, ClientTable, Identity
@@ -69,7 +70,8 @@ class Backend:
 class EndpointState:
     """The rules of modes and admission, and the table of clients.
 
-    ``revision`` grows with every change worth saving.
+    ``mode`` is what every link does. Each transition sets the mode anew (``_choose_mode``) and reports a change to
+    ``on_mode_change``, so no caller has to tell the links. ``revision`` grows with every change worth saving.
     """
 
     def __init__(
@@ -86,7 +88,12 @@ class EndpointState:
         self.suspended = False
         self.target_generation = 0  # increases when existing links become invalid
         self.mode = Mode.SERVE
-        self.mode_reason = "start"
+        self.on_mode_change: Callable[[str], None] = lambda _reason: None
+        self.on_new_master: Callable[[], None] = lambda: None  # must drop the links to the former MetaService
+        self.ordered_mode = (
+            Mode.SERVE
+        )  # by the daemon, or by a death of the MetaService; saved, and shown in ``status``
+        self.order_reason = "start"
         self.admission = Admission.ALL
         self.backend = Backend()
         self.quarantined = False  # the pool may hold wrong blocks, so mode ``serve`` gives misses too
@@ -103,6 +110,7 @@ class EndpointState:
         self._purge_on_unclean = purge_on_unclean
         self._quiesce_limit_seconds = quiesce_limit_seconds
         self._quiesce_ends_at: float | None = None
+        self._is_stopping = False
 
     @property
     def route(self) -> AnyTarget | None:
@@ -115,13 +123,32 @@ class EndpointState:
         return not (self.suspended or self.epochs.outdated)
 
     @property
-    def link_mode(self) -> Mode:
-        """What links do: the mode, ``hold`` in a switchover, ``recover`` while they may not relay, or ``drain``."""
+    def is_planned_pause(self) -> bool:
+        """Whether a switchover or a quiesce is under way."""
+        return self.held_until is not None or (self.may_relay and self.ordered_mode is Mode.QUIESCE)
+
+    def _choose_mode(self) -> tuple[Mode, str]:
+        """Returns the mode that the present state calls for, and the reason."""
+        if self._is_stopping:
+            return Mode.RECOVER, "stopping"
         if self.held_until is not None:
-            return Mode.HOLD
-        if not self.may_relay or (self.quarantined and self.mode is Mode.SERVE):
-            return Mode.RECOVER
-        return Mode.DRAIN if self.drains and self.mode is Mode.SERVE else self.mode
+            return Mode.HOLD, "switchover"
+        if not self.may_relay:
+            return Mode.RECOVER, "no master"
+        if self.ordered_mode is not Mode.SERVE:
+            return self.ordered_mode, self.order_reason
+        if self.quarantined:
+            return Mode.RECOVER, "quarantine"
+        if self.drains:
+            return Mode.DRAIN, "before a planned action"
+        return Mode.SERVE, self.order_reason
+
+    def _update_mode(self) -> None:
+        """Sets ``mode`` and announces a change. This is a transition's last step, since links act on the mode at once."""
+        mode, reason = self._choose_mode()
+        if mode is not self.mode:
+            self.mode = mode
+            self.on_mode_change(reason)
 
     def must_rejoin_store_first(self, client: ClientProcess, process: ClientProcess) -> bool:
         """Whether a provider's next link to the MetaService has to wait until the config store has accepted the rank.
@@ -197,18 +224,19 @@ class EndpointState:
         self.backend.connection_generation = 0
         self.backend.deaths += 1
         self._on_backend_replaced("the MetaService went away")
+        self._update_mode()
 
     def _on_backend_replaced(self, what: str) -> None:
         """Closes admission and sets the mode: the next MetaService may have different metadata."""
         self.admission = Admission.SURVIVORS
         self.gate.begin_rebuild()
         # A death before the quiesce is complete is unplanned: writes may still have been under way.
-        if self.mode is Mode.QUIESCE and self.quiesced:
-            self.mode_reason = "stopped as planned"
+        if self.ordered_mode is Mode.QUIESCE and self.quiesced:
+            self.order_reason = "stopped as planned"
         elif self._purge_on_unclean:
-            self._set_mode(Mode.RECOVER, f"{what}, not after a quiesced stop")
+            self._order_mode(Mode.RECOVER, f"{what}, not after a quiesced stop")
         else:
-            self._set_mode(Mode.SERVE, f"{what}; purge_on_unclean is false")
+            self._order_mode(Mode.SERVE, f"{what}; purge_on_unclean is false")
         self.revision += 1
 
     # -- commands --------------------------------------------------------------------------------
@@ -216,22 +244,26 @@ class EndpointState:
     def serve(self) -> None:
         self.held_until = None
         # The daemon may have decided before the doubt arose.
-        self._set_mode(Mode.RECOVER if self.gate.in_doubt else Mode.SERVE, "command")
+        self._order_mode(Mode.RECOVER if self.gate.in_doubt else Mode.SERVE, "command")
         self.gate.end_rebuild()
+        self._update_mode()
 
     def recover(self) -> None:
         """Data requests are answered as misses until ``serve``."""
-        self._set_mode(Mode.RECOVER, "command")
+        self._order_mode(Mode.RECOVER, "command")
+        self._update_mode()
 
     def set_quarantine(self, *, on: bool) -> None:
         """Unlike ``recover``, a quarantine outlasts every change of the mode."""
         self.quarantined = on
         self.revision += 1
+        self._update_mode()
 
     def quiesce(self, now: float) -> None:
         """Data requests are held from now on. Ends by itself after the limit, should the daemon be gone."""
-        self._set_mode(Mode.QUIESCE, "command")
+        self._order_mode(Mode.QUIESCE, "command")
         self._quiesce_ends_at = now + self._quiesce_limit_seconds
+        self._update_mode()
 
     def mark_quiesced(self, now: float) -> None:
         """Everything was answered and it was quiet: a death from now on is a planned stop."""
@@ -245,14 +277,27 @@ class EndpointState:
         if not self.drains:
             self.draining_since = now
         self.drains[name] = now + seconds
+        self._update_mode()
 
     def end_drain(self, name: str) -> None:
         self.drains.pop(name, None)
-        self._note_end_of_drains()
-
-    def _note_end_of_drains(self) -> None:
         if not self.drains:
             self.draining_since = None
+        self._update_mode()
+
+    def begin_hold(self, until: float) -> None:
+        """Holds all calls for a switchover, until ``end_hold``, ``serve`` or the given monotonic time."""
+        self.held_until = until
+        self._update_mode()
+
+    def end_hold(self) -> None:
+        self.held_until = None
+        self._update_mode()
+
+    def begin_stop(self) -> None:
+        """Answers with misses from now on, as in a recovery, without saving that mode for the next endpoint."""
+        self._is_stopping = True
+        self._update_mode()
 
     def admit(self, who: Admission) -> None:
         """Sets which clients may connect."""
@@ -264,13 +309,21 @@ class EndpointState:
         self.backend.connection_generation = connection_generation
 
     def set_target(self, target: AnyTarget | None, epochs: Epochs | None = None, now: float = 0.0) -> bool:
-        """Sets the target of new links. Returns whether the master changed, so that existing links must be dropped.
+        """Sets the target of new links. Returns whether the master changed, and calls ``on_new_master`` if so.
 
         Args:
             target: the new one; ``None`` suspends.
             epochs: what ``Epochs.assign`` gave for it, and was saved; ``None``: no epochs, as on a host of its own.
             now: monotonic.
         """
+        has_new_master = self._assign_target(target, epochs, now)
+        if has_new_master:
+            self.on_new_master()  # first, or the new mode could release held calls to the former MetaService
+        self._update_mode()
+        return has_new_master
+
+    def _assign_target(self, target: AnyTarget | None, epochs: Epochs | None, now: float) -> bool:
+        """Records the target and epochs, and returns whether the master changed."""
         if epochs is not None:
             is_own_successor = target == self.target and epochs.assigned <= self.epochs.assigned + 1
             if isinstance(target, Target) and epochs.assigned > 1 and not is_own_successor:
@@ -303,26 +356,32 @@ class EndpointState:
         self.revision += 1
         if epochs.outdated:
             self.backend_silent(f"epoch {epochs.seen} has begun; here epoch {epochs.assigned} is known")
+        self._update_mode()
 
     def expire(self, now: float) -> bool:
         """Ends a drain, hold or quiesce that has reached its time limit, and returns whether it did."""
         if self.newcomers_wait_until is not None and now >= self.newcomers_wait_until:
             self.newcomers_wait_until = None
-        if any(now >= until for until in self.drains.values()):
-            self.drains = {name: until for name, until in self.drains.items() if now < until}
-            self._note_end_of_drains()
+        if expired_drains := [name for name, until in self.drains.items() if now >= until]:
+            for name in expired_drains:
+                self.end_drain(name)
             return True
         if self.held_until is not None and now >= self.held_until:
-            self.held_until = None
+            self.end_hold()
             return True
-        if self.mode is not Mode.QUIESCE or self._quiesce_ends_at is None or now < self._quiesce_ends_at:
+        if (
+            self.ordered_mode is not Mode.QUIESCE
+            or self._quiesce_ends_at is None
+            or now < self._quiesce_ends_at
+        ):
             return False
-        self._set_mode(Mode.SERVE, "quiesce reached its limit")
+        self._order_mode(Mode.SERVE, "quiesce reached its limit")
+        self._update_mode()
         return True
 
-    def _set_mode(self, mode: Mode, reason: str) -> None:
-        self.mode = mode
-        self.mode_reason = reason
+    def _order_mode(self, mode: Mode, reason: str) -> None:
+        self.ordered_mode = mode
+        self.order_reason = reason
         self.quiesced = False
         self._quiesce_ends_at = None
         self.revision += 1
@@ -367,8 +426,8 @@ class EndpointState:
         joined = [client for client in self.clients if client.joined]
         joined.sort(key=lambda client: client.links, reverse=True)  # the limit drops disconnected ones first
         return {
-            "mode": self.mode.value,
-            "mode_reason": self.mode_reason,
+            "mode": self.ordered_mode.value,
+            "mode_reason": self.order_reason,
             "quiesced": self.quiesced,
             "quarantined": self.quarantined,
             "stopped_quiet": self.stopped_quiet,
@@ -389,6 +448,7 @@ class EndpointState:
         )
         if self.epochs.assigned:
             self.target = None
+        self._update_mode()
 
     def restore(self, saved: dict[str, Any], now: float, unix_seconds: float) -> None:
         """Restores the output of ``to_save``. Raises ``KeyError``, ``ValueError`` or ``TypeError`` if it is damaged.
@@ -407,7 +467,7 @@ class EndpointState:
         if mode is Mode.QUIESCE:
             self.quiesce(now)
         else:
-            self._set_mode(mode, str(saved["mode_reason"])[:200])
+            self._order_mode(mode, str(saved["mode_reason"])[:200])
         self.quiesced = bool(saved["quiesced"]) and mode is Mode.QUIESCE
         self.admission = admission
         self.quarantined = bool(saved.get("quarantined"))
@@ -426,6 +486,7 @@ class EndpointState:
             self.backend.since = unix_seconds
             if saved.get("stopped_quiet") is not True:
                 self.gate.lost_leases.record_takeover(now)
+        self._update_mode()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -67,8 +67,8 @@ def status(service: EndpointService) -> dict[str, Any]:
     return {
         "protocol": PROTOCOL,
         "version": __version__,
-        "mode": state.mode.value,
-        "mode_reason": state.mode_reason,
+        "mode": state.ordered_mode.value,
+        "mode_reason": state.order_reason,
         "quiesced": state.quiesced,
         "quarantined": state.quarantined,
         "admission": state.admission.value,

@@ -13,7 +13,7 @@ from kvtierd.endpoint.gate.lost_leases import LEASE_SECONDS
 from kvtierd.endpoint.gate.outbox import Side
 from kvtierd.endpoint.gate.provider import CHANGE_WAIT_SECONDS
 from kvtierd.endpoint.gate.reuse import UNMOUNT_SECONDS, ReuseGate
-from kvtierd.endpoint.gate.tap import Tap
+from kvtierd.endpoint.gate.tap import GatePort, Tap, TappedLink
 from kvtierd.memcache import framing, key_lists
 from kvtierd.memcache.framing import OPCODE_AT, Opcode
 from kvtierd.memcache.key_lists import REMOVE
@@ -366,7 +366,7 @@ def test_a_notice_is_confirmed_only_when_it_is_saved():
     histories = {0: ListHistory.GATED}
     after_saving = Mock()
     to_server = Mock()
-    tap = Tap(Mock(), to_server, None, HistoryRecorder(histories, 0, after_saving))
+    tap = Tap(Mock(spec_set=TappedLink), to_server, None, HistoryRecorder(histories, 0, after_saving))
     tap.from_server(notice(ListHistory.OUTDATED, 7))
     assert histories == {0: ListHistory.OUTDATED}
     to_server.assert_not_called()
@@ -383,8 +383,8 @@ def test_a_master_that_says_nothing_counts_as_one_without_a_gate():
 
 
 def test_a_tap_hides_the_gates_own_requests_and_knows_what_the_server_waits_for():
-    link = Mock()
-    port = Mock(on=True)
+    link = Mock(spec_set=TappedLink)
+    port = Mock(spec_set=GatePort, on=True)
     tap = Tap(link, Mock(), port, None)
     tap.from_server(key_lists.replicate_request(7, []))
     deliver, _, _ = port.send.call_args.args
@@ -401,8 +401,8 @@ def test_the_metaservice_hears_of_a_writes_end_only_after_the_gate(driver):
     driver.allocate(1, ELSEWHERE)
     report = frames.write_ended(1, ELSEWHERE)
     to_server = Mock()
-    port = Mock(on=True)
-    tap = Tap(Mock(), to_server, port, None)
+    port = Mock(spec_set=GatePort, on=True)
+    tap = Tap(Mock(spec_set=TappedLink), to_server, port, None)
     tap.to_server(report)
     to_server.assert_not_called()
 

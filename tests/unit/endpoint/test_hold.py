@@ -172,7 +172,8 @@ async def test_a_peer_that_follows_before_the_successor_has_taken_over_is_not_re
 async def test_the_old_master_is_checked_later_while_calls_are_held(held):
     state, dialer = EndpointState(PeerTarget("a"), purge_on_unclean=True), AsyncMock()
     state.backend_found(0.0)
-    state.held_until = math.inf if held else None
+    if held:
+        state.begin_hold(until=math.inf)
     dialer.open.side_effect = HopError("closed")
     watching = asyncio.create_task(BackendWatcher(state, dialer, 1.0, lambda: None).run())
     await asyncio.sleep(HOLD_DELAY_SECONDS / 2)

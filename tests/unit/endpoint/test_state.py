@@ -3,6 +3,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import json
+import random
 import threading
 from pathlib import Path
 
@@ -32,19 +33,23 @@ def make(*, purge: bool = True) -> EndpointState:
 def test_a_death_means_recover_and_survivors_first() -> None:
     state = make()
     state.backend_gone("refused")
-    assert (state.mode, state.admission, state.backend.deaths) == (Mode.RECOVER, Admission.SURVIVORS, 1)
+    assert (state.ordered_mode, state.admission, state.backend.deaths) == (
+        Mode.RECOVER,
+        Admission.SURVIVORS,
+        1,
+    )
     state.backend_gone("refused")
     assert state.backend.deaths == 1
     state.backend_found(101.0)
-    assert state.mode is Mode.RECOVER  # only the daemon ends it
+    assert state.ordered_mode is Mode.RECOVER  # only the daemon ends it
     state.serve()
-    assert (state.mode, state.admission) == (Mode.SERVE, Admission.SURVIVORS)
+    assert (state.ordered_mode, state.admission) == (Mode.SERVE, Admission.SURVIVORS)
 
 
 def test_without_purge_on_unclean_a_death_only_closes_the_door() -> None:
     state = make(purge=False)
     state.backend_gone("refused")
-    assert (state.mode, state.admission) == (Mode.SERVE, Admission.SURVIVORS)
+    assert (state.ordered_mode, state.admission) == (Mode.SERVE, Admission.SURVIVORS)
 
 
 def test_a_quiesced_stop_is_no_death_to_recover_from() -> None:
@@ -52,26 +57,30 @@ def test_a_quiesced_stop_is_no_death_to_recover_from() -> None:
     state.quiesce(1.0)
     state.mark_quiesced(1.0)
     state.backend_gone("refused")
-    assert (state.mode, state.quiesced, state.admission) == (Mode.QUIESCE, True, Admission.SURVIVORS)
+    assert (state.ordered_mode, state.quiesced, state.admission) == (Mode.QUIESCE, True, Admission.SURVIVORS)
 
 
 def test_a_death_before_it_was_quiet_is_a_death() -> None:
     state = make()
     state.quiesce(1.0)
     state.backend_gone("refused")
-    assert state.mode is Mode.RECOVER
+    assert state.ordered_mode is Mode.RECOVER
 
 
 def test_a_silent_server_is_not_a_dead_one() -> None:
     state = make()
     state.backend_silent("no answer")
-    assert (state.mode, state.admission, state.backend.reachable) == (Mode.SERVE, Admission.ALL, False)
+    assert (state.ordered_mode, state.admission, state.backend.reachable) == (
+        Mode.SERVE,
+        Admission.ALL,
+        False,
+    )
 
 
 def test_a_server_that_was_never_there_has_not_died() -> None:
     state = EndpointState(TARGET, purge_on_unclean=True)
     state.backend_gone("refused")
-    assert (state.mode, state.admission, state.backend.deaths) == (Mode.SERVE, Admission.ALL, 0)
+    assert (state.ordered_mode, state.admission, state.backend.deaths) == (Mode.SERVE, Admission.ALL, 0)
 
 
 def test_a_forgotten_quiesce_ends_itself() -> None:
@@ -80,7 +89,7 @@ def test_a_forgotten_quiesce_ends_itself() -> None:
     state.mark_quiesced(1.0)
     assert not state.expire(60.0)
     assert state.expire(61.5)
-    assert (state.mode, state.quiesced) == (Mode.SERVE, False)
+    assert (state.ordered_mode, state.quiesced) == (Mode.SERVE, False)
 
 
 def test_only_joined_clients_pass_a_closed_door() -> None:
@@ -164,7 +173,7 @@ def test_a_change_of_master_counts_like_a_death() -> None:
     state = behind_a_hop()
     target_generation = state.target_generation
     assert assigned(state, 2, OTHER)
-    assert (state.mode, state.admission, state.target_generation > target_generation) == (
+    assert (state.ordered_mode, state.admission, state.target_generation > target_generation) == (
         Mode.RECOVER,
         Admission.SURVIVORS,
         True,
@@ -177,21 +186,21 @@ def test_a_planned_change_of_master_needs_no_purge() -> None:
     state.quiesce(1.0)
     state.mark_quiesced(1.0)
     assert assigned(state, 1, PEER)
-    assert (state.mode, state.quiesced) == (Mode.QUIESCE, True)
+    assert (state.ordered_mode, state.quiesced) == (Mode.QUIESCE, True)
 
 
 def test_the_same_master_under_a_higher_epoch_changes_nothing() -> None:
     state = behind_a_hop()
     assert not assigned(state, 2, PEER)
-    assert (state.mode, state.backend.reachable, state.epochs.assigned) == (Mode.SERVE, True, 2)
+    assert (state.ordered_mode, state.backend.reachable, state.epochs.assigned) == (Mode.SERVE, True, 2)
 
 
 def test_a_master_that_is_away_suspends() -> None:
     state = behind_a_hop()
     assert not assigned(state, 1, None)
-    assert (state.route, state.link_mode, state.mode) == (None, Mode.RECOVER, Mode.SERVE)
+    assert (state.route, state.mode, state.ordered_mode) == (None, Mode.RECOVER, Mode.SERVE)
     assert not assigned(state, 1, PEER)
-    assert (state.route, state.link_mode) == (PEER, Mode.SERVE)
+    assert (state.route, state.mode) == (PEER, Mode.SERVE)
     state.backend_found(101.0, instance_id=11, connection_generation=1)
     assert state.backend.deaths == 0
     assert not assigned(state, 2, None)  # an election without a result
@@ -199,27 +208,31 @@ def test_a_master_that_is_away_suspends() -> None:
     assert not assigned(state, 2, PEER)
     assert not assigned(state, 3, None)
     assert assigned(state, 3, OTHER)  # only now are the links of before of no use
-    assert (state.route, state.mode) == (OTHER, Mode.RECOVER)
+    assert (state.route, state.ordered_mode) == (OTHER, Mode.RECOVER)
 
 
 def test_a_higher_epoch_that_was_only_seen_ends_the_old_one() -> None:
     state = behind_a_hop()
     state.see_epoch(state.epochs.saw(5))
-    assert (state.route, state.link_mode, state.backend.reachable) == (None, Mode.RECOVER, False)
+    assert (state.route, state.mode, state.backend.reachable) == (None, Mode.RECOVER, False)
     assert not assigned(state, 5, PEER)  # the same master, elected again: its links are good
-    assert (state.route, state.link_mode) == (PEER, Mode.SERVE)
+    assert (state.route, state.mode) == (PEER, Mode.SERVE)
     state.see_epoch(state.epochs.saw(6))
     assert assigned(state, 6, OTHER)
-    assert (state.route, state.mode) == (OTHER, Mode.RECOVER)
+    assert (state.route, state.ordered_mode) == (OTHER, Mode.RECOVER)
 
 
 def test_another_life_behind_the_hop_is_a_death() -> None:
     state = behind_a_hop(instance_id=11)
     state.backend_silent("unreachable")
     state.backend_found(101.0, instance_id=11, connection_generation=2)
-    assert (state.backend.deaths, state.mode, state.backend.connection_generation) == (0, Mode.SERVE, 2)
+    assert (state.backend.deaths, state.ordered_mode, state.backend.connection_generation) == (
+        0,
+        Mode.SERVE,
+        2,
+    )
     state.backend_found(102.0, instance_id=12, connection_generation=3)
-    assert (state.backend.deaths, state.mode, state.backend.instance_id) == (1, Mode.RECOVER, 12)
+    assert (state.backend.deaths, state.ordered_mode, state.backend.instance_id) == (1, Mode.RECOVER, 12)
 
 
 def test_a_metaservice_that_was_replaced_while_nobody_looked_has_died() -> None:
@@ -232,7 +245,7 @@ def test_a_metaservice_that_was_replaced_while_nobody_looked_has_died() -> None:
     assert (state.backend.deaths, state.backend.instance_id, state.backend.connection_generation) == (0, 1, 1)
     state.backend_found(103.0, process=Identity(6, 60), instance_id=4, connection_generation=4)
     assert (state.backend.deaths, state.backend.instance_id, state.backend.connection_generation) == (1, 4, 4)
-    assert state.mode is Mode.RECOVER
+    assert state.ordered_mode is Mode.RECOVER
 
 
 def test_a_restarted_endpoint_knows_the_life_it_saw_and_begins_an_era() -> None:
@@ -385,3 +398,51 @@ def test_only_a_followers_provider_waits_for_the_store_that_it_has_lost(
     client = ClientProcess(Identity(), lost_store_id=lost_store_id)
     client.provider = is_provider
     assert state.must_rejoin_store_first(client, client) is waits
+
+
+TRANSITIONS = (
+    lambda state, now: state.serve(),
+    lambda state, now: state.recover(),
+    lambda state, now: state.quiesce(now),
+    lambda state, now: state.mark_quiesced(now),
+    lambda state, now: state.set_quarantine(on=not state.quarantined),
+    lambda state, now: state.begin_drain("purge", 5.0, now),
+    lambda state, now: state.end_drain("purge"),
+    lambda state, now: state.begin_hold(until=now + 5.0),
+    lambda state, now: state.end_hold(),
+    lambda state, now: state.expire(now + 100.0),
+    lambda state, now: state.backend_gone("refused"),
+    lambda state, now: state.backend_found(now, instance_id=int(now) + 1),
+    lambda state, now: assigned(state, state.epochs.seen + 1, OTHER if state.target == PEER else PEER),
+    lambda state, now: assigned(state, state.epochs.seen + 1, None),
+    lambda state, now: state.see_epoch(state.epochs.saw(state.epochs.seen + 1)),
+    lambda state, now: state.restore(behind_a_hop().to_save() | {"quarantined": True}, now, now),
+)
+
+
+def test_after_any_transition_the_links_have_been_told_the_mode_that_the_state_calls_for():
+    state = behind_a_hop()
+    announced = [state.mode]
+    state.on_mode_change = lambda _reason: announced.append(state.mode)
+    for step, transition in enumerate(random.Random(1).choices(TRANSITIONS, k=5000)):
+        transition(state, float(step))
+        due, _ = state._choose_mode()
+        assert announced[-1] is due, (step, TRANSITIONS.index(transition))
+    assert set(announced) == set(Mode)
+
+
+def test_links_to_the_former_master_are_dropped_before_the_mode_releases_their_calls():
+    state = EndpointState(None, purge_on_unclean=False, cluster="prod")
+    assigned(state, 1, PEER)
+    state.quiesce(0.0)
+    steps = []
+    state.on_new_master = lambda: steps.append("drop")
+    state.on_mode_change = lambda _reason: steps.append(state.mode)
+    assigned(state, 2, OTHER)
+    assert steps == ["drop", Mode.SERVE]
+
+
+def test_a_stopping_endpoint_gives_misses_but_its_successor_serves():
+    state = make()
+    state.begin_stop()
+    assert (state.mode, state.to_save()["mode"]) == (Mode.RECOVER, "serve")
