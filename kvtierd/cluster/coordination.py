@@ -81,7 +81,7 @@ class Coordination:
 
 
 async def _report_validity(security: PeerTls, events: EventLog) -> None:
-    """Adds an event when the certificate comes near its end, when it has ended, and when that is over."""
+    """Adds an event when the certificate nears expiry, is invalid or has been renewed. Runs until cancelled."""
     reported: set[str] = set()
     while True:
         problems = {problem.code: problem for problem in security.validity_problems()}
@@ -99,7 +99,7 @@ async def _report_validity(security: PeerTls, events: EventLog) -> None:
 
 
 async def _keep_running(what: str, run: Callable[[], Awaitable[None]], events: EventLog) -> None:
-    """Runs it again after a failure, which becomes an event and must not end the daemon."""
+    """Calls ``run`` again, after a pause, whenever it ends. A failure becomes an event and must not end the daemon."""
     while True:
         with surviving_endless(f"cluster {what}"):
             try:
@@ -113,7 +113,7 @@ async def _keep_running(what: str, run: Callable[[], Awaitable[None]], events: E
 
 
 def cluster_of_one(settings: Callable[[], ClusterSettings]) -> Coordination:
-    """A network without peers. It is never started, so no port is opened."""
+    """Builds the coordination of a node without peers. It is never started, so no port is opened."""
     alone = ClusterSettings()
     security = PeerTls(alone)
     network = PeerNetwork(alone, "", security, host="127.0.0.1")
@@ -189,7 +189,7 @@ def make_coordination(
 
 
 def held_lease(runtime: Path) -> HeldLease | None:
-    """The lease that the guard still enforces; ``None``: none, or one of another boot."""
+    """Returns the lease that the guard still enforces; ``None`` if it is missing, expired or from another boot."""
     until = read_deadline(str(runtime / LEASE_FILE))
     if until is None or until <= boottime_seconds():
         return None
@@ -199,7 +199,7 @@ def held_lease(runtime: Path) -> HeldLease | None:
 
 
 def facts_of(plan: NodePlan | None, settings: Settings) -> NodeFacts:
-    """The values of settings and plan that peers compare with their own."""
+    """Returns the values of the settings and the plan that peers compare with their own."""
     shared = _shared_settings(settings)
     facts = NodeFacts(
         "", version=__version__, settings_digest=_digest(shared), shared_settings=_by_key(shared)
@@ -223,7 +223,10 @@ def _digest(value: object) -> str:
 
 
 def _by_key(shared: dict[str, dict[str, Any]]) -> dict[str, str]:
-    """The values as text, by ``[section] key``. A list or a table is too long for a heartbeat, and goes as a digest."""
+    """Returns each setting as JSON text, by ``[section] key``.
+
+    A list or a table is too long for a heartbeat and is replaced by a digest.
+    """
     return {
         f"[{section}] {key}": DIGEST_MARK + _digest(value)
         if isinstance(value, list | dict)
@@ -234,7 +237,7 @@ def _by_key(shared: dict[str, dict[str, Any]]) -> dict[str, str]:
 
 
 def _shared_settings(settings: Settings) -> dict[str, dict[str, Any]]:
-    """The settings that must match on all nodes; per-node sizes, ports and engines are left out."""
+    """Returns, by section, the settings that must match on all nodes: no per-node sizes, ports or engines."""
     # Nodes compare a digest of the result. A key that is added here or to ``[cluster]`` changes that digest.
     cluster = settings.cluster.model_dump(mode="json", exclude={"tls", "etcd", "relay_processes"})
     if settings.cluster.mode == "etcd":

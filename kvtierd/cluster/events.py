@@ -29,7 +29,9 @@ class ClusterEvents:
         self._missing: set[str] = set()
 
     async def next(self, last: int) -> list[NodeEvent]:
-        """The events since the previous call, oldest first; at most ``last`` (0: only each node's own limit).
+        """Fetches all nodes' events since the previous call, oldest first.
+
+        Returns at most the newest ``last``; with 0, only each node's own limit applies.
 
         A node that does not answer is reported by one warning event per outage.
         """
@@ -53,12 +55,14 @@ class ClusterEvents:
             await asyncio.sleep(POLL_SECONDS)
 
     def _local(self, last: int) -> list[NodeEvent]:
+        """Returns this node's newest unread events, at most ``last`` (0: ``MAX_EVENTS``), and advances the cursor."""
         name = self._network.node
         after = self._after.get(name, 0)
         events = [e for e in self._own.last() if e.id > after][-(last or MAX_EVENTS) :]
         return self._advance(name, events)
 
     async def _fetch(self, name: str, last: int) -> list[NodeEvent]:
+        """Returns a peer's unread events and advances the cursor; a failure gives one warning event per outage."""
         try:
             events = await self._network.link(name).events(last, self._after.get(name, 0), TIMEOUT_SECONDS)
         except ClusterError as error:
@@ -71,6 +75,7 @@ class ClusterEvents:
         return self._advance(name, events)
 
     def _advance(self, name: str, events: list[Event]) -> list[NodeEvent]:
+        """Moves the node's cursor past the events, and returns each event paired with the node's name."""
         if events:
             self._after[name] = events[-1].id
         return [(name, event) for event in events]

@@ -50,7 +50,9 @@ class ClusterState:
 
 
 class Membership:
-    """``join`` replaces ``coordinator`` and ``network``, so callers must not keep them.
+    """This node's coordinator and peer network, and what they know of the cluster.
+
+    ``join`` replaces ``coordinator`` and ``network``, so callers must not keep them.
 
     Args:
         settings: Returns the settings that were last accepted.
@@ -76,7 +78,10 @@ class Membership:
         self._max_peers = len(self._joined_with.peers) + MAX_ADDED_PEERS
 
     async def follow_peers(self) -> str:
-        """Takes on a changed list of peers, if nothing that needs a restart has changed. Returns what changed, or ""."""
+        """Applies a changed list of peers and sends heartbeats, unless some change needs a restart.
+
+        Returns a message that names the peers, or "" if nothing was applied.
+        """
         old = self._joined_with
         new = self.cluster_with(self._settings())
         if not self.clustered or new.peers == old.peers:
@@ -87,7 +92,7 @@ class Membership:
         return f"the peers are now {', '.join(peer.name for peer in new.peers)}"
 
     def cluster_with(self, settings: Settings) -> ClusterSettings:
-        """Returns the ``[cluster]`` that applies with these settings: theirs, or all old values until a restart."""
+        """Returns ``settings.cluster``, or the ``[cluster]`` in use if some change needs a restart."""
         return self._joined_with if self._changes_for_restart(settings) else settings.cluster
 
     @property
@@ -101,7 +106,7 @@ class Membership:
         return place_of(self._joined_with, self.name) if self.clustered else None
 
     def _changes_for_restart(self, settings: Settings) -> list[str]:
-        """Names what these settings change that a daemon cannot follow once it has joined."""
+        """Returns the names of the changes in these settings that a joined daemon cannot apply without a restart."""
         if not self.clustered:
             return []
         old = self._joined_with
@@ -174,11 +179,11 @@ class Membership:
         return view.master if view is not None and view.epoch >= leadership.epoch else leadership.master
 
     def knows_as_master(self, name: str, epoch: int) -> bool:
-        """Whether the newest view names this master in this epoch."""
+        """Returns whether the newest view names this master in this epoch."""
         return self.view is not None and (self.view.master, self.view.epoch) == (name, epoch)
 
     def peer_facts(self, max_age_seconds: float) -> dict[str, NodeFacts]:
-        """The facts of the peers whose last heartbeat is no older than this, by name."""
+        """Returns, by name, the facts of the peers whose last heartbeat is at most ``max_age_seconds`` old."""
         oldest = boottime_seconds() - max_age_seconds
         return {
             name: link.facts
@@ -187,7 +192,7 @@ class Membership:
         }
 
     def send_heartbeats(self) -> bool:
-        """Exchanges facts with all peers in the background, unless that has just been done. Returns whether it does."""
+        """Starts heartbeats to all peers in the background; returns false if some are under way or were just sent."""
         now = monotonic_seconds()
         names = list(self.network.links)
         if now < self._next_heartbeat_seconds:
@@ -200,11 +205,11 @@ class Membership:
 
     @property
     def outdated(self) -> str:
-        """A note if ``[cluster]`` has changed since the node joined, else ""."""
+        """A note if ``[cluster]`` has a change that waits for a restart of the daemon, else ""."""
         return self.describe_pending_change(self._settings())
 
     def describe_pending_change(self, settings: Settings) -> str:
-        """Says what of these settings waits for a restart of the daemon, and how to go on; "" if nothing does."""
+        """Returns which of these settings wait for a restart of the daemon, and how to proceed; "" if none do."""
         changes = self._changes_for_restart(settings)
         if not changes:
             return ""
@@ -243,7 +248,7 @@ class Membership:
 
     @property
     def why_view_is_unconfirmed(self) -> str:
-        """Why what the master has last said of the pool may no longer be true, or ""."""
+        """The reason why the master's last report on the pool may be out of date, or ""."""
         if not self.clustered or self.is_master:
             return ""
         if self.master == self.name:  # a former master's own view outlasts its term
@@ -256,7 +261,7 @@ class Membership:
         return ""
 
     def state(self) -> ClusterState:
-        """Role, master and epoch, for the status."""
+        """Returns the role, master, epoch, view age and certificate expiry for the status; defaults if standalone."""
         if not self.clustered:
             return ClusterState()
         leadership = self.leadership
@@ -273,7 +278,7 @@ class Membership:
         )
 
     def problems(self) -> list[str]:
-        """What is wrong with the peer network, the election or the peers' settings."""
+        """Returns the problems of the peer network, the certificate, the election and the peers' settings."""
         if not self.clustered:
             return []
         problems = [self.network.problem, self._coordination.security.problem]
@@ -290,15 +295,16 @@ class Membership:
         return [text for text in problems if text]
 
     def notes(self) -> list[str]:
-        """What will go wrong unless the operator acts: a certificate that expires soon."""
+        """Returns warnings that this node's certificate or its CA expires soon."""
         return self._certificate_lines(fatal=False)
 
     def _certificate_lines(self, *, fatal: bool) -> list[str]:
+        """Returns "message; hint" for each problem with the certificate's dates whose ``fatal`` matches."""
         problems = self._coordination.security.validity_problems()
         return [f"{problem.message}; {problem.hint}" for problem in problems if problem.fatal == fatal]
 
     def _lost_voters(self) -> list[str]:
-        """Names the voters whose calls have failed for longer than a restart of their daemon takes."""
+        """Returns a problem for each voter to which calls have failed for longer than a daemon restart takes."""
         problems = []
         for name in self.network.links:
             contact = self.network.contact(name)

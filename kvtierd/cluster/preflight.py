@@ -18,13 +18,13 @@ from kvtierd.errors import ClusterError
 from kvtierd.settings import ClusterSettings, Settings
 
 _ROLLBACK = "if the settings were edited, kvtierctl rollback takes that back"
-# Peers accept a key that others can read, and a running daemon reports the dates by itself.
+# Peers accept a private key that others can read, and a running daemon reports the dates by itself.
 _HARMLESS_TO_CHANGE = frozenset({"certs.key-readable"})
 _HARMLESS_TO_JOIN = _HARMLESS_TO_CHANGE | {"certs.expired", "certs.not-yet-valid", "certs.authority-expired"}
 
 
 def check_place(settings: Settings, node: str, *, listens_at: tuple[str, int] | None = None) -> None:
-    """Checks that this host is the peer ``node``, and that its stored epochs are those of this cluster.
+    """Checks that ``node`` is a peer at whose address this host can listen, and that stored epochs are this cluster's.
 
     Args:
         listens_at: The address and port that this daemon holds already.
@@ -82,7 +82,7 @@ def stored_voter(state: Path) -> str:
 
 @system_call
 def why_cannot_listen(address: str, port: int) -> str | None:
-    """Binds the address for a moment, as the peer server will."""
+    """Binds the address for a moment, as the peer server will, and returns why that fails, or ``None``."""
     why = None
     try:
         candidates = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)
@@ -102,6 +102,7 @@ def why_cannot_listen(address: str, port: int) -> str | None:
 
 
 def _check_cluster_name(settings: Settings, node: str) -> None:
+    """Raises ``cluster.epoch-foreign`` if a state file of this mode names another cluster than the settings do."""
     cluster = settings.cluster
     state = Path(settings.paths.state)
     # Only the files that ``make_coordination`` opens in this mode.
@@ -121,5 +122,8 @@ def _check_cluster_name(settings: Settings, node: str) -> None:
 
 
 def _read(state: Path, kind: StateFormat) -> dict[str, Any]:
-    """Returns nothing of a damaged file: the coordinator refuses that one, and says what to do."""
+    """Returns the file's content; empty if the file is missing or damaged.
+
+    The coordinator refuses a damaged file, and says what to do.
+    """
     return StateFile(state / kind.name, kind).load(as_stored, {})

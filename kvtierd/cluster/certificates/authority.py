@@ -1,7 +1,7 @@
 """A small certificate authority: creates the CA, issues node certificates and describes certificates.
 
-Only kvtierctl imports this; the daemon checks its certificate with ``identity``, which does not need
-``cryptography``. All keys are RSA 3072, the only kind that MemCache's own TLS is sure to accept.
+Only kvtierctl imports this; the daemon checks its certificate with ``validation``, which does not need
+``cryptography``. All private keys are RSA 3072, the only kind that MemCache's own TLS is sure to accept.
 """
 
 from __future__ import annotations
@@ -36,7 +36,10 @@ _ORGANIZATION = "kvtierd"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Issued:
-    """A node's new certificate and key, as PEM. ``shortened``: it ends earlier than was asked, with its authority."""
+    """A node's new certificate and private key, as PEM.
+
+    ``shortened`` is true if the certificate expires earlier than requested, together with the CA.
+    """
 
     certificate: x509.Certificate
     certificate_pem: bytes
@@ -45,7 +48,7 @@ class Issued:
 
 
 class Authority:
-    """The certificate and the key that node certificates are signed with."""
+    """The CA certificate and the private key that signs node certificates."""
 
     def __init__(self, certificate: x509.Certificate, key: rsa.RSAPrivateKey) -> None:
         self.certificate = certificate
@@ -53,7 +56,7 @@ class Authority:
 
     @classmethod
     def load(cls, directory: Path, *, now: datetime.datetime | None = None) -> Authority:
-        """The authority that ``make_authority`` left in this directory.
+        """Loads and validates the CA that ``make_authority`` wrote to this directory.
 
         Raises:
             ClusterError: ``certs.no-authority``, ``certs.unreadable``, ``certs.key-mismatch``, ``certs.expired``.
@@ -99,7 +102,7 @@ class Authority:
         days: int = NODE_DAYS,
         now: datetime.datetime | None = None,
     ) -> Issued:
-        """A new key and a certificate for it, for one node, as a server and as a client.
+        """Returns a new private key and a server and client certificate for one node. Writes no file.
 
         Host names among ``addresses`` are left out: nodes check each other's names, which do not come from DNS.
 
@@ -131,7 +134,7 @@ class Authority:
         return Issued(certificate, _pem(certificate), _key_pem(key), shortened=until < asked_until)
 
     def refuse_foreign(self, file: Path, node: str, cluster: str) -> None:
-        """Raises ``ClusterError`` (``certs.exists``) when the certificate there is not this node's by this authority."""
+        """Raises ``ClusterError`` (``certs.exists``) unless this CA issued the file's certificate to this node."""
         # ``read_certificates`` never returns an empty list. In a chain the node's own certificate comes first.
         certificate = read_certificates(file)[0]
         if not _signed_by(certificate, self.certificate):
@@ -150,7 +153,7 @@ class Authority:
 def make_authority(
     directory: Path, *, days: int = CA_DAYS, force: bool = False, now: datetime.datetime | None = None
 ) -> Authority:
-    """Makes a new authority: ``ca.pem`` and ``ca.key`` (mode 0600) in this directory, which is made (0700) if missing.
+    """Creates a CA and writes ``ca.pem`` and ``ca.key`` (0600) to the directory, created (0700) if missing.
 
     Raises:
         ClusterError: ``certs.exists``: one is there and ``force`` is not given; ``certs.days``.
@@ -176,7 +179,7 @@ def make_authority(
 
 
 def refuse_existing(files: Iterable[Path], *, force: bool) -> None:
-    """Raises ``ClusterError`` (``certs.exists``) when one of the files is there, unless ``force``."""
+    """Raises ``ClusterError`` (``certs.exists``) if any of the files exists, unless ``force`` is set."""
     there = [str(file) for file in files if file.exists() or file.is_symlink()]
     if there and not force:
         raise ClusterError(
@@ -187,7 +190,7 @@ def refuse_existing(files: Iterable[Path], *, force: bool) -> None:
 
 
 def write_pair(certificate_file: Path, certificate_pem: bytes, key_file: Path, key_pem: bytes) -> None:
-    """Writes the key, then the certificate. A reader in between sees a mismatch and keeps its old pair.
+    """Writes the private key, then the certificate. A reader in between sees a mismatch and keeps its old pair.
 
     Raises:
         StateError: they cannot be written.
@@ -197,7 +200,7 @@ def write_pair(certificate_file: Path, certificate_pem: bytes, key_file: Path, k
 
 
 def read_certificates(file: Path) -> list[x509.Certificate]:
-    """All certificates of a PEM file, in its order.
+    """Returns all certificates of a PEM file, in file order.
 
     Raises:
         ClusterError: ``certs.unreadable``.
@@ -213,7 +216,7 @@ def read_certificates(file: Path) -> list[x509.Certificate]:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Description:
-    """What ``kvtierctl certs show`` says of one certificate. Times are UTC, days may be negative."""
+    """One certificate as ``kvtierctl certs show`` prints it. Times are UTC; ``days_left`` may be negative."""
 
     file: str
     subject: str
@@ -231,7 +234,7 @@ class Description:
 
 
 def describe(file: Path, *, now: datetime.datetime | None = None) -> list[Description]:
-    """Every certificate in the file.
+    """Returns a description of every certificate in the file.
 
     Raises:
         ClusterError: ``certs.unreadable``.
@@ -287,6 +290,7 @@ def _now() -> datetime.datetime:
 
 
 def _check_days(days: int) -> None:
+    """Raises ``ClusterError`` (``certs.days``) unless the validity period is 1 to ``MAX_DAYS`` days."""
     if not 1 <= days <= MAX_DAYS:
         raise ClusterError(
             f"a certificate cannot be valid for {days} days",
@@ -338,6 +342,7 @@ def _usage(*, signs_certificates: bool = False, key_encipherment: bool = False) 
 
 
 def _numbers(addresses: Iterable[str]) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
+    """Returns the distinct IP addresses, in order. Host names are skipped."""
     parsed: dict[ipaddress.IPv4Address | ipaddress.IPv6Address, None] = {}
     for address in addresses:
         try:
@@ -370,6 +375,7 @@ def _key_pem(key: rsa.RSAPrivateKey) -> bytes:
 
 
 def _read_key(file: Path) -> rsa.RSAPrivateKey:
+    """Returns the file's unencrypted RSA key, or raises ``ClusterError`` (``certs.unreadable``)."""
     data = _read(file)
     try:
         key = serialization.load_pem_private_key(data, password=None)
@@ -383,6 +389,7 @@ def _read_key(file: Path) -> rsa.RSAPrivateKey:
 
 
 def _read(file: Path) -> bytes:
+    """Returns at most the first MiB of the file, or raises ``ClusterError`` (``certs.unreadable``)."""
     try:
         with file.open("rb") as stream:
             return stream.read(_MAX_BYTES)

@@ -26,7 +26,9 @@ NODE_BUNDLE = StateFormat("*.bundle", holds="a node's settings, certificate and 
 
 
 class NodeBundle(BaseModel):
-    """What one node needs. ``ca``, ``certificate`` and ``key`` are PEM; ``settings`` is ``None`` if it has none.
+    """The files that one node needs to join a cluster.
+
+    ``ca``, ``certificate`` and ``key`` are PEM; ``settings`` is ``None`` in a bundle without settings.
 
     ``private`` names the drop-ins that not everybody could read, and has "" for the settings file itself.
     """
@@ -42,7 +44,7 @@ class NodeBundle(BaseModel):
 
     @classmethod
     def read(cls, file: Path) -> NodeBundle:
-        """Raises ``ClusterError`` (``bundle.unreadable``), or ``StateError`` if the file may not be read."""
+        """Reads a bundle file. Raises ``ClusterError`` (``bundle.unreadable``), or ``StateError`` if access is denied."""
         if file.is_dir():
             hint = "name this node's file, NAME.bundle, which kvtierctl certs bundle has written"
             raise ClusterError(f"{file} is a directory", hint=hint, code="bundle.unreadable")
@@ -59,7 +61,7 @@ class NodeBundle(BaseModel):
         return bundle
 
     def write(self, file: Path) -> None:
-        """Writes it with mode 0600. Raises ``StateError``."""
+        """Writes the bundle with mode 0600. Raises ``StateError``."""
         StateFile(file, NODE_BUNDLE).write(self.model_dump())
 
     def add_settings(self, file: Path, address: str, *, of_this_machine: bool) -> list[str]:
@@ -93,7 +95,9 @@ class NodeBundle(BaseModel):
         return left_out
 
     def check(self, settings: Settings, *, ask_peers: bool) -> list[str]:
-        """Checks that it is for this node and valid, and that the peers that run would trust it. Changes nothing.
+        """Checks that the bundle is valid for this node and, with ``ask_peers``, that running peers trust it.
+
+        Changes nothing.
 
         Returns:
             The peers that answered and trust it.
@@ -147,7 +151,9 @@ class NodeBundle(BaseModel):
             )
 
     def install_certificates(self, tls: TlsSettings) -> None:
-        """Replaces the three files, which keep their owners. A reader in between keeps what it has.
+        """Replaces the CA, private key and certificate files, which keep their owners.
+
+        A daemon that reads between the writes keeps its old certificate.
 
         Raises:
             StateError: they cannot be written.
@@ -162,7 +168,10 @@ class NodeBundle(BaseModel):
 
     @contextlib.contextmanager
     def _staged(self) -> Iterator[TlsSettings]:
-        """The three files in a private directory, since OpenSSL reads only files."""
+        """Writes the three PEM files to a private temporary directory and yields their paths.
+
+        OpenSSL reads only files.
+        """
         with tempfile.TemporaryDirectory(prefix="kvtierd-bundle-") as directory:
             tls = TlsSettings(
                 ca=f"{directory}/ca.pem", cert=f"{directory}/node.pem", key=f"{directory}/node.key"
@@ -172,7 +181,10 @@ class NodeBundle(BaseModel):
 
 
 def _ask_for_trust(cluster: ClusterSettings, peer: PeerSettings) -> str | None:
-    """Answers as ``why_peer_distrusts``, whose bare handshake is needed only to explain a failure."""
+    """Connects to the peer and returns "" for mutual trust, the reason for distrust, or ``None`` for no answer.
+
+    A health check comes first; the bare handshake of ``probe_tls_trust`` is needed only to explain a failure.
+    """
     if not cluster.insecure and PeerTls(cluster).answers(peer.name, PEER_SECONDS):
         return ""
     return why_peer_distrusts(cluster, peer)

@@ -50,7 +50,7 @@ class IdentityProblem:
 
 
 def own_name(settings: Settings) -> str:
-    """This node's name, resolved as the planner does: from the settings, by address, else the host name."""
+    """Returns this node's name as the planner resolves it: from the settings, by address, else the host name."""
     if settings.node.name:
         return settings.node.name
     mine = {entry.address for entries in psutil.net_if_addrs().values() for entry in entries}
@@ -74,25 +74,28 @@ class OwnCertificate:
 
     @property
     def dns_names(self) -> tuple[str, ...]:
-        """The DNS names it carries."""
+        """The DNS names in the certificate."""
         return dns_names(self.certificate)
 
     @property
     def authority_ends_unix_seconds(self) -> float:
-        """When the CA that issued it expires. Other trusted CAs do not count: they may be on their way out."""
+        """The expiry time of the issuing CA; infinity if that CA is not among ``authorities``.
+
+        Other trusted CAs do not count, because they may be about to be retired.
+        """
         issuers = [a for a in self.authorities if a.get("subject") == self.certificate.get("issuer")]
         return max((validity(issuer)[1] for issuer in issuers), default=math.inf)
 
     @property
     def ends_unix_seconds(self) -> float:
-        """When peers begin to refuse it, because it or its CA has expired."""
+        """The expiry time of the certificate or of its CA, whichever comes first."""
         return min(validity(self.certificate)[1], self.authority_ends_unix_seconds)
 
 
 def check_identity(
     settings: Settings, *, node: str = "", now_unix_seconds: float | None = None
 ) -> list[IdentityProblem]:
-    """Everything that is wrong with this node's certificate, worst first; nothing for a node that needs none.
+    """Returns the problems of this node's certificate files, fatal ones first; empty if the node needs no TLS.
 
     Args:
         settings: Name the files.
@@ -120,7 +123,7 @@ def check_identity(
 def validity_problems(
     tls: TlsSettings, own: OwnCertificate, now_unix_seconds: float
 ) -> list[IdentityProblem]:
-    """Says whether the certificate or its CA is not valid now, or expires within 30 days."""
+    """Returns a problem each for the certificate and its CA if not valid now or expiring within 30 days."""
     return _times(tls.cert, own.certificate, now_unix_seconds) + _authority_times(
         tls.ca, own, now_unix_seconds
     )
@@ -145,7 +148,9 @@ def read_identity(tls: TlsSettings) -> OwnCertificate:
 
 
 def why_peer_distrusts(cluster: ClusterSettings, peer: PeerSettings) -> str | None:
-    """Shakes hands with a peer's daemon, with the certificate of ``cluster.tls``. Expiry of the peer's is ignored.
+    """Tests mutual trust by a TLS handshake with a peer's daemon, using the certificate of ``cluster.tls``.
+
+    Expiry of the peer's certificate is ignored.
 
     Returns:
         Why one of the two does not trust the other; "" if both do; ``None`` if the peer does not answer.
@@ -172,7 +177,7 @@ def why_peer_distrusts(cluster: ClusterSettings, peer: PeerSettings) -> str | No
 
 
 def file_problem(path: str) -> IdentityProblem | None:
-    """Says whether a certificate or key is missing or cannot be read."""
+    """Returns a problem if the certificate or private key file is missing or unreadable, else ``None``."""
     try:
         with Path(path).open("rb"):
             return None
@@ -185,6 +190,7 @@ def file_problem(path: str) -> IdentityProblem | None:
 
 
 def _exposed(path: str) -> list[IdentityProblem]:
+    """Returns a problem if the private key file's mode gives the group or others any access."""
     mode = stat.S_IMODE(Path(path).stat().st_mode)
     if not mode & 0o077:
         return []
@@ -193,7 +199,8 @@ def _exposed(path: str) -> list[IdentityProblem]:
 
 
 def _contexts(tls: TlsSettings) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    # The server's context, then the client's. Both ignore names and dates, which are checked separately.
+    """Returns the server's and the client's context. Raises ``ClusterError`` if a file cannot be loaded."""
+    # Both contexts ignore names and dates, which are checked separately.
     contexts = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     for context in contexts:
         context.check_hostname = False
@@ -214,6 +221,7 @@ def _contexts(tls: TlsSettings) -> tuple[ssl.SSLContext, ssl.SSLContext]:
 
 
 def _no_pair(tls: TlsSettings, error: Exception) -> ClusterError:
+    """Returns the error that explains why OpenSSL could not load the certificate with its private key."""
     reason = getattr(error, "reason", "")
     if reason == "KEY_VALUES_MISMATCH":
         hint = "both are made by one kvtierctl certs issue; put the pair that belongs together there"
@@ -229,7 +237,7 @@ def _no_pair(tls: TlsSettings, error: Exception) -> ClusterError:
 
 
 def _handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[str, Any]:
-    """The certificate as a client sees it. Raises ``ssl.SSLError`` when either side refuses it."""
+    """Returns the certificate as a client sees it. Raises ``ssl.SSLError`` if either side refuses it."""
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
     asks = client.wrap_bio(to_client, to_server, server_side=False)
@@ -246,6 +254,7 @@ def _handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[str, Any]
 
 
 def _refused(error: ssl.SSLError, tls: TlsSettings) -> ClusterError:
+    """Returns the error that explains why the in-memory handshake rejected this node's certificate."""
     code = getattr(error, "verify_code", 0)
     if code in _WRONG_CA:
         return ClusterError(
@@ -261,6 +270,7 @@ def _refused(error: ssl.SSLError, tls: TlsSettings) -> ClusterError:
 
 
 def _times(path: str, certificate: dict[str, Any], now: float) -> list[IdentityProblem]:
+    """Returns a problem if the certificate is not valid yet, has expired or expires within 30 days."""
     begins, ends = validity(certificate)
     if now < begins:
         message = f"{path} is not valid yet, by this node's clock, for {(begins - now) / 3600:.1f} h"
@@ -276,6 +286,7 @@ def _times(path: str, certificate: dict[str, Any], now: float) -> list[IdentityP
 
 
 def _authority_times(path: str, own: OwnCertificate, now: float) -> list[IdentityProblem]:
+    """Returns a problem if the issuing CA has expired or expires within 30 days."""
     ends = own.authority_ends_unix_seconds
     hint = "make a new CA with kvtierctl certs init, and move to it as recipes.md describes under Renew certificates"
     if now >= ends:
@@ -287,6 +298,7 @@ def _authority_times(path: str, own: OwnCertificate, now: float) -> list[Identit
 
 
 def _names(path: str, own: OwnCertificate, node: str, cluster: str) -> list[IdentityProblem]:
+    """Returns a problem unless the certificate's DNS names match this node and cluster."""
     try:
         # The second name is the full one, ``<node>.<cluster>.kvtierd``.
         wanted = certificate_names(node, cluster)[1]
@@ -304,7 +316,7 @@ def _names(path: str, own: OwnCertificate, node: str, cluster: str) -> list[Iden
 
 
 def validity(certificate: dict[str, Any]) -> tuple[float, float]:
-    """From when until when a certificate holds, in Unix seconds."""
+    """Returns the start and the end of the certificate's validity, in Unix seconds."""
     return (
         ssl.cert_time_to_seconds(certificate["notBefore"]),
         ssl.cert_time_to_seconds(certificate["notAfter"]),

@@ -51,7 +51,7 @@ class PeerTls:
     """
 
     def __init__(self, cluster: ClusterSettings, grpc_api: GrpcApi = grpc.aio) -> None:
-        """Reads nothing yet.
+        """Stores the settings; the certificate files are read on first use.
 
         Args:
             cluster: May be replaced (``self.cluster``) when the settings are read again.
@@ -68,24 +68,24 @@ class PeerTls:
 
     @property
     def generation(self) -> int:
-        """The number of reloads. Checks the files at most once a second."""
+        """The number of certificate loads so far. Reading it reloads changed files, at most once a second."""
         if not self.cluster.insecure:
             self._poll()
         return self._generation
 
     @property
     def own(self) -> OwnCertificate | None:
-        """The certificate in use; ``None`` without TLS or peers, or while there is no usable one."""
+        """The certificate in use, reloaded if changed; ``None`` without TLS, peers or a usable certificate."""
         # Reading ``generation`` loads the files, so it must come before the test of ``_files``.
         return self._files.own if self.cluster.peers and self.generation and self._files is not None else None
 
     def validity_problems(self) -> list[IdentityProblem]:
-        """Says whether the certificate in use or its CA is not valid now, or expires soon."""
+        """Returns a problem each for the certificate in use and its CA if not valid now or expiring soon."""
         identity = self.own
         return [] if identity is None else validity_problems(self.cluster.tls, identity, unix_seconds())
 
     def add_port(self, server: grpc.aio.Server, address: str) -> int:
-        """Lets the server listen at ``host:port``; the port, when that was 0.
+        """Binds the server to ``host:port``, with mutual TLS unless insecure, and returns the bound port.
 
         Raises:
             ClusterError: a certificate cannot be used (``certs.*``); ``cluster.listen``: the port is unavailable.
@@ -104,7 +104,7 @@ class PeerTls:
     def channel(
         self, peer: str, *, port: int | None = None, options: Sequence[tuple[str, Any]] = ()
     ) -> grpc.aio.Channel:
-        """An authenticated channel to a configured peer.
+        """Opens an authenticated channel to a configured peer.
 
         Args:
             peer: Its name.
@@ -117,9 +117,9 @@ class PeerTls:
         return cast("grpc.aio.Channel", self._open_channel(self._grpc_api, peer, port, options))
 
     def answers(self, peer: str, timeout_seconds: float) -> bool:
-        """Whether the peer's daemon answers a health check, so that each trusts the other. It blocks.
+        """Sends a blocking health check and returns whether the peer answered, which proves mutual trust.
 
-        Try this before a bare connection, which that daemon logs as a failed handshake.
+        Try this before a bare connection, which the peer logs as a failed handshake.
         """
         try:
             if not self.cluster.insecure:
@@ -132,7 +132,10 @@ class PeerTls:
         return True
 
     def _open_channel(self, api: Any, peer: str, port: int | None, options: Sequence[tuple[str, Any]]) -> Any:
-        """``api`` is ``grpc.aio``, or ``grpc`` for a channel whose calls block."""
+        """Opens a channel to a configured peer, with mutual TLS unless insecure. Raises ``ClusterError``.
+
+        ``api`` is ``grpc.aio``, or ``grpc`` for a channel whose calls block.
+        """
         listed = next((p for p in self.cluster.peers if p.name == peer), None)
         if listed is None:
             raise ClusterError(f"{peer} is not among the peers", code="cluster.no-such-node")
@@ -187,10 +190,11 @@ class PeerTls:
     # -- internals
 
     def _server_credentials(self) -> grpc.ServerCredentials:
+        """Returns credentials that require a client certificate and pick up renewed files at a handshake."""
         served = self._usable()
 
         def renewed() -> grpc.ServerCertificateConfiguration | None:
-            """Called for every handshake; ``None`` keeps the current certificate."""
+            """Counts the handshake and returns the reloaded certificate, or ``None`` to keep the current one."""
             nonlocal served
             self.handshakes += 1
             try:
@@ -212,6 +216,7 @@ class PeerTls:
         )
 
     def _usable(self) -> _Files:
+        """Returns the TLS files, reloaded if changed. Raises ``ClusterError`` if none have ever been usable."""
         self._poll()
         if self._files is None:
             self._files = _Files.read(self.cluster.tls)  # says what is wrong
@@ -219,6 +224,7 @@ class PeerTls:
         return self._files
 
     def _poll(self) -> None:
+        """Reloads changed TLS files, at most once a second. A failure sets ``problem`` and keeps the old files."""
         with self._lock:
             now = monotonic_seconds()
             if now - self._checked_at < RELOAD_INTERVAL_SECONDS:
@@ -255,7 +261,7 @@ class _Files:
 
     @classmethod
     def read(cls, tls: TlsSettings) -> _Files:
-        """Raises ``ClusterError`` (``certs.*``) when they cannot be used, or are just being replaced."""
+        """Reads and validates the files. Raises ``ClusterError`` (``certs.*``) if they are unusable or being replaced."""
         stamp = _stamp(tls)
         identity = read_identity(tls)
         try:
@@ -274,7 +280,7 @@ class _Files:
         )
 
     def name_of(self, peer: str, cluster: str) -> str:
-        """The name that a peer's certificate must carry.
+        """Returns the name that a peer's certificate must carry.
 
         With kvtierd's certificates it includes the cluster, since clusters that share a CA may have nodes of the
         same name. Externally issued certificates have only the plain name.
@@ -287,6 +293,7 @@ class _Files:
 
 
 def _stamp(tls: TlsSettings) -> object:
+    """Returns the path, mtime, size and inode of each file, to detect changes; ``None`` if a stat fails."""
     try:
         return [
             (path, stat.st_mtime_ns, stat.st_size, stat.st_ino)

@@ -22,8 +22,8 @@ class Following:
         store: The fence. A file that is damaged is a ``problem`` until it can be read.
 
     Attributes:
-        view: The newest view that was admitted.
-        problem: Why none can be; "" when there is no reason.
+        view: The newest view that was accepted.
+        problem: Why no view can be accepted, or "".
     """
 
     def __init__(self, leader_cache: LeaderCache, store: SeenEpochStore, refusals: Refusals) -> None:
@@ -36,7 +36,7 @@ class Following:
         leader_cache.listeners.append(self._wake.set)
 
     async def run(self, changed: Callable[[], None]) -> None:
-        """Runs until cancelled; calls ``changed`` when ``view`` or ``problem`` changes."""
+        """Accepts new views until cancelled, and calls ``changed`` when ``view`` or ``problem`` changes."""
         loaded = False
         while True:
             # Cleared before the work, so that a view that comes during it causes another round.
@@ -57,6 +57,7 @@ class Following:
                     await self._wake.wait()
 
     async def _admit(self) -> None:
+        """Adopts the newest cached view, persisting a higher epoch first; records a refusal if the fence rejects it."""
         view = self._leader_cache.newest
         if view is None or view == self.view:
             return

@@ -65,7 +65,7 @@ class _Envelope:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Resign:
-    """An operator's switchover."""
+    """A queued request to release the lease for an operator's switchover."""
 
     to: str
     done: asyncio.Future[None]
@@ -73,7 +73,7 @@ class _Resign:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Term:
-    """A lease that is held."""
+    """The epoch and the times of the lease that this node holds."""
 
     epoch: int
     until_seconds: float
@@ -81,14 +81,14 @@ class _Term:
 
 
 class LeaseCoordinator:
-    """Mode lease, for voters.
+    """The coordinator of a voter in mode lease.
 
     Args:
         config: What all voters agree on; ``elector_config`` makes it from the settings.
-        network: This node's; the caller runs it.
+        network: This node's peer network; the caller runs it.
         store: The voter's file.
-        following: Whom to follow while somebody else is the master, and the fence.
-        witness: It votes and never becomes the master.
+        following: Tracks the master while another node has that role, and applies the epoch fence.
+        witness: This node votes and never becomes the master.
         held: A lease that the guard of this boot still enforces for a MetaService that runs on.
         random_source: Numbers from 0 to 1, for tests.
     """
@@ -175,6 +175,7 @@ class LeaseCoordinator:
         return LeadershipState(NodeRole.FOLLOWER, view.epoch if view is not None else 0, "", why)
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
+        """Takes part in elections and follows the master until cancelled; calls ``changed`` with each new state."""
         self._changed = changed
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -197,6 +198,7 @@ class LeaseCoordinator:
             self._elector.set_eligible(eligible, why)
 
     def peers(self) -> tuple[PeerContact, ...]:
+        """Returns the last contact with each other voter; while no master is known, a refusal counts as a problem."""
         refusals: dict[str, str] = {}
         if (
             self._elector is not None and not self.leadership.master
@@ -231,7 +233,7 @@ class LeaseCoordinator:
         await check_successor(self._network, self._config.others, to, self._config.promise_seconds)
 
     def seconds_until_electable(self, master: str) -> float:
-        """How long it takes until ``master`` can hand over to this node; 0 if it can now.
+        """Returns the time until ``master`` can hand over to this node; 0 if that is possible now.
 
         A voter that has just started stays silent for as long as its last promise may run. That is up to a minute if
         a master had extended its lease. And only a voter that backs ``master`` acts on the release of its lease.
@@ -248,7 +250,10 @@ class LeaseCoordinator:
         return silent_seconds + config.renew_seconds
 
     def extend_lease(self) -> None:
-        """Asks for the longest lease, before a planned stop; the leadership state shows when a majority has granted it."""
+        """Schedules a request for the longest lease, before a planned stop.
+
+        The leadership state shows when a majority has granted the request.
+        """
         self._extension_due = True
 
     async def promote(self) -> None:
@@ -273,7 +278,10 @@ class LeaseCoordinator:
     # -- the task
 
     async def _drive(self) -> None:
-        """Ends only when it is cancelled: whatever keeps this node from voting is in the leadership state."""
+        """Feeds the elector messages and ticks until cancelled, and replaces the elector after a failure.
+
+        Whatever keeps this node from voting is reported in the leadership state.
+        """
         while True:
             if self._elector is None:
                 await self._begin()
@@ -292,7 +300,10 @@ class LeaseCoordinator:
                 raise
 
     async def _begin(self) -> None:
-        """Creates an elector from the persisted state, or waits before the next attempt."""
+        """Creates an elector from the persisted state, and resumes and announces a lease that is still held.
+
+        If the epoch file is unusable, reports the problem and sleeps before the next attempt.
+        """
         try:
             state = await self._on_disk(self._read_back if self._failed else self._store.load)
         except KvtierError as error:
@@ -319,14 +330,14 @@ class LeaseCoordinator:
         self._notify()
 
     def _read_back(self) -> EpochState | None:
-        """Loads and rewrites the state: a readable disk may still not be writable."""
+        """Loads, rewrites and returns the state (``None``: no file), since a readable disk may not be writable."""
         state = self._store.load()
         if state is not None:
             self._store.save(state)
         return state
 
     async def _next(self, elector: Elector) -> _Envelope | _Resign | None:
-        """The next message, or ``None`` for a tick. They alternate so that neither starves."""
+        """Returns the next inbox item, or ``None`` when it is time for a tick. They alternate so that neither starves."""
         wait_seconds = min(elector.next_wake_seconds() - self._now(), MAX_WAIT_SECONDS)
         if not self._inbox.empty() and (wait_seconds > 0 or self._ticked):
             self._ticked = False
@@ -339,6 +350,10 @@ class LeaseCoordinator:
         return None
 
     async def _do(self, elector: Elector, item: _Envelope | _Resign | None) -> None:
+        """Feeds one item (``None``: a tick) to the elector, executes the effects and resolves the item's future.
+
+        Then requests a scheduled lease extension and tells the network the likely master.
+        """
         now = self._now()
         if item is None:
             await self._execute(elector.tick(now))
@@ -384,6 +399,7 @@ class LeaseCoordinator:
                 self._record_lease(effect)
 
     def _record_lease(self, effect: LeaseGained | LeaseRenewed | EpochRaised) -> None:
+        """Stores the term, arms its expiry and notifies the daemon; a new epoch is also announced to the voters."""
         before = self._term
         if isinstance(effect, LeaseGained):
             self._term = _Term(effect.epoch, effect.until_seconds, effect.serve_after_seconds)
@@ -399,6 +415,7 @@ class LeaseCoordinator:
             self._publish("elected" if not raised else "elected; it has moved on to a later epoch")
 
     def _lost(self, effect: LeaseLost) -> None:
+        """Clears the term, withdraws this node's view and notifies the daemon."""
         self._term = None
         self._why_lost = f"its term has ended: {effect.why}"
         self._network.leader_cache.withdraw()
@@ -413,7 +430,10 @@ class LeaseCoordinator:
             self._expiry_timer = asyncio.get_running_loop().call_later(left_seconds, self._on_expiry_timer)
 
     def _on_expiry_timer(self) -> None:
-        """Detects expiry even while the main task waits for the disk; re-arms after a renewal."""
+        """Withdraws this node's view and notifies the daemon if the lease has expired; re-arms after a renewal.
+
+        The timer detects expiry even while the main task waits for the disk.
+        """
         self._expiry_timer = None
         if self._term is None:
             return
@@ -424,13 +444,17 @@ class LeaseCoordinator:
         self._notify()
 
     def _discard_elector(self, error: KvtierError) -> None:
-        """Discards an elector whose state was not persisted. A held lease runs out without renewal."""
+        """Discards an elector whose state was not persisted, and logs and reports the error.
+
+        A held lease runs out without renewal.
+        """
         _log.error("this voter stops voting", why=str(error))
         self._drop(error.one_line())
         self._failed = True
         self._report_problem(f"this voter does not vote: {error.one_line()}")
 
     def _drop(self, why: str) -> None:
+        """Discards the elector, fails all queued requests and keeps a held lease for the next elector."""
         self._elector = None
         # Without an elector ``_post`` refuses, so nobody is left waiting once the inbox is emptied.
         while not self._inbox.empty():
@@ -442,6 +466,7 @@ class LeaseCoordinator:
     # -- helpers
 
     def _post(self, item: _Envelope | _Resign) -> None:
+        """Puts the item into the inbox. Raises ``cluster.no-vote`` if there is no elector or the inbox is full."""
         if self._elector is None:
             raise _no_vote(self._problem)
         try:
@@ -450,7 +475,7 @@ class LeaseCoordinator:
             raise _no_vote("its disk is too slow for what it is asked") from None
 
     async def _on_disk(self, work: Callable[[], T]) -> T:
-        """Runs ``work`` in the single disk thread."""
+        """Runs ``work`` in the single disk thread and returns its result; reports a problem while the disk is slow."""
         working = asyncio.get_running_loop().run_in_executor(self._disk, work)
         started = self._now()
         while not working.done():
@@ -465,7 +490,7 @@ class LeaseCoordinator:
         return working.result()
 
     def _publish(self, why: str) -> None:
-        """Announces epoch and master at once; the daemon publishes the full view when it serves."""
+        """Announces epoch and master to the voters at once; the daemon publishes the full view when it serves."""
         term = self._term
         network = self._network
         # Both callers have just set the term, with no await since.
@@ -480,10 +505,12 @@ class LeaseCoordinator:
         self._heartbeats.start("announcing the new master", network.send_heartbeats(self._config.others))
 
     def _report_problem(self, problem: str) -> None:
+        """Puts the problem into the leadership state and notifies the daemon."""
         self._problem = problem
         self._notify()
 
     def _notify(self) -> None:
+        """Passes the leadership state to the network and to the daemon's callback, if it has changed."""
         leadership = self.leadership
         if leadership != self._notified:
             self._notified = self._network.leadership = leadership
@@ -491,6 +518,7 @@ class LeaseCoordinator:
 
 
 def _settle(future: asyncio.Future[Any] | None, result: object) -> None:
+    """Completes a pending future with ``result``, or fails it if ``result`` is an exception."""
     # A future is done already if the caller that waited for it was cancelled.
     if future is None or future.done():
         return
@@ -505,7 +533,7 @@ def _no_vote(why: str) -> ClusterError:
 
 
 def elector_config(settings: ClusterSettings, node: str) -> ElectorConfig:
-    """What the settings say about elections.
+    """Returns this node's election parameters from the settings.
 
     Raises:
         ClusterError: They are not safe, or this node is no voter.

@@ -12,11 +12,11 @@ from kvtierd.errors import ClusterError
 
 
 class ObserverCoordinator:
-    """Mode lease, for nodes that are no voters.
+    """The coordinator of a non-voting node in mode lease.
 
     Args:
-        network: This node's; the caller runs it.
-        following: What is followed, and the fence.
+        network: This node's peer network; the caller runs it.
+        following: Tracks the master and applies the epoch fence.
     """
 
     mode = "lease"
@@ -27,7 +27,7 @@ class ObserverCoordinator:
 
     @property
     def leadership(self) -> LeadershipState:
-        """Follows the newest view, regardless of its age."""
+        """The state of a follower of the newest view, however old; role unknown without a usable view."""
         view = self._following.view
         problem = self._following.problem
         if problem:
@@ -46,6 +46,7 @@ class ObserverCoordinator:
         )
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
+        """Follows the master until cancelled; calls ``changed`` at the start and after each change."""
 
         def notify() -> None:
             self._network.leadership = self.leadership
@@ -55,9 +56,10 @@ class ObserverCoordinator:
         await self._following.run(notify)
 
     def set_eligible(self, eligible: bool, why: str = "") -> None:
-        """It never becomes the master."""
+        """Does nothing: a non-voting node never becomes the master."""
 
     def peers(self) -> tuple[PeerContact, ...]:
+        """Returns the last contact with each voter."""
         voters = self._network.settings.voters
         return tuple(self._network.contact(name) for name in voters if name != self._network.node)
 
@@ -73,11 +75,12 @@ class ObserverCoordinator:
         raise cannot_promote_error()
 
     async def close(self) -> None:
+        """Does nothing: the network owns the connections."""
         await asyncio.sleep(0)
 
 
 def cannot_promote_error() -> ClusterError:
-    """Why nobody can be promoted in this mode."""
+    """Returns the ``cluster.elects`` error, with which mode lease refuses a promotion."""
     return ClusterError(
         "the voters of this cluster elect its master; nobody can be promoted",
         hint="kvtierctl switchover NODE moves mastership; if no master is elected, kvtierctl peers says what is missing",

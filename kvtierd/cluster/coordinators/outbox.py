@@ -30,7 +30,10 @@ class Outbox:
         self._sends: dict[asyncio.Task[None], str] = {}
 
     def send(self, to: str, message: AnyMessage) -> None:
-        """Sends it; whether it arrives is not known."""
+        """Sends the message in the background, or drops it if ``MAX_SENDS`` to that voter are in flight.
+
+        The caller does not learn whether the message arrives.
+        """
         if sum(receiver == to for receiver in self._sends.values()) >= MAX_SENDS:
             return
         task = spawn(f"sending an election message to {to}", self._exchange(to, message))
@@ -43,11 +46,12 @@ class Outbox:
             await asyncio.wait(list(self._sends), timeout=seconds)
 
     def cancel(self) -> None:
-        """Drops what is on its way."""
+        """Cancels all sends in flight."""
         for task in self._sends:
             task.cancel()
 
     async def _exchange(self, to: str, message: AnyMessage) -> None:
+        """Sends the message and passes each answer to the callback. A ``ClusterError`` is suppressed."""
         # The link records the error, and the elector retries.
         with suppressed(f"sending an election message to {to}", ClusterError):
             for answer in await self._network.elect(to, message, self._timeout_seconds):

@@ -31,10 +31,10 @@ _log = structlog.get_logger(__name__)
 
 
 class StaticCoordinator:
-    """One node of a cluster whose master is named.
+    """The coordinator of mode static, in which the settings or an operator name the master.
 
     Args:
-        network: This node's; the caller runs it.
+        network: This node's peer network; the caller runs it.
         store: The durable record.
         ask_seconds: How long a master that starts waits for the others' answers.
     """
@@ -53,7 +53,7 @@ class StaticCoordinator:
         assert network.settings.master is not None
         self._network = network
         self._node = network.node
-        # ``_named`` is the master in the settings, and ``record.named`` was that when the record was written.
+        # ``_named`` is the settings' master now, ``record.named`` that when the record was written.
         # ``record.master`` is the actual master, which differs after a promotion or a switchover.
         self._named = network.settings.master
         self._store = store
@@ -109,6 +109,7 @@ class StaticCoordinator:
         )
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
+        """Loads the master record and keeps it reconciled until cancelled; calls ``changed`` with each new state."""
         self._changed = changed
         try:
             # From here on ``_record`` is never ``None``. Calls from outside can come earlier, and must test it or
@@ -128,12 +129,13 @@ class StaticCoordinator:
                     task.cancel()
 
     def set_eligible(self, eligible: bool, why: str = "") -> None:
-        """Whether this node may become the master; one that is the master stays it."""
+        """Sets whether this node may become the master, and wakes the loop. A current master keeps its role."""
         self._eligible = eligible
         self._why_ineligible = why
         self._wake.set()
 
     def peers(self) -> tuple[PeerContact, ...]:
+        """Returns the last contact with each other node."""
         return tuple(self._network.contact(name) for name in self._network.links)
 
     async def hand_over(self, to: str) -> None:
@@ -190,6 +192,7 @@ class StaticCoordinator:
             await self._become(epoch, why, REPLACED_STOPS_SECONDS if stops else 0.0)
 
     async def close(self) -> None:
+        """Does nothing: the network owns the connections."""
         await asyncio.sleep(0)
 
     async def take_over(self, sender: str, epoch: int) -> int:
@@ -239,7 +242,7 @@ class StaticCoordinator:
             self._network.leader_cache.seed(record.epoch, record.master, "as last known before a restart")
 
     async def _reconcile(self) -> None:
-        """Reconciles the record with the settings and the leader cache."""
+        """Updates the record from the settings and the leader cache, and steps down or resumes as master to match."""
         async with self._lock:
             assert self._record is not None
             if self._unsaved:
@@ -260,7 +263,7 @@ class StaticCoordinator:
                 await self._begin()
 
     async def _begin(self) -> None:
-        """Resumes as the master unless a peer knows of a later one."""
+        """Asks the peers for a later master and follows it; resumes as the master if there is none."""
         assert self._record is not None
         self._problem = "asks the other nodes whether there is a later master"
         self._notify()
@@ -276,7 +279,10 @@ class StaticCoordinator:
         self._serve(0.0)
 
     async def _renamed(self) -> None:
-        """Treats a changed ``master`` in the settings as a promotion."""
+        """Treats a changed ``master`` in the settings as a promotion.
+
+        The named node, if eligible, becomes the master in a new epoch. Any other node records that no master is known.
+        """
         record = self._record
         assert record is not None
         if self._named != self._node:
@@ -296,7 +302,7 @@ class StaticCoordinator:
             self._problem = error.one_line()
 
     async def _become(self, epoch: int, why: str, wait_seconds: float) -> None:
-        """Persists the new epoch, then serves and announces it."""
+        """Persists the new epoch, then serves and announces it. Raises ``cluster.superseded`` if a rival was faster."""
         record = MasterRecord(epoch, self._node, self._named)
         await write_in_thread(self._store.save, record)
         self._record = record
@@ -314,6 +320,10 @@ class StaticCoordinator:
             )
 
     def _serve(self, wait_seconds: float) -> None:
+        """Publishes this node as the master and starts announcing that, unless the leader cache rejects the view.
+
+        The MetaService may start after ``wait_seconds``.
+        """
         record = self._record
         assert record is not None
         view = ClusterView(record.epoch, self._node, since_unix_seconds=unix_seconds(), why=self._why)
@@ -339,7 +349,10 @@ class StaticCoordinator:
             pause = min(2 * pause, MAX_ANNOUNCE_SECONDS)
 
     async def _ask_to_take_over(self, to: str, epoch: int) -> int:
-        """Requests the transfer. The reply may be lost, so it retries once and checks the peer's view."""
+        """Asks the peer to become the master and returns the new epoch, or raises ``ClusterError``.
+
+        The reply may be lost, so this checks the peer's view and retries once.
+        """
         network = self._network
         for last in (False, True):
             try:
@@ -356,7 +369,10 @@ class StaticCoordinator:
         raise AssertionError
 
     async def _note(self, record: MasterRecord) -> None:
-        """Applies the record before persisting it: a replaced master must step down even if the write fails."""
+        """Applies the record, notifies the daemon and then persists the record. A write error becomes the problem.
+
+        The order matters: a replaced master must step down even if the write fails.
+        """
         self._record = record
         self._unsaved = True
         self._notify()
@@ -369,6 +385,7 @@ class StaticCoordinator:
             self._problem = ""
 
     def _check_may_serve(self) -> None:
+        """Raises ``cluster.unfit`` if the record is not loaded yet or this node is ineligible."""
         if self._record is None:
             raise ClusterError(
                 f"{self._node} cannot become the master", why=self._problem, code="cluster.unfit"
@@ -389,6 +406,7 @@ class StaticCoordinator:
         self._settling.start(self._settle, view)
 
     async def _settle(self, rival: ClusterView) -> None:
+        """Moves this master to the next epoch if it still serves in the same epoch as ``rival``."""
         async with self._lock:
             record = self._record
             # Checked again, because the master or the epoch may have changed while this waited for the lock.
@@ -402,6 +420,7 @@ class StaticCoordinator:
                 self._problem = error.one_line()
 
     def _notify(self) -> None:
+        """Passes the leadership state to the network and to the daemon's callback, if it has changed."""
         leadership = self.leadership
         if leadership != self._notified:
             self._notified = self._network.leadership = leadership

@@ -1,4 +1,4 @@
-"""Whether a voter can take the master's lease over, checked before the lease is released."""
+"""Checks that a voter can take over the master's lease, before the lease is released."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ async def check_successor(
     """Checks that a voter can become the master now, before the lease is released.
 
     Args:
-        network: This node's.
+        network: This node's peer network.
         others: The other voters.
-        to: The one that is to become the master.
+        to: The voter that is to become the master.
         promise_seconds: For so long a voter that has just started stays silent.
 
     Raises:
@@ -61,6 +61,7 @@ async def wait_until_old_enough(network: PeerNetwork, to: str, promise_seconds: 
 
 
 async def _reach_successor(network: PeerNetwork, to: str) -> None:
+    """Exchanges a heartbeat with the successor, or raises ``cluster.unreachable``."""
     if not await network.reach(to, REACH_SECONDS):
         raise ClusterError(
             f"{to} cannot be reached, so it cannot become the master",

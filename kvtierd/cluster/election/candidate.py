@@ -58,7 +58,7 @@ class Candidate:
 
     Attributes:
         epoch: The term of the lease that is held or asked for; 0 when neither.
-        number: Of the latest request.
+        number: The number of the latest request.
         campaign_at_seconds: A follower begins to campaign then.
         refusals: By voter, the last refusal.
     """
@@ -97,7 +97,9 @@ class Candidate:
     def resume(self, held: HeldLease, now_seconds: float) -> bool:
         """Resumes the previous process's lease, so that a daemon restart causes no failover.
 
-        This is safe because the epoch file shows that this node was granted that epoch, and no node a later one.
+        Returns false, and changes nothing, if the lease has expired or does not match the epoch file.
+
+        Resuming is safe because the file shows that this node was granted that epoch, and no node a later one.
         """
         state = self.voter.state
         if state is None or now_seconds >= held.until_seconds:
@@ -114,7 +116,7 @@ class Candidate:
     # -- time
 
     def next_wake_seconds(self) -> float:
-        """The time of the next ``tick``. The elector schedules a follower's campaign."""
+        """Returns the time of the next ``tick``. The elector schedules a follower's campaign."""
         return (
             min(self.until_seconds, self._due_at_seconds)
             if self.role == Role.MASTER
@@ -122,7 +124,10 @@ class Candidate:
         )
 
     def expire(self, now_seconds: float, effects: list[Effect]) -> None:
-        """Expires the lease. Runs before any input: a frozen process may wake to replies for an expired lease."""
+        """Steps down, appends ``LeaseLost`` and schedules a campaign if this master's lease has run out.
+
+        Runs before any input: a frozen process may wake to replies for an expired lease.
+        """
         if self.role != Role.MASTER or now_seconds < self.until_seconds:
             return
         effects.append(LeaseLost(self.epoch, self._why_lost(now_seconds)))
@@ -132,7 +137,7 @@ class Candidate:
         self._campaign_soon(now_seconds)
 
     def tick(self, now_seconds: float, effects: list[Effect]) -> None:
-        """A master renews; a candidate that has waited long enough gives up."""
+        """Requests a master's renewal when it is due, or abandons a campaign whose round has timed out."""
         if now_seconds < self._due_at_seconds:
             return
         if self.role == Role.MASTER:
@@ -144,7 +149,7 @@ class Candidate:
             self._give_up(now_seconds, effects)
 
     def extend_lease(self, now_seconds: float, effects: list[Effect]) -> None:
-        """A master renews now, for the longest lease that voters accept; so do its retries."""
+        """Makes a master renew now, and from then on, for the longest lease that voters accept."""
         if self.role == Role.MASTER:
             self._extending = True
             self._due_at_seconds = now_seconds
@@ -195,14 +200,17 @@ class Candidate:
             self.campaign_at_seconds += self.config.head_start_seconds
 
     def rival_gave_up(self, rival: str, now_seconds: float) -> None:
-        """Campaigns early when the rival that blocked the last attempt releases its votes."""
+        """Schedules an early campaign if the rival that has released its votes blocked the last attempt."""
         if self.role == Role.FOLLOWER and rival in self._waits_for:
             self._campaign_soon(now_seconds)
 
     # -- becoming the master
 
     def campaign(self, now_seconds: float, effects: list[Effect]) -> None:
-        """Starts a pre-vote, so that a candidate that cannot win does not raise the epoch."""
+        """Starts a pre-vote, or postpones the campaign while this node may not vote for itself.
+
+        The pre-vote keeps a candidate that cannot win from raising the epoch.
+        """
         config = self.config
         state = self.voter.state
         # ``Elector.tick`` starts no campaign without a state, and a voter never loses its state again.
@@ -265,6 +273,7 @@ class Candidate:
         self._send_all(request, effects)
 
     def _lease_to_request_seconds(self) -> float:
+        """Returns the configured lease length, or a longer one while an extension is requested or may still run."""
         config = self.config
         state = self.voter.state
         assert state is not None
@@ -277,6 +286,7 @@ class Candidate:
         return config.lease_seconds
 
     def _start_round(self, epoch: int, now_seconds: float, idle_seconds: float, lease_seconds: float) -> None:
+        """Registers a round under the next request number, with a timeout that grows with failed attempts."""
         self.number += 1
         self._rounds[self.number] = Round(epoch, now_seconds, self.config.node, idle_seconds, lease_seconds)
         patience = 1 + min(self._attempts, MAX_BACKOFF_STEPS)
@@ -308,7 +318,9 @@ class Candidate:
     def _gained(
         self, vote_round: Round, until_seconds: float, now_seconds: float, effects: list[Effect]
     ) -> None:
-        """Starts a term. Every earlier lease has ended, but its MetaService may live for the kill margin.
+        """Becomes the master and appends ``LeaseGained``, with the time at which the MetaService may start.
+
+        Every earlier lease has ended, but its MetaService may live for the kill margin.
 
         The margin runs on the old master's clock, which may be slower than this one. At least one voter of this
         majority also backed the old master, and reports how long ago that promise ended.
@@ -323,7 +335,10 @@ class Candidate:
         effects.append(LeaseGained(self.epoch, until_seconds, now_seconds + wait_seconds))
 
     def on_refusal(self, refusal: LeaseRefusal, now_seconds: float, effects: list[Effect]) -> None:
-        """Records the refusal; gives up when a majority is no longer possible."""
+        """Records the refusal, and abandons a campaign that can no longer win a majority.
+
+        A master that is refused for a stale epoch requests a higher epoch at its next renewal.
+        """
         vote_round = self._rounds.get(refusal.number)
         if vote_round is None or refusal.sender not in self.config.others:
             return
@@ -365,7 +380,10 @@ class Candidate:
     # -- being the master, and no longer
 
     def _renewed(self, number: int, vote_round: Round, until_seconds: float, effects: list[Effect]) -> None:
-        """Extends the lease. If the round used a higher epoch, moves to it without a gap."""
+        """Extends the lease and appends ``LeaseRenewed``, or ``EpochRaised`` if the round used a higher epoch.
+
+        The move to a higher epoch leaves no gap.
+        """
         for earlier in [n for n in self._rounds if n < number]:
             del self._rounds[earlier]
         self.until_seconds = max(self.until_seconds, until_seconds)
@@ -395,15 +413,17 @@ class Candidate:
         self._rounds.clear()
 
     def learned(self, epoch: int, now_seconds: float) -> None:
-        """Schedules a campaign after the voter has recovered its epoch."""
+        """Marks the recovered epoch as possibly used, and schedules a campaign."""
         self._may_run = max(self._may_run, epoch)
         self._campaign_soon(now_seconds)
 
     def _campaign_soon(self, now_seconds: float) -> None:
+        """Schedules a campaign after a short random delay, and forgets the rivals that blocked the last attempt."""
         self._waits_for.clear()
         self.campaign_at_seconds = now_seconds + next(self._random_source) * self.config.spread_seconds
 
     def _release(self, epoch: int, successor: str, now_seconds: float, effects: list[Effect]) -> None:
+        """Releases the epoch at this node's own voter, and appends a ``Release`` for every other voter."""
         sends = self._release_to(self.config.others, epoch, successor)
         # All sends carry the same message, which this node's own voter needs once too.
         for send in sends[:1]:
@@ -425,6 +445,7 @@ class Candidate:
         effects += [Send(voter, message) for voter in self.config.others]
 
     def _why_lost(self, now_seconds: float) -> str:
+        """Returns why the lease ran out: this process was stalled, or certain voters refused or did not answer."""
         newest = self._rounds[max(self._rounds)] if self._rounds else None
         late_seconds = now_seconds - self.until_seconds
         if (

@@ -84,7 +84,7 @@ class Elector:
     # -- what the driver calls
 
     def next_wake_seconds(self) -> float:
-        """When ``tick`` has something to do, if no message comes before; infinity for never."""
+        """Returns the time at which ``tick`` is next due, unless a message comes first; infinity for never."""
         if self._first_effects:
             return -math.inf
         if self.candidate.role != Role.FOLLOWER:
@@ -94,6 +94,7 @@ class Elector:
         return self.candidate.campaign_at_seconds if self._eligible else math.inf
 
     def tick(self, now_seconds: float) -> list[Effect]:
+        """Does the timed work that is due (expiry, renewal, epoch query or campaign) and returns the effects."""
         effects = self._begin(now_seconds)
         if self.candidate.role != Role.FOLLOWER:
             self.candidate.tick(now_seconds, effects)
@@ -104,7 +105,7 @@ class Elector:
         return effects
 
     def step(self, message: AnyMessage, now_seconds: float) -> list[Effect]:
-        """Handles a message, which may be late, duplicated or meant for another cluster."""
+        """Handles a message and returns the effects. The message may be late, duplicated or for another cluster."""
         effects = self._begin(now_seconds)
         config = self.config
         if message.sender == config.node:
@@ -158,17 +159,24 @@ class Elector:
         return effects
 
     def extend_lease(self, now_seconds: float) -> list[Effect]:
-        """Before a planned stop: a master asks for the longest lease, so that the next process has time to start."""
+        """Makes a master request the longest lease, and returns the effects.
+
+        Call it before a planned stop, so that the next process has time to start.
+        """
         effects = self._begin(now_seconds)
         self.candidate.extend_lease(now_seconds, effects)
         return effects
 
     def set_eligible(self, eligible: bool, why: str = "") -> None:
-        """An ineligible node (a witness, a paused cluster) votes but never campaigns. A held lease is kept."""
+        """Sets whether this node may campaign.
+
+        An ineligible node (a witness, a paused cluster) still votes, and keeps a lease that it holds.
+        """
         self._eligible = eligible
         self._why_ineligible = why
 
     def view(self, now_seconds: float) -> ElectorView:
+        """Returns a snapshot of the role, epoch, known master and refusals, for status output."""
         candidate = self.candidate
         state = self.voter.state
         if candidate.role == Role.MASTER and now_seconds < candidate.until_seconds:
@@ -194,6 +202,7 @@ class Elector:
     # -- internals
 
     def _begin(self, now_seconds: float) -> list[Effect]:
+        """Takes the effects left from start-up, ends a lease that has run out, and returns the effects of both."""
         effects: list[Effect] = []
         if self._first_effects:
             effects = self._first_effects
@@ -203,6 +212,7 @@ class Elector:
         return effects
 
     def _on_request(self, request: LeaseRequest, now_seconds: float, effects: list[Effect]) -> None:
+        """Appends a refusal, or grants the vote (persisting any change first) and postpones this node's campaign."""
         refusal = self.voter.refusal(request, now_seconds)
         if refusal is not None:
             effects.append(Send(request.sender, refusal))
@@ -215,6 +225,7 @@ class Elector:
         self.candidate.on_vote_granted(new_term=changed is not None)
 
     def _on_probe(self, probe: Probe, now_seconds: float, effects: list[Effect]) -> None:
+        """Appends a refusal, or grants the pre-vote and defers this node's campaign to the sender's."""
         refusal = self.voter.refusal(probe, now_seconds)
         if refusal is not None:
             effects.append(Send(probe.sender, refusal))
@@ -223,7 +234,10 @@ class Elector:
         self.candidate.defer_to(probe.sender, now_seconds)
 
     def _mismatch(self, message: AnyMessage, effects: list[Effect]) -> None:
-        """Rejects a peer with a different configuration, since its majority may not overlap with ours."""
+        """Refuses a request from a peer with another configuration; records a voter's other messages as refusals.
+
+        Such a peer's majority may not overlap with this node's.
+        """
         config = self.config
         reason = Reason.DIGEST_DIFFERS if message.cluster == config.cluster else Reason.CLUSTER_DIFFERS
         if isinstance(message, Probe | LeaseRequest | EpochQuery):
@@ -236,11 +250,12 @@ class Elector:
     # -- epoch recovery
 
     def _must_ask(self) -> bool:
-        """Whether to query epochs: the file is missing, or a new cluster still waits for all voters' files."""
+        """Returns whether the epoch file is missing, or a new cluster still waits for all voters' files."""
         state = self.voter.state
         return state is None or (state.epoch == 0 and not self._epoch_recovery.everybody_has_a_file())
 
     def _ask_for_epoch(self, now_seconds: float, effects: list[Effect]) -> None:
+        """Appends an ``EpochQuery`` for every other voter if a query is due, and schedules the next."""
         if now_seconds < self._query_at_seconds:
             return
         config = self.config
@@ -250,6 +265,7 @@ class Elector:
         effects += [Send(voter, query) for voter in config.others]
 
     def _on_epoch_answer(self, answer: EpochAnswer, now_seconds: float, effects: list[Effect]) -> None:
+        """Records the answer. A voter without a file adopts and persists the epoch once that is safely known."""
         # Ignore replies to queries from before the wait, and to those of an earlier process.
         if not self._first_number < answer.number <= self.candidate.number:
             return

@@ -44,7 +44,7 @@ class EpochRecovery:
         self._epochs.clear()
 
     def epoch(self) -> int | None:
-        """The epoch that is certainly not below any that was ever used, or ``None`` while that is not known."""
+        """Returns an epoch at least as high as any ever used, or ``None`` while the answers do not suffice."""
         stored_epochs = [epoch for epoch in self._epochs.values() if epoch is not None]
         if len(stored_epochs) >= self._config.quorum:
             return max(stored_epochs)
@@ -53,9 +53,9 @@ class EpochRecovery:
         return None
 
     def everybody_has_a_file(self) -> bool:
-        """All others have answered that they have one."""
+        """Returns whether all other voters have answered that they have an epoch file."""
         return len(self._epochs) == len(self._config.others) and None not in self._epochs.values()
 
     def waits_for(self) -> tuple[str, ...]:
-        """The voters that have not answered, or that have no file either."""
+        """Returns the other voters that have not answered or have no epoch file."""
         return tuple(voter for voter in self._config.others if self._epochs.get(voter) is None)

@@ -50,7 +50,7 @@ class EpochStore:
         self._epoch = 0
 
     def load(self) -> EpochState | None:
-        """What was granted last, or ``None`` when there is no file (see above for what that means).
+        """Returns the stored voter state, or ``None`` without a file, as after a first start or a lost disk.
 
         Raises:
             ClusterError: ``cluster.epoch-damaged``, ``cluster.epoch-foreign``, ``cluster.voters-changed``.
@@ -70,7 +70,7 @@ class EpochStore:
         return self._state(content)
 
     def save(self, state: EpochState) -> None:
-        """Writes and syncs. When it returns the state is on disk; when it raises the old one is.
+        """Writes and syncs the state. After an error the old state is still on disk.
 
         Raises:
             StateError: It cannot be written. The elector that asked for it must be discarded.
@@ -87,12 +87,14 @@ class EpochStore:
         self._epoch = state.epoch
 
     def granted_epoch(self) -> int:
-        """The highest epoch granted, under whichever voters; 0 without a file. Raises as ``load`` does."""
+        """Reads the highest epoch granted, under any list of voters; 0 without a file. Raises for an unusable file."""
         content = self._content()
         return 0 if content is None else int(content["epoch"])
 
     def recover(self, epoch: int) -> EpochState:
-        """Begins anew at an epoch; the operator asserts that no higher one was ever used.
+        """Saves and returns a fresh state at ``epoch``; the operator asserts that no higher epoch was ever used.
+
+        On a former voter the file is removed instead.
 
         Too high an epoch is harmless, too low a one is unsafe. Promises may have been lost too, so the voter
         is silent for the longest possible one after its start.
@@ -155,13 +157,17 @@ class EpochStore:
         return tuple(sorted(former.voters))
 
     def _save_if_voter(self, state: EpochState) -> None:
-        """A former voter forgets its votes: they would be out of date if it became a voter again."""
+        """Saves the state, or removes the epoch file if this node is no longer a voter.
+
+        A former voter's votes would be out of date if it became a voter again.
+        """
         if self._node in self._config.voters:
             self.save(state)
         else:
             self._file.remove()
 
     def _content(self) -> dict[str, Any] | None:
+        """Returns the file's content (``None``: no file) and remembers its epoch. Raises if it is damaged or foreign."""
         content = read_verified(
             self._file,
             "voter",
@@ -184,6 +190,7 @@ class EpochStore:
         return content
 
     def _whose(self) -> dict[str, Any]:
+        """Returns the cluster, node and digest that mark the epoch file as this voter's."""
         config = self._config
         return {"cluster": config.cluster, "node": self._node, "digest": config.digest}
 
@@ -207,7 +214,7 @@ class SeenEpochStore:
         self._cluster = cluster
 
     def load(self) -> int:
-        """The highest epoch followed, 0 when none.
+        """Loads ``epoch`` and ``master`` from the file and returns that epoch, the highest followed; 0 without a file.
 
         Raises:
             ClusterError: ``cluster.epoch-damaged``, ``cluster.epoch-foreign``.
@@ -233,7 +240,7 @@ class SeenEpochStore:
         return self.epoch
 
     def admit(self, epoch: int, master: str) -> bool:
-        """Whether this master may be followed. A later epoch is on disk before the answer is yes.
+        """Returns whether the fence lets this node follow the master, and first persists a higher epoch.
 
         Call ``load`` first: this compares with the epoch in memory, not with the file.
 
@@ -250,7 +257,11 @@ class SeenEpochStore:
 
 
 def read_verified(file: StateFile, kind: str, *, remedy: str) -> dict[str, Any] | None:
-    """The content, or ``None`` when there is no file. One that is not exactly what was written is refused."""
+    """Returns the file's content without its ``kind``, or ``None`` if there is no file.
+
+    Raises ``cluster.epoch-damaged`` unless the file is exactly as written and of this kind. Also deletes the temporary
+    files of interrupted writes.
+    """
 
     def of_this_kind(content: dict[str, Any]) -> dict[str, Any]:
         if content.pop("kind", None) != kind:
@@ -272,7 +283,7 @@ def read_verified(file: StateFile, kind: str, *, remedy: str) -> dict[str, Any] 
 
 
 def _clear_leftovers(path: Path) -> None:
-    """Temporary files of writes that were cut off; only one kvtierd works on a state directory."""
+    """Deletes the leftovers of interrupted writes to ``path``; only one kvtierd works on a state directory."""
     with contextlib.suppress(OSError):
         # The pattern must match the temporary names that ``kvtierd.base.files`` uses.
         for leftover in path.parent.glob(f".{path.name}.*"):

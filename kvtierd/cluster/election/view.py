@@ -38,7 +38,7 @@ class ElectorView:
 
 
 def describe_refusal(refusal: LeaseRefusal) -> str:
-    """A refusal as an operator reads it."""
+    """Returns the reason for the refusal, in words for an operator."""
     seconds = f"for {refusal.remaining_seconds:.1f} s"
     return {
         Reason.PROMISED: f"it has promised its vote to {refusal.holder} {seconds}",

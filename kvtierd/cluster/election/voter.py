@@ -54,7 +54,10 @@ class Voter:
     # -- queries
 
     def refusal(self, message: Probe | LeaseRequest, now_seconds: float) -> LeaseRefusal | None:
-        """Why this cannot be granted, or ``None`` when it can. The caller has compared cluster and digest."""
+        """Returns the refusal of a request, or ``None`` if it can be granted.
+
+        The caller has compared cluster and digest.
+        """
         state = self.state
         sender = message.sender
         if state is None:
@@ -81,7 +84,7 @@ class Voter:
         return None
 
     def free_at_seconds(self) -> float:
-        """The earliest time at which this node may vote for itself.
+        """Returns the earliest time at which this node may vote for itself.
 
         A promise to itself does not block that, unless it predates the restart: its lease may still be in use, and
         releasing a failed campaign must not end the promise that protects it.
@@ -96,7 +99,7 @@ class Voter:
         return free if self.reserved_for == node else max(free, self.reserved_until_seconds)
 
     def master(self, now_seconds: float) -> tuple[str, float]:
-        """To whom a promise is known to be running, and for how long; ("", 0) when there is none."""
+        """Returns the node that has this voter's promise and the seconds left; ("", 0) if none is known."""
         remaining = self.promise_until_seconds - now_seconds
         if self.state is None or remaining <= 0 or (self._assumed and not self.state.granted_to):
             return "", 0.0
@@ -105,7 +108,10 @@ class Voter:
     # -- answers
 
     def grant(self, request: LeaseRequest, now_seconds: float) -> tuple[Grant, EpochState | None]:
-        """Grants a request that ``refusal`` passed. A returned state must be persisted before the reply is sent."""
+        """Promises the vote for a request that ``refusal`` passed, and returns the reply and the changed state.
+
+        The state is ``None`` if unchanged; otherwise it must be persisted before the reply is sent.
+        """
         state = self.state
         config = self.config
         assert state is not None
@@ -136,20 +142,23 @@ class Voter:
         )
 
     def _record_promise(self, promise_seconds: float, now_seconds: float) -> float:
-        """The length of the longest running promise: one that has ended need not keep a restarted voter silent."""
+        """Records a promise, forgets expired promises and returns the length of the longest that still runs.
+
+        A promise that has ended need not keep a restarted voter silent.
+        """
         self._promise_ends = {length: end for length, end in self._promise_ends.items() if end > now_seconds}
         self._promise_ends[promise_seconds] = now_seconds + promise_seconds
         return max(self._promise_ends)
 
     def willing(self, probe: Probe) -> Willing:
-        """The answer to a probe that is not refused."""
+        """Returns the answer to a probe that is not refused."""
         # ``refusal`` refuses every probe while there is no state.
         assert self.state is not None
         config = self.config
         return Willing(config.cluster, config.digest, config.node, self.state.epoch, probe.number)
 
     def answer_epoch_query(self, query: EpochQuery) -> EpochAnswer:
-        """Replies to an epoch query, also during the start-up wait."""
+        """Returns this voter's highest epoch and promise length as an answer, also during the start-up wait."""
         config = self.config
         state = self.state
         remembers = state is not None
@@ -167,7 +176,9 @@ class Voter:
     # -- ending promises
 
     def release(self, message: Release, now_seconds: float) -> bool:
-        """Ends the promise that the sender releases. False if the epoch or incarnation does not match.
+        """Ends the promise that the sender releases, and briefly reserves the vote for a named successor.
+
+        Returns false if the promise is released already, or if sender, epoch or incarnation do not match.
 
         Nothing runs under a released epoch, so the idle time still counts from before it.
         """
@@ -194,7 +205,7 @@ class Voter:
         self.promise_until_seconds = ended_at_seconds
 
     def learn(self, epoch: int, incarnation: int, now_seconds: float) -> EpochState:
-        """Adopts a recovered epoch. Earlier promises have expired during the wait for it."""
+        """Adopts a recovered epoch and returns the state to persist. Earlier promises expired during the wait."""
         self.state = EpochState(epoch, "", 0, self.config.promise_seconds, incarnation)
         self.promise_until_seconds = self.idle_since_seconds = now_seconds
         self._assumed = False

@@ -25,6 +25,7 @@ class Announcer:
         self._heartbeats = Background()
 
     def on_leadership(self, leadership: LeadershipState) -> None:
+        """Passes the state to the network: a master announces each new epoch, any other node withdraws its view."""
         network = self._network
         network.leadership = leadership
         if leadership.role != NodeRole.MASTER:

@@ -71,7 +71,7 @@ class Contact:
 
 
 class EtcdClient:
-    """All calls come from one asyncio loop."""
+    """A gRPC client for one etcd member at a time. All calls come from one asyncio loop."""
 
     def __init__(
         self,
@@ -98,7 +98,7 @@ class EtcdClient:
         return self._endpoints[self._current]
 
     async def read(self, request: pb.RangeRequest) -> pb.RangeResponse:
-        """Goes on to the next member while the cluster id is not accepted. Raises ``EtcdError``."""
+        """Reads a range of etcd keys, skipping members whose cluster id is not accepted. Raises ``EtcdError``."""
         # One attempt per member; ``_answered`` moves to the next. Only the last attempt's wrong id is raised.
         for _ in self._endpoints[1:]:
             with contextlib.suppress(_ClusterIdError):
@@ -106,12 +106,12 @@ class EtcdClient:
         return await self._read(request)
 
     async def change(self, request: pb.TxnRequest) -> pb.TxnResponse:
-        """Raises ``EtcdError``; it may have been carried out all the same, even later."""
+        """Runs a transaction. After an ``EtcdError`` the transaction may still be applied, even later."""
         answer: pb.TxnResponse = await self._ask(lambda channel: stubs.KVStub(channel).Txn, request)
         return answer
 
     async def grant(self, ttl_seconds: int) -> pb.LeaseGrantResponse:
-        """A lease; etcd may give a longer one. Raises ``EtcdError``."""
+        """Requests a new lease; etcd may grant a longer TTL. Raises ``EtcdError``."""
         answer: pb.LeaseGrantResponse = await self._ask(
             lambda channel: stubs.LeaseStub(channel).LeaseGrant, pb.LeaseGrantRequest(TTL=ttl_seconds)
         )
@@ -124,7 +124,7 @@ class EtcdClient:
             await self._ask(lambda channel: stubs.LeaseStub(channel).LeaseRevoke, request)
 
     async def keep_alive(self, lease: int) -> pb.LeaseKeepAliveResponse:
-        """Renews once; a TTL of 0 says that there is no such lease. Raises ``EtcdError``."""
+        """Renews the lease once; a TTL of 0 in the response means that there is no such lease. Raises ``EtcdError``."""
         request = pb.LeaseKeepAliveRequest(ID=lease)
         endpoint = self.endpoint
         try:
@@ -141,7 +141,7 @@ class EtcdClient:
         raise await self._failed(endpoint, OSError("ended without an answer"))
 
     async def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
-        """Answers as they come, until the member or the connection ends. Raises ``EtcdError``."""
+        """Yields watch responses until the member or the connection ends. Raises ``EtcdError``."""
         endpoint = self.endpoint
         try:
             watching = stubs.WatchStub(self._open()).Watch(metadata=_METADATA)
@@ -170,7 +170,7 @@ class EtcdClient:
     # -- internals
 
     def _open(self) -> grpc.aio.Channel:
-        """Raises ``OSError``: a certificate file cannot be read."""
+        """Returns the channel to the current member, opened if needed. Raises ``OSError`` for an unreadable TLS file."""
         if self._channel is None:
             if self._tls is None:
                 self._channel = grpc.aio.insecure_channel(self.endpoint, options=_OPTIONS)
@@ -187,6 +187,10 @@ class EtcdClient:
         return answer
 
     async def _ask(self, method: Callable[[grpc.aio.Channel], Any], request: Any) -> Any:
+        """Sends one request to the current member, records the outcome and returns the response.
+
+        A failure raises ``EtcdError`` and, unless etcd refused the request, switches to the next member.
+        """
         endpoint = self.endpoint
         try:
             answer = await method(self._open())(request, timeout=self._attempt_seconds, metadata=_METADATA)
@@ -196,7 +200,10 @@ class EtcdClient:
         return answer
 
     async def _answered(self, endpoint: str, cluster_id: int) -> None:
-        """Raises ``_ClusterIdError`` if the answer must not be used."""
+        """Records a member's answer, and adopts its cluster id if most endpoints report that id.
+
+        If the id is not accepted, switches to the next member and raises ``_ClusterIdError``.
+        """
         contact = self.contacts[endpoint]
         contact.at_seconds = self._clock()
         contact.cluster_id = cluster_id
@@ -215,13 +222,17 @@ class EtcdClient:
             raise _ClusterIdError(f"etcd {endpoint}: {problem}")
 
     def _has_majority(self, cluster_id: int) -> bool:
-        """For the first id, half of the endpoints are enough if the other half fails to answer."""
+        """Returns whether more than half of the endpoints last answered with this cluster id.
+
+        For the first id, half of the endpoints are enough if the other half fails to answer.
+        """
         others = [c for c in self.contacts.values() if c.cluster_id != cluster_id]
         if 2 * len(others) == len(self.contacts) and self._cluster_id is None:
             return all(c.problem not in {"", _UNCONFIRMED} for c in others)
         return 2 * len(others) < len(self.contacts)
 
     def _id_problem(self, contact: Contact) -> str:
+        """Returns why the member's cluster id is not accepted; "" if it is accepted or not known yet."""
         if contact.cluster_id in {None, self._cluster_id}:
             return ""
         if self._cluster_id is None:
@@ -232,17 +243,20 @@ class EtcdClient:
         )
 
     def _record(self, endpoint: str, problem: str) -> None:
+        """Stores the member's problem ("" for none), and logs a new failure."""
         if problem not in {"", _UNCONFIRMED, self.contacts[endpoint].problem}:
             _log.info("etcd.member", endpoint=endpoint, state=problem)
         self.contacts[endpoint].problem = problem
 
     async def _leave(self, endpoint: str) -> None:
+        """Switches to the next member and closes the channel, if ``endpoint`` is still the current member."""
         # A failure of a member that has been left already must not close the channel to the next one.
         if endpoint == self.endpoint:
             self._current = (self._current + 1) % len(self._endpoints)
             await self.close()
 
     async def _failed(self, endpoint: str, error: Exception) -> EtcdError:
+        """Records the failure, switches to the next member unless etcd refused, and returns the error to raise."""
         words = _describe_error(endpoint, error)
         self._record(endpoint, words)
         other_member = not _is_refusal(error)
@@ -252,6 +266,7 @@ class EtcdClient:
 
 
 def _is_refusal(error: Exception) -> bool:
+    """Returns whether etcd rejected the request in a way that every other member would too."""
     if not isinstance(error, grpc.aio.AioRpcError):
         return False
     if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:  # etcd is full, or this one member is overloaded

@@ -39,7 +39,7 @@ _MIN_PAUSE_SECONDS = 0.1
 
 
 def etcd_coordinator(settings: Settings, node: str, **more: Any) -> EtcdCoordinator:
-    """The coordinator that the settings ask for; ``more`` as in ``EtcdCoordinator``.
+    """Builds the coordinator from the settings; further keyword arguments go to ``EtcdCoordinator``.
 
     Raises:
         ClusterError: ``cluster.no-such-node``: this node is not among the peers.
@@ -75,13 +75,13 @@ class EtcdCoordinator:
         client: EtcdClient | None = None,
         clock: Callable[[], float] = boottime_seconds,
     ) -> None:
-        """Connects to nothing yet.
+        """Sets up the coordinator without connecting to etcd.
 
         Args:
-            config: Who and where.
+            config: The nodes, etcd's endpoints and the timings.
             tls: For etcd; ``None``: plain.
             highest_epoch: The highest that this node has ever followed, of whatever mode; new terms begin above it.
-            highest_master: The master of that one.
+            highest_master: The master of that epoch.
             held_epoch: Of a MetaService of this node that runs on under its guard, 0 when there is none. Its term goes
                 on even if the node is not eligible.
             fence: The highest epoch followed and its master, as known now: the other nodes may know better than etcd.
@@ -122,12 +122,15 @@ class EtcdCoordinator:
 
     @property
     def leadership(self) -> LeadershipState:
-        """The current state. An expired term counts as lost even if the loop has not run yet."""
+        """The current state. Reading it ends an expired term, even if the loop has not run yet."""
         self._expire()
         return self._leadership
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
-        """See ``Coordinator``. Cancelling it leaves the lease to run out, so that a restart can resume it."""
+        """Follows, campaigns and renews through etcd until cancelled; calls ``changed`` with each new state.
+
+        Cancellation leaves the lease to run out, so that a restarted daemon can resume the term.
+        """
         self._changed = changed
         watch = spawn("watching etcd", self._watch())
         try:
@@ -143,14 +146,17 @@ class EtcdCoordinator:
             await asyncio.gather(watch, return_exceptions=True)
 
     def set_eligible(self, eligible: bool, why: str = "") -> None:
-        """See ``Coordinator``. A master that is no longer eligible stays the master."""
+        """Sets whether this node may become the master, and wakes the loop. A current master keeps its role."""
         if (eligible, why) != (self._eligible, self._why_ineligible):
             self._eligible = eligible
             self._why_ineligible = why
             self._wake.set()
 
     def peers(self) -> tuple[PeerContact, ...]:
-        """The members of etcd, since they decide. Only one is asked at a time, so the others' last contact may be old."""
+        """Returns the last contact with each etcd member, since the members decide who is the master.
+
+        Only one member is asked at a time, so the others' last contact may be old.
+        """
         now = self._clock()
         return tuple(
             PeerContact(
@@ -160,7 +166,9 @@ class EtcdCoordinator:
         )
 
     async def hand_over(self, to: str) -> None:
-        """See ``Coordinator``. Others than ``to`` hold back for ``config.head_start_seconds``; then anybody may.
+        """Releases this node's term in favour of ``to``, or raises ``ClusterError`` as ``Coordinator`` describes.
+
+        Other nodes wait for ``config.head_start_seconds``; then any node may campaign.
 
         When it raises ``cluster.unreachable`` after etcd was asked, etcd may still carry it out; this node then is not the
         master until etcd says that it still is.
@@ -183,6 +191,7 @@ class EtcdCoordinator:
             await self._release(term, to)
 
     async def promote(self) -> None:
+        """Raises ``cluster.elects``."""
         raise ClusterError(
             "mode etcd elects its master itself",
             hint="name the next one with kvtierctl switchover NODE; [cluster] mode static has promote",
@@ -197,7 +206,7 @@ class EtcdCoordinator:
     # -- the main loop
 
     async def _step(self) -> float:
-        """Does what is due; seconds until the next one."""
+        """Renews a held term or else polls etcd, records any failure, and returns the seconds until the next call."""
         async with self._lock:
             self._expire()
             self._check_fence()
@@ -217,7 +226,10 @@ class EtcdCoordinator:
             return 0.0 if again else max(0.0, sent + self.config.renew_seconds - self._clock())
 
     async def _poll(self) -> bool:
-        """Follows the master or campaigns. Returns whether to poll again at once."""
+        """Reads etcd, then follows the master, campaigns, resumes this node's term or ends an outdated term.
+
+        Returns whether to poll again at once.
+        """
         key_state = await self._terms.read()
         self._in_touch_seconds = self._clock()
         holder = key_state.holder
@@ -249,6 +261,10 @@ class EtcdCoordinator:
         return False
 
     async def _on_no_leader(self, key_state: KeyState) -> bool:
+        """Campaigns if this node is eligible and no other node is the successor; otherwise publishes why not.
+
+        Returns whether to poll again at once.
+        """
         if not self._eligible:
             self._follow("", self._ineligible_reason())
         elif key_state.successor not in {"", self.config.node}:
@@ -260,11 +276,13 @@ class EtcdCoordinator:
         return False
 
     def _is_outdated(self, holder: KeyHolder) -> bool:
+        """Returns whether this node has followed a higher epoch than the holder's, or another master in that epoch."""
         if holder.epoch != self._highest_epoch:
             return holder.epoch < self._highest_epoch
         return bool(self._highest_master) and holder.node != self._highest_master
 
     async def _resume(self, holder: KeyHolder, last: str) -> bool:
+        """Resumes the term that this node still has in etcd. Returns true, to poll again at once, if that fails."""
         # ``None`` makes ``resume`` wait for a predecessor anew. An equal create revision means the same term.
         serve_after = None
         if self._former is not None and self._former.holder.create_revision == holder.create_revision:
@@ -274,6 +292,7 @@ class EtcdCoordinator:
         return self._begin(await self._terms.resume(holder, last, serve_after))
 
     async def _renew(self, term: Term, sent: float) -> bool:
+        """Renews the term and publishes its new end. Returns true, to poll again at once, if the term is lost."""
         try:
             proof = await self._terms.prove(term, sent)
         except TermOverError as over:
@@ -295,6 +314,7 @@ class EtcdCoordinator:
         return False
 
     async def _release(self, term: Term, to: str) -> None:
+        """Steps down and releases the term in etcd in favour of ``to``. Raises ``cluster.unreachable`` on failure."""
         try:
             head_start = await self._terms.prepare_release()
         except EtcdError as error:
@@ -318,7 +338,10 @@ class EtcdCoordinator:
     # -- state changes
 
     def _begin(self, term: Term | None) -> bool:
-        """Starts the term, or returns True to poll again. A term that arrives expired can be resumed from its key."""
+        """Adopts and publishes the term and returns false; returns true, to poll again, for no term or an expired one.
+
+        A term that arrives expired can be resumed from its etcd key.
+        """
         if term is None or self._clock() >= term.until_seconds:
             return True
         self._highest_epoch = term.holder.epoch
@@ -329,6 +352,7 @@ class EtcdCoordinator:
         return False
 
     def _publish_term(self, term: Term) -> None:
+        """Publishes this node as the master of the term, and sets the expiry timer."""
         self._publish(
             LeadershipState(
                 NodeRole.MASTER,
@@ -348,17 +372,21 @@ class EtcdCoordinator:
         self._expiry_timer = asyncio.get_running_loop().call_later(left, self._on_expiry_timer)
 
     def _on_expiry_timer(self) -> None:
+        """Steps down if the term has expired, or sets the timer again if it fired early."""
         self._expire()
         if self._term is not None:  # the loop's clock was ahead
             self._set_expiry_timer(self._term)
 
     def _expire(self) -> None:
-        """Expires the term. Runs before any input: a frozen process may wake to replies for an expired term."""
+        """Steps down if the term has run out.
+
+        Runs before any input: a frozen process may wake to replies for an expired term.
+        """
         if self._term is not None and self._clock() >= self._term.until_seconds:
             self._lose(f"its lease was not renewed: {self._problem or 'no answer in time'}")
 
     def _check_fence(self) -> None:
-        """Steps down if a higher epoch has been followed: nodes that know of it would reject this node's term."""
+        """Adopts a higher epoch from the fence and steps down: nodes that know that epoch would reject this term."""
         epoch, master = self._fence()
         if epoch <= self._highest_epoch:
             return
@@ -368,6 +396,7 @@ class EtcdCoordinator:
             self._lose(f"{master} was followed in epoch {epoch} already")
 
     def _lose(self, why: str) -> None:
+        """Ends the term locally, keeps it as the former term and publishes this node as a follower."""
         self._former = self._term
         self._term = None
         self._publish(LeadershipState(NodeRole.FOLLOWER, self._highest_epoch, why=why))
@@ -379,7 +408,10 @@ class EtcdCoordinator:
         self._publish(LeadershipState(NodeRole.FOLLOWER, self._highest_epoch, master, why))
 
     def _failed(self, why: str) -> float:
-        """One attempt has failed; seconds until the next one."""
+        """Records a failed attempt and returns the seconds until the next.
+
+        A follower that has not reached etcd for a whole lease publishes its role as unknown.
+        """
         self._problem = why
         now = self._clock()
         out_of_touch = now - self._in_touch_seconds >= self.config.lease_seconds
@@ -399,13 +431,14 @@ class EtcdCoordinator:
         return pause_seconds * random.uniform(0.5, 1.0)
 
     def _publish(self, leadership: LeadershipState) -> None:
+        """Stores the state and calls both callbacks, if the state has changed."""
         if leadership != self._leadership:
             self._leadership = leadership
             self._on_leadership(leadership)
             self._changed(leadership)
 
     async def _watch(self) -> None:
-        """Wakes the loop when a key changes. The loop reads the keys itself, so this affects only latency."""
+        """Wakes the loop whenever an etcd key changes. The loop reads etcd itself, so this affects only latency."""
         while True:
             with surviving_endless("watching etcd"), suppressed("watching etcd", EtcdError):
                 async with contextlib.aclosing(self.client.watch(self._keys.watch())) as answers:

@@ -35,7 +35,7 @@ class LastTerm(enum.StrEnum):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class KeyHolder:
-    """Who holds the leader key.
+    """The node that holds the etcd key ``leader``.
 
     ``create_revision`` stays the same for a whole term, while ``mod_revision`` changes with each new lease.
     ``lease`` is etcd's id of that lease, not a duration.
@@ -51,7 +51,7 @@ class KeyHolder:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class KeyState:
-    """All keys of the cluster at one revision.
+    """All etcd keys of the cluster at one revision.
 
     Attributes:
         revision: etcd's, of all its keys.
@@ -74,7 +74,7 @@ class KeyState:
 
 
 class Keys:
-    """The keys of one cluster."""
+    """The etcd keys of one cluster, and builders of the requests that read and change them."""
 
     def __init__(self, prefix: str, cluster: str) -> None:
         root = f"{prefix.rstrip('/')}/{cluster}/".encode()
@@ -88,15 +88,15 @@ class Keys:
         self.base = root + b"epoch-base"
 
     def read(self) -> pb.RangeRequest:
-        """A linearizable read of all keys."""
+        """Returns the request for a linearizable read of all the cluster's etcd keys."""
         return pb.RangeRequest(key=self.first, range_end=self.end)
 
     def watch(self) -> pb.WatchRequest:
-        """Asks to be told of changes."""
+        """Returns the request to watch all the cluster's etcd keys."""
         return pb.WatchRequest(create_request=pb.WatchCreateRequest(key=self.first, range_end=self.end))
 
     def snapshot(self, header: pb.ResponseHeader, found: pb.RangeResponse) -> KeyState:
-        """What an answer to ``read`` says.
+        """Parses the response to ``read_request``.
 
         Raises:
             ClusterError: ``cluster.etcd-damaged``: somebody else wrote there.
@@ -137,7 +137,7 @@ class Keys:
     def gain(
         self, seen: KeyState, node: str, boot: str, lease: int, *, base: int, last: LastTerm
     ) -> pb.TxnRequest:
-        """Makes this node the master if nobody is and nothing else has changed since ``seen``."""
+        """Returns a transaction that makes ``node`` the master if there is none and nothing changed since ``seen``."""
         changes = [
             _put(self.leader, node, lease),
             _put(self.boot, boot, lease),
@@ -156,7 +156,7 @@ class Keys:
         return self._transaction(conditions, changes)
 
     def attach(self, holder: KeyHolder, lease: int) -> pb.TxnRequest:
-        """Attaches a new lease to the holder's key, keeping its create revision.
+        """Returns a transaction that attaches a new lease to the holder's etcd keys, keeping the create revision.
 
         It is conditional on the mod revision, so that a delayed earlier attempt cannot restore an older lease.
         """
@@ -164,15 +164,16 @@ class Keys:
         return self._transaction([_unchanged(self.leader, holder.mod_revision)], changes)
 
     def settle(self, holder: KeyHolder) -> pb.TxnRequest:
-        """Records that the holder has waited out any unknown predecessor."""
+        """Returns a transaction that sets ``last`` to ``held``: the holder has waited out any unknown predecessor."""
         return self._transaction(
             [_unchanged(self.leader, holder.mod_revision)], [_put(self.last, LastTerm.HELD)]
         )
 
     def release(self, holder: KeyHolder, to: str, lease: int, *, served: bool) -> pb.TxnRequest:
-        """Ends the holder's term, whose MetaService has been stopped; the other node has a head start of that lease.
+        """Returns a transaction that ends the holder's term and gives ``to`` a head start while ``lease`` lasts.
 
-        ``served`` false: it has not begun to serve, so its successor must wait for what it had to wait for.
+        The holder's MetaService must have been stopped. If ``served`` is false, the holder had not begun to serve, so
+        the successor must wait for what the holder had to wait for.
         """
         changes = [_delete(self.leader), _delete(self.boot), _put(self.next, to, lease)]
         if served:
@@ -180,11 +181,15 @@ class Keys:
         return self._transaction([_unchanged(self.leader, holder.mod_revision)], changes)
 
     def depose(self, holder: KeyHolder) -> pb.TxnRequest:
-        """Ends a term of an epoch that nobody may follow. Its holder may not know yet, and serve for a while."""
+        """Returns a transaction that ends a term whose epoch no node may follow, and sets ``last`` to ``unsure``.
+
+        The holder may not know yet, and serve for a while.
+        """
         changes = [_delete(self.leader), _delete(self.boot), _put(self.last, LastTerm.UNSURE)]
         return self._transaction([_unchanged(self.leader, holder.mod_revision)], changes)
 
     def _transaction(self, conditions: list[pb.Compare], changes: list[pb.RequestOp]) -> pb.TxnRequest:
+        """Returns a transaction that applies the changes if all conditions hold, and otherwise reads the etcd keys."""
         otherwise = pb.RequestOp(request_range=self.read())
         return pb.TxnRequest(compare=conditions, success=changes, failure=[otherwise])
 

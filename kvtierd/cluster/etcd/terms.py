@@ -29,11 +29,11 @@ class Term:
     """A term held by this node.
 
     Attributes:
-        holder: Its key in etcd, as this node knows it.
-        raft_term: Of etcd, when the key got its lease.
-        until_seconds: It has ended then, whatever comes in later.
-        serve_after_seconds: Its MetaService may start then; 0: at once.
-        why: How it began.
+        holder: The leader key in etcd, as this node knows it.
+        raft_term: etcd's raft term when the leader key got its lease.
+        until_seconds: When the term expires. A renewal that arrives later cannot revive it.
+        serve_after_seconds: When the MetaService may start; 0: at once.
+        why: How the term began.
         unsure: etcd says that there may have been a master it knows nothing of.
     """
 
@@ -67,16 +67,16 @@ class Terms:
         self._keys = Keys(config.prefix, config.cluster)
 
     async def read(self) -> KeyState:
-        """What a majority of etcd's members agree on now. Raises ``ClusterError`` when it makes no sense."""
+        """Reads the cluster's etcd keys as a majority of the members has them. Raises ``ClusterError`` if damaged."""
         response = await self._client.read(self._keys.read())
         return self._keys.snapshot(response.header, response)
 
     def is_own(self, holder: KeyHolder) -> bool:
-        """Whether it is this node, since it was booted."""
+        """Returns whether the holder is this node in its current boot."""
         return (holder.node, holder.boot) == (self._config.node, self._boot)
 
     async def campaign(self, key_state: KeyState, highest_epoch: int) -> Term | None:
-        """A new term, if nothing has changed since ``key_state``. Its epoch is above ``highest_epoch``."""
+        """Acquires a term with an epoch above ``highest_epoch``; ``None`` if etcd has changed since ``key_state``."""
         config = self._config
         # The new epoch is ``base`` plus a revision above the present one. If etcd was emptied or restored, that could
         # repeat an epoch, so the base is raised.
@@ -114,11 +114,11 @@ class Terms:
         )
 
     async def resume(self, holder: KeyHolder, last: str, serve_after_seconds: float | None) -> Term | None:
-        """Resumes a term of this boot that nobody has ended. ``None``: somebody has, just now.
+        """Resumes a term of this boot with a new lease. Returns ``None`` if the leader key has changed meanwhile.
 
         Args:
-            holder: The key.
-            last: As the snapshot has it.
+            holder: The leader key as last read.
+            last: The value of the etcd key ``last`` in the same snapshot.
             serve_after_seconds: ``None`` when it is not known: the process before this one may have been still waiting.
         """
         wait_seconds = (
@@ -141,14 +141,14 @@ class Terms:
         return term
 
     async def prove(self, term: Term, sent_seconds: float) -> TermProof:
-        """Renews the lease and verifies the renewal.
+        """Renews the lease, verifies the renewal and returns the term's new end. May update ``term``'s lease.
 
         After a leader change in etcd a new lease is needed, because the old leader may revoke the old one at any
         time. A full etcd grants no leases to anyone; the old lease is then kept.
 
         Raises:
-            TermOverError: It has ended.
-            EtcdError: It may or may not have been renewed.
+            TermOverError: The term has ended.
+            EtcdError: The lease may or may not have been renewed.
         """
         renewal = await self._client.keep_alive(term.holder.lease)
         if renewal.TTL <= 0:
@@ -186,7 +186,7 @@ class Terms:
             term.unsure = not settled.succeeded
 
     async def prepare_release(self) -> int:
-        """Grants the lease for a successor's head start.
+        """Requests the lease for a successor's head start and returns its id.
 
         Tries every member, and the first one twice, since its connection may predate its restart.
         """
@@ -196,7 +196,7 @@ class Terms:
         return (await self._client.grant(self._config.head_start_seconds)).ID
 
     async def release(self, term: Term, to: str, lease: int) -> bool:
-        """Ends the term for a switchover. False: it had changed, and nothing was done."""
+        """Ends the term for a switchover. Returns false, with nothing done, if the leader key has changed."""
         served = self._clock() >= term.serve_after_seconds
         answer = await self._client.change(self._keys.release(term.holder, to, lease, served=served))
         return answer.succeeded
@@ -206,7 +206,10 @@ class Terms:
         await self._client.change(self._keys.depose(holder))
 
     async def _attach(self, term: Term) -> bool:
-        """A new lease for the term's key; its end moves. False: the key has changed."""
+        """Attaches a new lease to the leader key and extends ``term`` in place.
+
+        Returns false, and revokes the new lease, if the leader key has changed.
+        """
         sent = self._clock()
         lease = await self._client.grant(self._config.ttl_seconds)
         answer = await self._client.change(self._keys.attach(term.holder, lease.ID))

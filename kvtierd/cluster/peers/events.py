@@ -15,7 +15,10 @@ _SEVERITIES: dict[str, Severity] = {"info": "info", "warning": "warning", "error
 
 
 def events_to_wire(events: Sequence[Event], last: int, after_id: int) -> pb.PeerEventsReply:
-    """The newest of them that fit into one message."""
+    """Returns a reply with the newest events after ``after_id`` that fit into one message, oldest first.
+
+    The reply has at most ``MAX_EVENTS``, and at most ``last`` unless that is 0.
+    """
     limit = min(last or MAX_EVENTS, MAX_EVENTS)
     taken: list[pb.PeerEvent] = []
     free_bytes = _MAX_PAYLOAD_BYTES
@@ -36,7 +39,7 @@ def events_to_wire(events: Sequence[Event], last: int, after_id: int) -> pb.Peer
 
 
 def events_from_wire(reply: pb.PeerEventsReply) -> list[Event]:
-    """Oldest first. Raises ``ClusterError`` ``cluster.malformed``."""
+    """Returns the reply's events, oldest first. Raises ``ClusterError`` (``cluster.malformed``)."""
     if len(reply.events) > MAX_EVENTS:
         raise malformed(f"{len(reply.events)} events")
     events = []
@@ -57,6 +60,6 @@ def events_from_wire(reply: pb.PeerEventsReply) -> list[Event]:
 
 
 def one_line(message: str) -> str:
-    """Removes control characters and truncates, as the receiver requires."""
+    """Returns the text without control characters and cut to ``MAX_TEXT_CHARS``, as the receiver requires."""
     shown = "".join(c if c.isprintable() else " " for c in readable(message))
     return shown if len(shown) <= MAX_TEXT_CHARS else shown[: MAX_TEXT_CHARS - 1] + "…"

@@ -13,7 +13,7 @@ from kvtierd.plan.shares import EngineShare
 # ``EngineKeys.running`` of an engine whose keys do not identify its weights. The value is sent to peers.
 OLD_KEYS = "old"
 DIGEST_MARK = "#"  # begins a shared setting that goes as a digest
-# The pool's limits, by the names that they have in the table of ``differences``.
+# The pool's limits, by the names that they have in the table of ``describe_mismatches``.
 CEILINGS = ("world_size", "max_rank_bytes")
 MAX_INCIDENTS = 32
 MAX_FAILED_VALUES = 32  # of an attempt
@@ -105,14 +105,16 @@ class EngineKeys(NamedTuple):
 
     @property
     def runs_with_version_1(self) -> bool:
+        """Whether the engine runs with an identity of version 1 in its keys."""
         return self.version in {"", "1"} and self.running not in {"", OLD_KEYS}
 
     @property
     def in_use(self) -> str:
-        """The id of the weights in its keys. Engines with different ones share no blocks."""
+        """The id of the weights in the engine's keys. Engines with different ids share no blocks."""
         return self.running if self.runs_with_version_1 else self.running_v2 or self.running
 
     def ids(self, version: int) -> WeightIds:
+        """Returns the ids of the running, loaded and on-disk weights in this version of identities."""
         if version != 1:
             return WeightIds(self.running_v2, self.loaded_v2, self.on_disk_v2)
         if not self.version and self.runs_with_version_1:  # kvtierd 0.3 reports only what it has last read
@@ -120,7 +122,7 @@ class EngineKeys(NamedTuple):
         return WeightIds(self.running, self.loaded, self.on_disk)
 
     def common_version(self, other: EngineKeys) -> int:
-        """The newest version in which both running engines can have ids."""
+        """Returns the newest version of identities in which both running engines can have ids."""
         return 2 if self.running_v2 and other.running_v2 else 1
 
 
@@ -139,11 +141,12 @@ class Incident:
 
     @property
     def keys(self) -> tuple[str, str]:
+        """The pair (plugin, weights), which selects the affected keys."""
         return (self.plugin, self.weights)
 
     @property
     def id(self) -> tuple[int, str]:
-        """Is unique in the cluster. Of two incidents with the same keys, that with the higher id counts."""
+        """The pair (number, opened_by), unique in the cluster. Of two incidents on the same keys the higher id wins."""
         return (self.number, self.opened_by)
 
 
@@ -182,7 +185,7 @@ class Replica(NamedTuple):
 
 
 class Farewell(enum.StrEnum):
-    """What is stopped on purpose, as a kvtierd says in its last heartbeat. One that crashes says nothing."""
+    """The scope of a planned stop, which a daemon sends in its last heartbeat. A crashing daemon sends none."""
 
     HOST = "host"  # no unit runs on
     DAEMON = "daemon"
@@ -197,7 +200,7 @@ class OwnRank(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EngineFacts:
-    """What an engine makes its keys from; what is not known is ``None`` or ""."""
+    """The inputs from which an engine derives its keys; an unknown value is ``None`` or ""."""
 
     unit: str
     group: str = ""
@@ -299,7 +302,10 @@ def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) 
 
 
 def _holds_ceilings(facts: NodeFacts) -> bool:
-    """A node on which no member runs takes on the others' ceilings, unless it is older than 0.3."""
+    """Returns whether a pool member runs on the node, or the node is older than 0.3.
+
+    Any other node adopts its peers' ceilings.
+    """
     # Only releases from 0.3 on report ``max_rank_bytes``.
     return facts.members_run or not facts.max_rank_bytes
 
@@ -318,7 +324,10 @@ def _differing_keys(mine: NodeFacts, theirs: NodeFacts) -> list[str]:
 
 
 def key_notes(engines: list[tuple[str, EngineKeys]]) -> list[str]:
-    """Names the engines that share no blocks, and those whose keys may clash. Each comes with its node."""
+    """Returns notes on engines whose keys have a problem, that share no blocks, or whose keys may clash.
+
+    ``engines`` pairs each engine's node name with its keys.
+    """
     keys_by_engine = {f"{keys.unit} on {node}": keys for node, keys in engines}
     notes = [f"{name} {keys.problem}" for name, keys in keys_by_engine.items() if keys.problem]
     has_version_2 = any(keys.running_v2 and not keys.runs_with_version_1 for keys in keys_by_engine.values())
@@ -357,7 +366,9 @@ class ClockOffset:
         self._samples: deque[_Sample] = deque(maxlen=MAX_SAMPLES)
 
     def add(self, asked: float, received: float, sent: float, elapsed_seconds: float) -> None:
-        """Takes an exchange into account.
+        """Records the offset measured by one exchange.
+
+        An implausible sample is ignored, and a clock step discards the earlier samples.
 
         Args:
             asked: Wall clock here when the request was sent.
@@ -377,18 +388,18 @@ class ClockOffset:
 
     @property
     def seconds(self) -> float | None:
-        """Positive: the peer's clock is ahead. ``None``: not known."""
+        """The estimated offset, positive if the peer's clock is ahead; ``None`` without samples."""
         if not self._samples:
             return None
         return min(self._samples, key=lambda sample: sample.delay_seconds).offset_seconds
 
     @property
     def error_seconds(self) -> float:
-        """By so much ``seconds`` may be wrong."""
+        """The error bound of the estimate: half the shortest round trip, or 0 without samples."""
         return min((sample.delay_seconds for sample in self._samples), default=0.0) / 2
 
     def problem(self) -> str:
-        """A warning if the offset is too large, else ""."""
+        """Returns a warning if the offset is too large, else ""."""
         offset = self.seconds
         if offset is None or abs(offset) - self.error_seconds <= WRONG_CLOCK_SECONDS:
             return ""

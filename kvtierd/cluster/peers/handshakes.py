@@ -33,7 +33,7 @@ class Handshakes:
         self._noted = 0
 
     def arrived(self, address: str) -> None:
-        """A call has come from this address and port."""
+        """Records a call from this address and port; a new address accounts for one successful handshake."""
         if address in self._callers:
             del self._callers[address]
         else:
@@ -43,12 +43,13 @@ class Handshakes:
         self._callers[address] = None
 
     async def run(self) -> None:
+        """Records failed handshakes every few seconds, until cancelled."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_SECONDS)
             self.check()
 
     def check(self) -> None:
-        """Counts as failed the handshakes that began before the previous check and have made no call."""
+        """Records a refusal for each handshake that began before the previous check and has led to no call."""
         missing = self._before - self._arrived
         self._before = self._begun()
         for _ in range(min(missing - self._noted, 1000)):

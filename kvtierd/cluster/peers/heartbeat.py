@@ -28,7 +28,7 @@ MAX_CONCURRENT = 32
 
 
 def round_seconds(nodes: int) -> float:
-    """Time between a node's rounds in a cluster of so many."""
+    """Returns the interval between a node's heartbeat rounds, which grows in a large cluster."""
     return max(ROUND_SECONDS, nodes / MAX_HEARTBEATS_PER_SECOND)
 
 
@@ -58,6 +58,7 @@ class Heartbeat:
         self._turn: list[str] = []
 
     async def run(self) -> None:
+        """Sends a round of heartbeats about every ``round_seconds``, until cancelled."""
         while True:
             await self.send_heartbeats(self._next())
             await asyncio.sleep(self.round_seconds * random.uniform(0.75, 1.25))
@@ -67,7 +68,10 @@ class Heartbeat:
         return set(await self._exchange(names, timeout_seconds))
 
     async def ask_facts(self) -> dict[str, NodeFacts]:
-        """Sends a heartbeat to all peers. Each answer was made after that peer had got this node's facts."""
+        """Sends a heartbeat to all peers and returns the facts in their replies, by name.
+
+        Each reply was made after that peer had received this node's facts.
+        """
         replies = await self._exchange(list(self._links), HELLO_SECONDS)
         return {name: reply.facts for name, reply in replies.items()}
 
@@ -93,10 +97,12 @@ class Heartbeat:
         *,
         wants_summary: bool = False,
     ) -> dict[str, HeartbeatReply]:
+        """Sends heartbeats concurrently and returns the replies by peer; failed and late calls are left out."""
         gate = asyncio.Semaphore(MAX_CONCURRENT)
         replies: dict[str, HeartbeatReply] = {}
 
         async def greet(name: str) -> None:
+            """Sends the peer a heartbeat and stores the reply. A removed peer or a failed call is skipped."""
             async with gate:
                 # A reload changes ``_links`` in place, and may have removed the peer since its name was chosen.
                 if name in self._links:
@@ -110,6 +116,7 @@ class Heartbeat:
         return replies
 
     async def _hello(self, name: str, timeout_seconds: float, *, wants_summary: bool) -> HeartbeatReply:
+        """Sends this node's facts and view to the peer, offers the peer's view to the cache and returns the reply."""
         leader_cache = self._leader_cache
         request = pb.HelloRequest(
             cluster=self._cluster,
@@ -125,7 +132,7 @@ class Heartbeat:
         return heartbeat
 
     def _next(self) -> list[str]:
-        """The peers to contact in this round."""
+        """Returns this round's peers: all in a small cluster, else the master and the next few of the rotation."""
         if len(self._links) <= SMALL_CLUSTER:
             return list(self._links)
         if len(self._turn) < OTHERS_PER_ROUND:

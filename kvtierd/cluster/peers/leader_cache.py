@@ -77,11 +77,11 @@ class LeaderCache:
 
     @property
     def mine(self) -> bool:
-        """This node is the master, and the view is its own."""
+        """Whether this node has published the cached view, has not withdrawn it and still holds its lease."""
         return self._mine and self._now() < self.mine_until_seconds
 
     def age_seconds(self) -> float:
-        """Time since the master last confirmed the view; 0 on the master."""
+        """Returns the time since the master last confirmed the view; 0 on the master."""
         # This node's own view begins to age when its lease ends.
         since = self.mine_until_seconds if self._mine else self._confirmed_seconds
         return max(0.0, self._now() - since)
@@ -89,7 +89,10 @@ class LeaderCache:
     # -- on the master
 
     def publish(self, view: ClusterView) -> bool:
-        """Stores this node's own view; idempotent. False if a higher epoch, or another master of this epoch, is known."""
+        """Stores this node's own view and notifies the listeners; idempotent.
+
+        Returns false, and stores nothing, if a higher epoch or another master of this epoch is known.
+        """
         current = self.entry.view
         if current is not None and (
             view.epoch < current.epoch or (view.epoch == current.epoch and view.master != current.master)
@@ -103,7 +106,10 @@ class LeaderCache:
         return True
 
     def withdraw(self) -> None:
-        """This node is not the master any more. The view stays until a newer one comes, and grows old."""
+        """Marks the view as no longer this node's own, and notifies the listeners if it was.
+
+        The view stays cached, and ages, until a newer view comes.
+        """
         if self._mine:
             self._confirmed_seconds = min(self._now(), self.mine_until_seconds)
             self._mine = False
@@ -112,13 +118,17 @@ class LeaderCache:
     # -- from elsewhere
 
     def seed(self, epoch: int, master: str, why: str) -> None:
-        """Stores an epoch and master that the master has not confirmed yet, such as those restored at start-up."""
+        """Stores an unconfirmed epoch and master, such as those restored at start-up, if the epoch is higher."""
         if epoch > self.entry.order[0]:
             self._confirmed_seconds = self._now() - UNCONFIRMED_SECONDS
             self._post(ClusterView(epoch, master, why=why), BARE)
 
     def offer(self, view: ClusterView | None, revision: int, age_seconds: float, source: str) -> bool:
-        """Handles a peer's view and returns whether it is newer. An equal one refreshes the age."""
+        """Stores a peer's view if it is newer, and returns whether it was. An equal view refreshes the age.
+
+        A view with an unlisted master is recorded as a refusal. So is a view with another master for the cached epoch,
+        which also goes to ``on_conflict``.
+        """
         if view is None:
             return False
         if view.master not in self._peers:
@@ -170,6 +180,7 @@ class LeaderCache:
             self._refusals.note(source, "lower-epoch", why)
 
     def _confirm(self, age_seconds: float) -> None:
+        """Records that the master confirmed the view ``age_seconds`` ago, unless a later confirmation is known."""
         self._confirmed_seconds = max(self._confirmed_seconds, self._now() - age_seconds)
 
     def _post(self, view: ClusterView, revision: int) -> None:

@@ -41,14 +41,14 @@ from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError
 
 MAX_ANSWERS = 16  # to one election message
-GREETING_SECONDS = 3600.0  # a call that fails later begins a new greeting
+GREETING_SECONDS = 3600.0  # a call that fails later queues a new health check
 Reply = TypeVar("Reply")
 
 _FAREWELLS: dict[str, str] = {
     Farewell.HOST: "it was stopped on purpose, with its kvtierd",
     Farewell.DAEMON: "its kvtierd was stopped on purpose, and its units run without supervision",
 }
-# The causes of ``explain`` that show, or may show, a daemon that runs. A farewell does not explain them.
+# The causes of ``explain`` that may show a running daemon. A shutdown notice does not explain them.
 _SIGNS_OF_LIFE = frozenset({"refused", "tls", "hung-up"})
 
 
@@ -86,8 +86,8 @@ class PeerLink:
         problem: Why the last call failed, in words; "" when it did not.
         last_contact_seconds: When it last answered or called, of CLOCK_BOOTTIME; ``None``: never.
         answered_seconds: When a call to it last succeeded.
-        facts_at_seconds: When it last said what it is.
-        facts: What it last said of itself.
+        facts_at_seconds: When the peer last sent its facts.
+        facts: The facts that the peer last sent.
         calls: How many calls went out, and came back well or not, by method.
     """
 
@@ -142,7 +142,7 @@ class PeerLink:
     # -- calls; all raise ClusterError: cluster.unreachable, cluster.refused, cluster.malformed
 
     async def elect(self, message: AnyMessage, timeout_seconds: float) -> list[AnyMessage]:
-        """Sends an election message; the answers, all from this peer."""
+        """Sends an election message and returns the peer's validated answers."""
         reply = await self._call("Elect", election_to_wire(message), pb.ElectionReply, timeout_seconds)
         if len(reply.answers) > MAX_ANSWERS:
             raise self._bad(malformed(f"{len(reply.answers)} answers"))
@@ -153,7 +153,7 @@ class PeerLink:
         return answers
 
     async def hello(self, request: pb.HelloRequest, timeout_seconds: float) -> HeartbeatReply:
-        """Tells the peer about this node and learns about it, its clock included."""
+        """Sends a heartbeat, records the peer's facts and clock offset, and returns the reply."""
         asked_unix_seconds = self._wall()
         started = monotonic_seconds()
         reply = await self._call("Hello", request, pb.HelloReply, timeout_seconds)
@@ -166,7 +166,7 @@ class PeerLink:
         return heartbeat
 
     async def take_over(self, under_epoch: int, timeout_seconds: float) -> int:
-        """Makes the peer the master after this node; the new epoch, which it has on disk."""
+        """Asks the peer to succeed this node as the master, and returns the new epoch, which the peer has on disk."""
         request = pb.TakeOverRequest(cluster=self._cluster, sender=self._node, epoch=under_epoch)
         reply = await self._call("TakeOver", request, pb.TakeOverReply, timeout_seconds)
         # Epochs begin at 1. A refusal leaves the field unset.
@@ -242,7 +242,7 @@ class PeerLink:
         return self._read(lambda r: (text("unit", r.unit), int(r.memory_bytes)), reply)
 
     async def events(self, last: int, after_id: int, timeout_seconds: float) -> list[Event]:
-        """What happened there, oldest first."""
+        """Returns the peer's newest events after ``after_id``, oldest first; at most ``last`` unless that is 0."""
         request = pb.PeerEventsRequest(cluster=self._cluster, sender=self._node, last=last, after_id=after_id)
         reply = await self._call("Events", request, pb.PeerEventsReply, timeout_seconds)
         return self._read(events_from_wire, reply)
@@ -250,7 +250,10 @@ class PeerLink:
     async def logs(
         self, unit: str, lines: int, timeout_seconds: float, *, follow: bool
     ) -> AsyncGenerator[str]:
-        """The output of a unit there. With ``follow`` there is no time limit: close it (``aclosing``) to disconnect."""
+        """Yields the output lines of a unit on the peer.
+
+        With ``follow`` there is no time limit: close the generator (``aclosing``) to disconnect.
+        """
         request = pb.PeerLogsRequest(
             cluster=self._cluster, sender=self._node, unit=unit, lines=lines, follow=follow
         )
@@ -302,7 +305,10 @@ class PeerLink:
         return self._read(read, reply)
 
     async def report_accesses(self, request: pb.ReportAccessesRequest, timeout_seconds: float) -> int:
-        """Delivers a sample to the master; the level for the next. A kvtierd that lacks the call wants no keys."""
+        """Sends a sample of accesses to the master and returns the sampling level for the next sample.
+
+        A kvtierd that lacks the call wants no keys.
+        """
         request.cluster = self._cluster
         request.sender = self._node
         # A sample has one key in 2**level. The caller lowers the level to its own maximum.
@@ -313,9 +319,9 @@ class PeerLink:
         return reply.level
 
     async def watch(self, timeout_seconds: float) -> AsyncGenerator[Offer]:
-        """The peer's views, newest first and then each change; ends with an error when the time is up at the latest.
+        """Yields the peer's current view and then each update; raises ``ClusterError`` on failure or timeout.
 
-        Close it (``aclosing``) to disconnect.
+        Close the generator (``aclosing``) to disconnect.
         """
         request = pb.WatchRequest(cluster=self._cluster, sender=self._node)
         call = (await self._stub()).WatchView(request, timeout=timeout_seconds, metadata=self._metadata)
@@ -346,6 +352,7 @@ class PeerLink:
     # -- internals
 
     async def _stub(self) -> Any:
+        """Returns the gRPC stub, on a new channel if none is open or the certificates have been reloaded."""
         generation = self._security.generation
         if self._methods is None or generation != self._generation:
             await self.close()  # a channel keeps the certificate that it began with
@@ -372,6 +379,10 @@ class PeerLink:
         *,
         if_unimplemented: Reply | None = None,
     ) -> Reply:
+        """Makes a unary call, records the outcome on the link, and returns the reply or raises ``ClusterError``.
+
+        ``if_unimplemented`` stands in for the reply of a peer that lacks the method.
+        """
         self.calls[method] += 1
         methods = await self._stub()
         try:
@@ -386,19 +397,21 @@ class PeerLink:
         return cast("Reply", answer)
 
     def _read(self, read: Callable[[Any], Reply], wire: Any) -> Reply:
+        """Returns ``read(wire)``; a ``ClusterError`` is recorded as a malformed reply and raised again."""
         try:
             return read(wire)
         except ClusterError as error:
             raise self._bad(error) from None
 
     def _bad(self, error: ClusterError) -> ClusterError:
+        """Records a malformed reply as the link's problem and as a refusal, and returns ``error`` to be raised."""
         self.problem = error.message
         self.calls["malformed"] += 1
         self._refusals.note(self.name, "malformed-answer", error.message, what="answer refused")
         return error
 
     def _greet_when_connected(self) -> None:
-        """Leaves a health check waiting for the connection. Its answer is of no interest.
+        """Starts a health check that waits for the connection, unless one is waiting. The answer is ignored.
 
         After a failure gRPC connects again by itself, which may be long before the next heartbeat. The peer would
         take that connection without a call for a failed handshake.
@@ -411,6 +424,10 @@ class PeerLink:
         self._greeting = health.Check(request, timeout=GREETING_SECONDS, wait_for_ready=True)
 
     def _failed(self, method: str, error: grpc.aio.AioRpcError, timeout_seconds: float) -> ClusterError:
+        """Records a failed call as the link's problem and as a refusal, and returns the error to raise.
+
+        A view stream's timeout is only counted. Unless the peer refused the call, a health check is queued.
+        """
         code, cause, why = explain(error, timeout_seconds)
         self.calls[f"{method} failed"] += 1
         if code == "cluster.refused":
@@ -485,7 +502,6 @@ def _refused(
     | pb.DrainPoolReply
     | pb.PeerLogLine,
 ) -> ClusterError:
-    """The error in a peer's reply."""
     return ClusterError(
         text("problem", reply.problem),
         why=text("why", reply.why),
@@ -507,7 +523,7 @@ def _heartbeat_reply(wire: pb.HelloReply) -> HeartbeatReply:
 
 
 async def close_all(links: Sequence[PeerLink]) -> None:
-    """Closes all channels; one that will not close is left."""
+    """Closes the channels of all links, ignoring a channel that gRPC cannot close."""
     for link in links:
         with contextlib.suppress(grpc.aio.UsageError):
             await link.close()

@@ -24,5 +24,5 @@ def line_to_wire(line: str) -> pb.PeerLogLine:
 
 
 def line_from_wire(wire: pb.PeerLogLine) -> str:
-    """Raises ``ClusterError`` ``cluster.malformed``."""
+    """Returns the line's validated text. Raises ``ClusterError`` (``cluster.malformed``)."""
     return text("a line", wire.text)

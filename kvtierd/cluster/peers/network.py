@@ -36,7 +36,7 @@ _log = structlog.get_logger(__name__)
 
 
 class PeerNetwork:
-    """What a coordinator and the daemon use to talk with the other nodes. All calls come from one asyncio loop.
+    """The connections of the coordinator and the daemon to other nodes. All calls come from one asyncio loop.
 
     Args:
         settings: ``[cluster]``; its peers contain this node.
@@ -124,7 +124,7 @@ class PeerNetwork:
         )
 
     async def change_peers(self, settings: ClusterSettings) -> None:
-        """Follows another list of peers, with the same voters. Links to peers that have not changed stay as they are.
+        """Applies a new list of peers with the same voters. Links to unchanged peers are kept.
 
         The link to a removed peer is closed at the next change, since a call may still be under way on it.
         """
@@ -145,14 +145,14 @@ class PeerNetwork:
         await close_all(earlier)
 
     def link(self, name: str) -> PeerLink:
-        """The link to a peer. Raises ``ClusterError`` if the peer has been removed."""
+        """Returns the link to a peer. Raises ``ClusterError`` if the peer has been removed."""
         if name not in self.links:
             raise ClusterError(f"{name} is not among the peers", code="cluster.no-such-node")
         return self.links[name]
 
     @functools.cached_property
     def server(self) -> PeerServer:
-        """Made on first use: a standalone node never listens."""
+        """The peer server, created on first use because a standalone node never listens."""
         return self._make_server()
 
     async def run(self) -> None:
@@ -163,7 +163,7 @@ class PeerNetwork:
             tasks.create_task(self.heartbeat.run())
 
     async def say_farewell(self, farewell: Farewell) -> None:
-        """Tells the peers that can be reached that this node's silence will be no crash."""
+        """Adds the notice to this node's facts and sends them to reachable peers, so that silence is no crash to them."""
         self._farewell = farewell
         await self.heartbeat.send_to_all(FAREWELL_SECONDS)
 
@@ -176,7 +176,7 @@ class PeerNetwork:
     # -- what coordinators use
 
     async def elect(self, to: str, message: AnyMessage, timeout_seconds: float) -> list[AnyMessage]:
-        """Sends a message to a voter; its answers.
+        """Sends an election message to a voter and returns the answers.
 
         Raises:
             ClusterError: they do not come; the link says why.
@@ -188,7 +188,10 @@ class PeerNetwork:
         return await self.heartbeat.send_heartbeats(names, timeout_seconds)
 
     async def reach(self, name: str, seconds: float) -> bool:
-        """Whether this peer answers within that time; one that has just come up may need a second attempt."""
+        """Sends heartbeats until the peer answers or the time is up, and returns whether the peer answered.
+
+        A peer that has just come up may need a second attempt.
+        """
         end = monotonic_seconds() + seconds
         while name not in await self.send_heartbeats([name], seconds):
             if monotonic_seconds() >= end:
@@ -197,17 +200,17 @@ class PeerNetwork:
         return True
 
     def just_heard(self, name: str) -> bool:
-        """Whether this peer's last heartbeat is as good as a new one."""
+        """Returns whether the peer's last heartbeat is so recent that a new one would add nothing."""
         heard_seconds = self.link(name).facts_at_seconds
         return heard_seconds is not None and self._now() - heard_seconds < JUST_HEARD_SECONDS
 
     def uptime_seconds(self, name: str) -> float:
-        """For how long this peer's kvtierd has run, as it last said; 0 when it never did."""
+        """Returns the uptime of the peer's daemon in its last heartbeat; 0 without a heartbeat."""
         facts = self.link(name).facts
         return facts.uptime_seconds if facts is not None else 0.0
 
     async def take_over(self, to: str, epoch: int, timeout_seconds: float) -> int:
-        """Makes a peer the master after this one; the new epoch.
+        """Asks a peer to succeed this node as the master, and returns the new epoch.
 
         Raises:
             ClusterError: it refuses, or cannot be reached.
@@ -250,13 +253,13 @@ class PeerNetwork:
         )
 
     def set_hint(self, master: str) -> None:
-        """Who is probably the master, before any view says so."""
+        """Records the likely master before any view names it, and wakes the view stream on a change."""
         if master != self.hint:
             self.hint = master
             self.stream.wake()
 
     def contact(self, name: str) -> PeerContact:
-        """The last contact with a peer, and its problem if any."""
+        """Returns the time since the last contact with a peer, and the problem of its link or clock, if any."""
         link = self.link(name)
         contact, answer = (
             None if at_seconds is None else max(0.0, self._now() - at_seconds)
@@ -267,6 +270,7 @@ class PeerNetwork:
     # -- what the daemon shows
 
     def facts(self) -> NodeFacts:
+        """Returns this node's facts, completed with its name, leadership state, shutdown notice and uptime."""
         leadership = self.leadership
         return dataclasses.replace(
             self._facts(),
@@ -279,7 +283,7 @@ class PeerNetwork:
         )
 
     def differences(self) -> dict[str, tuple[str, ...]]:
-        """By peer: where it does not fit together with this node."""
+        """Returns descriptions of how each peer's facts conflict with this node's; matching peers are left out."""
         mine = self.facts()
         by_peer = {
             name: differences(mine, link.facts) for name, link in self.links.items() if link.facts is not None
@@ -287,7 +291,10 @@ class PeerNetwork:
         return {name: texts for name, texts in by_peer.items() if texts}
 
     async def _serve(self) -> None:
-        """Starts the server, retrying while the node's address is not up yet."""
+        """Starts the server, retrying while it cannot listen, then counts failed handshakes until cancelled.
+
+        The node's address may not be up yet.
+        """
         # The server outlives ``run``, which is called again after a failure. Only ``close`` stops it.
         while not self._listening:
             try:

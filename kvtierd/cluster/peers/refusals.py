@@ -19,7 +19,7 @@ _log = structlog.get_logger(__name__)
 
 
 class Refusals:
-    """The counters of one node."""
+    """One node's counts of refused and failed calls, by peer and cause."""
 
     def __init__(self, now: Callable[[], float] = boottime_seconds) -> None:
         self._now = now
@@ -32,7 +32,7 @@ class Refusals:
         return self._counts
 
     def note(self, peer: str, cause: str, why: str = "", *, what: str = "refused") -> None:
-        """Counts a refusal (or another trouble, if ``what`` says so) and logs it unless that was done lately."""
+        """Counts a refusal, or the failure that ``what`` names, and logs it unless it also occurred recently."""
         key = (peer, cause)
         if key not in self._counts and len(self._counts) >= MAX_PAIRS:
             key = (OTHERS, cause)

@@ -121,6 +121,7 @@ class _TokenBucket:
         self._at = now
 
     def take(self, now: float) -> bool:
+        """Refills the bucket and takes one token. Returns false if none is left."""
         self._left = min(BURST_CALLS, self._left + (now - self._at) * CALLS_PER_SECOND)
         self._at = now
         if self._left < 1.0:
@@ -136,6 +137,7 @@ class _UnreadCallDetector(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
         self._refusals = refusals
 
     async def intercept_service(self, continuation: Any, details: grpc.HandlerCallDetails) -> Any:
+        """Returns the call's handler; for a peer RPC, starts a timer that records a refusal if no request arrives."""
         handler = await continuation(details)
         if handler is None or not details.method.startswith(f"/{SERVICE}/"):
             return handler
@@ -155,7 +157,7 @@ class _UnreadCallDetector(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
 
 
 class _Servicer(peers_pb2_grpc.PeersServicer):
-    """Translates between protobuf and the node."""
+    """The peer RPCs. Each authenticates its caller, then translates between protobuf and ``RpcHandlers``."""
 
     def __init__(
         self,
@@ -182,6 +184,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         self.streams: dict[str, list[asyncio.Event]] = {}
 
     async def Elect(self, request: pb.ElectionMessage, context: Context) -> pb.ElectionReply:  # noqa: N802
+        """Passes the message to the elector and returns the answers; records refusals that show wrong settings."""
         # The cluster's name and the digest are checked by the elector: it answers why it does not count this vote.
         peer = await self._admit(context, request.sender)
         if self._handlers.elect is None:
@@ -196,6 +199,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         return pb.ElectionReply(answers=[election_to_wire(answer) for answer in answers])
 
     async def Hello(self, request: pb.HelloRequest, context: Context) -> pb.HelloReply:  # noqa: N802
+        """Records the caller's facts and view, and returns this node's facts, view, clock and requested summary."""
         received = unix_seconds()
         peer = await self._admit(context, request.facts.node, request.cluster)
         try:
@@ -215,6 +219,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         )
 
     async def TakeOver(self, request: pb.TakeOverRequest, context: Context) -> pb.TakeOverReply:  # noqa: N802
+        """Makes this node the master after the caller (mode static); the reply has the new epoch or the error."""
         peer = await self._admit(context, request.sender, request.cluster)
         if self._handlers.take_over is None:
             await self._refuse(context, peer, "no-take-over", "this cluster's master is not named by hand")
@@ -226,6 +231,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         return pb.TakeOverReply(epoch=epoch)
 
     async def Prepare(self, request: pb.PrepareRequest, context: Context) -> pb.PrepareReply:  # noqa: N802
+        """Has this node start a standby MetaService; the reply is empty or carries the error."""
         peer = await self._admit(context, request.sender, request.cluster)
         if self._handlers.prepare is None:
             await self._refuse(context, peer, "no-prepare", "this node cannot become the master")
@@ -242,6 +248,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
     async def SwitchoverStep(  # noqa: N802
         self, request: pb.SwitchoverStepRequest, context: Context
     ) -> pb.SwitchoverStepReply:
+        """Runs one step of a switchover on this node; the reply is empty or carries the error."""
         peer = await self._admit(context, request.sender, request.cluster)
         if self._handlers.switchover_step is None:
             await self._refuse(context, peer, "no-switchover", "this node has no clients to move")
@@ -252,6 +259,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         return pb.SwitchoverStepReply()
 
     async def DrainPool(self, request: pb.DrainPoolRequest, context: Context) -> pb.DrainPoolReply:  # noqa: N802
+        """Runs one step of a pool drain on this node; the reply is empty or carries the error."""
         peer = await self._admit(context, request.sender, request.cluster)
         if self._handlers.drain_pool is None:
             await self._refuse(context, peer, "no-drain", "this node has no clients to drain")
@@ -267,6 +275,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         return events_to_wire(self._handlers.events(), request.last, request.after_id)
 
     async def Logs(self, request: pb.PeerLogsRequest, context: Context) -> None:  # noqa: N802
+        """Streams a unit's output to the caller; an error is sent as the last message."""
         peer = await self._admit(context, request.sender, request.cluster)
         link = self._links[peer]
         try:
@@ -279,6 +288,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
             await context.write(_refusal(pb.PeerLogLine, error))
 
     async def _log_lines(self, request: pb.PeerLogsRequest) -> AsyncGenerator[str]:
+        """Yields the unit's output lines. Raises ``ClusterError`` if the node has no units or too many readers."""
         if self._handlers.logs is None:
             raise ClusterError("that node has no units", code="cluster.no-logs")
         if self._log_streams >= MAX_LOG_STREAMS:
@@ -300,6 +310,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
     async def ChangeHolders(  # noqa: N802
         self, request: pb.ChangeHoldersRequest, context: Context
     ) -> pb.ChangeHoldersReply:
+        """Carries out a ``HolderChange``; the reply has the unit and its memory, or the error."""
         peer = await self._admit(context, request.sender, request.cluster)
         if self._handlers.change_holders is None:
             await self._refuse(context, peer, "no-holders", "this node holds nothing of the pool")
@@ -327,6 +338,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
     async def ReportWorkers(  # noqa: N802
         self, request: pb.ReportWorkersRequest, context: Context
     ) -> pb.ReportWorkersReply:
+        """Passes the caller's engines to the gateway's handler; replies ``running=False`` without a handler."""
         peer = await self._admit(context, request.sender, request.cluster)
         if self._handlers.report_workers is None:
             return pb.ReportWorkersReply(running=False)
@@ -338,6 +350,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
     async def ReportAccesses(  # noqa: N802
         self, request: pb.ReportAccessesRequest, context: Context
     ) -> pb.ReportAccessesReply:
+        """Passes the caller's sample of accesses to the handler, and returns the sampling level for the next."""
         peer = await self._admit(context, request.sender, request.cluster)
         try:
             return pb.ReportAccessesReply(level=self._handlers.report_accesses(request))
@@ -345,6 +358,10 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
             await self._abort(context, peer, error)
 
     async def WatchView(self, request: pb.WatchRequest, context: Context) -> None:  # noqa: N802
+        """Streams the cached view at once, after each change and periodically.
+
+        The stream ends if the caller reads too slowly, is removed from the peers or opens too many newer streams.
+        """
         peer = await self._admit(context, request.sender, request.cluster)
         # Streams are limited per peer, so one peer cannot displace another's.
         over = asyncio.Event()
@@ -382,7 +399,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
     # -- admission
 
     async def _admit(self, context: Context, claimed: str, cluster: str | None = None) -> str:
-        """Authenticates and rate-limits the caller. Returns its name or aborts the call."""
+        """Authenticates and rate-limits the caller, and records the contact. Returns its name or aborts the call."""
         self._handshakes.arrived(context.peer())
         try:
             peer = self._security.identify(context.auth_context(), claimed)
@@ -415,12 +432,13 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         why: str,
         status: grpc.StatusCode = grpc.StatusCode.PERMISSION_DENIED,
     ) -> NoReturn:
+        """Records the refusal and aborts the call with ``status``."""
         self._refusals.note(peer, cause, why)
         await context.abort(status, why)
         raise AssertionError  # abort always raises
 
     async def _abort(self, context: Context, peer: str, error: ClusterError) -> NoReturn:
-        """What the call asked for is malformed, or not possible now."""
+        """Aborts the call: as a recorded INVALID_ARGUMENT for a malformed request, else as FAILED_PRECONDITION."""
         if error.stable_code == "cluster.malformed":
             await self._refuse(context, peer, "malformed", error.message, grpc.StatusCode.INVALID_ARGUMENT)
         await context.abort(grpc.StatusCode.FAILED_PRECONDITION, error.message)
@@ -453,12 +471,11 @@ class _Health(health_async.HealthServicer):  # type: ignore[misc]  # it has no t
 
 
 def _refusal(reply_type: type[_Reply], error: KvtierError) -> _Reply:
-    """A reply that carries the error with its code and hint. Unlike with ``_refuse``, the gRPC call succeeds."""
+    """Returns a reply that carries the error with its code and hint, so that the gRPC call itself succeeds."""
     return reply_type(code=error.stable_code, problem=error.message, why=error.why, hint=error.hint)
 
 
 def _host(address: str) -> str:
-    """A gRPC peer address without its port."""
     return address.rpartition(":")[0] or address
 
 
@@ -504,11 +521,11 @@ class PeerServer:
 
     @property
     def streams(self) -> int:
-        """How many peers' streams are open."""
+        """The number of open view streams."""
         return sum(len(streams) for streams in self._servicer.streams.values())
 
     async def start(self) -> None:
-        """Listens.
+        """Binds the port, starts the server and marks the health service as serving.
 
         Raises:
             ClusterError: ``cluster.listen``, ``certs.*``.

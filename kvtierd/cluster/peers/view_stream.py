@@ -68,9 +68,11 @@ class ViewStream:
         leader_cache.listeners.append(self._wake.set)
 
     def wake(self) -> None:
+        """Makes the loop reconsider at once which peer to watch."""
         self._wake.set()
 
     async def run(self) -> None:
+        """Watches one peer at a time until cancelled, and idles while this node is the master."""
         while True:
             target = "" if self._leader_cache.mine else self._choose()
             if target:
@@ -81,13 +83,14 @@ class ViewStream:
     # -- whom to watch
 
     def _master(self) -> str:
-        """The likely master, which is the preferred source."""
+        """Returns the peer that the hint, or else the newest view, names as the master; "" if neither names a peer."""
         for name in (self._hint(), self._leader_cache.newest.master if self._leader_cache.newest else ""):
             if name in self._links:
                 return name
         return ""
 
     def _choose(self) -> str:
+        """Returns a peer that is not in back-off: the master, else a random voter, else any; "" if there is none."""
         master = self._master()
         if master and self._is_due(master):
             return master
@@ -98,7 +101,7 @@ class ViewStream:
         return ""
 
     def _is_due(self, name: str) -> bool:
-        """Whether the peer's back-off is over, or it has been in contact since the failure."""
+        """Returns whether the peer's back-off is over, or the peer has been in contact since the failure."""
         failed = self._failed_seconds.get(name)
         if failed is None or self._now() >= self._retry_seconds[name]:
             return True
@@ -106,13 +109,14 @@ class ViewStream:
         return contact is not None and contact > failed
 
     def _next_try_seconds(self) -> float:
+        """Returns how long to sleep while no peer is watched: until the first back-off ends, at most ``IDLE_SECONDS``."""
         if self._leader_cache.mine or not self._retry_seconds:
             return IDLE_SECONDS
         # Past retry times are never removed, so the lower bound is what prevents a busy loop.
         return min(IDLE_SECONDS, max(0.05, min(self._retry_seconds.values()) - self._now()))
 
     def _read_timeout_seconds(self, target: str) -> float:
-        """The read timeout for ``target``, capped at the next retry of the master."""
+        """Returns the read timeout for ``target``, capped at the next retry of the master."""
         master = self._master()
         if master in {"", target} or self._is_due(master):
             return self._silence_seconds
@@ -120,7 +124,7 @@ class ViewStream:
         return min(self._silence_seconds, max(0.0, self._retry_seconds[master] - self._now()))
 
     def _should_move(self, target: str) -> bool:
-        """Whether to close this stream: this node is the master, the peer is removed, or the master may be reachable."""
+        """Returns whether this node is the master, ``target`` was removed, or the master may be reachable instead."""
         if self._leader_cache.mine or target not in self._links:
             return True
         master = self._master()
@@ -129,6 +133,10 @@ class ViewStream:
     # -- watching
 
     async def _watch(self, target: str) -> None:
+        """Feeds the peer's views to the leader cache until the stream fails or should be closed.
+
+        A peer that fails, falls silent or knows of no master gets a back-off.
+        """
         self.opened += 1
         stream = self._links[target].watch(STREAM_SECONDS * random.uniform(0.8, 1.0))
         # The read is a task of its own, so that this loop can wake without cancelling it, which would end the stream.
@@ -166,7 +174,10 @@ class ViewStream:
             await stream.aclose()
 
     def _read(self, stream: AsyncGenerator[Offer]) -> asyncio.Task[Offer]:
+        """Starts and returns a task that reads the stream's next view and then wakes the loop."""
+
         async def read() -> Offer:
+            """Returns the stream's next view, or raises ``cluster.unreachable`` if the stream has ended."""
             try:
                 return await anext(stream)
             except StopAsyncIteration:
@@ -177,7 +188,7 @@ class ViewStream:
         return reading
 
     async def _sleep(self, seconds: float) -> None:
-        """Until the time is up, or something has happened."""
+        """Waits for a wake-up, for at most ``seconds``, then ends the back-off of a newly known master."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._wake.wait()
@@ -188,11 +199,13 @@ class ViewStream:
             self._failed_seconds.pop(master, None)  # a new master is tried without back-off
 
     def _succeeded(self, target: str) -> None:
+        """Makes the peer the ``source`` and resets its back-off."""
         self.source = target
         self._failures.pop(target, None)
         self._failed_seconds.pop(target, None)
 
     def _failed(self, target: str) -> None:
+        """Counts the peer's failure and schedules a retry with exponential back-off and jitter."""
         # The cap of 10 only bounds the power below; the back-off has reached its maximum before.
         failures = self._failures[target] = min(self._failures.get(target, 0) + 1, 10)
         backoff = min(MAX_BACKOFF_SECONDS, FIRST_BACKOFF_SECONDS * 2**failures)

@@ -103,7 +103,10 @@ SERVER_OPTIONS: tuple[tuple[str, Any], ...] = (
 
 
 def channel_options(*, max_backoff_seconds: float, keepalive_seconds: float) -> tuple[tuple[str, Any], ...]:
-    """For a channel to a peer; gRPC connects again by itself, after a time with jitter that grows up to the longest."""
+    """Returns the gRPC options of a channel to a peer.
+
+    gRPC reconnects by itself, with a jittered back-off of up to ``max_backoff_seconds``.
+    """
     return (
         *_BOTH,
         ("grpc.enable_http_proxy", 0),
@@ -121,7 +124,7 @@ def channel_options(*, max_backoff_seconds: float, keepalive_seconds: float) -> 
 
 
 def malformed(what: str) -> ClusterError:
-    """A message that no kvtierd would send."""
+    """Returns the ``cluster.malformed`` error, for a message that no kvtierd would send."""
     return ClusterError(f"a message from a peer is malformed: {what}", code="cluster.malformed")
 
 
@@ -129,7 +132,7 @@ def malformed(what: str) -> ClusterError:
 
 
 def election_to_wire(message: AnyMessage) -> pb.ElectionMessage:
-    """The protobuf form of a voter's message."""
+    """Returns the protobuf form of an election message."""
     wire = pb.ElectionMessage(
         cluster=message.cluster,
         digest=message.digest,
@@ -173,7 +176,7 @@ _BODIES: dict[type, str] = {
 
 
 def election_from_wire(wire: pb.ElectionMessage) -> AnyMessage:
-    """A voter's message.
+    """Validates and decodes an election message.
 
     Raises:
         ClusterError: ``cluster.malformed``.
@@ -219,7 +222,7 @@ def election_from_wire(wire: pb.ElectionMessage) -> AnyMessage:
 
 
 def view_to_wire(cluster: str, view: ClusterView | None, revision: int, age_seconds: float) -> pb.View:
-    """The protobuf form of a view; without one, of "I know of no master"."""
+    """Returns the protobuf form of a view. ``None`` gives epoch 0, which means that no master is known."""
     if view is None:
         return pb.View(cluster=cluster)
     return pb.View(
@@ -247,7 +250,7 @@ def view_to_wire(cluster: str, view: ClusterView | None, revision: int, age_seco
 
 
 def view_from_wire(wire: pb.View) -> ClusterView | None:
-    """The view; ``None`` when the sender knows of no master. Its revision and age stay where they are.
+    """Validates and decodes a view, without its revision and age; ``None`` if the sender knows of no master.
 
     Raises:
         ClusterError: ``cluster.malformed``.
@@ -286,7 +289,7 @@ def view_from_wire(wire: pb.View) -> ClusterView | None:
 
 
 def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
-    """The protobuf form of what a node says of itself."""
+    """Returns the protobuf form of a node's facts, with lists of ranks and engines cut to the protocol's limits."""
     return pb.NodeFacts(
         node=facts.node,
         version=facts.version,
@@ -417,7 +420,7 @@ def _memory_to_wire(memory: HostMemory) -> pb.HostMemory:
 
 
 def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
-    """The facts that a node reports about itself.
+    """Validates and decodes the facts that a node reports about itself.
 
     Raises:
         ClusterError: ``cluster.malformed``.
@@ -578,7 +581,7 @@ def _share_from_wire(wire: pb.EngineShare) -> EngineShare:
 
 
 def checked_summary(wire: pb.NodeSummary) -> pb.NodeSummary:
-    """Validates a node's summary. Raises ``ClusterError`` ``cluster.malformed``."""
+    """Returns a node's summary unchanged, or raises ``ClusterError`` (``cluster.malformed``)."""
     for problem in bounded("problems", wire.problems, MAX_PROBLEMS):
         text("problem", problem)
     for note in bounded("notes", wire.notes, MAX_PROBLEMS):
@@ -599,7 +602,7 @@ def checked_summary(wire: pb.NodeSummary) -> pb.NodeSummary:
 
 
 def checked_traffic(wire: pb.Traffic) -> pb.Traffic:
-    """Validates a node's figures of its clients. Raises ``ClusterError`` ``cluster.malformed``."""
+    """Returns a node's client traffic figures unchanged, or raises ``ClusterError`` (``cluster.malformed``)."""
     for row in bounded("models", wire.models, MAX_MODELS):
         text("model", row.model)
         bounded("classes", list(row.responses), MAX_CLASSES)
@@ -622,35 +625,35 @@ def checked_traffic(wire: pb.Traffic) -> pb.Traffic:
 
 
 def text(what: str, value: str) -> str:
-    """A text of sensible length that has no control characters in it: it may end up on a terminal."""
+    """Returns ``value``, or raises ``cluster.malformed`` if it is too long or unprintable: it may reach a terminal."""
     if len(value) > MAX_TEXT_CHARS or not value.isprintable():
         raise malformed(f"{what} is too long, or not printable")
     return value
 
 
 def bounded(what: str, values: Sequence[_T], limit: int) -> Sequence[_T]:
-    """Validates the length of a repeated field."""
+    """Returns ``values``, or raises ``cluster.malformed`` if there are more than ``limit``."""
     if len(values) > limit:
         raise malformed(f"{len(values)} {what}")
     return values
 
 
 def seconds(what: str, value: float) -> float:
-    """A time that is a number, and not negative."""
+    """Returns ``value``, or raises ``cluster.malformed`` if it is negative or not finite."""
     if not math.isfinite(value) or value < 0:
         raise malformed(f"{what} of {value} seconds")
     return value
 
 
 def epoch(what: str, value: int) -> int:
-    """An epoch that leaves room for later ones."""
+    """Returns ``value``, or raises ``cluster.malformed`` above ``MAX_EPOCH``, which leaves room for later epochs."""
     if value > MAX_EPOCH:
         raise malformed(f"{what} {value}")
     return value
 
 
 def permitted(what: str, value: float) -> float:
-    """Validates the duration of a permit from another node."""
+    """Returns ``value``, or raises ``cluster.malformed`` unless it is above 0 and at most ``MAX_PERMIT_SECONDS``."""
     if not 0.0 < seconds(what, value) <= MAX_PERMIT_SECONDS:
         raise malformed(f"{what} = {value}")
     return value
