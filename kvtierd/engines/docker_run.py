@@ -79,6 +79,10 @@ class _Run:
         self._stopping: subprocess.Popen[bytes] | None = None
 
     def run(self) -> int:
+        """Installs the signal handlers, runs the container to its end, and returns its exit status.
+
+        A leftover container is removed first. If docker has no init program, the run is repeated without ``--init``.
+        """
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGALRM):
             signal.signal(number, self._stop)
         # The deadline and the repetition in ``_stop`` share the one alarm timer. 0 sets no deadline.
@@ -97,6 +101,7 @@ class _Run:
             return self._create_and_attend(arguments)
 
     def _remove_leftover(self) -> None:
+        """Removes an existing container of this name. Raises ``HostError`` if that is not this daemon's."""
         leftover = self._docker.container(self._options.name) if self._options.name else None
         if leftover is None:
             return
@@ -112,7 +117,7 @@ class _Run:
         self._docker.remove(leftover.id)
 
     def _arguments(self) -> list[str]:
-        """Returns the arguments of ``docker create``."""
+        """Returns the arguments of ``docker create``. It may inspect the image, and run it to find its preload."""
         words: list[str] = self._options.arguments[self._options.arguments.index("run") + 1 :]
         words = _without_missing(words, self._options.if_present)
         if self._options.owner is None:
@@ -127,6 +132,7 @@ class _Run:
         return [f"--label={OWNER_LABEL}={self._options.owner}", *options, image, *command]
 
     def _create_and_attend(self, arguments: list[str]) -> int:
+        """Creates, runs and removes the container, and returns its exit status."""
         created = self._docker.call("create", *arguments, seconds=CHANGE_SECONDS)
         sys.stderr.write(created.stderr)
         self._id = created.stdout.strip()
@@ -140,7 +146,7 @@ class _Run:
                 self._docker.remove(container_id)
 
     def _attend(self) -> int:
-        """Starts the container and passes its output on until it has ended."""
+        """Starts the container, passes its output on until it has ended, and returns its exit status."""
         client = self._spawn("start", "--attach", self._id)
         # With the pid, ``_inspect_patiently`` can tell whether the container lives while docker's daemon is away.
         while not self._pid and client.poll() is None:
@@ -162,12 +168,13 @@ class _Run:
             client = self._spawn("attach", "--no-stdin", "--sig-proxy=false", self._id)
 
     def _inspect(self) -> ContainerState | None:
+        """Returns the container's state, or ``None`` if the container is gone, and remembers its pid."""
         state = self._docker.container(self._id)
         self._pid = self._pid or (state.pid if state else 0)
         return state
 
     def _inspect_patiently(self) -> ContainerState | None:
-        """Waits for docker's daemon as long as the container's process may live."""
+        """Returns the container's state, waiting for docker's daemon as long as the container's process may live."""
         while True:
             try:
                 return self._inspect()
@@ -177,9 +184,9 @@ class _Run:
             time.sleep(AGAIN_SECONDS)
 
     def _stop(self, _number: int, _frame: FrameType | None) -> None:
-        """Asks docker to stop the container.
+        """Asks docker to stop the container, and sets an alarm that calls this handler again.
 
-        It is repeated, since a stop does nothing before the container runs or while docker's daemon is away.
+        A stop does nothing before the container runs or while docker's daemon is away.
         """
         self._stop_requested = True
         # Do not repeat a pending stop: many programs exit uncleanly on a second SIGTERM.
@@ -201,7 +208,7 @@ class _Run:
 
 
 def find_shell_preload(docker: DockerClient, image: str, shell: str) -> str:
-    """Finds the libraries that the image preloads for shells; "" if there are none.
+    """Runs the image's shell in a container and returns its ``LD_PRELOAD``; "" if it preloads nothing.
 
     The images of vLLM Ascend preload jemalloc in .bashrc, which only an interactive shell reads.
     """
@@ -231,7 +238,7 @@ def _exit_status(state: ContainerState) -> int:
 
 
 def _without_missing(arguments: list[str], paths: list[str]) -> list[str]:
-    """Drops the first ``-v`` of each path that the host lacks."""
+    """Returns the arguments without the first ``-v`` of each path that the host lacks, and prints a note."""
     remaining = list(arguments)
     for path in paths:
         try:
@@ -250,7 +257,10 @@ def _without_missing(arguments: list[str], paths: list[str]) -> list[str]:
 
 
 def make_mounts_strict(options: list[str]) -> list[str]:
-    """Each ``-v`` of a host's path as ``--mount``, with which docker refuses a missing source instead of creating it."""
+    """Returns the options with each ``-v`` of a host's path rewritten as ``--mount``.
+
+    Docker then refuses a missing source instead of creating it.
+    """
     result = list(options)
     for at, word in enumerate(options[:-1]):
         if word not in {"-v", "--volume"}:

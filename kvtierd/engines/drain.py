@@ -34,6 +34,7 @@ class Drained:
         return self.left == 0
 
     def describe(self) -> str:
+        """Returns a phrase with the drain's duration and any requests that the stop cuts off."""
         if self.left is None:
             return f"it does not say how many requests it has; waited {self.seconds:.1f} s"
         if self.left:
@@ -48,7 +49,7 @@ async def drain(
     clock: Callable[[], float] = monotonic_seconds,
     ended: Callable[[], bool] = lambda: False,
 ) -> Drained:
-    """Waits until the engine has been without requests for a moment, and nothing has moved in it.
+    """Waits until the engine has had no requests and no progress for ``QUIET_SECONDS``, or until the deadline.
 
     Args:
         observe: one fresh observation of the engine, ``None`` when it does not answer.

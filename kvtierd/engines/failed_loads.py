@@ -38,11 +38,14 @@ class UnconfirmedReports(NamedTuple):
 
 @dataclasses.dataclass(slots=True)
 class _Source:
+    """The failed loads that one rank, or the scheduler, has reported."""
+
     loads: int = 0
     last_id: str | None = None
     lines_of_last: int = 0
 
     def take(self, report: EngineObservation) -> None:
+        """Adds the report's failed loads, unless the report is a further line about the previous load."""
         is_same = report.failed_load_id is not None and report.failed_load_id == self.last_id
         if is_same and self.lines_of_last != report.failed_load_lines:
             self.lines_of_last += 1
@@ -54,6 +57,8 @@ class _Source:
 
 @dataclasses.dataclass(slots=True)
 class _Output:
+    """The reports of failed loads in the log of one run."""
+
     instance: str
     counted: list[int] = dataclasses.field(default_factory=list)  # checksums of lines, oldest first
     counted_earlier: collections.Counter[int] = dataclasses.field(default_factory=collections.Counter)
@@ -67,6 +72,7 @@ class _Output:
         return max((source.loads for source in self.sources.values()), default=0)
 
     def count_new_loads(self, report: EngineObservation, now_seconds: float) -> int:
+        """Records a report, and returns how many of its failed loads had not been reported before."""
         if report.failed_load_source is None and report.failed_load_id is not None:
             if report.failed_load_id in self.ids:
                 return 0
@@ -103,7 +109,7 @@ class FailedLoads:
     def count(
         self, unit: str, instance: str, line: str, report: EngineObservation, now_seconds: float
     ) -> int:
-        """Takes a genuine report of failed loads, and returns how many of them are new."""
+        """Records a genuine report of failed loads, and returns how many of the loads are new."""
         output = self._register_line(unit, instance, line)
         if output is None:
             return 0
@@ -113,14 +119,14 @@ class FailedLoads:
     def defer(
         self, unit: str, instance: str, line: str, report: EngineObservation, now_seconds: float
     ) -> None:
-        """Takes a report that counts only after ``confirm``."""
+        """Records a report as unconfirmed. Its loads count only after ``confirm``."""
         if output := self._register_line(unit, instance, line):
             output.deferred.append((now_seconds, output.count_new_loads(report, now_seconds)))
             del output.deferred[:-MAX_DEFERRED]
             self._record_unconfirmed(unit, instance, now_seconds, may_be_real=True)
 
     def reject(self, unit: str, instance: str, line: str, now_seconds: float) -> None:
-        """Takes a report that never counts, since the engine's logger has not begun a message with it."""
+        """Records an unconfirmed report that never counts, since the engine's logger has not begun a message with it."""
         if self._register_line(unit, instance, line):
             self._record_unconfirmed(unit, instance, now_seconds, may_be_real=False)
 
@@ -150,6 +156,7 @@ class FailedLoads:
         return output
 
     def _record_failure(self, unit: str, instance: str) -> None:
+        """Marks the run as having a failed load, and drops the unit's unconfirmed reports."""
         self._failed_runs.add((unit, instance))
         self.unconfirmed.pop(unit, None)  # the remedy for this failure covers them
 
@@ -162,15 +169,16 @@ class FailedLoads:
         self.unconfirmed[unit] = UnconfirmedReports(instance, first_seconds, now_seconds, may_be_real)
 
     def take_failed_runs(self) -> set[tuple[str, str]]:
-        """The unit and instance of each run that has logged a failed load since the last call."""
+        """Returns and forgets the unit and instance of each run that has logged a failed load since the last call."""
         runs = self._failed_runs
         self._failed_runs = set()
         return runs
 
     def save(self) -> dict[str, tuple[str, list[int]]]:
-        """By unit, its instance and the checksums of the lines that were counted last."""
+        """Returns, by unit, the instance and the checksums of the lines that were counted last."""
         return {unit: (output.instance, list(output.counted)) for unit, output in self._outputs.items()}
 
     def restore(self, saved: Mapping[str, tuple[str, list[int]]]) -> None:
+        """Loads the previous daemon's ``export_state``, so that lines which are read again are not counted twice."""
         for unit, (instance, counted) in saved.items():
             self._outputs[unit] = _Output(instance, list(counted), collections.Counter(counted))

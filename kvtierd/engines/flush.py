@@ -13,7 +13,7 @@ IDLE_SECONDS = 3.0  # for the metrics to show a request that has arrived just be
 
 
 async def flush_caches(talk: EngineTalk, ask: Ask, observe: Observe) -> None:
-    """Flushes a drained engine.
+    """Empties the L1 and L2 of a drained engine through its HTTP API.
 
     A running request keeps its blocks, and vLLM then flushes nothing but still answers with status 200. So a flush
     counts only if the engine was idle from before it until after it.
@@ -40,6 +40,7 @@ async def flush_caches(talk: EngineTalk, ask: Ask, observe: Observe) -> None:
 
 
 def _reports_failure(answer: bytes) -> bool:
+    """Returns whether the answer is a JSON object whose ``success`` is false."""
     try:
         content = json.loads(answer)
     except ValueError:

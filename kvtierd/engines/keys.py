@@ -40,13 +40,15 @@ PARTNER_DIFFERS = (
 
 
 class KeyKeeper:
-    """``prepare`` is called before each start, and ``round`` in each round of the daemon.
+    """Gives starting engines the identity of their weights, and restarts engines whose identity is out of date.
+
+    ``prepare`` is called before each start, and ``run_round`` in each round of the daemon.
 
     Args:
-        old_keys: Returns where an engine's weights are if it runs with old ones while a change is held back.
+        old_keys: Returns where an engine's weights are if it runs with old weights while a change is halted.
 
     Attributes:
-        own: The keys of this node's engines, for its heartbeats.
+        local_keys: The keys of this node's engines, for its heartbeats.
         notes: Which engines share no blocks, and whose keys may clash.
     """
 
@@ -71,11 +73,15 @@ class KeyKeeper:
         self._checks: dict[str, Job] = {}
 
     def problems(self) -> list[str]:
-        """Says which partners run with different weights."""
+        """Returns a message for each pair of partners that run with different weights."""
         return list(self._problems)
 
     async def prepare(self, spec: UnitSpec) -> UnitSpec:
-        """Returns the unit's specification with the identity of its weights filled in."""
+        """Reads the engine's weights, and returns the specification with their identity filled in.
+
+        It also concludes the load check of the previous run, exchanges heartbeats with the partners, and begins the
+        load check of the new run.
+        """
         key_plan = spec.kv_keys
         if key_plan is None or not key_plan.weights:
             await self._loads.finish_last_run(spec.id)
@@ -105,7 +111,7 @@ class KeyKeeper:
         return self._identities.fill(spec, key_plan, started, sampled[version].options)
 
     def round(self, plan: NodePlan) -> None:
-        """Updates the attributes, and starts the checks of weights that are due, in the background."""
+        """Updates ``local_keys``, ``notes`` and the problems, and starts due checks of weights in the background."""
         engines = [unit for unit in plan.units if unit.kind == "engine"]
         previous_keys = self.own
         self.own = tuple(self._keys_of(spec) for spec in engines)
@@ -122,7 +128,10 @@ class KeyKeeper:
                 job.start(self._check, spec, self._old_keys(spec.id) or spec.kv_keys)
 
     async def _read(self, spec: UnitSpec, key_plan: KeyPlan) -> dict[int, SampledWeights]:
-        """The engine's weights by version. Only partners have a use for version 1."""
+        """Reads the engine's weights and returns them by identity version.
+
+        Version 1 is read only if there are partners.
+        """
         newest = await self._identities.read(key_plan, spec.user)
         first = SampledWeights(problem=newest.problem)
         if newest.weights and self._partner_units(spec):
@@ -132,6 +141,7 @@ class KeyKeeper:
     def _watch_load(
         self, spec: UnitSpec, key_plan: KeyPlan, sampled: SampledWeights, running_id: str
     ) -> None:
+        """Registers the sampled files with ``LoadCheck``, which proves that they do not change during the start."""
         if not sampled.files:
             return
         # Partners store what this engine computes, and a part also computes for the clients of other parts.
@@ -149,7 +159,10 @@ class KeyKeeper:
         self._loads.begin(spec.id, load, url)
 
     async def _ask_partners(self, spec: UnitSpec) -> None:
-        """The answers to heartbeats bring the partners' current keys, so that no decision rests on an old report."""
+        """Sends heartbeats to the partners' nodes and waits for the answers, which bring their current keys.
+
+        So no decision rests on an old report.
+        """
         partner_nodes = {name for name, _ in self._partner_units(spec)}
         if partner_nodes and self._node.membership.clustered:
             await self._node.membership.network.send_heartbeats(partner_nodes)
@@ -196,11 +209,11 @@ class KeyKeeper:
         if only_upgraded and not self._hosts(spec):
             # No KV is wrong meanwhile, so it can wait for its turn and finish its requests.
             return Restart(spec.id, "recovery", reason, cause="keys", target=RestartTarget.RUNNING)
-        # It may store KV under the keys of other weights, so no constraint holds this restart back.
+        # It may store KV under the keys of other weights, so no constraint defers this restart.
         return Restart(spec.id, "recovery", reason, drain=False, urgent=True, ignores_halt=True)
 
     def _version_for(self, spec: UnitSpec) -> int:
-        """The version of the keys that the engine gets if it starts now."""
+        """Returns the identity version for a start now: 1 if a partner needs that, else the newest."""
         # However old the report is: a partner's daemon may be down while its engine runs.
         versions = {partner.version for _, partner in self._partner_keys(spec, math.inf)}
         has_older_node = "" in versions
@@ -209,7 +222,7 @@ class KeyKeeper:
         return 1 if has_older_node or joins_older_part else VERSION
 
     def _is_ahead(self, spec: UnitSpec) -> bool:
-        """Whether this part has started with keys of version 2, because it did not know of a part with version 1."""
+        """Returns whether this part has started with keys of version 2, not knowing of a part with version 1."""
         keys = self._keys_of(spec)
         if not keys.running_v2 or keys.version == "1":
             return False
@@ -219,7 +232,7 @@ class KeyKeeper:
         )
 
     def _differing_versions(self, spec: UnitSpec) -> set[int]:
-        """The versions in which a partner runs with another id. Partners without an id do not count."""
+        """Returns the identity versions in which a partner runs with another id. Partners without an id do not count."""
         keys = self._keys_of(spec)
         versions = set()
         for _, partner in self._partner_keys(spec):
@@ -230,7 +243,7 @@ class KeyKeeper:
         return versions
 
     def _different_weights(self, spec: UnitSpec) -> Iterator[str]:
-        """Describes each partner that has loaded other weights than this engine."""
+        """Yields a message for each partner that has loaded other weights than this engine."""
         keys = self._keys_of(spec)
         for name, partner in self._partner_keys(spec):
             version = keys.common_version(partner)
@@ -256,7 +269,7 @@ class KeyKeeper:
         return short_hash(sorted(ids)) if len(ids) > 1 else local_id
 
     def _keys_of(self, planned: UnitSpec) -> EngineKeys:
-        """What this node reports of one of its engines."""
+        """Returns the ids of a local engine's weights (on disk, loaded and in its keys), as heartbeats report them."""
         view = self._node.view(planned.id)
         spec = self._node.supervisor.running_spec(planned)
         stopped = EngineKeys(spec.id, version=str(VERSION))
@@ -283,7 +296,7 @@ class KeyKeeper:
         )
 
     def _keys_in_cluster(self, max_age_seconds: float = FRESH_SECONDS) -> list[tuple[str, EngineKeys]]:
-        """The engines of this node and of those that were heard from lately, each with its node."""
+        """Returns (node, keys) for each engine of this node and of the peers that were heard from lately."""
         engines = [(self._node.name, keys) for keys in self.own]
         for name, facts in self._node.membership.peer_facts(max_age_seconds).items():
             if facts.engine_keys:
@@ -293,11 +306,11 @@ class KeyKeeper:
         return engines
 
     def _hosts(self, spec: UnitSpec) -> tuple[str, ...]:
-        """The nodes of a multi-host engine; empty for any other."""
+        """Returns the nodes of a multi-host engine; empty for any other engine."""
         return self._node.spanned_nodes(spec)
 
     def _partner_units(self, spec: UnitSpec) -> set[tuple[str, str]]:
-        """The node and unit of each partner."""
+        """Returns (node, unit) for the engine's other parts, and for its model's other prefill and decode engines."""
         partners = {(name, spec.id) for name in self._hosts(spec)}
         settings = self._node.settings
         all_nodes = [peer.name for peer in settings.cluster.nodes] or [self._node.name]
@@ -311,7 +324,7 @@ class KeyKeeper:
     def _partner_keys(
         self, spec: UnitSpec, max_age_seconds: float = FRESH_SECONDS
     ) -> list[tuple[str, EngineKeys]]:
-        """The node and the keys of each partner."""
+        """Returns (node, keys) for each partner whose report is recent enough."""
         units = self._partner_units(spec)
         if not units:
             return []

@@ -72,6 +72,10 @@ class L3Control:
     async def _switch(
         self, spec: UnitSpec, calls: tuple[HttpCall, ...], *, on: bool, wait_seconds: float, by: str
     ) -> pb.SwitchL3Reply:
+        """Sends the calls that attach or detach L3, stores the new state, and adds an event, also on a failure.
+
+        The pool is drained during a detach. The caller holds the engine's lock.
+        """
         node = self._node
         result = "attached" if on else "detached"
         instance = self._instance(spec.id)
@@ -118,6 +122,7 @@ class L3Control:
         return pb.SwitchL3Reply(unit=spec.id, on=on, seconds=done.seconds, note=note)
 
     async def _refuse_replaced_weights(self, unit_id: str) -> None:
+        """Scrapes the engine, and raises ``UnitError`` if its weights were replaced through its API."""
         # The weights may have been replaced since the last scrape, and a new scrape may fail, so both are asked.
         observation = await self._scraper.observe_now(unit_id)
         is_reported_now = observation is not None and observation.weights_replaced
@@ -130,7 +135,7 @@ class L3Control:
             )
 
     def _instance(self, unit_id: str) -> str:
-        """The instance id of the engine, which must be running.
+        """Returns the instance id of the engine, which must be running.
 
         Raises:
             UnitError: ``engine.not-running``.
@@ -146,6 +151,7 @@ class L3Control:
         return view.instance
 
     def _outcome(self, spec: UnitSpec, done: Switched, *, on: bool, by: str) -> str:
+        """Returns the message for a finished switch: who asked, how long it took, and what a detach means."""
         if on:
             return f"L3 attached by {by} {done.describe()}"
         plan = self._node.plan

@@ -26,7 +26,7 @@ Ask = Callable[[HttpCall], Awaitable[bytes]]
 
 
 def calls_of(spec: UnitSpec, *, on: bool) -> tuple[HttpCall, ...]:
-    """The requests of the plan that attach or detach this engine's L3.
+    """Returns the planned HTTP calls that attach (``on``) or detach this engine's L3.
 
     Raises:
         UnitError: ``unit.not-engine``; or ``engine.l3-fixed`` with the reason why this engine cannot.
@@ -55,6 +55,7 @@ class Switched:
     refusals: int
 
     def describe(self) -> str:
+        """Returns a phrase such as "in 2.5 s, after 1 refusal because of requests"."""
         again = f", after {counted(self.refusals, 'refusal')} because of requests" if self.refusals else ""
         return f"in {self.seconds:.1f} s{again}"
 
@@ -68,7 +69,7 @@ async def switch(
     deadline_seconds: float,
     clock: Callable[[], float] = monotonic_seconds,
 ) -> Switched:
-    """Makes the calls, each when the engine is ready for it.
+    """Sends the calls in order, waiting for an idle engine where a call needs that, and retrying refusals.
 
     Args:
         unit_id: For messages.
@@ -80,7 +81,7 @@ async def switch(
 
     Raises:
         UnitError: ``engine.busy``: it never was without requests. ``engine.refused``, ``engine.no-answer`` and the
-            others of :func:`kvtierd.engines.talk.ask`. Earlier calls are not undone.
+            others of ``call_engine``. Earlier calls are not undone.
     """
     started = clock()
     # Counted over all calls, like the deadline.

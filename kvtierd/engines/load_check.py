@@ -50,7 +50,10 @@ class _WatchedStart:
 
 
 class LoadCheck:
-    """Before each start, ``finish_last_run`` and then ``begin`` are called."""
+    """Checks that the files of an engine's weights do not change while the engine loads them.
+
+    Before each start, ``finish_last_run`` and then ``begin`` are called.
+    """
 
     def __init__(self, node: Node, identities: Identities, report_wrong_blocks: ReportWrongBlocks) -> None:
         self._node = node
@@ -75,7 +78,10 @@ class LoadCheck:
             )
 
     def begin(self, unit: str, load: UnprovenLoad, url: str | None) -> None:
-        """Watches the run that starts next. ``url`` is the only way to make it compute, if there is such."""
+        """Records the load of the unit's next run as unproven, and starts polling ``url`` until its port opens.
+
+        ``url`` is the only way to make the engine compute. With ``None``, the engine counts as reachable at once.
+        """
         self._identities.unproven[unit] = load
         self._starts[unit] = start = _WatchedStart(
             read_at_seconds=monotonic_seconds() + LOADING_SECONDS,
@@ -86,7 +92,10 @@ class LoadCheck:
             start.polling.start(_wait_for_port, start, url)
 
     def why_not_ready(self, spec: UnitSpec, instance: str, other_parts: Others) -> str | None:
-        """The last readiness check. Call it only once the engine has generated a token, or need not."""
+        """Returns why the engine is not ready, or ``None``, and starts the final comparison once it has loaded.
+
+        This is the last readiness check. Call it only once the engine has generated a token, or need not.
+        """
         load = self._identities.unproven.get(spec.id)
         if load is None:
             return None
@@ -104,6 +113,7 @@ class LoadCheck:
         return None if start.is_follower else f"{paths_of(load.keys)} must be read once more"
 
     def round(self) -> None:
+        """Starts the due comparisons of unproven loads, restarts engines whose files changed, and concludes ended runs."""
         for unit, load in self._identities.unproven.items():
             start = self._starts[unit]
             view = self._node.view(unit)
@@ -127,15 +137,19 @@ class LoadCheck:
             start.polling.cancel()
 
     def _restart(self, unit: str, changed: str) -> None:
+        """Queues a restart because a file has changed, unless a restart is pending or the engine is stopping."""
         start = self._starts[unit]
         stops_anyway = self._node.units()[unit].state is UnitState.STOPPING
         if not stops_anyway and (start.restart is None or not start.restart.pending):
-            # It may store KV under the keys of other weights, so no constraint holds this restart back.
+            # It may store KV under the keys of other weights, so no constraint defers this restart.
             restart = Restart(unit, "recovery", _because(changed), drain=False, urgent=True)
             start.restart = self._node.queue_restart(restart)
 
     async def _compare(self, unit: str) -> None:
-        """Compares the files of a running engine."""
+        """Reads a running engine's weights again, and stores which file has changed, if any.
+
+        If none has and the engine had finished loading, the load is proven and its check ends.
+        """
         load = self._identities.unproven[unit]
         supervisor = self._node.supervisor
         is_last = self._starts[unit].loaded  # now: a read that began during the load proves nothing
@@ -154,7 +168,10 @@ class LoadCheck:
             self._forget(unit)
 
     async def _conclude(self, unit: str, *, last_chance: bool) -> None:
-        """Finds out whether a run that has ended without its proof may have stored wrong blocks."""
+        """Ends the check of a run that exited unproven, and reports if the run may have stored wrong blocks.
+
+        If the files cannot be read, the check stays open; with ``last_chance``, wrong blocks are reported instead.
+        """
         load = self._identities.unproven[unit]
         could_store = load.uses_pool and self._starts[unit].reachable
         changed: str | None = load.changed
@@ -171,13 +188,17 @@ class LoadCheck:
         self._forget(unit)  # after the report, so that a crash in between loses nothing
 
     async def _changed_file(self, unit: str) -> str | None:
-        """A file that differs from before the start, "" if none does, or ``None`` if they cannot be read."""
+        """Reads the weights, and returns a file that differs from before the start.
+
+        Returns "" if none does, or ``None`` if the files cannot be read. Also schedules the next read.
+        """
         load = self._identities.unproven[unit]
         sampled = await self._identities.read(load.keys, load.user)
         self._starts[unit].read_at_seconds = monotonic_seconds() + LOADING_SECONDS
         return _first_difference(load.files, sampled.files) if sampled.weights else None
 
     def _forget(self, unit: str) -> None:
+        """Stops watching the unit's start, and removes its unproven load from the stored state."""
         self._starts.pop(unit).polling.cancel()
         del self._identities.unproven[unit]
         self._identities.save()
@@ -188,6 +209,7 @@ def _because(changed_file: str) -> str:
 
 
 def _first_difference(before: Fingerprints, now: Fingerprints) -> str:
+    """Returns the path of the first file that was added, removed or changed, or ""."""
     for path, files in before.items():
         differing = files.items() ^ now.get(path, {}).items()
         if differing:
@@ -197,6 +219,7 @@ def _first_difference(before: Fingerprints, now: Fingerprints) -> str:
 
 
 async def _wait_for_port(start: _WatchedStart, url: str) -> None:
+    """Waits until the URL's port stops refusing connections, then marks the start as reachable."""
     while await _refuses(url):  # noqa: ASYNC110 - nothing tells when another process begins to listen
         await asyncio.sleep(PORT_POLL_SECONDS)
     start.reachable = True

@@ -43,7 +43,10 @@ class LoadEvidence:
         self._failed_transfer_seconds: dict[str, float] = {}
 
     def last_sign_seconds(self, unit_id: str) -> float:
-        """Returns the time of the newest sign. An engine that counts failed transfers is judged by that count alone."""
+        """Returns the time of the newest sign of a failed load; ``-inf`` if there is none or a healing has used it up.
+
+        An engine that counts failed transfers is judged by that count alone.
+        """
         sign_seconds = self._pool_fault_seconds
         if unit_id in self._failed_tokens:
             sign_seconds = self._failed_transfer_seconds.get(unit_id, -math.inf)
@@ -53,6 +56,7 @@ class LoadEvidence:
         return -math.inf if is_used_up else sign_seconds
 
     def record_metrics(self, unit_id: str, failed_tokens: int | None, now_seconds: float) -> None:
+        """Stores the engine's count of failed tokens, and records a rise as a sign of a failed load."""
         earlier_tokens = self._failed_tokens.pop(unit_id, None)
         if failed_tokens is None:
             return
@@ -61,6 +65,7 @@ class LoadEvidence:
             self._failed_transfer_seconds[unit_id] = now_seconds
 
     def observe_pool(self, plan: NodePlan, now_seconds: float) -> None:
+        """Records a pool fault if service or memory was lost since the last call, other than by a healing or drain."""
         incidents = self._open_incidents()
         for incident in incidents:
             self._suspect_seconds |= dict.fromkeys(incident.suspects, now_seconds)
@@ -88,12 +93,12 @@ class LoadEvidence:
         return view is not None and view.last_exit is not None and not view.last_exit.requested
 
     def _is_draining(self) -> bool:
-        """Whether the endpoint holds loads back, so that memory can leave without failing one."""
+        """Returns whether the endpoint holds loads back, so that memory can leave without failing a load."""
         status = self._pool.status
         return status is not None and bool(status.drains) and not status.plain_links
 
     def _read_service_facts(self, plan: NodePlan) -> set[Hashable]:
-        """Returns facts whose end can fail a load, also during a drain."""
+        """Returns markers of the state of MetaService and endpoint. Losing one can fail a load, also during a drain."""
         facts: set[Hashable] = set()
         tier = self._pool.tier
         if tier.state != "down" and tier.phase != "recovering":
@@ -108,7 +113,7 @@ class LoadEvidence:
         return facts
 
     def _read_memory_facts(self, plan: NodePlan) -> set[Hashable]:
-        """Returns facts that end when memory leaves the pool."""
+        """Returns markers of the pool's readiness and of its providers. One disappears when memory leaves the pool."""
         facts: set[Hashable] = set()
         # Not "joinable" alone, which also ends for a moment when an engine starts.
         if self._pool.tier.state in {"pool_ready", "joinable"}:

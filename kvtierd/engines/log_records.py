@@ -56,7 +56,10 @@ class ReportChecker:
         self._origins: dict[str, ReportOrigin] = {}  # by header, oldest first
 
     def check_record(self, text: str, *, has_report: bool, may_lack_beginning: bool) -> ReportOrigin:
-        """Takes each tagged record, and returns the origin of any report in the record."""
+        """Returns the origin of any report in a tagged record, and remembers that origin for the record's header.
+
+        Call it for each tagged record.
+        """
         header = _problem_header(text)
         if not header:
             return ReportOrigin.CLIENT

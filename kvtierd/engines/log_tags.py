@@ -36,7 +36,10 @@ class LogTags:
         return self._tags.get(unit_id, "")
 
     def add_new_tag(self, spec: UnitSpec, driver: EngineDriver | None) -> UnitSpec:
-        """Returns the specification to start, with a new tag after any log prefix of the operator's."""
+        """Creates and stores a new tag, and returns the specification with the tag after the operator's log prefix.
+
+        Nothing changes if the driver has no variable for a prefix, or if the operator has set that to "".
+        """
         variable = getattr(driver, "log_prefix_variable", "")
         operator_wants_no_prefix = spec.env.get(variable) == ""
         if not variable or operator_wants_no_prefix:

@@ -59,7 +59,10 @@ class EngineMonitor:
         self._next_seconds = 0.0
 
     def round(self, plan: NodePlan) -> None:
-        """Follows new runs at once, and starts a scrape in the background when one is due, every ``[observe] interval``."""
+        """Updates the watches for hangs, handovers, failed loads and output, and starts a scrape if one is due.
+
+        New runs are followed at once. Scrapes run in the background, every ``[observe] interval``.
+        """
         node = self._node
         self.hangs.round(plan)
         self.handovers.round()
@@ -80,7 +83,7 @@ class EngineMonitor:
         self._scraping.start(self.scraper.scrape, targets)
 
     def problems(self) -> list[str]:
-        """Says whose metrics or output cannot be read, and whose log announces a crash that has not happened."""
+        """Returns a message for each engine whose metrics or output cannot be read, or that outlives a logged crash."""
         sources = (
             self.scraper.problems,
             self.lines.problems,
@@ -89,6 +92,7 @@ class EngineMonitor:
         return [f"{unit}: {text}" for problems in sources for unit, text in sorted(problems.items())]
 
     def _record_sample(self, unit_id: str, sample: TimedObservation) -> None:
+        """Passes a scrape to the watches for benefit, handovers and failed loads."""
         self.benefits.take(unit_id, sample)
         self.handovers.record_sample(unit_id, sample)
         self._evidence.record_metrics(unit_id, sample.observation.l3_failed_tokens, monotonic_seconds())

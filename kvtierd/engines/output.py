@@ -65,6 +65,7 @@ class _FollowedRun:
     survived_line: str | None = None
 
     def skip_survived_lines(self, lines: Sequence[str]) -> Sequence[str]:
+        """Returns the lines after the last ``survived_line``, or all lines if that is not among them."""
         ends = [index + 1 for index, line in enumerate(lines) if line == self.survived_line]
         return lines[max(ends, default=0) :]
 
@@ -106,7 +107,7 @@ class LineObserver:
             self._add_failed_loads(unit_id, loads)
 
     def crash(self, unit_id: str, instance: str) -> Crash | None:
-        """What has begun the crash of a run that is followed; ``None`` while it has announced none."""
+        """Returns the first error of a followed run's crash; ``None`` while the run has announced no crash."""
         run = self._find_run(unit_id, instance)
         return run.parser.crash if run else None
 
@@ -136,7 +137,7 @@ class LineObserver:
             run.parser.forget_crash()
 
     def unconfirmed_crashes(self, now_seconds: float) -> dict[str, str]:
-        """Returns a problem for each engine that serves although its log announces a crash. None quotes the log."""
+        """Returns a problem for each engine that serves although its log announces a crash. The log is not quoted."""
         return {
             unit_id: "its log has a fatal error, but it still answers, so a client may have written that line:"
             f" read kvtierctl logs {unit_name(unit_id)}, and if requests fail, run kvtierctl restart {unit_name(unit_id)}"
@@ -148,7 +149,10 @@ class LineObserver:
     async def final_crash(
         self, unit_id: str, instance: str, driver: EngineDriver, last_lines: Sequence[str], tail: Tail
     ) -> Crash | None:
-        """What has begun the crash of the unit's ended run. Its log is read again unless it was followed in time."""
+        """Returns the first error of an ended run's crash, or ``None``.
+
+        The log is read again unless it was followed in time.
+        """
         run = self._find_run(unit_id, instance)
         # The reader starts a moment after the run or the daemon, with the last LINES_BEFORE lines. If the crash came
         # first, its first error is further back, behind a traceback for every open request.
@@ -171,6 +175,7 @@ class LineObserver:
         return await self._crash_in(lines, unit_id, driver)
 
     async def _crash_in(self, lines: Sequence[str], unit_id: str, driver: EngineDriver) -> Crash | None:
+        """Has the driver parse the lines in its thread, and returns the crash that they announce, or ``None``."""
         parser = OutputParser(driver, self._tag_of(unit_id))
 
         def read() -> None:
@@ -195,7 +200,10 @@ class LineObserver:
         return run if run is not None and run.instance == instance else None
 
     async def _read(self, unit_id: str, instance: str, parser: OutputParser) -> None:
-        """Feeds the output to the driver. It owns the task that follows the log, and cancels it however it ends."""
+        """Feeds a run's output to the driver and stores the results, until the output ends or the driver is disabled.
+
+        It owns the task that follows the log, and always cancels that task at the end.
+        """
         lines: asyncio.Queue[str] = asyncio.Queue(MAX_WAITING)
         follower = spawn(f"follow the output of {unit_id}", self._follow_into(lines, unit_id, instance))
         try:
@@ -220,6 +228,7 @@ class LineObserver:
             follower.cancel()
 
     def _store_batch(self, unit_id: str, instance: str, batch: ParsedBatch) -> None:
+        """Merges a batch's values into ``readings``, and counts, defers or rejects its reports of failed loads."""
         if batch.values is None:
             return
         earlier = self.readings.get(unit_id, EngineObservation())
@@ -268,7 +277,7 @@ def watch_output(
 
 
 async def _next_batch(lines: asyncio.Queue[str], follower: asyncio.Task[None]) -> list[str]:
-    """Waits for at least one line; returns an empty list at the end of the output."""
+    """Waits for a line, and returns the queued lines up to a batch's limits; empty at the end of the output."""
     if lines.empty() and not follower.done():
         first = asyncio.create_task(lines.get())
         try:

@@ -22,12 +22,12 @@ MAX_LINE_CHARS = 64 * 1024
 
 
 def merged(older: EngineObservation, newer: EngineObservation) -> EngineObservation:
-    """``older`` updated with every value that ``newer`` has."""
+    """Returns a copy of ``older``, updated with every value of ``newer`` that is not ``None``."""
     return older.model_copy(update={name: value for name, value in vars(newer).items() if value is not None})
 
 
 def logs_client_text(driver: EngineDriver | None) -> bool:
-    """Whether the driver says that clients can write into its engine's output."""
+    """Returns whether the driver says that clients can write into its engine's output."""
     return bool(getattr(driver, "logs_client_text", False))
 
 
@@ -79,7 +79,7 @@ class OutputParser:
 
     @property
     def crash(self) -> Crash | None:
-        """What has begun the crash; ``None`` while the run has announced no crash."""
+        """The first error of the run's crash; ``None`` while the run has announced no crash."""
         # A batch that was under way during ``forget_crash`` stores the result of the discarded reader.
         reader, crash = self._crash
         return crash if reader is self._first_error else None
@@ -92,6 +92,10 @@ class OutputParser:
         self._first_error = FirstError()
 
     def parse_batch(self, lines: Sequence[str]) -> ParsedBatch:
+        """Returns the values and load reports that the driver finds in the lines, and updates the attributes.
+
+        It stops early and sets ``fault`` if the driver has failed or been slow too often.
+        """
         batch = ParsedBatch()
         if self._tag and not self._has_seen_tag:
             self._has_seen_tag = any(self._tag in line for line in lines)
@@ -112,6 +116,7 @@ class OutputParser:
         return batch
 
     def _parse_record(self, record: LogRecord, line: str, batch: ParsedBatch) -> None:
+        """Adds a record's values and load report to ``batch``, and records any fatal or MemCache error."""
         text = record.text[:MAX_LINE_CHARS]
         parsed = self._ask_driver(text)
         fatal = self._find_own_fatal_error(text, parsed)
@@ -135,6 +140,7 @@ class OutputParser:
             batch.load_reports.append(LoadReport(line, report, origin))
 
     def _read_memcache_error(self, text: str) -> None:
+        """Sets ``memcache_error`` if the text, outside any logged request, has a MemCache error of known cause."""
         # Requests are cut out only of the few lines that need it.
         error = read_start_error(text) and read_start_error(without_request(text))
         if error and error.cause:
@@ -147,6 +153,10 @@ class OutputParser:
         return parsed.fatal if parsed else None
 
     def _ask_driver(self, text: str) -> EngineObservation | None:
+        """Returns the driver's ``read_line`` result.
+
+        If that fails, counts the failure, sets ``error`` and returns ``None``.
+        """
         try:
             parsed = self._driver.read_line(text)
             if parsed is not None and not isinstance(parsed, EngineObservation):

@@ -30,7 +30,7 @@ class Order(enum.StrEnum):
 
 @dataclasses.dataclass(slots=True)
 class Pairing:
-    """What a node remembers of its part.
+    """Which runs on other nodes this node's part is paired with, and the operator's last order.
 
     Attributes:
         instance: The run that the next six fields are about.
@@ -60,11 +60,11 @@ class Pairing:
         return self.partners | self.replacements
 
     def update(self, here: str, local_run: PartRun, others: Others, head: str, now_seconds: float) -> None:
-        """Pairs this node's run with the runs of the others, and notes when one of those has ended.
+        """Pairs this node's run with the other parts' runs, and sets ``broken`` when a partner has ended.
 
         A follower that is stopping counts as ended. A ``head`` does not: it needs its followers for its last requests.
         """
-        # ``here`` and ``head`` are names of nodes; ``head`` is "" on the head's own node.
+        # ``head`` is the name of a node, and "" on the head's own node.
         if not local_run.running or local_run.instance != self.instance:
             self.instance = local_run.instance if local_run.running else ""
             self.partners = {}
@@ -95,7 +95,10 @@ class Pairing:
                 self._follow_replacement(here, name, other, is_head=name == head)
 
     def _follow_replacement(self, here: str, name: str, other: PartRun, *, is_head: bool) -> None:
-        """Ends this run, since another has replaced its partner. If the two may be connected, they end or serve together."""
+        """Marks this run as broken, since a new run has replaced its partner on the node ``name``.
+
+        If this run may be connected to the new run, the two end or serve together instead.
+        """
         reason = f"its part on {name} has been restarted"
         if self.has_served:
             self.broken = self.broken or reason
@@ -111,7 +114,7 @@ class Pairing:
             self.broken = self.broken or reason
 
     def take_order(self, others: Others) -> str:
-        """Returns an operator's order from another node that is new here, else ""."""
+        """Stores and returns an operator's order from another node if it is newer than the stored order; else ""."""
         orders = [(other.order_number, other.order) for other in others.values() if other is not None]
         # With equal numbers the words decide, so all nodes agree, and "stop" wins.
         last = max(orders, default=(0, ""))
@@ -152,8 +155,10 @@ def why_not_start(here: str, others: Others) -> str | None:
 
 
 def _is_up(run: PartRun) -> bool:
+    """Returns whether the part runs and is not stopping."""
     return run.running and run.state != "stopping"
 
 
 def _because(run: PartRun) -> str:
+    """Returns the run's reason as " (reason)", or ""."""
     return f" ({run.reason})" if run.reason else ""

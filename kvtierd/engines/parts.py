@@ -22,10 +22,10 @@ class PartState(enum.StrEnum):
 
 
 class EngineParts:
-    """Asks the other parts regularly, unless this one runs with a ready pool.
+    """The L3 state of the parts of multi-host engines. Other parts are polled unless this part runs with a ready pool.
 
     Attributes:
-        own: This node's parts, for its heartbeats.
+        local_parts: This node's parts, for its heartbeats.
     """
 
     def __init__(self, node: Node) -> None:
@@ -35,7 +35,7 @@ class EngineParts:
         self._polls = Background()
 
     def on(self, name: str, unit: str) -> EnginePart | None:
-        """The part of the engine ``unit`` on the node ``name``.
+        """Returns the part of the engine ``unit`` that the node ``name`` has last reported.
 
         Returns ``None`` if that part is stopped, or if the node is silent or too old to report its parts.
         """
@@ -43,7 +43,10 @@ class EngineParts:
         return next((part for part in facts.engine_parts if part.unit == unit), None) if facts else None
 
     def publish(self, parts: dict[EnginePart, tuple[str, ...]]) -> None:
-        """Records this node's parts of engines for the next heartbeat, each with the nodes of its engine."""
+        """Stores this node's parts, and sends heartbeats to their engines' nodes on a change or when a poll is due.
+
+        ``parts`` maps each part to the nodes of its engine.
+        """
         network = self._node.membership.network
         changed = self.own != tuple(parts)
         self.own = tuple(parts)

@@ -36,7 +36,7 @@ PROBLEM_SOURCE = "pool"
 
 
 class PoolUse(enum.Enum):
-    """How an engine stands to the pool."""
+    """Whether an engine uses the pool, waits for it, or runs without it."""
 
     USUAL = enum.auto()  # it uses the pool, or has not begun to wait for it
     WAITING = enum.auto()  # the pool was missing at its start, and has not been ready since
@@ -46,7 +46,7 @@ class PoolUse(enum.Enum):
 
 @dataclasses.dataclass(slots=True)
 class _Wait:
-    """What is remembered of one engine.
+    """The state of one engine's wait for the pool.
 
     Attributes:
         since: When it began to wait. That is kept until the pool is ready, so that a restart does not wait again.
@@ -59,6 +59,7 @@ class _Wait:
     restart: Restart | None = None
 
     def begin(self, now: float) -> None:
+        """Sets ``since``, unless the wait has begun already."""
         if self.since is None:
             self.since = now
 
@@ -81,6 +82,7 @@ def _problem(use: PoolUse, why_no_pool: str | None, join_failure: str, *, has_ot
 
 
 def _head_wants_l3_off(head: EnginePart | None, *, runs_with_l3_off: bool) -> bool:
+    """Returns whether the head runs with L3 off, or ``runs_with_l3_off`` while the head has not decided."""
     if head is None or head.state == PartState.WAITING:
         return runs_with_l3_off  # the head has not decided, so this part stays as it is
     return head.state == PartState.L3_OFF
@@ -115,7 +117,7 @@ class PoolWait:
         self.parts = EngineParts(node)
 
     def why_not_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
-        """Returns why the engine must still wait for the pool before it starts. The first such answer begins its wait."""
+        """Returns why the engine must still wait for the pool, or ``None``. The first reason starts the wait's timer."""
         why = self._why_no_pool(spec, views) or self._why_not_elsewhere(spec)
         plan = self._node.plan
         # ``awaits_pool`` marks the variant with L3 off that ``without_pool`` makes. Its wait is already over.
@@ -129,7 +131,7 @@ class PoolWait:
             return f"{why}; cannot start without the pool: {needs}"
         self._waits[spec.id].begin(self._now())
         # With "start" (it has no L3) or "join" (it joins later by itself), the engine starts as planned. With "restart"
-        # it is held back until ``units`` replaces its specification with the one that has L3 off.
+        # its start is deferred until ``update_units`` gives it the specification that has L3 off.
         if after != "restart" and self._wait_is_over(spec, plan):
             return None
         limit = format_duration(wait_seconds(self._node.settings, plan))
@@ -137,7 +139,10 @@ class PoolWait:
         return f"{why}; starts without the pool after {limit}{f', but {silent}' if silent else ''}"
 
     def units(self, plan: NodePlan) -> Sequence[UnitSpec]:
-        """The units to run now. Call it in every round: it also updates the engines' problems and restarts."""
+        """Returns the units to run now, with L3 off for engines that have given up waiting for the pool.
+
+        Call it in every round: it also updates the engines' problems and restarts, and publishes this node's parts.
+        """
         wanted = [self._update_engine(spec, plan) if spec.kind == "engine" else spec for spec in plan.units]
         if self._node.membership.clustered:
             self._publish_parts(plan)
@@ -196,6 +201,7 @@ class PoolWait:
         return without_pool(spec, self._driver(spec), plan.files) if wants_l3_off else spec
 
     def _report_problem(self, spec: UnitSpec, view: UnitView, problem: str) -> None:
+        """Sets the pool problem of a running engine that should use the pool; otherwise, or with "", clears it."""
         degraded = problem and spec.uses_pool and view.pid is not None
         text = f"{WITHOUT_POOL}: {problem}" if degraded else None
         self._node.supervisor.set_problem(spec.id, PROBLEM_SOURCE, text)
@@ -204,7 +210,7 @@ class PoolWait:
         return any(part and part.state == PartState.WAITING for part in self._others(spec).values())
 
     def _gives_up(self, spec: UnitSpec, view: UnitView, plan: NodePlan) -> bool:
-        """Whether the engine, or another part of it, has waited long enough to start with L3 off."""
+        """Returns whether the engine, or another part of it, has waited long enough to start with L3 off."""
         if view.pid is not None and not self._another_part_waits(spec):
             return False
         return (
@@ -214,24 +220,25 @@ class PoolWait:
         )
 
     def _nodes(self, spec: UnitSpec) -> tuple[str, ...]:
-        """The nodes of a multi-host engine that uses the pool, its head first; none for any other unit."""
+        """Returns the nodes of a multi-host engine that uses the pool, its head first; empty for any other unit."""
         if not (spec.uses_pool and self._node.membership.clustered):
             return ()
         return self._node.spanned_nodes(spec)
 
     def _others(self, spec: UnitSpec) -> dict[str, EnginePart | None]:
-        """The engine's parts on other nodes."""
+        """Returns the engine's parts on other nodes, by node; ``None`` stands for a stopped or silent part."""
         local_node = self._node.plan.node if self._node.plan is not None else None
         return {name: self.parts.on(name, spec.id) for name in self._nodes(spec) if name != local_node}
 
     def _remote_head_node(self, spec: UnitSpec) -> str:
-        """The other node that decides for this part, which is a key of ``_others``; or ""."""
+        """Returns the node of the engine's head if that is another node (a key of ``_other_parts``); else ""."""
         nodes = self._nodes(spec)
         if nodes and nodes[0] in self._others(spec):
             return nodes[0]
         return ""
 
     def _own_part(self, spec: UnitSpec) -> EnginePart | None:
+        """Returns the state of this node's part; ``None`` if that is stopped, failed or not of a multi-host engine."""
         node = self._node
         view = node.view(spec.id) if node.planned and self._nodes(spec) else None
         if view is None or view.state in {UnitState.STOPPED, UnitState.FAILED}:
@@ -241,6 +248,7 @@ class PoolWait:
         return EnginePart(spec.id, state, self._why_no_pool(spec, node.units()) is None)
 
     def _why_not_elsewhere(self, spec: UnitSpec) -> str | None:
+        """Returns a reason if another part has no ready pool or the head runs with L3 off; else ``None``."""
         others = self._others(spec)
         head = self._remote_head_node(spec)
         if missing := [name for name, part in others.items() if part and not part.pool_ready]:
@@ -249,11 +257,12 @@ class PoolWait:
         return f"its head on {head} runs with L3 off" if part and part.state == PartState.L3_OFF else None
 
     def _why_parts_are_silent(self, spec: UnitSpec) -> str | None:
+        """Returns a message that names the nodes whose part is stopped or does not answer, or ``None``."""
         names = [name for name, part in self._others(spec).items() if part is None]
         return f"its part on {', '.join(names)} is stopped or does not answer" if names else None
 
     def _is_unjoined(self, spec: UnitSpec) -> bool:
-        """Whether the engine serves although it has never connected through the endpoint.
+        """Returns whether the engine serves although it has never connected through the endpoint.
 
         Only engines that join late can be in this state.
         """
@@ -266,6 +275,7 @@ class PoolWait:
         return self._after_wait(supervisor.running_spec(spec)) == "join"
 
     def _update_join_timer(self, spec: UnitSpec) -> None:
+        """Sets the time by which an unjoined engine should have joined the pool, or clears it for any other engine."""
         wait = self._waits[spec.id]
         if not self._is_unjoined(spec):
             wait.join_due_at = None
@@ -274,6 +284,7 @@ class PoolWait:
             wait.join_due_at = self._now() + (0.0 if is_late_already else JOIN_SECONDS)
 
     def _request_restart(self, view: UnitView, head: str, *, off: bool, wanted: bool) -> None:
+        """Queues one restart of this run to turn L3 off or on. If none is ``wanted``, drops a waiting request."""
         last_request = self._waits[view.id].restart
         # A restart that has begun is left to finish.
         if not wanted:
@@ -306,6 +317,7 @@ class PoolWait:
         return since is not None and self._now() - since >= wait_seconds(self._node.settings, plan)
 
     def _after_wait(self, spec: UnitSpec) -> AfterWait:
+        """Returns what the engine does if its wait ends without a pool: "wait", "start", "join" or "restart"."""
         node = self._node
         endpoint = node.view(ENDPOINT_ID)
         admits = endpoint is not None and endpoint.serving and not node.hugepages.problem

@@ -45,7 +45,7 @@ class EngineProbes:
         """Probes an engine that has ``talk.generation``. Returns its request for an embedding, or ``None`` if it generates.
 
         Raises:
-            UnitError: As ``talk.ask``, or ``engine.no-result`` if its driver finds no result in the answer.
+            UnitError: As ``call_engine``, or ``engine.no-result`` if its driver finds no result in the answer.
         """
         assert spec.talk is not None
         generation = spec.talk.generation
@@ -69,6 +69,10 @@ class EngineProbes:
         return embedding
 
     async def _find_route(self, spec: UnitSpec, generation: HttpCall, send: _Send) -> HttpCall | None:
+        """Tries the engine's routes, and returns the embedding call that works; ``None`` if it generates text.
+
+        Raises ``UnitError`` or ``ValueError`` if no route gives a result.
+        """
         model = (generation.body or {}).get("model", "")
         api = await self._ask_driver(spec, "embedding_api", model) or EmbeddingApi()
         generates = await _says_it_generates(api, send)
@@ -88,7 +92,7 @@ class EngineProbes:
         return None
 
     async def _ask_driver(self, spec: UnitSpec, method: str, argument: object) -> Any:
-        """``None`` if the driver, or this method of it, is missing."""
+        """Returns the result of a driver's method, called with a deadline; ``None`` if driver or method is missing."""
         function = getattr(self._find_driver(spec.plugin or ""), method, None)
         if function is None:
             return None
@@ -98,6 +102,7 @@ class EngineProbes:
 
 
 async def _says_it_generates(api: EmbeddingApi, send: _Send) -> bool | None:
+    """Asks the engine's info routes whether the model generates text; ``None`` if no route says."""
     for path in api.info_paths:
         answer = await _json_answer(HttpCall(method="GET", path=path), send)
         generates = answer.get(api.generates_field)
@@ -107,6 +112,7 @@ async def _says_it_generates(api: EmbeddingApi, send: _Send) -> bool | None:
 
 
 async def _working_call(api: EmbeddingApi, send: _Send) -> HttpCall | None:
+    """Sends the API's calls in turn, and returns the first that gives a result, or ``None``."""
     for call in api.calls:
         answer = await _json_answer(call, send)
         if any(answer.get(name) not in (None, []) for name in api.result_fields):  # a score may be 0
@@ -115,7 +121,7 @@ async def _working_call(api: EmbeddingApi, send: _Send) -> HttpCall | None:
 
 
 async def _json_answer(call: HttpCall, send: _Send) -> dict[str, Any]:
-    """Empty if there is no such route, or if the answer is no JSON object."""
+    """Sends a call and returns the parsed answer; empty if there is no such route, or the answer is no JSON object."""
     try:
         answer = json.loads(await send(call))
     except EngineRefusedError as error:

@@ -42,7 +42,10 @@ class GenerationProof:
         self._failed: dict[str, _Failure] = {}  # by unit
 
     async def check(self, spec: UnitSpec, process: UnitProcess) -> str | None:
-        """Returns ``None`` once this instance has generated a token or need not; before that, what it waits for."""
+        """Returns ``None`` once this instance has generated a token or need not; before that, why it is not ready.
+
+        It starts a probe in the background when one is due.
+        """
         if spec.talk is None or spec.talk.generation is None:
             return None
         if self._proved.get(spec.id) == process.instance:
@@ -72,6 +75,7 @@ class GenerationProof:
         return failure if failure is not None and failure.instance == process.instance else None
 
     async def _prove(self, spec: UnitSpec, process: UnitProcess) -> None:
+        """Sends a probe, and records the instance as proven or why the probe failed. May call ``on_embeds``."""
         try:
             embedding = await self._probes.send(spec, process.instance, timeout_seconds=PROOF_SECONDS)
         except UnitError as error:

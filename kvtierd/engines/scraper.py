@@ -88,6 +88,7 @@ class EngineScraper:
         return None if unit_id in self.problems or sample is None else sample.observation
 
     async def _scrape_one(self, target: ScrapeTarget) -> None:
+        """Scrapes an engine, stores the observation and calls ``on_sample``. An error goes into ``problems`` instead."""
         try:
             text = await self._fetch(target.url)
         except (KvtierError, OSError) as error:  # TimeoutError is an OSError
@@ -105,7 +106,10 @@ class EngineScraper:
             self._on_sample(target.unit_id, self.samples[target.unit_id])
 
     async def _parse(self, target: ScrapeTarget, text: str) -> EngineObservation:
-        """Runs the driver in its own thread, so that a hung driver blocks only this engine's metrics."""
+        """Returns the driver's observation of the metrics, or the cached observation if they have not changed.
+
+        The driver runs in its own thread, so that a hung driver blocks only this engine's metrics.
+        """
         last = self._parsed.get(target.unit_id)
         ignored = getattr(target.driver, "ignored_metrics", ())
         relevant = (
@@ -128,5 +132,5 @@ class EngineScraper:
 
 @functools.lru_cache(maxsize=32)
 def _samples_starting_with(prefixes: tuple[str, ...]) -> re.Pattern[str]:
-    """Matches each line after the first that starts with one of the prefixes, with the newline before it."""
+    """Returns a pattern for each line after the first that starts with one of the prefixes, with the newline before it."""
     return re.compile(rf"\n(?:{'|'.join(map(re.escape, prefixes))}).*")

@@ -25,7 +25,7 @@ class EngineRefusedError(UnitError):
 async def ask(
     spec: UnitSpec, call: HttpCall, *, timeout_seconds: float, headers: Mapping[str, str] | None = None
 ) -> bytes:
-    """The body of the engine's answer.
+    """Sends an HTTP call to the engine, and returns the body of the answer.
 
     Raises:
         UnitError: ``engine.no-http`` when it serves none, ``engine.no-answer``, ``engine.no-key`` when the call needs a
@@ -61,6 +61,7 @@ async def ask(
 
 
 def _key(spec: UnitSpec, path: str) -> str:
+    """Returns the API key in the file. Raises ``UnitError`` if the file cannot be used."""
     try:
         return read_secret(path)
     except (OSError, ValueError) as error:

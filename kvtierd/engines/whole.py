@@ -39,7 +39,7 @@ class MultiHostEngines:
     """The multi-host engines that have a part on this node.
 
     Attributes:
-        own: This node's parts, for its heartbeats.
+        local_runs: This node's parts, for its heartbeats.
     """
 
     def __init__(self, node: Node) -> None:
@@ -55,7 +55,10 @@ class MultiHostEngines:
         self._tasks = Background()
 
     def round(self, plan: NodePlan) -> None:
-        """Follows the other parts, and tells them when this node's have changed."""
+        """Starts, stops or restarts this node's parts as the other parts require, and saves the pairings.
+
+        It sends heartbeats to the other parts when a local part has changed or a poll is due.
+        """
         node = self._node
         if not node.membership.clustered:
             return
@@ -88,7 +91,7 @@ class MultiHostEngines:
         )
 
     def others(self, unit: str) -> Others:
-        """The engine's parts on other nodes; empty for any other unit."""
+        """Returns the runs of the engine's other parts by node (``None`` if unreported); empty for a single-host unit."""
         names = [name for name in self._nodes.get(unit, ()) if name != self._node.name]
         if not names:
             return {}
@@ -100,11 +103,11 @@ class MultiHostEngines:
         return {name: runs.get(name) for name in names}
 
     def broken(self, unit: str) -> str:
-        """Why the unit's run cannot serve any more; "" if it can."""
+        """Returns why the unit's run cannot serve any more, having lost a partner; else ""."""
         return self._pairings[unit].broken if unit in self._nodes else ""
 
     def order(self, unit: str, order: Order) -> None:
-        """Passes an operator's "start" or "stop" on to the other parts."""
+        """Records an operator's "start" or "stop", which the next round passes on to the other parts."""
         if unit in self._nodes:
             pairing = self._pairings[unit]
             # The highest number wins. It follows the clock, so that the later of two orders wins even if
@@ -135,7 +138,7 @@ class MultiHostEngines:
         await wait_until(have_ended, 2 * STOP_SECONDS, POLL_SECONDS)
 
     def why_not_restart(self, restart: Restart) -> str | None:
-        """Returns why the restart queue must hold this request back for the other parts."""
+        """Returns why the restart queue must defer this request for the sake of the other parts, or ``None``."""
         unit = restart.unit
         if restart.successor and self._remote_head_node(unit):
             return None  # a renamed head knows nothing of this run, so the follower goes by itself
@@ -151,14 +154,14 @@ class MultiHostEngines:
         self._tasks.cancel()
 
     def _remote_head_node(self, unit: str) -> str:
-        """The node of the engine's head; "" if that is this node, or if the unit has no other parts."""
+        """Returns the node of the engine's head; "" if that is this node, or if the unit has no other parts."""
         nodes = self._nodes.get(unit)
         if not nodes or nodes[0] == self._node.name:
             return ""
         return nodes[0]
 
     def _follow(self, spec: UnitSpec) -> PartRun:
-        """Acts on what the other parts report, and returns what this part reports to them."""
+        """Starts, stops or restarts this part as the other parts' reports require, and returns its own report."""
         node = self._node
         pairing = self._pairings[spec.id]
         others = self.others(spec.id)
@@ -194,7 +197,7 @@ class MultiHostEngines:
         )
 
     def _waiting_requester(self, unit: str) -> str:
-        """Who has asked for the unit's oldest waiting restart, or "". A follower passes that on to its head."""
+        """Returns who has asked for the unit's oldest waiting restart, or "". A follower passes that on to its head."""
         for restart in self._node.restarts.requests:
             # A request that has not been judged yet may be halted.
             may_be_halted = restart.waits_for in {None, Wait.READING, Wait.HALT}
@@ -204,7 +207,7 @@ class MultiHostEngines:
         return ""
 
     def _pending_restart(self, view: UnitView) -> Restart | None:
-        """The unfinished restart that this class has queued for the unit's current run."""
+        """Returns the unfinished restart that this class has queued for the unit's current run, or ``None``."""
         restart = self._restarts.get(view.id)
         if restart is None or not restart.pending or restart.before is None:
             return None
@@ -257,7 +260,7 @@ class MultiHostEngines:
             self._restarts[view.id] = self._node.queue_restart(restart)
 
     def _content(self) -> dict[str, Any]:
-        """A copy of the pairings in the form that ``_read_pairings`` reads."""
+        """Returns a copy of the pairings in the form that ``_read_pairings`` reads."""
         parts = {}
         for unit, pairing in self._pairings.items():
             fields = dataclasses.asdict(pairing)
@@ -281,5 +284,8 @@ def _read_pairings(stored: dict[str, Any]) -> dict[str, Pairing]:
 
 
 def _without_reasons(runs: tuple[PartRun, ...]) -> list[PartRun]:
-    """A starting engine's reason is its last line of output, which is worth no heartbeat of its own."""
+    """Returns copies of the runs with an empty ``reason``, for comparison.
+
+    A starting engine's reason is its last line of output, which is worth no heartbeat of its own.
+    """
     return [dataclasses.replace(run, reason="") for run in runs]

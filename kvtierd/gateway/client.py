@@ -35,7 +35,7 @@ class GatewayRefusedError(GatewayError):
 async def list_workers(
     plan: GatewayPlan, driver: GatewayDriver, *, timeout_seconds: float = 2.0
 ) -> dict[str, WorkerState]:
-    """The workers that the gateway has now, by ``Worker.id``. Raises GatewayError."""
+    """Fetches the workers that the gateway has now, by ``Worker.id``. Raises ``GatewayError``."""
     return await ask(plan.url, plan.workers_call, driver.read_workers, timeout_seconds)
 
 
@@ -48,7 +48,7 @@ async def remove_worker(plan: GatewayPlan, removal: HttpCall, *, timeout_seconds
 async def observe(
     plan: GatewayPlan, driver: GatewayDriver, *, timeout_seconds: float = 2.0
 ) -> GatewayObservation:
-    """One scrape of the gateway's metrics. Raises GatewayError."""
+    """Fetches the gateway's metrics and returns the driver's observation of them. Raises ``GatewayError``."""
     # ``metrics_url`` already includes the path.
     call = HttpCall(method="GET", path="")
     return await ask(plan.metrics_url, call, lambda body: driver.observe(body.decode()), timeout_seconds)

@@ -94,7 +94,7 @@ class LocalGateway:
         return self._file.load(lambda content: _stored().validate_python(content["nodes"]), {})
 
     def by_model(self) -> tuple[ModelWorkers, ...]:
-        """How many engines of each model and role the gateway routes to; empty while that is not known."""
+        """Returns how many engines of each model and role the gateway routes to; empty while that is not known."""
         plan = self._plan
         if plan is None or not self._last_answer.running or self._last_answer.problem:
             return ()
@@ -108,7 +108,7 @@ class LocalGateway:
         return tuple(ModelWorkers(*key, routed[key]) for key in sorted(expected | routed.keys()))
 
     def _known_names(self, plan: GatewayPlan) -> set[str]:
-        """The served names of the engines that nodes have reported and that fit the gateway, running or not."""
+        """Returns the served names of the reported engines whose role fits the gateway, running or not."""
         entries = (entry for report in self.reports.values() for entry in report.engines)
         return {e.served_name for e in entries if e.served_name and (e.role != "both") == plan.disaggregated}
 
@@ -128,11 +128,14 @@ class LocalGateway:
         return None
 
     async def accept_from_peer(self, sender: str, request: pb.ReportWorkersRequest) -> pb.ReportWorkersReply:
-        """``accept`` for a call of another node. Raises ``ClusterError`` if the report is malformed."""
+        """Runs ``accept_report`` for a peer's gRPC call. Raises ``ClusterError`` if the report is malformed."""
         return confirmation_to_wire(await self.accept(sender, report_from_wire(request)))
 
     async def accept(self, sender: str, report: WorkerReport) -> Confirmation:
-        """Replaces a node's report, and answers with what the gateway routes to now."""
+        """Stores a node's report, rewrites the worker file, and returns which of its workers the gateway routes to.
+
+        It also decides which node has the turn to restart.
+        """
         plan = self._plan
         if plan is None and sender != self.name:
             return Confirmation(running=False)
@@ -161,7 +164,7 @@ class LocalGateway:
         return self.confirmation(report)
 
     def _is_confirmed(self, sender: str, report: WorkerReport) -> bool:
-        """Whether this report has been written already, and the gateway has followed it."""
+        """Returns whether this report has been written already, and the gateway routes accordingly."""
         # A write in progress may hold another report of this sender, and ``_saved`` does not show that yet.
         if self._writing.locked() or self._saved is None or self._saved.get(sender) != report:
             return False
@@ -169,7 +172,7 @@ class LocalGateway:
         return answer.running and all(map(answer.confirms, report.engines))
 
     def confirmation(self, report: WorkerReport) -> Confirmation:
-        """What the gateway last said of the workers in a report."""
+        """Returns the gateway's last answer, narrowed to the workers in a report."""
         ids = [entry.worker.id for entry in report.engines if entry.worker is not None]
         return dataclasses.replace(
             self._last_answer,
@@ -181,6 +184,7 @@ class LocalGateway:
         )
 
     async def _write(self) -> None:
+        """Writes the gateway's worker file and saves any changed reports. A failure is stored as a problem."""
         async with self._writing:
             # Copied under the lock, so that the last write has the newest reports. ``accept`` changes them during the
             # waits.
@@ -200,7 +204,10 @@ class LocalGateway:
                     )
 
     async def _write_workers(self, plan: GatewayPlan, reports: dict[str, WorkerReport]) -> None:
-        """Writes the gateway's list of workers. This also repairs a file that somebody else has changed or removed."""
+        """Writes the gateway's list of workers and placeholders, or stores in ``_write_problem`` why that failed.
+
+        This also repairs a file that somebody else has changed or removed.
+        """
         settings = self._node.settings.gateway or GatewaySettings()
         choose = functools.partial(
             worker_list,
@@ -260,6 +267,10 @@ class LocalGateway:
         return driver
 
     async def _ask(self, plan: GatewayPlan) -> None:
+        """Asks the gateway which workers it routes to, and stores the answer or the error.
+
+        It then rewrites the list if the placeholders are out of date, and removes workers that kvtierd did not list.
+        """
         if self.pid is None:
             self._last_answer = Confirmation(running=False)
             return
@@ -280,7 +291,7 @@ class LocalGateway:
             await self._remove_unlisted(plan, states)
 
     async def _remove_unlisted(self, plan: GatewayPlan, states: dict[str, WorkerState]) -> None:
-        """Removes workers that kvtierd did not list.
+        """Removes the gateway's workers that kvtierd did not list, and adds an error event for each.
 
         Whoever has the admin key can add one, and it would get prompts and the clients' key.
         """
@@ -307,7 +318,7 @@ class LocalGateway:
 
 
 def _served_name(worker: Worker, plan: GatewayPlan) -> str:
-    """A worker that reports no name has that of its model in the settings, or else the model's own."""
+    """Returns the name that the worker reports, else its model's name in the settings, else the model itself."""
     if worker.served_name:
         return worker.served_name
     for name, model in plan.models.items():

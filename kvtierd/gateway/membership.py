@@ -58,7 +58,7 @@ class _Recipient:
 
 
 class GatewayMembership:
-    """The engines' side of the gateways. Does nothing without ``[gateway]``.
+    """Reports this node's engines to all gateways, and drains an engine before it stops. Idle without ``[gateway]``.
 
     Args:
         unfit: Returns why a running engine cannot serve, else "".
@@ -91,7 +91,7 @@ class GatewayMembership:
         self._claimed_seconds = 0.0  # while there is a claim: the time of the round that made it
         # ``round`` adds each recipient with its task, and only that task removes it.
         self._recipients: dict[str, _Recipient] = {}
-        self._withdrawn: list[tuple[str, str]] = []  # instances, once for each step that holds them out
+        self._withdrawn: list[tuple[str, str]] = []  # instances, once for each step that withdraws them
         self._drained: set[tuple[str, str]] = set()  # those of ``_withdrawn`` whose drain has ended
         self._stops: dict[tuple[str, str], asyncio.Task[None]] = {}  # by instance
         self._gateway_pid: int | None = None  # on this node, in the last round
@@ -106,7 +106,10 @@ class GatewayMembership:
     # -- reporting
 
     def round(self) -> None:
-        """Updates this node's report; a change is sent at once, in the background."""
+        """Rebuilds this node's report of its engines, and starts a reporting task for each new recipient.
+
+        A change is sent at once, in the background.
+        """
         plan = self._plan
         now = monotonic_seconds()
         if self._closed or (plan is None and not self._recipients):
@@ -138,10 +141,11 @@ class GatewayMembership:
                 recipient.wake.set()
 
     def _recipient_names(self) -> set[str]:
-        """The gateways' nodes and this one, which saves the report for the next daemon."""
+        """Returns the gateways' nodes and this node, which saves the report for the next daemon."""
         return {*self._plan.nodes, self.local.name} if self._plan is not None else set()
 
     def _next_entries(self, plan: GatewayPlan) -> dict[str, EngineEntry]:
+        """Returns each local engine's entry for the next report, by unit."""
         # A new daemon starts from the report that the last one saved, so that adopted engines stay listed.
         before = self._entries or {
             e.unit: e for e in self.local.reports.get(self.local.name, WorkerReport()).engines
@@ -161,6 +165,7 @@ class GatewayMembership:
         }
 
     def _planned_worker(self, plan: GatewayPlan, view: UnitView) -> Worker | str:
+        """Returns the worker that the engine's current instance would be listed as, or why it cannot be listed."""
         node = self._node
         old_worker = self._old_worker(view.id)
         template = old_worker or plan.workers.get(view.id)
@@ -172,6 +177,10 @@ class GatewayMembership:
         return template.model_copy(update={"id": f"{template.id}/{view.instance}"})
 
     async def _keep_reporting(self, name: str) -> None:
+        """Sends reports to a node, on each change and periodically, and stores its answers.
+
+        Once the node is no recipient any more, it gets an empty report and is forgotten.
+        """
         recipient = self._recipients[name]
         while name in self._recipient_names():
             # Both before the report is built: a change during the call must cause another report, and the
@@ -193,6 +202,7 @@ class GatewayMembership:
         del self._recipients[name]
 
     def _pause_seconds(self, answer: Confirmation) -> float:
+        """Returns the pause, which is shorter during an unconfirmed change, a claim or a problem."""
         unconfirmed = [unit for unit, entry in self._entries.items() if not answer.confirms(entry)]
         awaits_launcher = self._gateway_pid is not None and self.local.placeholders.awaits_launcher
         if awaits_launcher or any(map(self._is_recent, unconfirmed)):
@@ -202,7 +212,10 @@ class GatewayMembership:
         return REPORT_SECONDS * max(1.0, len(self._recipients) / 10)
 
     async def _send(self, name: str, report: WorkerReport) -> Confirmation:
-        """Never raises, so that the reports go on. Any failure becomes the answer's problem."""
+        """Sends a report to a node and returns the answer. Any failure becomes the answer's ``problem``.
+
+        It never raises, so that the reports go on.
+        """
         with surviving(f"report engines to {name}"):
             try:
                 answer = await self._deliver(name, report)
@@ -213,6 +226,10 @@ class GatewayMembership:
         return answer
 
     async def _deliver(self, name: str, report: WorkerReport) -> Confirmation:
+        """Passes a report to the local gateway or a peer, and returns the answer.
+
+        A ``ClusterError`` becomes its ``problem``.
+        """
         try:
             if name == self.local.name:
                 return await self.local.accept(name, report)
@@ -225,9 +242,9 @@ class GatewayMembership:
             return Confirmation(problem=error.why or error.message)
 
     async def close(self) -> None:
-        """Sends a last report.
+        """Cancels the drains and the reporting tasks, closes the placeholders, and sends a last report.
 
-        Engines that were being drained are listed again in it, since their drain ends with this daemon.
+        That report lists engines again that were being drained, since their drain ends with this daemon.
         """
         self._withdrawn = []
         self.local.placeholders.close()
@@ -246,15 +263,17 @@ class GatewayMembership:
     # -- confirmations
 
     def _gateways(self) -> dict[str, _Recipient]:
+        """Returns the recipients that have a gateway by the plan, by node name in sorted order."""
         names = sorted(self._plan.nodes) if self._plan is not None else ()
         return {name: self._recipients[name] for name in names if name in self._recipients}
 
     def _is_recent(self, unit: str) -> bool:
+        """Returns whether the engine's worker or listing has changed within ``CONFIRM_SECONDS``."""
         # ``round`` records a time for every unit in ``_entries``, and callers pass no other.
         return monotonic_seconds() - self._changed_seconds[unit] < CONFIRM_SECONDS
 
     def _unconfirmed(self, unit: str) -> list[str]:
-        """The gateways' nodes that have not confirmed the engine's last change."""
+        """Returns the gateways' nodes that have not confirmed the engine's last change."""
         entry = self._entries.get(unit)
         return [
             name
@@ -266,6 +285,7 @@ class GatewayMembership:
     # -- for the decision on restarts
 
     def is_worker(self, unit: str) -> bool:
+        """Returns whether the plan puts this unit behind the gateway."""
         return self._plan is not None and unit in self._plan.workers
 
     def are_alike(self, unit: str, other: str) -> bool:
@@ -273,11 +293,13 @@ class GatewayMembership:
         return (first.served_name, first.role) == (second.served_name, second.role)
 
     def is_listed(self, unit: str) -> bool:
+        """Returns whether the engine is offered to the gateways, even as a fallback, or is only temporarily withdrawn."""
         entry = self._entries.get(unit)
-        # A withdrawn engine is out of the lists, but counts as listed until the step that holds it out has ended.
+        # A withdrawn engine is out of the lists, but counts as listed until the step that withdrew it has ended.
         return entry is not None and (entry.listing != "out" or entry.key in self._withdrawn)
 
     def is_joining(self, unit: str) -> bool:
+        """Returns whether the engine was listed within ``CONFIRM_SECONDS`` and a gateway has yet to confirm that."""
         entry = self._entries.get(unit)
         return bool(entry and entry.listing == "in" and self._is_recent(unit) and self._unconfirmed(unit))
 
@@ -302,7 +324,10 @@ class GatewayMembership:
 
     @contextlib.contextmanager
     def withdrawn(self, unit: str) -> Iterator[None]:
-        """Keeps the engine's current instance out of the lists; it goes back in if it still serves afterwards."""
+        """Keeps the engine's current instance out of the gateways' lists during the ``with`` block.
+
+        The instance is listed again if it still serves afterwards.
+        """
         if not self.is_listed(unit):
             yield
             return
@@ -319,7 +344,10 @@ class GatewayMembership:
             self._node.supervisor.wake()
 
     async def drain(self, unit: str, deadline_seconds: float) -> Drained:
-        """Waits until the gateways have dropped an engine that is out of the list, then for its requests."""
+        """Waits until the gateways have dropped an unlisted engine, then until its requests have finished.
+
+        A gateway that does not confirm in time causes a warning event.
+        """
         node = self._node
         entry = self._entries.get(unit)
         # ``entry`` stays that of the instance to drain, even if ``round`` replaces it during the waits below.
@@ -346,15 +374,15 @@ class GatewayMembership:
         outcome = await drain(
             lambda: scraper.observe_now(unit), deadline_seconds=deadline_seconds, ended=ended
         )
-        # This spares the stop that follows a second drain. An engine that is not held out may get requests again.
+        # This spares the stop that follows a second drain. An engine that is not withdrawn may get requests again.
         if entry is not None and entry.key in self._withdrawn:
             self._drained.add(entry.key)
         return outcome
 
     def why_not_stop(self, unit: str) -> str | None:
-        """The supervisor's stop gate: an engine that is stopped or removed from the plan is drained first.
+        """Starts draining a listed engine, and returns why its stop must wait; ``None`` once it may stop.
 
-        Asking records the stop, which begins that drain.
+        This is the supervisor's precondition for stopping an engine, also one that was removed from the plan.
         """
         if not self._recipients:
             self.round()  # the daemon's first pass may already stop an adopted engine
@@ -367,6 +395,7 @@ class GatewayMembership:
         return None if task is None or task.done() else "it is being drained"
 
     async def _drain_to_stop(self, unit: str) -> None:
+        """Drains the engine, adds an event with the result, and wakes the supervisor for the stop."""
         outcome = await self.drain(unit, DRAIN_SECONDS)
         self._node.events.add(
             "info" if outcome.complete else "warning", "engine.drained", outcome.describe(), unit=unit
@@ -382,7 +411,10 @@ class GatewayMembership:
         return {name: traffic for name, traffic in answers.items() if traffic is not None}
 
     def status(self) -> pb.Gateway | None:
-        """This node's engines as all gateways see them, and those of other nodes as the gateway here does."""
+        """Returns this node's engines as all gateways see them, and other nodes' engines as the local gateway does.
+
+        Returns ``None`` if no gateway is planned.
+        """
         plan = self._plan
         local = self.local
         if plan is None:
@@ -411,7 +443,10 @@ class GatewayMembership:
         )
 
     async def refresh(self) -> None:
-        """Asks the gateways now, since at rest their answers are seconds old. It waits only briefly for a silent one."""
+        """Reports to all gateways now, and waits up to ``REFRESH_SECONDS`` for their answers.
+
+        At rest, the stored answers are seconds old.
+        """
         began_seconds = monotonic_seconds()
         gateways = self._gateways().values()
         for gateway in gateways:
@@ -422,7 +457,7 @@ class GatewayMembership:
             await asyncio.sleep(POLL_SECONDS / 4)
 
     def all_workers(self) -> list[pb.GatewayWorker]:
-        """The engines of all nodes as the gateways see them. Of some, only model, role and state may be known."""
+        """Returns the engines of all nodes as the gateways see them. Of some, only model, role and state may be known."""
         status = self.status() or pb.Gateway()
         workers = list(status.workers)
         for count in status.counts:
@@ -435,9 +470,9 @@ class GatewayMembership:
         return workers
 
     def explain(self, unit: str) -> list[pb.GatewayWorker]:
-        """Explains for ``kvtierctl why`` whether an engine is listed.
+        """Returns a local engine's state at the gateways, with its reason, for ``kvtierctl why``.
 
-        For the gateway or no unit, it covers all engines that are not listed.
+        For the gateway's unit or "", returns all engines whose state is not "in".
         """
         status = self.status()
         if status is None or self._plan is None:
@@ -448,7 +483,10 @@ class GatewayMembership:
 
     @property
     def notes(self) -> list[str]:
-        """Reports a launcher that cannot hold the placeholders' ports. ``restart`` replaces only the launcher's child."""
+        """A note if the gateway's launcher is too old to own the placeholders' ports; else empty.
+
+        It advises a stop and a start, since ``restart`` replaces only the launcher's child.
+        """
         if not self.local.placeholders.launcher_is_old:
             return []
         note = (
@@ -459,6 +497,7 @@ class GatewayMembership:
         return [note]
 
     def problems(self) -> list[str]:
+        """Returns messages on gateways that have long failed to confirm or to serve, and on a failure to save reports."""
         problems = [
             f"the gateway on {name} does not confirm its workers: {gateway.answer.problem}"
             for name, gateway in self._gateways().items()
@@ -469,7 +508,7 @@ class GatewayMembership:
         return [*problems, self.local.save_problem] if self.local.save_problem else problems
 
     def _why_unusable(self, plan: GatewayPlan) -> str:
-        """Returns why no gateway could serve a client, unless the units' own problems or a start explain that."""
+        """Returns why no gateway can serve a client; "" if one can, or if a start or a unit's own problem explains it."""
         node = self._node
         answers = [gateway.answer for gateway in self._gateways().values()]
         own_gateway = node.view(plan.unit or "")
@@ -489,7 +528,7 @@ class GatewayMembership:
         return f"the gateway on {self.local.name} routes to no engine; kvtierctl why gateway says what is missing"
 
     def _are_engines_settled(self) -> bool:
-        """Whether no engine is on its way to the gateway, and none here has a problem of its own."""
+        """Returns whether all local engines are ready and all engines of peers serve."""
         node = self._node
         views = [view for view in node.supervisor.views() if view.kind == "engine"]
         replicas = [r for facts in node.membership.peer_facts(PEER_SECONDS).values() for r in facts.replicas]

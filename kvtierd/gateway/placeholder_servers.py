@@ -30,7 +30,10 @@ class PlaceholderServers:
         self._connections: list[asyncio.Transport] = []  # oldest first
 
     async def open(self, names: Iterable[str]) -> dict[str, int]:
-        """Returns the port of each name. A name is missing if no server can be opened for it. Calls must not overlap."""
+        """Opens a server for each name that has none, and returns the port of each name.
+
+        A name is missing if no server can be opened for it. Calls must not overlap.
+        """
         loop = asyncio.get_running_loop()
         ports = {}
         for name in names:
@@ -82,6 +85,7 @@ class _PlaceholderConnection(asyncio.Protocol):
 
 
 def _answer(name: str, head: bytes) -> bytes:
+    """Returns the placeholder's HTTP response: 200 for /health and /v1/models, 404 for other GETs, else 503."""
     if head.startswith(b"GET /v1/models "):
         model = {"id": name, "object": "model", "owned_by": "vllm"}
         return _response(HTTPStatus.OK, {"object": "list", "data": [model]})

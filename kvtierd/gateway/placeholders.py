@@ -33,7 +33,7 @@ class Placeholders:
     A placeholder stays listed until the gateway routes to an engine of its model, or there would be a 404 between the two.
 
     Attributes:
-        awaits_launcher: One is missing because the launcher has only just been started.
+        awaits_launcher: A placeholder is missing because the launcher has only just been started.
         launcher_is_old: The running launcher cannot run the servers; ``None`` until a launcher has been asked.
     """
 
@@ -53,7 +53,7 @@ class Placeholders:
     async def beside(
         self, engines: Sequence[Worker], known: Set[str], launcher: UnitView | None, *, disaggregated: bool
     ) -> list[Worker]:
-        """The placeholders to list with these engines, for the served names in ``known``.
+        """Returns a placeholder worker for each name in ``known`` that no engine serves yet, opening servers as needed.
 
         ``launcher`` is the gateway's unit if ``run_smg.py`` is its command, whether it runs or not.
         """
@@ -84,7 +84,10 @@ class Placeholders:
         return [self._workers[name].model_copy(update=role) for name in sorted(self._listed)]
 
     def observe(self, routable: Set[str]) -> set[str]:
-        """Notes the workers that the gateway routes to. Returns the engines that have taken over from their placeholder."""
+        """Stores the ids that the gateway routes to, and returns those that count as routed engines.
+
+        Placeholders are left out, and so are engines whose model's placeholder is still routed.
+        """
         self._routable = routable
         standing = {name for name, worker in self._workers.items() if worker.id in routable}
         # An engine does not count as routed while the gateway may still send its model's requests to the placeholder.
@@ -98,7 +101,7 @@ class Placeholders:
 
     @property
     def outdated(self) -> bool:
-        """Whether one is listed although an engine has taken over."""
+        """Whether a placeholder is listed although an engine has taken over."""
         return bool(self._listed & self._served())
 
     def close(self) -> None:
@@ -124,7 +127,10 @@ class Placeholders:
                 self.launcher_is_old = False
 
     async def _open(self, names: list[str], launcher: UnitView | None) -> dict[str, int]:
-        """The ports of those names that have a server now."""
+        """Opens placeholder servers in the launcher, or in the daemon if the gateway cannot.
+
+        Returns the ports by name.
+        """
         if launcher is None:
             return await self._own_servers.open(names)
         if launcher.pid is None:
@@ -138,6 +144,7 @@ class Placeholders:
 
 
 async def _ask_for_ports(launcher_pid: int, names: list[str]) -> bytes:
+    """Asks the launcher to open placeholders for the names, and returns its JSON answer with their ports."""
     async with asyncio.timeout(LAUNCHER_SECONDS):
         return await ask_main_process(launcher_pid, "placeholders", names, MAX_ANSWER_BYTES)
 

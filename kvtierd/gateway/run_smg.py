@@ -70,12 +70,16 @@ def _read_config(path: str) -> Any:
 
 
 def _addresses(config_path: str) -> list[tuple[str, int]]:
-    """The clients' address, then that of the metrics. The listeners and a child's descriptors keep this order."""
+    """Returns the (host, port) for clients and that for metrics.
+
+    The listeners and a child's descriptors keep this order.
+    """
     options = _read_config(config_path)["options"]
     return [(options["host"], options["port"]), (options["prometheus_host"], options["prometheus_port"])]
 
 
 def _listen(host: str, port: int) -> socket.socket:
+    """Returns a non-blocking listening socket. Raises ``StartError`` if the address cannot be bound."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         listener = socket.create_server(
@@ -89,7 +93,10 @@ def _listen(host: str, port: int) -> socket.socket:
 
 
 def _readable(sockets: list[socket.socket], timeout_seconds: float | None) -> list[object]:
-    """Unlike ``select``, this takes descriptors above 1023, which connections to the placeholders can lead to."""
+    """Waits until any socket is readable, and returns the readable sockets; empty after the timeout.
+
+    Unlike ``select``, this takes descriptors above 1023, which connections to the placeholders can lead to.
+    """
     with selectors.PollSelector() as selector:
         for sock in sockets:
             selector.register(sock, selectors.EVENT_READ)
@@ -97,6 +104,7 @@ def _readable(sockets: list[socket.socket], timeout_seconds: float | None) -> li
 
 
 def _control_socket(purpose: str) -> socket.socket:
+    """Listens on the abstract Unix socket ``kvtierd-PURPOSE-PID``, with a random suffix if that name is taken."""
     control = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     name = f"\0kvtierd-{purpose}-{os.getpid()}"
     try:
@@ -108,7 +116,10 @@ def _control_socket(purpose: str) -> socket.socket:
 
 
 def _read_request(peer: socket.socket) -> Any:
-    """Raises ``OSError`` or ``ValueError`` unless it is JSON from root or from this user."""
+    """Returns the peer's parsed request.
+
+    Raises ``OSError`` or ``ValueError`` unless it is JSON from root or this user.
+    """
     # An abstract socket has no permissions, so the kernel is asked who calls: pid, uid and gid, 4 bytes each.
     _, uid, _ = struct.unpack("3I", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
     if uid not in {0, os.geteuid()}:
@@ -118,7 +129,7 @@ def _read_request(peer: socket.socket) -> Any:
 
 
 def _load_sibling(name: str) -> Any:
-    """A module in this file's directory, which is not on ``sys.path``."""
+    """Imports and returns a module from this file's directory, which is not on ``sys.path``."""
     spec = importlib.util.spec_from_file_location(name, Path(__file__).with_name(f"{name}.py"))
     assert spec is not None  # it is a source file
     assert spec.loader is not None
@@ -184,6 +195,10 @@ class Launcher:
                     child.wait()  # bounded by the unit's stop timeout
 
     def _answer(self, peer: socket.socket) -> None:
+        """Starts a new child with the requested command, lets the old child drain, and answers "ok" or the error.
+
+        If the addresses have changed, nothing is started and no answer is sent.
+        """
         argv = _read_request(peer)
         try:
             if _addresses(argv[-1]) != self._addresses:
@@ -250,10 +265,12 @@ def _read_key(path: str) -> str:
 
 
 def _api_key(config: dict[str, Any]) -> str | None:
+    """Returns the clients' API key, or ``None`` if no key file is configured."""
     return _read_key(config["api_key_file"]) if config["api_key_file"] else None
 
 
 def _install_hint() -> str:
+    """Returns the command that installs SMG."""
     try:
         from kvtierd.base.extras import install_hint
     except ImportError:
@@ -262,6 +279,7 @@ def _install_hint() -> str:
 
 
 def _wait_for_workers(options: dict[str, Any], admin_key: str) -> None:
+    """Blocks until SMG answers and has all listed workers ready, or for a few seconds after its first answer."""
     import http.client
     import ssl
 
@@ -279,6 +297,7 @@ def _wait_for_workers(options: dict[str, Any], admin_key: str) -> None:
             )
 
     def listed_count() -> int:
+        """Returns the number of workers in the discovery file; 0 if the file cannot be read."""
         try:
             return len(json.loads(Path(options["discovery_file"]).read_bytes())["workers"])
         except (OSError, ValueError, LookupError, TypeError):
@@ -297,7 +316,7 @@ def _wait_for_workers(options: dict[str, Any], admin_key: str) -> None:
 
 
 def _find_listener(port: int) -> tuple[int, int, bytes] | None:
-    """This process's listener on a port: its descriptor, its epoll descriptor and its ``struct epoll_event``."""
+    """Returns (descriptor, epoll descriptor, ``struct epoll_event``) of this process's listener on a port, or ``None``."""
     layout = "=IQ" if os.uname().machine == "x86_64" else "@IQ"  # packed only there
     for info in Path("/proc/self/fdinfo").iterdir():
         with contextlib.suppress(OSError):  # closed meanwhile
@@ -308,6 +327,7 @@ def _find_listener(port: int) -> tuple[int, int, bytes] | None:
 
 
 def _is_on_port(fd: int, port: int, *, listening: bool) -> bool:
+    """Returns whether the descriptor is a socket on this local port that listens, or does not, as ``listening`` says."""
     with contextlib.suppress(OSError):  # no socket, or closed meanwhile
         sock = socket.socket(fileno=fd)
         try:
@@ -319,7 +339,7 @@ def _is_on_port(fd: int, port: int, *, listening: bool) -> bool:
 
 
 def _wait_for_clients(config_path: str, port: int, api_key: str | None) -> None:
-    """Keeps serving open connections, unless the key has changed.
+    """Blocks until no connection on the port is open, the API key has changed, or ``KEEP_ALIVE_SECONDS`` are over.
 
     On SIGTERM, SMG closes keep-alive connections without notice, which fails a request that is being sent just then.
     """
@@ -334,7 +354,7 @@ def _wait_for_clients(config_path: str, port: int, api_key: str | None) -> None:
 
 
 def _swap(listener: tuple[int, int, bytes], new_fd: int) -> None:
-    """Moves a listening socket to the descriptor and the epoll registration of one of SMG's."""
+    """Replaces the socket behind one of SMG's listeners with that of ``new_fd``, also in epoll, and closes ``new_fd``."""
     fd, epoll_fd, event = listener
     epoll_ctl = ctypes.CDLL(None, use_errno=True).epoll_ctl  # select.epoll cannot set an event's data
     # epoll registers the socket behind a descriptor, so the old one is removed before ``dup2`` replaces it.
@@ -349,7 +369,10 @@ def _swap(listener: tuple[int, int, bytes], new_fd: int) -> None:
 def _share_ports(
     config_path: str, channel: socket.socket, fds: list[int], options: dict[str, Any], admin_key: str
 ) -> None:
-    """Runs beside SMG: gives it the shared sockets, and takes them away when it has to drain."""
+    """Gives SMG the shared sockets once it has workers, and takes them away when the channel is closed.
+
+    It runs in a thread beside SMG. When the clients have left, or on a failure, it ends this process with SIGTERM.
+    """
     try:
         _, client_port = _addresses(config_path)[0]
         # First, since SMG registers its listener twice. With the first registration, it would never accept again.
@@ -374,6 +397,7 @@ def _share_ports(
 
 
 def _serve(config_path: str, channel: socket.socket, fds: list[int]) -> None:
+    """Runs SMG until it shuts down, on temporary ports until a thread swaps in ``fds``. Raises ``StartError``."""
     try:
         from smg.router import Router
         from smg.router_args import RouterArgs

@@ -31,6 +31,7 @@ class GatewayScraper:
         self._problem = ""
 
     async def poll(self, target: GatewayTarget, clock: Callable[[], float]) -> None:
+        """Scrapes the gateway once, and stores the observation and its counters, or the error."""
         try:
             observation = await client.observe(target.plan, target.driver)
         except client.GatewayError as error:

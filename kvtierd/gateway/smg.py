@@ -109,6 +109,7 @@ class SmgDriver:
 
 
 def _model_responses(samples: Mapping[str, list[Sample]]) -> dict[str, dict[str, int]]:
+    """Returns the counts of responses by model and HTTP status, from SMG's success and error counters."""
     models: dict[str, Counter[str]] = defaultdict(Counter)
     for sample in samples.get(_MODEL_SUCCESSES, ()):
         models[sample.labels.get("model", "")]["2xx"] += int(sample.value)
@@ -119,7 +120,10 @@ def _model_responses(samples: Mapping[str, list[Sample]]) -> dict[str, dict[str,
 
 
 def _status(labels: Mapping[str, str]) -> str:
-    """A request that waited in the queue for too long gets 503, and counts as one that found it full."""
+    """Returns the HTTP status in a sample's labels, but "429" for a timeout in the queue.
+
+    Such a request gets 503, and counts like a request that found the queue full.
+    """
     return "429" if labels.get("error_code") == "admission_queue_timeout" else labels.get("status_code", "")
 
 

@@ -99,6 +99,7 @@ def confirmation_from_wire(reply: pb.ReportWorkersReply) -> Confirmation:
 
 
 def _worker(wire: pb.ReportedEngine, sender: str) -> Worker:
+    """Converts a peer's worker. Raises ``ClusterError`` if it is malformed or its id is not the sender's."""
     worker = Worker(
         id=text("id", wire.id),
         url=text("url", wire.url),
@@ -116,6 +117,7 @@ def _worker(wire: pb.ReportedEngine, sender: str) -> Worker:
 
 
 def _one_of(what: str, value: str, literal: object) -> Any:
+    """Returns the value if the ``Literal`` type allows it; otherwise raises ``ClusterError``."""
     if value not in get_args(literal):
         raise malformed(f"a {what} {value[:40]!r}")
     return value

@@ -47,7 +47,7 @@ class EngineEntry:
 
     @property
     def key(self) -> tuple[str, str]:
-        """Identifies this run of the engine on its node."""
+        """The unit and the instance, which identify this run of the engine on its node."""
         return self.unit, self.instance
 
 
@@ -104,7 +104,7 @@ class Confirmation:
     traffic: Traffic | None = None
 
     def confirms(self, entry: EngineEntry) -> bool:
-        """Whether the gateway has nothing left to do about this engine."""
+        """Returns whether the gateway is known to route to the engine if it should, and not to if it should not."""
         if entry.worker is None:
             return True
         wanted = self.running and entry.listing != "out" and entry.worker.id not in self.excluded
@@ -121,7 +121,7 @@ def engine_entry(
     unfit: str = "",
     suspect: str = "",
 ) -> EngineEntry:
-    """An engine's next entry.
+    """Returns an engine's entry for the next report: its worker, its listing, and why it is not "in".
 
     Args:
         planned: The worker that it would become now, or why it is none.
@@ -154,7 +154,7 @@ def engine_entry(
 def _next_listing(
     view: UnitView, before: EngineEntry, now_unix_seconds: float, *, unfit: str, suspect: str
 ) -> tuple[Listing, str]:
-    """Whether the gateway should list this run of an engine, and why not. The first case that applies decides."""
+    """Returns the listing for this run of an engine, and why that is not "in". The first case that applies decides."""
     if view.pid is None or view.state is UnitState.STOPPING:
         return "out", f"it is {_STATES.get(view.state, view.state)}"
     if unfit:
@@ -180,7 +180,10 @@ _STATES: Mapping[str, str] = {
 
 
 def is_well_formed(worker: Worker, node: str) -> bool:
-    """Whether the id is one of this node's, and the ports exist. A gateway refuses its whole list for one bad worker."""
+    """Returns whether the worker's id belongs to ``node`` and its URL and ports are valid.
+
+    A gateway refuses its whole list for one bad worker.
+    """
     ports = _host_and_port(worker)[1], worker.bootstrap_port or 1
     own_id = re.fullmatch(rf"{re.escape(node)}/[!-~]+", worker.id)
     return bool(own_id) and all(0 < port <= MAX_PORT for port in ports)
@@ -202,7 +205,7 @@ def worker_list(
     models: Mapping[str, str] | None = None,
     mixed_weights: bool = False,
 ) -> tuple[list[Worker], dict[str, str]]:
-    """The workers of the gateway on node ``here``, and by id why other offered ones are left out.
+    """Returns the workers to list for the gateway on node ``here``, and by id why other offered workers are left out.
 
     Each served name stands for one model, normally the one in the settings. While no engine runs that model, one of
     the models that do run under the name takes its place.
@@ -251,7 +254,7 @@ def worker_list(
 
 
 def _names(workers: Sequence[Worker]) -> dict[str, str]:
-    """Each worker's served name by id. A node before 0.3 reports none: it is taken to be that of the same model here."""
+    """Returns each worker's served name by id. A node before 0.3 reports none, so that of the same model is taken."""
     by_model = {worker.model: worker.served_name for worker in workers if worker.served_name}
     return {worker.id: worker.served_name or by_model.get(worker.model, "") for worker in workers}
 
@@ -259,7 +262,7 @@ def _names(workers: Sequence[Worker]) -> dict[str, str]:
 def _with_other_weights(
     workers: Sequence[Worker], names: Mapping[str, str], wanted: Mapping[str, str]
 ) -> dict[str, str]:
-    """By id, why a worker must stay out so that each name stands for one model."""
+    """Returns, by id, why a worker must stay out so that each served name stands for one model."""
     offered: dict[str, set[str]] = collections.defaultdict(set)
     for worker in workers:
         offered[names[worker.id]].add(worker.model)
@@ -282,6 +285,7 @@ def _with_other_weights(
 def _why_not_from_peer(
     worker: Worker, node: str, here: str, peer_hosts: Mapping[str, Collection[str]]
 ) -> str | None:
+    """Returns a reason if the peer may run no engines, or its worker's address is loopback or unknown; else ``None``."""
     host, _ = _host_and_port(worker)
     if node not in peer_hosts:
         return f"{node} runs no engines, by the settings of {here}"
@@ -304,7 +308,10 @@ def restart_turn(claims: Mapping[str, RestartClaim], holder: str) -> str:
 
 
 def worker_state(entry: EngineEntry, answers: Mapping[str, Confirmation]) -> tuple[str, str]:
-    """An engine's state for operators and its reason, from the answers of the gateways by node."""
+    """Returns an engine's state ("in", "joining", "leaving", "out" or "unknown") and the reason, for operators.
+
+    ``answers`` are those of the gateways, by node.
+    """
     if entry.worker is None:
         return "out", entry.reason
     worker_id = entry.worker.id

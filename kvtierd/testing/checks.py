@@ -29,7 +29,7 @@ class Problem(NamedTuple):
 
 
 def conformance_problems(subject: Subject) -> list[Problem]:
-    """Runs every check. An empty list: the driver conforms. Takes some seconds."""
+    """Runs every check, which takes some seconds, and returns the failures; empty if the driver conforms."""
     return _run(subject, CHECKS)
 
 
@@ -39,6 +39,7 @@ def shape_problems(subject: Subject) -> list[Problem]:
 
 
 def _run(subject: Subject, checks: tuple[ConformanceRule, ...]) -> list[Problem]:
+    """Runs the checks, and returns a problem for each that raises any exception."""
     problems = []
     for check in checks:
         try:

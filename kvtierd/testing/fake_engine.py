@@ -57,13 +57,13 @@ class FakeEngine(LoopbackServer):
     def fail_next(
         self, count: int = 1, *, status: int = 500, body: bytes = b"", delay_seconds: float = 0.0
     ) -> None:
-        """The next ``count`` completions get this answer instead."""
+        """Makes the next ``count`` completions return this status and body."""
         text = body or json.dumps({"error": {"message": "scripted failure", "code": status}}).encode()
         with self._lock:
             self._script.extend([Answer(status, text, delay_seconds=delay_seconds)] * count)
 
     def restart(self) -> None:
-        """As after a restart of the process: L1 is empty and all counters are at zero. L3 stays."""
+        """Simulates a restart: empties L1, into L3 if that is used, and zeroes all counters."""
         with self._lock:
             if self.uses_l3:
                 self._l3 = (self._l3 + self._l1)[-_MAX_PROMPTS:]
@@ -86,6 +86,7 @@ class FakeEngine(LoopbackServer):
         return Answer(404, b'{"error": {"message": "no such page"}}')
 
     def _completion(self, request: Request) -> Answer:
+        """Caches the prompt and answers with one token, unless a failure is scripted or the prompt is bad (400)."""
         with self._lock:
             if self._script:
                 return self._script.popleft()
@@ -111,7 +112,10 @@ class FakeEngine(LoopbackServer):
         return Answer(body=json.dumps(body).encode(), delay_seconds=self.latency_seconds)
 
     def _look_up(self, words: tuple[str, ...]) -> tuple[int, int]:
-        """Tokens from L1 and from L3, counted as vLLM counts: L3 is asked for what L1 lacks."""
+        """Returns the prompt's hit tokens in L1 and in L3, updates the counters, and stores the prompt in L1.
+
+        As in vLLM, L3 is asked only for what L1 lacks.
+        """
         l1 = max((_common(words, prompt) for prompt in self._l1), default=0)
         l3 = max(max((_common(words, prompt) for prompt in self._l3), default=0) - l1, 0)
         self._l1_queries += len(words)
@@ -141,7 +145,6 @@ class FakeEngine(LoopbackServer):
 
 
 def _common(left: tuple[str, ...], right: tuple[str, ...]) -> int:
-    """How many words both begin with."""
     length = 0
     for left_word, right_word in zip(left, right, strict=False):
         if left_word != right_word:

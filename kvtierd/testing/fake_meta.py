@@ -38,7 +38,7 @@ class FakeRank:
 
     @classmethod
     def proxy(cls, rank: int) -> FakeRank:
-        """A member that provides no memory."""
+        """Returns a member that provides no memory."""
         return cls(rank, role="proxy", total_bytes=0)
 
 
@@ -71,14 +71,14 @@ class FakeMetaService(LoopbackServer):
         super().__init__(port=port)
 
     def lose_role(self, rank: int) -> None:
-        """The rank came back and its role report was lost: new clients would hang."""
+        """Sets a rank's role to "unknown", as if it had reconnected and lost its role report. New clients would hang."""
         self.ranks = tuple(
             dataclasses.replace(r, role="unknown", heartbeat_ms=None) if r.rank == rank else r
             for r in self.ranks
         )
 
     def answer(self, request: Request) -> Answer:
-        """The answer of the real service."""
+        """Returns the response that the real MetaService would give, with its quirks."""
         if request.method != "GET":
             return Answer(405)
         answer = self._page(request.path)

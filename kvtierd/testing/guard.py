@@ -69,11 +69,14 @@ def watched() -> Iterator[list[str]]:
 
 
 def _audit(event: str, arguments: tuple[Any, ...]) -> None:
+    """Records and blocks an I/O audit event inside ``watched``."""
     if _accesses is not None and event.startswith(_IO_EVENTS):
         _note(event, arguments)
 
 
 def _recording(name: str, real: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns a wrapper of an ``os`` function that records and blocks calls inside ``watched``."""
+
     def record(*arguments: Any, **options: Any) -> Any:
         if _accesses is not None:
             _note(f"os.{name}", arguments)
@@ -83,6 +86,7 @@ def _recording(name: str, real: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _note(event: str, arguments: tuple[Any, ...]) -> None:
+    """Records the access and raises ``PermissionError``, if the watched thread makes it outside an import."""
     accesses = _accesses
     if accesses is None or threading.get_ident() != _watched_thread or _is_import():
         return
@@ -101,7 +105,7 @@ def _is_import() -> bool:
 
 
 def timed(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
-    """The call's answer (or what it raises), unless it takes too long.
+    """Runs the call under a time limit, and returns its result or raises its exception.
 
     Args:
         call: What to call.
@@ -116,7 +120,10 @@ def timed(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
 
 
 def _with_alarm(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
-    """By signal, which also ends a regular expression that would run for hours with the interpreter's lock held."""
+    """Runs the call under a SIGALRM deadline, and returns its result. Raises ``TookTooLongError``.
+
+    A signal also ends a regular expression that would run for hours with the interpreter's lock held.
+    """
     armed = True
     wall_seconds = cpu_seconds * _WALL_PER_CPU
 
@@ -144,6 +151,7 @@ def _with_alarm(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
 
 
 def _with_thread(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
+    """Runs the call in a new thread, and returns its result. Raises ``TookTooLongError``, and abandons a hung thread."""
     answers: list[ResultT] = []
     errors: list[BaseException] = []
     used: list[float] = []

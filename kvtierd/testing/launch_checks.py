@@ -219,6 +219,7 @@ def ports(subject: Subject) -> None:
 
 
 def _mentions(launch: EngineLaunch, port: int) -> bool:
+    """Returns whether the port's number occurs in the launch's argv, environment or files."""
     texts: Iterable[str] = (*launch.argv, *launch.env.values(), *(f.content for f in launch.files))
     return any(re.search(rf"(?<!\d){port}(?!\d)", text) for text in texts)
 

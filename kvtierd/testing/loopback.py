@@ -27,7 +27,7 @@ class Request(NamedTuple):
     http_1_0: bool = False
 
     def json(self) -> Any:
-        """The body as JSON. Raises ValueError."""
+        """Returns the body parsed as JSON. Raises ``ValueError``."""
         return json.loads(self.body)
 
 
@@ -67,7 +67,7 @@ class LoopbackServer:
         raise NotImplementedError
 
     def freeze(self) -> None:
-        """Requests get no answer until :meth:`thaw` (at most 30 s): like a process that was sent SIGSTOP."""
+        """Delays all answers until :meth:`thaw` (at most 30 s), like a process that was sent SIGSTOP."""
         self._running.clear()
 
     def thaw(self) -> None:
@@ -92,6 +92,7 @@ class LoopbackServer:
         self.close()
 
     def _handle(self, request: Request) -> Answer:
+        """Adds the request to ``requests``, and returns the answer after any freeze and the answer's delay."""
         self.requests.append(request)
         self._running.wait(_MAX_WAIT_SECONDS)
         answer = self.answer(request)
@@ -138,6 +139,7 @@ class _Handler(BaseHTTPRequestHandler):
     server: _Server
 
     def _any(self) -> None:
+        """Reads a request of any method and sends the fake's answer, or 413 if the body is too large."""
         length = self.headers.get("Content-Length", "0")
         size = int(length) if length.isascii() and length.isdigit() else 0
         if size > _MAX_BODY_BYTES:

@@ -99,6 +99,7 @@ def write_skeleton(name: str, directory: Path) -> tuple[Path, ...]:
 
 
 def _templates(root: Traversable, above: str = "") -> Iterator[tuple[str, str]]:
+    """Yields (relative path without ".tmpl", text) for each template below ``root``."""
     for item in root.iterdir():
         if item.is_dir():
             yield from _templates(item, f"{above}{item.name}/")

@@ -41,10 +41,12 @@ _TIERS: tuple[Tier, ...] = ("L1", "L2", "L3")
 
 
 def _scrapes(subject: Subject) -> Iterator[str]:
+    """Yields the subject's recorded metrics, then the built-in samples of vLLM and SGLang."""
     yield from (*subject.metrics, VLLM_METRICS, SGLANG_METRICS)
 
 
 def _observe(subject: Subject, what: str, text: str) -> EngineObservation | None:
+    """Returns the driver's observation of the text, or ``None`` for a ``ValueError``. Other faults fail the check."""
     observation = ask_or_refusal(f"observe() of {what}", lambda: subject.driver.observe(text))
     if observation is not None:
         same_type(f"observe() of {what}", observation, EngineObservation)
@@ -52,6 +54,7 @@ def _observe(subject: Subject, what: str, text: str) -> EngineObservation | None
 
 
 def _sane(what: str, observation: EngineObservation) -> None:
+    """Fails the check unless every value is finite and not negative, and every rate or ratio is at most 1."""
     for field, value in _figures(observation):
         is_valid = not isinstance(value, bool) and value >= 0 and math.isfinite(value)
         expect(is_valid, f"{what}: {field} is {value}")
@@ -60,6 +63,7 @@ def _sane(what: str, observation: EngineObservation) -> None:
 
 
 def _figures(observation: EngineObservation) -> Iterator[tuple[str, float]]:
+    """Yields (field, value) for each field that is not ``None``, except ``fatal`` and ``paused``."""
     for field, value in observation:
         if value is not None and field not in {"fatal", "paused"}:
             yield field, value
@@ -151,6 +155,7 @@ def observe_progress(subject: Subject) -> None:
 
 
 def _raised(line: str) -> str:
+    """Returns the metric line with 1000 added to its value."""
     sample, _, value = line.rpartition(" ")
     return f"{sample} {float(value) + 1000}"
 
@@ -164,6 +169,7 @@ def _has_name(line: str, name: str) -> bool:
 
 
 def _read_line(subject: Subject, what: str, line: str) -> EngineObservation | None:
+    """Returns the driver's result for the line. An exception, a timeout or a wrong type fails the check."""
     observation = ask(f"read_line() of {what}", lambda: subject.driver.read_line(line), seconds=_LINE_SECONDS)
     if observation is not None:
         same_type(f"read_line() of {what}", observation, EngineObservation)
@@ -335,6 +341,7 @@ def l3_switch(subject: Subject) -> None:
 
 
 def _says_why(what: str, call: Callable[[], object]) -> None:
+    """Runs the call, and fails the check if it raises a ``ValueError`` without a message."""
     try:
         call()
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""Words an outage: what the clients get, the likely cause, and the command that ends it. Pure.
+"""Describes an outage: what the clients get, the likely cause, and the command that ends it. Pure.
 
 No sentence has a figure, so that all nodes have the same one and the cluster's status shows it once.
 """
@@ -74,9 +74,11 @@ def _still_starting(model: str, what: str = "its engine") -> str:
 
 
 def _what_clients_get(record: ServiceRecord) -> str:
+    """Returns a phrase such as "clients of MODEL get 5xx"."""
     status = "errors" if record.failure == UNKNOWN_FAILURE else record.failure
     return f"clients of {record.model or 'the gateway'} get {status}"
 
 
 def _if_meant(model: str) -> str:
+    """Returns the advice to run ``kvtierctl apply --retire`` if the model's removal is intended."""
     return f"if that is meant, kvtierctl apply --retire {shlex.quote(model)}"

@@ -42,7 +42,10 @@ def classify(by_status: Mapping[str, int]) -> Responses:
 
 
 def increase(old: Mapping[_Key, int] | None, new: Mapping[_Key, int] | None) -> collections.Counter[_Key]:
-    """Returns the growth of counters. A large fall is a restart of their source; a small one is a torn read."""
+    """Returns the positive growth of each counter, or the new values if the total has fallen below half.
+
+    Such a large fall is a restart of the source; a small fall is a torn read.
+    """
     before = collections.Counter(old)
     after = collections.Counter(new)
     has_restarted = after.total() < before.total() / 2
@@ -107,13 +110,13 @@ class RecentCounts(Generic[_Key]):
         self._increases: collections.deque[tuple[float, Mapping[_Key, int]]] = collections.deque()
 
     def add(self, at_seconds: float, counts: Mapping[_Key, int]) -> None:
+        """Records an increase, and drops the increases that have left the window."""
         if any(counts.values()):
             self._increases.append((at_seconds, counts))
         while self._increases and self._increases[0][0] <= at_seconds - WINDOW_SECONDS:
             self._increases.popleft()
 
     def since(self, start_seconds: float) -> collections.Counter[_Key]:
-        """Sums what was added after that time."""
         total = collections.Counter[_Key]()
         for at_seconds, counts in reversed(self._increases):
             if at_seconds <= start_seconds:

@@ -11,7 +11,7 @@ from kvtierd.traffic.outage import OutageWatch, ServiceRecord
 
 
 class EngineSource:
-    """Belongs to the address that clients use, so it outlasts a rename of the unit.
+    """The responses, TTFT and outage at one engine address. It belongs to the address, so it outlasts a unit's rename.
 
     Attributes:
         unit, model, role: Those of what runs there now.
@@ -26,7 +26,7 @@ class EngineSource:
         self._last: tuple[str, EngineObservation] | None = None
 
     def follow(self, unit: str, model: str, role: str) -> None:
-        """Takes what runs at the address now."""
+        """Records which engine runs at the address now. A new model discards the TTFT samples."""
         if model != self.model:
             self._first_tokens = RecentCounts()
         self.unit = unit
@@ -34,6 +34,7 @@ class EngineSource:
         self.role = role
 
     def add_scrape(self, at_seconds: float, instance: str, observation: EngineObservation) -> None:
+        """Records the responses and first tokens since the previous scrape of the same instance."""
         last = self._last
         self._last = (instance, observation)
         if last is None or last[0] != instance or last[1] is observation:
@@ -42,7 +43,7 @@ class EngineSource:
         self._first_tokens.add(at_seconds, increase(last[1].ttft_buckets, observation.ttft_buckets))
 
     def add_figures(self, traffic: Traffic, now_seconds: float, now_unix_seconds: float) -> None:
-        """Adds the engine's row, and its outage if it has one."""
+        """Adds the engine's row for the last minute to ``traffic``, and any outage."""
         watch = self.watch
         row = traffic.models.add(model=self.model, engines=1, ready_engines=int(watch.is_ready))
         # A prefill engine gets the same requests as a decode engine, and sends its first token to nobody.

@@ -52,6 +52,7 @@ def model_rows(gateways: Mapping[str, Traffic], engines: Sequence[Traffic]) -> l
 
 
 def _failing_models(sources: Iterable[Traffic]) -> set[str]:
+    """Returns the models that have a current outage in any source."""
     return {outage.model for traffic in sources for outage in traffic.outages if outage.is_current}
 
 
@@ -64,6 +65,7 @@ def _by_model(sources: Iterable[Traffic]) -> dict[str, list[Traffic.Model]]:
 
 
 def _add_responses(row: pb.ModelTraffic, parts: Sequence[Traffic.Model], source: str) -> None:
+    """Sets the row's source, request count and failures by status from the sum of ``parts``."""
     responses = Responses()
     for part in parts:
         responses.update(part.responses)
@@ -75,7 +77,7 @@ def _add_responses(row: pb.ModelTraffic, parts: Sequence[Traffic.Model], source:
 
 
 def _add_ttft(row: pb.ModelTraffic, parts: Sequence[Traffic.Model]) -> None:
-    """Adds the quantiles over all engines, by the bounds that their histograms have in common."""
+    """Sets the row's median and 95th percentile of TTFT, by the bounds that the engines' histograms have in common."""
     histograms = [
         dict(zip(p.ttft_bounds_seconds, p.ttft_counts, strict=True)) for p in parts if p.ttft_counts
     ]
@@ -89,7 +91,7 @@ def _add_ttft(row: pb.ModelTraffic, parts: Sequence[Traffic.Model]) -> None:
 
 
 def sendable_traffic(traffic: Traffic) -> Traffic:
-    """Cuts this node's figures to what ``checked_traffic`` accepts, and returns them."""
+    """Cuts the message in place to the sizes that ``checked_traffic`` accepts, and returns it."""
     del traffic.models[MAX_MODELS:]
     del traffic.outages[MAX_MODELS:]
     for row in traffic.models:

@@ -25,7 +25,7 @@ from kvtierd.traffic.outage import QUIET_SECONDS, OutageWatch, ServiceRecord
 
 @dataclasses.dataclass(slots=True)
 class ModelEngines:
-    """A model's engines on all nodes. ``runs`` has, by node, the ids of the workers that are offered."""
+    """A model's engines on all nodes. ``runs`` has, by node, a hash of the ids of the offered workers."""
 
     engines: int = 0
     routed: int = 0
@@ -38,17 +38,17 @@ class ModelEngines:
 
 
 def has_all_roles(roles: Collection[str]) -> bool:
-    """Whether engines of these roles can answer a request."""
+    """Returns whether the roles include "both", or "prefill" and "decode", so that a request can be answered."""
     return "both" in roles or ("prefill" in roles and "decode" in roles)
 
 
 def can_replace(roles: Collection[str], role: str) -> bool:
-    """Whether engines of these roles make up for one of that role."""
+    """Returns whether engines of ``roles`` make up for an engine of ``role``: they have that role, or all roles."""
     return role in roles or has_all_roles(roles)
 
 
 def engines_by_model(reports: Mapping[str, WorkerReport], routed: Collection[str]) -> dict[str, ModelEngines]:
-    """Sorts the nodes' engines by served name. ``routed`` holds the ids of workers."""
+    """Counts the nodes' engines, and the routed ones, by served name. ``routed`` holds the ids of workers."""
     models: dict[str, ModelEngines] = {}
     for node, report in reports.items():
         for entry in report.engines:
@@ -65,7 +65,9 @@ def engines_by_model(reports: Mapping[str, WorkerReport], routed: Collection[str
 
 
 class GatewaySource:
-    """Only the names that nodes have reported get a watch, so clients cannot add any.
+    """The responses and outages at this node's gateway, by model.
+
+    Only the names that nodes have reported get a watch, so clients cannot add any.
 
     Attributes:
         watches: By model. Each counts the failures without a model too, since they may be its clients'.
@@ -80,6 +82,7 @@ class GatewaySource:
         self._left_seconds: dict[str, float] = {}  # when each model lost its last engine
 
     def add_scrape(self, at_seconds: float, instance: str, observation: GatewayObservation) -> None:
+        """Passes the responses since the previous scrape of the same instance to each model's watch."""
         last = self._last
         self._last = (instance, observation)
         # During a restart in place, either process may have answered.
@@ -106,7 +109,10 @@ class GatewaySource:
         models: Mapping[str, ModelEngines],
         retired: Collection[str],
     ) -> None:
-        """Updates all watches. ``run`` identifies the gateway's process and settings; ``None`` while it has none."""
+        """Updates the outage watches, adds one for each new model, and drops those of retired or deserted models.
+
+        ``run`` identifies the gateway's process and settings; it is ``None`` while there is no process.
+        """
         self._models = models
         for model in (NO_MODEL, *models):
             if model not in self.watches and len(self.watches) < MAX_MODELS:
@@ -124,13 +130,16 @@ class GatewaySource:
                 self._left_seconds.pop(model, None)
 
     def _may_have_clients(self, model: str, now_seconds: float) -> bool:
-        """Whether a model without any engine is still worth a row."""
+        """Records when a model lost its last engine, and returns whether to keep its watch.
+
+        The watch is kept during an outage, and for ``QUIET_SECONDS`` if the model was in use.
+        """
         record = self.watches[model].record
         is_new_loss = now_seconds - self._left_seconds.setdefault(model, now_seconds) < QUIET_SECONDS
         return bool(record.failure) or (bool(record.changed_nodes) and is_new_loss)
 
     def figures(self, now_seconds: float, now_unix_seconds: float, *, is_scraped: bool) -> Traffic:
-        """Returns the last minute, and the outages."""
+        """Returns each model's engine counts and responses of the last minute, and the outages."""
         traffic = Traffic()
         has_models = self._last is not None and self._last[1].model_responses is not None
         for model, watch in sorted(self.watches.items()):

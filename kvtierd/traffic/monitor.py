@@ -87,6 +87,10 @@ class TrafficMonitor:
     # -- the round
 
     def round(self, plan: NodePlan) -> None:
+        """Updates the outage watches from the latest scrapes, adds outage events, and saves changes in the background.
+
+        It does so at most every ``UPDATE_SECONDS``.
+        """
         now = monotonic_seconds()
         if now < self._next_update_seconds:
             return
@@ -104,6 +108,7 @@ class TrafficMonitor:
             self.job.start(self._save, stored)
 
     async def close(self) -> None:
+        """Ends the background save, and saves any state that has changed since."""
         await self.job.close()
         if self._is_restored and (stored := self._stored()) != self._saved:
             await self._save(stored)
@@ -115,7 +120,7 @@ class TrafficMonitor:
         self._next_update_seconds = 0.0
 
     def _expire_retired_names(self, plan: NodePlan) -> None:
-        """Forgets old retirements, and soon those of names that the settings still have, or have again."""
+        """Forgets each retired name after a day, or after ``PEER_SECONDS`` if the plan serves that name."""
         for name, at_unix_seconds in list(self._retired.items()):
             is_planned = any(
                 unit.served_name == name for unit in plan.units if unit.id not in self._node.successors
@@ -124,6 +129,7 @@ class TrafficMonitor:
                 del self._retired[name]
 
     def _restore(self, now_seconds: float) -> None:
+        """Recreates the watches of engines and gateway from the previous daemon's records."""
         self._is_restored = True
         self._engines = {
             url: EngineSource(record, now_seconds) for url, record in self._saved.engines.items()
@@ -132,6 +138,10 @@ class TrafficMonitor:
             self._gateway_source = GatewaySource(self._node.name, self._saved.gateway, now_seconds)
 
     def _follow_engines(self, plan: NodePlan, now_seconds: float) -> None:
+        """Gives each engine's watch its latest scrape and state, and adds and drops watches as addresses come and go.
+
+        Without a gateway, an address that was removed while in use is recorded as lost.
+        """
         node = self._node
         specs = {_url_of(spec): spec for spec in self._engine_specs(plan)}
         for url in self._engines.keys() - specs.keys():
@@ -158,7 +168,7 @@ class TrafficMonitor:
             source.watch.update(now_seconds, unix_seconds(), model, {node.name: run or ""}, is_ready=is_ready)
 
     def _engine_specs(self, plan: NodePlan) -> Iterator[UnitSpec]:
-        """Yields what the engines with an address for clients run with. One that is being drained is among them."""
+        """Yields the running specification of each engine that has an address for clients, even while it is drained."""
         supervisor = self._node.supervisor
         draining = {source.unit for source in self._engines.values()} & supervisor.running_digests().keys()
         specs = [*(placeholder_spec(unit) for unit in sorted(draining)), *plan.units]
@@ -167,6 +177,10 @@ class TrafficMonitor:
                 yield spec
 
     def _follow_gateway(self, plan: NodePlan, now_seconds: float) -> None:
+        """Updates the local gateway's watches from its latest scrape, and sets ``LocalGateway.traffic``.
+
+        If the gateway was removed or has a new port, its old address is recorded as lost.
+        """
         node = self._node
         local = self._gateway.local
         url = plan.gateway.url if plan.gateway is not None and plan.gateway.unit else ""
@@ -199,11 +213,13 @@ class TrafficMonitor:
         local.traffic = sendable_traffic(figures) if instance is not None else None
 
     def _record_lost(self, record: ServiceRecord, url: str, role: str) -> None:
+        """Remembers a removed address if its model was in use. ``role`` is "" for a gateway."""
         if record.model and record.usual is not None:
             lost = _LostAddress(model=record.model, url=url, role=role, at_unix_seconds=unix_seconds())
             self._lost.append(lost)
 
     def _may_forget(self, lost: _LostAddress) -> bool:
+        """Returns whether a lost address has expired, its model is retired, or it is replaced and ``PEER_SECONDS`` old."""
         age_seconds = unix_seconds() - lost.at_unix_seconds
         if lost.model in self._retired or age_seconds >= FORGET_SECONDS:
             return True
@@ -211,7 +227,7 @@ class TrafficMonitor:
         return age_seconds >= PEER_SECONDS and self._is_replaced(lost)
 
     def _is_replaced(self, lost: _LostAddress) -> bool:
-        """Whether the clients of a removed gateway or engine have somewhere to go."""
+        """Returns whether another gateway or engine now serves the model of the removed address."""
         if not lost.is_gateway:
             sources = [source for source in self._engines.values() if source.model == lost.model]
             roles = {source.role for source in sources if source.watch.is_ready}
@@ -224,7 +240,7 @@ class TrafficMonitor:
         return any(view.kind == "gateway" and view.serving for view in self._node.supervisor.views())
 
     def _is_replacement_planned(self, lost: _LostAddress) -> bool:
-        """Whether a unit will take the clients once it serves: a gateway at the same port, or an engine on any node."""
+        """Returns whether a gateway at the same port, or an engine on any node, will take the clients once ready."""
         if lost.is_gateway:
             return _port_of(lost.url) == _port_of(self._gateway_url)
         if any(source.model == lost.model for source in self._engines.values()):
@@ -264,7 +280,7 @@ class TrafficMonitor:
     # -- what is known
 
     def engine_figures(self) -> Traffic:
-        """Returns the last minute and the outages of this node's engines, and the addresses that it has lost."""
+        """Returns the last minute's traffic and the outages of this node's engines. A lost address is an outage too."""
         traffic = Traffic()
         for source in list(self._engines.values())[:MAX_ENGINES]:
             if source.unit:
@@ -285,14 +301,18 @@ class TrafficMonitor:
         return sendable_traffic(traffic)
 
     def gateway_figures(self) -> Traffic | None:
-        """Returns the same for this node's gateway, if one runs."""
+        """Returns the last minute's traffic and the outages of this node's gateway; ``None`` if none runs."""
         return self._gateway.local.traffic
 
     def table(self) -> list[pb.ModelTraffic]:
+        """Returns the last minute's traffic with a row for each model, from all gateways and this node's engines."""
         return model_rows(self._gateway.traffic(), [self.engine_figures()])
 
     def outages(self) -> list[Traffic.Outage]:
-        """Returns one outage for each model that has any. An engine here knows its cause best."""
+        """Returns one outage for each affected model.
+
+        A current outage is preferred, then a local engine's, which knows the cause best.
+        """
         by_model: dict[str, Traffic.Outage] = {}
         sources = [self.engine_figures(), *self._gateway.traffic().values()]
         outages = [outage for traffic in sources for outage in traffic.outages]
@@ -301,6 +321,7 @@ class TrafficMonitor:
         return list(by_model.values())
 
     def problems(self) -> list[str]:
+        """Returns the text of each outage whose clients still fail."""
         return [outage.text for outage in self.outages() if outage.is_current]
 
     def engine_of(self, unit: str) -> EngineSource | None:
@@ -361,4 +382,5 @@ def _role(spec: UnitSpec) -> str:
 
 
 def _is_worth_keeping(record: ServiceRecord) -> bool:
+    """Returns whether the record's model is in use or has an outage."""
     return record.usual is not None or bool(record.failure)

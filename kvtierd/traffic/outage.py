@@ -50,7 +50,7 @@ class ServiceRecord(Record):
         changed_nodes: The nodes with a change since which the clients have not been served.
         changed_unix_seconds: When the first of these changes was seen.
         failure: The commonest class of failure in an outage; "" without an outage.
-        has_outlasted_change: The outage was found since the last change, which thus is no mend of it.
+        has_outlasted_change: The outage was found since the last change, so that change has not fixed it.
     """
 
     model: str
@@ -63,7 +63,7 @@ class ServiceRecord(Record):
 
     @property
     def blamed_nodes(self) -> tuple[str, ...]:
-        """The nodes with whose change, as it runs now, the clients are turned away."""
+        """The changed nodes if an outage has outlasted their last change; else empty."""
         return self.changed_nodes if self.failure and self.has_outlasted_change else ()
 
 
@@ -111,6 +111,7 @@ class OutageWatch:
         self._failed_seconds = now_seconds  # so an outage goes on being shown by the next daemon
 
     def add(self, at_seconds: float, responses: Responses) -> None:
+        """Records a scrape's new responses and, outside an outage, the time of any failure."""
         self._responses.add(at_seconds, responses)
         # In an outage single failures do not count, or a scanner would keep it up for ever.
         if not self.record.failure and count_of(responses, FAILURES):
@@ -130,7 +131,7 @@ class OutageWatch:
         *,
         is_ready: bool,
     ) -> None:
-        """Notices changes, and begins or ends an outage."""
+        """Updates ``record``: notes a changed setup, begins or ends an outage, and renews the usual rates."""
         if setup != self.record.setup:
             self._record_change(now_seconds, now_unix_seconds, setup)
         if is_ready and not self.is_ready:
@@ -155,7 +156,7 @@ class OutageWatch:
         return self._responses.since(max(now_seconds - WINDOW_SECONDS, self._changed_seconds))
 
     def is_served(self, now_seconds: float) -> bool:
-        """Whether clients are seen to be served by what runs now."""
+        """Returns whether a ready engine has served ``MIN_SERVED`` requests since the last change, and still serves."""
         if not self.is_ready or self.since_change(now_seconds)[SERVED] < MIN_SERVED:
             return False
         start_seconds = max(now_seconds - RECOVERY_SECONDS, self._changed_seconds)
@@ -171,16 +172,20 @@ class OutageWatch:
         return recent[SERVED] > 0 and not is_failing
 
     def has_failing_clients(self, now_seconds: float) -> bool:
-        """Whether there is an outage, and requests keep coming."""
+        """Returns whether there is an outage in which requests have failed within the last minute."""
         return bool(self.record.failure) and now_seconds - self._failed_seconds < WINDOW_SECONDS
 
     def _record_change(self, now_seconds: float, now_unix_seconds: float, setup: Mapping[str, str]) -> None:
+        """Stores the new setup and, if the model was in use, adds the nodes that differ to ``changed_nodes``.
+
+        During an outage, the judging starts anew.
+        """
         record = self.record
         nodes = {node for node in (*record.setup, *setup) if record.setup.get(node) != setup.get(node)}
         self._changed_seconds = now_seconds
         self._set(setup=dict(setup), has_outlasted_change=False)
         if record.failure:
-            self._judged_from_seconds = now_seconds  # the change may be the mend
+            self._judged_from_seconds = now_seconds  # the change may be the fix
         if record.usual is None:
             return
         if not record.changed_nodes:
@@ -188,6 +193,10 @@ class OutageWatch:
         self._set(changed_nodes=tuple(sorted(nodes.union(record.changed_nodes))))
 
     def _record_ready(self, now_seconds: float) -> None:
+        """Records that an engine has become ready: the judging starts anew, and an outage of server errors ends.
+
+        At the watch's first update, only the time is recorded.
+        """
         self.ready_seconds = now_seconds
         is_first_update = now_seconds == self._began_seconds
         if not is_first_update:
@@ -198,6 +207,7 @@ class OutageWatch:
                 self._set(failure="")
 
     def _have_clients_left(self, now_seconds: float) -> bool:
+        """Returns whether nothing has failed or changed for ``QUIET_SECONDS``, or ``FORGET_SECONDS`` in an outage."""
         quiet_seconds = now_seconds - max(self._failed_seconds, self._changed_seconds)
         if self.record.failure:
             return quiet_seconds >= FORGET_SECONDS
@@ -210,6 +220,7 @@ class OutageWatch:
         self._set(changed_nodes=(), failure="")
 
     def _find_failure(self, now_seconds: float) -> str:
+        """Returns the commonest class of failure if the last half or whole minute was an outage, else ""."""
         for seconds in (JUDGED_SECONDS, WINDOW_SECONDS):  # the longer one is for few requests
             if now_seconds - self._judged_from_seconds < seconds:
                 break
@@ -218,7 +229,10 @@ class OutageWatch:
         return ""
 
     def _find_failure_across_starts(self, now_seconds: float) -> str:
-        """Finds a minute without service in which an engine became ready, so that restarts do not hide an outage."""
+        """Returns the class of failure of a minute without service in which an engine became ready, else "".
+
+        So restarts do not hide an outage.
+        """
         judged_seconds = now_seconds - self._judged_from_seconds
         has_seen_minute = now_seconds - self._began_seconds >= WINDOW_SECONDS
         if not has_seen_minute or not RECOVERY_SECONDS <= judged_seconds < JUDGED_SECONDS:
@@ -228,11 +242,13 @@ class OutageWatch:
         return self._find_failure_within(judged_seconds, now_seconds)
 
     def _find_failure_within(self, seconds: float, now_seconds: float) -> str:
+        """Returns the commonest class of failure if nearly all requests of the last ``seconds`` failed, else ""."""
         responses = self._responses.since(now_seconds - seconds)
         is_after_change = bool(self.record.changed_nodes)
         return find_failure(responses, seconds, self.record.usual, is_after_change=is_after_change)
 
     def _record_usual(self, now_seconds: float, model: str) -> None:
+        """Stores the last minute's rates (``None`` if too few were served), unless an outage may be beginning."""
         recent = self._responses.since(now_seconds - RECOVERY_SECONDS)
         if count_of(recent, SERVER_FAILURES) > recent[SERVED] and self.record.usual is not None:
             return  # an outage may be beginning, and must be compared with the time before it
@@ -251,7 +267,7 @@ class OutageWatch:
 
 
 def _are_similar(new: Rates, old: Rates | None) -> bool:
-    """Whether the old rates can stand for the new ones, so that steady traffic causes no writes."""
+    """Returns whether the old rates are within about a quarter of the new, so that steady traffic causes no writes."""
     if old is None:
         return False
     is_served_alike = math.isclose(new.served, old.served, rel_tol=0.25)

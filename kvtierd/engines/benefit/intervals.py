@@ -39,18 +39,22 @@ class Interval(NamedTuple):
 
     @property
     def saturated(self) -> bool:
-        """Whether requests queued all the time.
+        """Whether requests queued for more than 90 % of the interval.
 
         TTFT then follows the backlog, so the time per request is compared instead.
         """
         return self.saturated_seconds > 0.9 * self.seconds
 
     def mean_seconds(self, *, saturated: bool = False) -> float:
+        """Returns the mean TTFT or, with ``saturated``, the interval's duration per request."""
         return (self.seconds if saturated else self.ttft_seconds) / self.requests
 
 
 def total(intervals: Sequence[Interval]) -> Interval:
-    """Joins one or more intervals. It relies on ``at_seconds`` being the first field, and all others being sums."""
+    """Returns the sum of one or more intervals, with the end time of the last.
+
+    It relies on ``at_seconds`` being the first field, and all others being sums.
+    """
     at_seconds, *amounts = zip(*intervals, strict=True)
     return Interval(at_seconds[-1], *map(sum, amounts))
 
@@ -78,7 +82,7 @@ def _means(interval: Interval, *, saturated: bool) -> _Means:
 
 
 def regression_saving(intervals: Sequence[Interval], *, saturated: bool) -> Saving | None:
-    """The saving of the mean request.
+    """Estimates the seconds that the pool saves the mean request, from intervals with L3 on.
 
     Regresses the mean time on the loaded tokens, with length and request rate held equal. It uses differences between
     neighbouring intervals, so that slow changes of traffic and host cancel out.
@@ -127,7 +131,10 @@ def regression_saving(intervals: Sequence[Interval], *, saturated: bool) -> Savi
 
 
 def trial_saving(with_l3: Sequence[Interval], without_l3: Sequence[Interval]) -> Saving | None:
-    """The saving of the mean request against L3 off, by the method of batch means."""
+    """Estimates the seconds that the mean request saves against L3 off, by the method of batch means.
+
+    Returns ``None`` if either period is too short, or if the slower period's higher load could explain any difference.
+    """
     count = min(len(with_l3), len(without_l3))
     if count < max(MIN_HARMLESS_PAIRS, TRIAL_BATCHES):  # no batch may be empty
         return None
@@ -163,7 +170,7 @@ def trial_saving(with_l3: Sequence[Interval], without_l3: Sequence[Interval]) ->
 
 
 def _queue_headroom(slower: Interval, faster: Interval, fixed_seconds: float) -> float:
-    """The share of the faster period's idle time that would be left under the slower period's load.
+    """Returns the share of the faster period's idle time that would be left under the slower period's load.
 
     In an M/M/1 queue that holds N requests on average, a load that is higher by the share x divides the time of a
     request by 1 - x * N. ``fixed_seconds`` is the time of a request that does not wait.
@@ -179,6 +186,6 @@ def _dot(left: Sequence[float], right: Sequence[float]) -> float:
 
 
 def _residual(values: Sequence[float], regressor: Sequence[float]) -> list[float]:
-    """What is left of ``values`` after a least-squares line through the origin is subtracted."""
+    """Returns ``values`` minus their least-squares fit on ``regressor``, a line through the origin."""
     slope = _dot(values, regressor) / (_dot(regressor, regressor) or 1.0)
     return [value - slope * predictor for value, predictor in zip(values, regressor, strict=True)]

@@ -70,7 +70,7 @@ class BenefitReport:
 
 
 def benefit_reports(snapshot: Snapshot) -> list[BenefitReport]:
-    """A report for each engine that has a verdict."""
+    """Returns a report for each engine that has a ``Benefit``, even with an unknown verdict."""
     reports = []
     price_bytes = _bytes_per_saved_hour(snapshot)
     curve = snapshot.curve
@@ -86,6 +86,10 @@ def benefit_reports(snapshot: Snapshot) -> list[BenefitReport]:
 
 
 def summarize(benefit: Benefit, price_bytes: int | None = None) -> str:
+    """Returns one line with the verdict and its figures, or with the reason why there is no verdict.
+
+    ``price_bytes`` is the pool memory that saves an hour of engine time in each hour.
+    """
     parts = []
     if benefit.verdict not in _HEADS:
         explanation, _ = REASONS.get(benefit.reason, REASONS[BenefitReason.NOISY])
@@ -138,6 +142,7 @@ def advise(engine: EngineSnapshot, benefit: Benefit, hit_rates: Mapping[float, f
 
 
 def _size_advice(hit_rates: Mapping[float, float]) -> str:
+    """Returns advice to grow or shrink the pool, or "". ``hit_rates`` are by multiple of the present size."""
     if (current_rate := hit_rates.get(1)) is None:
         return ""
     for factor in (2, 4):
@@ -162,6 +167,7 @@ def _bytes_per_saved_hour(snapshot: Snapshot) -> int | None:
 
 
 def _saves(seconds: float) -> str:
+    """Returns a phrase such as "saves 120 ms", or "costs 1.5 s" for a negative saving."""
     return f"{'saves' if seconds >= 0 else 'costs'} {_seconds(abs(seconds))}"
 
 

@@ -46,7 +46,7 @@ class _Scrape(NamedTuple):
 
 
 class BenefitTracker:
-    """The recent requests of one engine. ``benefit`` is ``None`` while there are none."""
+    """Samples of one engine's recent requests. ``benefit`` is their verdict, or ``None`` without samples."""
 
     def __init__(self) -> None:
         self.benefit: Benefit | None = None
@@ -85,7 +85,10 @@ class BenefitTracker:
         detached: bool = False,
         lookups: tuple[int, float] | None = None,
     ) -> None:
-        """Records one scrape. ``lookups`` are running totals: the node's calls, and their seconds."""
+        """Samples the requests since the previous scrape, and updates ``benefit`` if that is due.
+
+        ``lookups`` are running totals: the node's calls, and their seconds.
+        """
         if (instance, uses_pool, detached) != self._mode:
             self._change_mode(instance, uses_pool=uses_pool, detached=detached)
         totals = _totals(observation)
@@ -120,9 +123,10 @@ class BenefitTracker:
         self._refresh(at_seconds)
 
     def _change_mode(self, instance: str | None, *, uses_pool: bool, detached: bool) -> None:
-        """Discards all samples after a restart, which may have changed model and settings.
+        """Records a new instance or L3 state, and restarts the counting.
 
-        They are kept if the restart only switched L3 for a comparison.
+        All samples are discarded after a restart, which may have changed model and settings. They are kept if the
+        restart only switched L3 for a comparison.
         """
         previous_instance, used_pool, _ = self._mode
         if instance != previous_instance and uses_pool == used_pool:
@@ -134,7 +138,7 @@ class BenefitTracker:
 
     def _add(self, increase: _Totals, *, has_l3: bool) -> None:
         """Records the requests that got their first token since the last scrape, as one sample of their means."""
-        # ``take`` calls this only if the count of requests rose between two scrapes, and both are in ``_scrapes``.
+        # This is called only if the count of requests rose between two scrapes, and both are in ``_scrapes``.
         seconds = increase.seconds / increase.requests
         computed = increase.computed / increase.requests
         loaded = increase.loaded / increase.requests
@@ -177,6 +181,7 @@ class BenefitTracker:
     def _add_to_interval(
         self, at_seconds: float, increase: _Totals, lookups: tuple[int, float] | None, *, has_l3: bool
     ) -> None:
+        """Adds the requests to the open interval, and stores that once it has enough seconds and requests."""
         seconds = at_seconds - self._interval.at_seconds
         calls = 0
         call_seconds = 0.0
@@ -207,7 +212,10 @@ class BenefitTracker:
             self._interval = Interval(at_seconds)
 
     def _refresh(self, now_seconds: float) -> None:
-        """Renews the verdict when a sixteenth of the samples is new, or when any is new after ``REFRESH_SECONDS``."""
+        """Drops expired samples, and recomputes ``benefit`` if enough has changed.
+
+        That is when a sixteenth of the samples is new, or when any is new after ``REFRESH_SECONDS``.
+        """
         for samples in self._histories:
             while samples and now_seconds - samples[0].at_seconds > MAX_AGE_SECONDS:
                 samples.popleft()
@@ -228,6 +236,7 @@ class BenefitTracker:
 
 
 def _totals(observation: EngineObservation) -> _Totals | None:
+    """Returns the engine's TTFT and prefill counters; ``None`` if any is missing or out of range."""
     values = (
         observation.ttft_count,
         observation.ttft_sum_seconds,

@@ -119,7 +119,7 @@ def judge(
 
 
 def _less_lookups(saving: Saving, lookup_seconds: float, whole: Interval) -> Saving:
-    """Subtracts the lookup time, which hits and misses both pay.
+    """Returns the saving minus the lookup time, which hits and misses both pay.
 
     The result is a range, since a lookup may or may not block the engine.
     """
@@ -141,7 +141,7 @@ def _obstacle(
     misses: Sequence[Prefills],
     all_samples: Sequence[Prefills],
 ) -> str:
-    """Why hits cannot be compared with misses, or ""."""
+    """Returns the ``BenefitReason`` why hits cannot be compared with misses, or ""."""
     if len(all_samples) < 2 * MIN_PAIRS:
         return BenefitReason.FEW_REQUESTS
     loaded = _loaded_share(all_samples)
@@ -165,12 +165,13 @@ def _obstacle(
 
 
 def _loaded_share(samples: Sequence[Prefills]) -> float:
+    """Returns the share of the samples' tokens that was loaded from L3."""
     tokens = sum(sample.requests * sample.tokens for sample in samples)
     return sum(sample.requests * sample.loaded_tokens for sample in samples) / max(1.0, tokens)
 
 
 def _break_even_tokens(by_load: MatchedPairs) -> int | None:
-    """The length below which loads lose time and from which on they save it, if there is one."""
+    """Returns the length below which loads lose time and from which on they save time, or ``None``."""
     # Tries the boundary between each two successive bands, the longest first.
     for lower, band in reversed(list(zip(by_load.bands, by_load.bands[1:], strict=False))):
         nearest = by_load.saving(lower, band)

@@ -23,7 +23,7 @@ class BenefitWatch:
         self._trackers: dict[str, BenefitTracker] = {}
 
     def of(self, unit: UnitSpec) -> Benefit | None:
-        """What the pool does for this engine; ``None`` without recent requests that could use it."""
+        """Returns what the pool does for this engine; ``None`` without recent requests that could use the pool."""
         benefit = self._trackers[unit.id].benefit if unit.id in self._trackers else None
         if benefit is None or (benefit.reason == BenefitReason.NO_METRICS and not unit.uses_pool):
             return None
@@ -31,7 +31,7 @@ class BenefitWatch:
         return dataclasses.replace(benefit, min_load_setting=str(setting))
 
     def take(self, unit_id: str, sample: TimedObservation) -> None:
-        """Passes a new observation to the engine's tracker."""
+        """Passes a new observation to the engine's tracker, which is created at the engine's first real request."""
         node = self._node
         observation = sample.observation
         if node.plan is None or (

@@ -42,7 +42,10 @@ class Activity:
 
 
 class HangDetector:
-    """Call ``check`` every few seconds, and report probes with ``probe_sent`` and ``probe_ended``."""
+    """Decides whether one engine instance, or one of its ranks, hangs.
+
+    Call ``check`` every few seconds, and report probes with ``record_probe_sent`` and ``record_probe_end``.
+    """
 
     def __init__(self, now_seconds: float) -> None:
         # ``_quiet_since`` is the last progress or end of a probe, and times the next probe. ``_stalled_since`` is set
@@ -62,7 +65,7 @@ class HangDetector:
         return self._stalled_since is not None
 
     def suspicion(self, now_seconds: float, limits: HangLimits) -> str:
-        """Why the engine may be hung although there is no verdict yet; else ""."""
+        """Returns why the engine may be hung although there is no verdict yet, or ""."""
         if self._stalled_since is None:
             return ""
         if self._activity:
@@ -74,7 +77,7 @@ class HangDetector:
         return ""
 
     def probe_due(self, now_seconds: float, limits: HangLimits) -> bool:
-        """Whether to send a probe now. In a stall it goes out early enough to be answered within the short limit."""
+        """Returns whether to send a probe now. In a stall, that is early enough for an answer within the short limit."""
         if not limits.probe_seconds or self._probe_waits or self._paused:
             return False
         wait_seconds = min(limits.probe_seconds, limits.short_seconds / 2 if self.stalled else math.inf)
@@ -103,7 +106,7 @@ class HangDetector:
         *,
         pool_away: bool = False,
     ) -> str:
-        """Why the engine counts as hung; "" when it does not.
+        """Updates the stall timer from an observation, and returns why the engine counts as hung, or "".
 
         Args:
             now_seconds: A monotonic clock.
@@ -161,6 +164,7 @@ class HangDetector:
         return self._verdict
 
     def _reset(self, now_seconds: float) -> None:
+        """Ends any stall, forgets a pending probe, and restarts the timer of the next probe."""
         self._quiet_since = now_seconds
         self._stalled_since = None
         self._probe_waits = False

@@ -31,7 +31,7 @@ class ProbeFilter:
         self._ttft_due = min(self._ttft_due + 1, 2)
 
     def apply(self, observation: EngineObservation) -> EngineObservation:
-        """Returns the observation with the probes' tokens and requests subtracted."""
+        """Records what an expected probe has added to the counters, and returns the observation less all probes."""
         if observation is self._last:  # the scrape has not changed
             return self._filtered
         last = self._last
@@ -63,6 +63,7 @@ class ProbeFilter:
 
 
 def _without_successes(responses: dict[str, int], probes: int) -> dict[str, int]:
+    """Returns the counts by HTTP status, with ``probes`` subtracted from the successes."""
     return {
         status: max(0, count - probes) if status in {"200", "2xx"} else count
         for status, count in responses.items()

@@ -45,10 +45,11 @@ class EngineProcesses:
         self._usage = (0.0, 0.0)  # when, processor seconds
 
     def activity(self, engines: Iterable[tuple[str, int]] = ()) -> Activity:
-        """Samples their activity. Runnable threads, disk waits and processes that cannot be found all count as busy.
+        """Returns whether the engine's processes have been busy since the last call, and which is stopped.
 
-        So does the work of another engine (unit id, main process) under a file lock. Engines share the caches of their
-        compilers, and one sleeps while another compiles what both need. It polls, so its waiting does not show.
+        Runnable threads, disk waits and processes that cannot be found all count as busy. So does the work of another
+        engine (unit id, main process) under a file lock. Engines share the caches of their compilers, and one sleeps
+        while another compiles what both need. It polls, so its waiting does not show.
         """
         table = procfs.process_table()
         processes = self._processes(table)
@@ -69,6 +70,8 @@ class EngineProcesses:
 
     def dump_stacks(self, logs: Path, reason: str) -> Path:
         """Writes each thread's state and, with py-spy, the Python stacks into a new file below ``logs``.
+
+        Returns the file's path. Only the engine's newest ``MAX_DUMPS`` files are kept.
 
         Raises:
             StateError, OSError: The file cannot be written.
@@ -96,6 +99,7 @@ class EngineProcesses:
 
 @system_call
 def python_stacks(pid: int, user: str | None, left_seconds: float) -> str:
+    """Runs py-spy on a process and returns the stacks, or a line that says why there are none."""
     beside = f"{LOCAL_PLUGINS}/bin" if is_packaged() else sysconfig.get_path("scripts")
     program = shutil.which("py-spy", path=beside) or shutil.which("py-spy")
     if program is None:
@@ -131,6 +135,7 @@ def _name(process: procfs.Stat) -> str:
 
 
 def _lock_holders() -> set[int]:
+    """Returns the pids that hold an exclusive ``flock``; empty if /proc/locks cannot be read."""
     try:
         return set(map(int, _FLOCK_HOLDER.findall(Path("/proc/locks").read_text(encoding="ascii"))))
     except OSError:
@@ -138,7 +143,7 @@ def _lock_holders() -> set[int]:
 
 
 def _threads(pid: int) -> Iterator[tuple[procfs.Stat, str]]:
-    """Each thread, with the kernel function that it waits in where that can be read."""
+    """Yields each thread's status, with the kernel function that it waits in ("" if that cannot be read)."""
     with contextlib.suppress(OSError):
         for task in Path(f"/proc/{pid}/task").iterdir():
             wchan = ""

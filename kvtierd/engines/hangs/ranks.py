@@ -44,7 +44,10 @@ class RankHangs:
     def check(
         self, observation: EngineObservation, activity: Activity, limits: HangLimits, *, pool_away: bool
     ) -> str:
-        """Returns why a rank counts as hung, else "". It sends at most one probe in each ``idle_probe``."""
+        """Updates each rank's detector, and returns why a rank counts as hung, or "".
+
+        It also starts a probe that is due, at most one in each ``idle_probe``.
+        """
         now = self._now()
         reasons = []
         due = []
@@ -71,6 +74,7 @@ class RankHangs:
                 rank.probe.cancel()
 
     async def _probe(self, name: str) -> None:
+        """Asks a rank for one token, and tells the rank's detector whether an answer came."""
         answered = False
         with suppressed(f"probe rank {name} of {self._unit}", UnitError):
             await self._ask(name)

@@ -68,21 +68,22 @@ class HangWatch:
             watch.cancel()
 
     def reason(self, unit_id: str) -> str:
-        """Why the engine's current instance counts as hung, once its stacks are dumped; else ""."""
+        """Returns why the engine's current instance counts as hung, once its stacks are dumped; else ""."""
         watch = self._current(unit_id)
         return watch.reason if watch is not None else ""
 
     def suspicion(self, unit_id: str) -> str:
-        """Why the engine's current instance may be hung; else ""."""
+        """Returns why the engine's current instance may be hung, or ""."""
         watch = self._current(unit_id)
         return watch.suspicion if watch is not None else ""
 
     def without_probes(self, unit_id: str, observation: EngineObservation) -> EngineObservation:
-        """A new observation of an engine, without what the probes have added to its counters."""
+        """Passes a new observation through the engine's ``ProbeFilter``, which subtracts kvtierd's own probes."""
         watch = self._current(unit_id)
         return watch.filter.apply(observation) if watch is not None else observation
 
     def cancel(self) -> None:
+        """Stops watching all engines, and clears their hang problems."""
         while self._watches:
             self._watches.popitem()[1].cancel()
 
@@ -118,6 +119,7 @@ class _InstanceWatch:
         self._watching = spawn(f"hang watch {spec.id}", self._watch())
 
     def cancel(self) -> None:
+        """Cancels the watch and its probes, and clears the unit's hang problem."""
         self._watching.cancel()
         self._cancel_probe()
         self._ranks.cancel()
@@ -130,6 +132,7 @@ class _InstanceWatch:
                 await self._check_and_report()
 
     async def _check_and_report(self) -> None:
+        """Checks for a hang and publishes the verdict, or withdraws it if the rule is off or the check raises."""
         if "engine-hung" in self._node.settings.policy.off:
             await self._withdraw_verdict()
             return
@@ -144,6 +147,7 @@ class _InstanceWatch:
         await self._report("")
 
     async def _check(self) -> str:
+        """Returns why the engine or one of its ranks hangs, or "". Also updates ``suspicion`` and starts due probes."""
         node = self._node
         spec = self._spec
         detector = self._detector
@@ -182,6 +186,10 @@ class _InstanceWatch:
             await self._send_probe(headers={self._rank_header: rank})
 
     async def _observation(self, *, fresh: bool) -> EngineObservation | None:
+        """Returns the engine's latest metrics; ``None`` if they cannot be read.
+
+        ``fresh`` scrapes again if they are old.
+        """
         scraper = self._scraper
         unit_id = self._spec.id
         sample = scraper.samples.get(unit_id)
@@ -192,6 +200,7 @@ class _InstanceWatch:
         return sample.observation
 
     async def _probe(self) -> None:
+        """Sends a probe, and tells the detector whether an answer came."""
         answered = False
         try:
             await self._send_probe()
@@ -206,6 +215,10 @@ class _InstanceWatch:
             self._probing.cancel()
 
     async def _report(self, reason: str) -> None:
+        """Sets ``reason`` and the unit's hang problem; "" clears both.
+
+        Once in each hang, it also dumps the stacks and adds an error event.
+        """
         node = self._node
         unit_id = self._spec.id
         node.supervisor.set_problem(
