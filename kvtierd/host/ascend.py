@@ -24,7 +24,7 @@ class AscendFindings(Record):
 
 
 def find_ascend(view: HostView) -> AscendFindings:
-    """Driver and CANN of this host. Never raises: what cannot be found is ``None`` and a problem."""
+    """Returns the homes and versions of the driver and CANN. Never raises: what is missing is ``None`` and a problem."""
     problems: list[str] = []
     driver_home, driver = _driver(view, problems)
     cann_home, cann_version = _cann(view, driver_home, problems)
@@ -39,7 +39,7 @@ def find_ascend(view: HostView) -> AscendFindings:
 
 
 def parse_info(text: str) -> dict[str, str]:
-    """``key=value`` lines of Ascend's info files. The first of a repeated key counts; other lines are ignored."""
+    """Parses the ``key=value`` lines of an Ascend info file. The first of a repeated name counts."""
     values: dict[str, str] = {}
     for line in text.splitlines():
         key, equals, value = line.partition("=")
@@ -49,6 +49,7 @@ def parse_info(text: str) -> dict[str, str]:
 
 
 def _driver(view: HostView, problems: list[str]) -> tuple[str | None, dict[str, str]]:
+    """Returns the driver's home (``None`` without one) and its ``version.info`` values; appends to ``problems``."""
     try:
         info = parse_info(view.read(INSTALL_INFO))
     except OSError as exc:
@@ -81,6 +82,7 @@ def _driver(view: HostView, problems: list[str]) -> tuple[str | None, dict[str, 
 
 
 def _cann(view: HostView, driver_home: str | None, problems: list[str]) -> tuple[str | None, str | None]:
+    """Returns the home and version of the newest CANN for this machine type, or ``None``s; appends to ``problems``."""
     machine = view.machine
     toolkits: list[tuple[tuple[int, ...], int, str, str | None]] = []
     foreign: list[str] = []
@@ -113,7 +115,7 @@ def _cann(view: HostView, driver_home: str | None, problems: list[str]) -> tuple
 
 
 def _cann_candidates(view: HostView, driver_home: str | None) -> list[str]:
-    """Candidate directories: stable names (links to the current version) before versioned ones."""
+    """Returns the directories where CANN may be: stable names (links to the current version) before versioned ones."""
     homes = []
     for base in dict.fromkeys([driver_home or DEFAULT_HOME, DEFAULT_HOME]):
         versioned = [f"{base}/{name}" for name in view.names(base) if re.fullmatch(r"cann-\d.*", name)]
@@ -127,13 +129,13 @@ def _cann_candidates(view: HostView, driver_home: str | None) -> list[str]:
 
 
 def _version_in(path: str) -> str | None:
-    """The version in ``/usr/local/Ascend/ascend-toolkit/8.3.RC2/aarch64-linux`` or ``.../cann-8.5.0``."""
+    """Returns the version in a path like ``.../ascend-toolkit/8.3.RC2/aarch64-linux`` or ``.../cann-8.5.0``."""
     match = re.search(r"(?:^|[/-])(\d+\.\d+[\w.]*)(?:/|$)", path)
     return match[1] if match else None
 
 
 def _version_key(version: str | None) -> tuple[int, ...]:
-    """For comparing: 8.2.RC1 < 8.2 < 8.3.RC2 < 8.5.0; an unknown version comes first."""
+    """Returns a sort key by which 8.2.RC1 < 8.2 < 8.3.RC2 < 8.5.0; an unknown version comes first."""
     if version is None:
         return ()
     release, _, candidate = version.upper().partition("RC")

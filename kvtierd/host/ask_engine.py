@@ -29,7 +29,7 @@ SAMPLES = {"word": "kvtierd", "whole": "1", "number": "1.5", "size": "1K", "obje
 
 
 def accepted_by(action: argparse.Action) -> list[str]:
-    """The forms of value that an option accepts, found by calling its type function with samples."""
+    """Returns the forms of value that an option accepts, found by calling its type function with samples."""
     kind: Any = action.type
     if kind is None or action.choices is not None:
         return ["word"]
@@ -44,7 +44,7 @@ def accepted_by(action: argparse.Action) -> list[str]:
 
 
 def describe_option(action: argparse.Action, names: list[str], deprecated: bool) -> dict[str, Any]:
-    """The ``EngineOption`` fields of an argparse action."""
+    """Returns the ``EngineOption`` fields of an argparse action."""
     option: dict[str, Any] = {"names": names}
     if action.nargs != 0:
         option["accepts"] = accepted_by(action)
@@ -62,7 +62,7 @@ def describe_option(action: argparse.Action, names: list[str], deprecated: bool)
 
 
 def parser_of(parser: argparse.ArgumentParser, words: list[str]) -> argparse.ArgumentParser:
-    """The parser of the subcommand that these words name."""
+    """Returns the parser of the innermost subcommand that these words name, else ``parser`` itself."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for word in words:
@@ -72,7 +72,7 @@ def parser_of(parser: argparse.ArgumentParser, words: list[str]) -> argparse.Arg
 
 
 def options_of(start: list[str]) -> list[dict[str, Any]]:
-    """Runs the program up to its argument parsing and returns its options."""
+    """Runs the program in this process up to its argument parsing, and returns its options. argparse stays patched."""
     options: list[dict[str, Any]] = []
 
     # A BaseException, so that an "except Exception" in the engine does not catch it.
@@ -80,6 +80,7 @@ def options_of(start: list[str]) -> list[dict[str, Any]]:
         pass
 
     def caught(self: argparse.ArgumentParser, *_: object) -> None:
+        """Stands in for ``parse_known_args``: appends the parser's options to the result, then raises."""
         parser = parser_of(self, start)
         names: dict[int, list[str]] = {}
         for name, action in parser._option_string_actions.items():  # also names that the help hides
@@ -105,7 +106,7 @@ def options_of(start: list[str]) -> list[dict[str, Any]]:
 
 
 def files_of(path: str) -> Iterator[str]:
-    """Python files of an installed package, ``package/file.py`` or ``package/directory``; nothing of it is imported."""
+    """Yields the installed Python files at ``package/file.py`` or below ``package/directory``, without importing."""
     package, _, rest = path.partition("/")
     spec = importlib.util.find_spec(package)
     for home in (spec.submodule_search_locations or []) if spec else []:
@@ -117,7 +118,10 @@ def files_of(path: str) -> Iterator[str]:
 
 
 def fingerprints_of(paths: list[str]) -> dict[str, Any]:
-    """The SHA-256 of each file, and under ``modified_ns`` the times by which a cached answer is known to be outdated."""
+    """Returns each path's SHA-256 under ``fingerprints``, and the files' times under ``modified_ns``.
+
+    The times tell when a cached answer is outdated.
+    """
     fingerprints = dict.fromkeys(paths, "")
     modified_ns = {}
     for path in paths:
@@ -129,7 +133,11 @@ def fingerprints_of(paths: list[str]) -> dict[str, Any]:
 
 
 def keys_in(paths: str) -> dict[str, Any]:
-    """The keys of a JSON option as the source of its readers has them: fields, names they look up, and those they refuse."""
+    """Scans the source files at ``paths``, separated by blanks, for the JSON keys of an option.
+
+    Returns ``keys`` (fields and names that are looked up), ``refused`` (with the messages), and ``strict`` (whether
+    other names are forbidden).
+    """
     keys: set[str] = set()
     refused: dict[str, str] = {}
     strict = False
@@ -156,7 +164,7 @@ def keys_in(paths: str) -> dict[str, Any]:
 
 
 def forbids_others(node: ast.AST) -> bool:
-    """Whether a pydantic model here takes its own fields only; ``@config`` is vLLM's decorator for that."""
+    """Returns whether the node is pydantic's ``extra="forbid"``, or a class with vLLM's ``@config``, which implies it."""
     if isinstance(node, ast.keyword):
         return node.arg == "extra" and getattr(node.value, "value", "") == "forbid"
     return isinstance(node, ast.ClassDef) and any(
@@ -165,7 +173,7 @@ def forbids_others(node: ast.AST) -> bool:
 
 
 def lookup_keys(node: ast.AST) -> list[Any]:
-    """The constants in this AST node that are, or may later be, used as dictionary keys."""
+    """Returns the constants in this AST node that are, or may later be, used as dictionary keys."""
     candidates: list[ast.AST] = []
     if isinstance(node, ast.Call) and getattr(node.func, "attr", "").startswith(("get", "pop")):
         candidates = list(node.args[:1])
@@ -191,7 +199,7 @@ def is_config_variable(node: ast.AST) -> bool:
 
 
 def raise_message(statement: ast.stmt) -> str:
-    """The message of a ``raise``; "" for any other statement."""
+    """Returns the joined string constants of a ``raise`` statement; "" for any other statement."""
     if not isinstance(statement, ast.Raise):
         return ""
     constants = (
@@ -201,7 +209,7 @@ def raise_message(statement: ast.stmt) -> str:
 
 
 def main() -> None:
-    """Prints the result on stdout; the engine's own output is redirected to stderr."""
+    """Prints the engine's profile as one marked JSON line and exits. The engine's own output goes to stderr."""
     request = json.loads(sys.argv[1])
     answer = os.dup(1)
     os.dup2(2, 1)

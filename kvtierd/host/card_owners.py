@@ -24,7 +24,7 @@ _DIE = re.compile(r"^udevid (\d+) .*\n?((?: .*\n?)*)", re.MULTILINE)
 
 
 def with_owners(view: HostView, npus: tuple[Npu, ...]) -> tuple[Npu, ...]:
-    """The dies with ``owner`` and ``shared``, as far as the driver tells."""
+    """Returns the dies with ``owner`` and ``shared`` filled in, as far as the driver tells."""
     owners = _owners(view)
     shared = {
         int(number): "shared dev" in lines
@@ -38,7 +38,10 @@ def with_owners(view: HostView, npus: tuple[Npu, ...]) -> tuple[Npu, ...]:
 
 
 def _owners(view: HostView) -> dict[int, NpuOwner]:
-    """By physical id. An entry can outlast its container, but then the next one takes its dies over."""
+    """Returns the live, unprivileged container that owns each die, by physical id.
+
+    The driver's entry can outlast its container, but then the next container takes the dies over.
+    """
     owners: dict[int, NpuOwner] = {}
     for number, pid, rest, rows in _NAMESPACE.findall(view.text("/proc/uda/namespace_node") or ""):
         name = view.text(f"/proc/{pid}/comm")
@@ -56,5 +59,5 @@ def _owners(view: HostView) -> dict[int, NpuOwner]:
 
 
 def has_ended(view: HostView, pid: int) -> bool:
-    """Whether a process that the driver lists is gone, or is a zombie."""
+    """Returns whether a process that the driver lists is gone, or is a zombie."""
     return not view.exists(f"/proc/{pid}") or is_zombie(view.text(f"/proc/{pid}/stat"))

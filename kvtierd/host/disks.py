@@ -27,7 +27,10 @@ _IDENTITY_FILES = ("wwid", "device/wwid", "dm/uuid", "md/uuid", "serial", "loop/
 
 
 async def inspect_disk(view: HostView, name: str, state_dir: str) -> Disk:
-    """Everything that decides whether a disk may be used. What cannot be found out is its ``problem``."""
+    """Returns ``describe_disk``'s facts plus the disk's signatures, exclusive use, and whether the ledger has it.
+
+    An error or a timeout becomes the result's ``problem``.
+    """
     disk = describe(view, name)
     if disk.path is None:
         return disk
@@ -51,7 +54,7 @@ async def inspect_disk(view: HostView, name: str, state_dir: str) -> Disk:
 
 
 def describe(view: HostView, name: str) -> Disk:
-    """What anybody can learn about a disk without opening it."""
+    """Returns a disk's path, identity, size, model and uses without opening it; a ``problem`` if it is not found."""
     try:
         path, sysfs = _locate(view, name)
     except OSError as error:
@@ -72,7 +75,10 @@ def describe(view: HostView, name: str) -> Disk:
 
 
 def is_same_disk(view: HostView, path: str, identity: str | None) -> bool:
-    """Whether the disk with this identity is still at this path. Reads sysfs only, so a dead disk cannot block it."""
+    """Returns whether the disk with this identity is still at this path.
+
+    Reads sysfs only, so a dead disk cannot block the call.
+    """
     try:
         return identity is not None and _identity(view, _locate(view, path)[1]) == identity
     except OSError:
@@ -80,7 +86,7 @@ def is_same_disk(view: HostView, path: str, identity: str | None) -> bool:
 
 
 def written_bytes(view: HostView, path: str) -> int | None:
-    """What the kernel has written to the device since it appeared."""
+    """Returns the bytes that the kernel has written to the device since it appeared; ``None`` if unknown."""
     try:
         # The seventh field of stat counts the sectors written.
         return int(view.read(f"{_locate(view, path)[1]}/stat").split()[6]) * SECTOR_BYTES
@@ -89,7 +95,7 @@ def written_bytes(view: HostView, path: str) -> int | None:
 
 
 def paths_of(view: HostView, identity: str) -> list[str]:
-    """The devices that have this identity now. The hidden paths of an NVMe namespace do not count."""
+    """Returns the /dev paths that have this identity now. The hidden paths of an NVMe namespace do not count."""
     return [
         f"/dev/{name}"
         for name in view.names(BLOCK)
@@ -98,17 +104,20 @@ def paths_of(view: HostView, identity: str) -> list[str]:
 
 
 def partitions(view: HostView, path: str) -> list[str]:
-    """The partitions that the kernel knows. Raises ``OSError``."""
+    """Returns the /dev paths of the disk's partitions that the kernel knows. Raises ``OSError``."""
     return [f"/dev/{name}" for name in _partition_names(view, _locate(view, path)[1])]
 
 
 def mount_points(view: HostView, path: str) -> list[str]:
-    """Where a device and its partitions are mounted."""
+    """Returns the sorted directories where a device and its partitions are mounted."""
     return sorted(fields[1].replace("\\040", " ") for fields in _lines_about(view, "/proc/mounts", path))
 
 
 def openers(view: HostView, path: str) -> list[str]:
-    """The processes that have this device open, or one that overlaps it. UBS IO's open is not exclusive."""
+    """Returns "opened by NAME (pid N)" for each process that has this device, or an overlapping one, open.
+
+    UBS IO's open is not exclusive.
+    """
     try:
         sysfs = _locate(view, path)[1]
     except OSError:
@@ -127,7 +136,7 @@ def openers(view: HostView, path: str) -> list[str]:
 
 
 def system_program(view: HostView, name: str) -> str:
-    """Also finds a program in sbin, which the PATH of cron and of plain ``su`` lacks."""
+    """Returns ``name``, or the program's path if it is only in sbin, which the PATH of cron and plain ``su`` lacks."""
     if not view.live or shutil.which(name):
         return name
     return shutil.which(name, path="/usr/sbin:/sbin") or name
@@ -141,7 +150,7 @@ def _device_number(node: Path) -> str:
 
 
 def _locate(view: HostView, name: str) -> tuple[str, str]:
-    """The device node and its directory in sysfs. Raises ``OSError`` if there is no working device."""
+    """Returns the device node and its directory in sysfs. Raises ``OSError`` if there is no working device."""
     node = Path(os.path.realpath(view.path(name), strict=True))
     sysfs = f"/sys/dev/block/{_device_number(node)}" if view.live else f"{BLOCK}/{node.name}"
     if _size_bytes(view, sysfs) < MIN_BYTES:
@@ -165,7 +174,10 @@ def _partition_names(view: HostView, sysfs: str) -> list[str]:
 
 
 def _identity(view: HostView, sysfs: str) -> str | None:
-    """Stored in the ledger: a change of its spelling needs a migration."""
+    """Returns the disk's WWID, UUID, serial or backing file, plus any offset or partition extent; else ``None``.
+
+    The ledger stores this text, so a change of its spelling needs a migration.
+    """
     whole = _whole(view, sysfs)
     value = next(filter(None, (view.text(f"{whole}/{file}") for file in _IDENTITY_FILES)), None)
     if value is None:
@@ -185,12 +197,16 @@ def _is_part_of(device: str, path: str) -> bool:
 
 
 def _lines_about(view: HostView, table: str, path: str) -> list[list[str]]:
+    """Returns the split lines of a file like /proc/mounts that begin with this device or one of its partitions."""
     lines = (line.split() for line in (view.text(table) or "").splitlines())
     return [fields for fields in lines if len(fields) > 1 and _is_part_of(fields[0], path)]
 
 
 def _uses(view: HostView, path: str, sysfs: str) -> list[str]:
-    """The uses that can be named. ``_is_claimed`` finds mounts under other names and in other namespaces."""
+    """Returns a phrase for each mount, swap area and holding device of the disk and its partitions.
+
+    ``_is_claimed`` finds mounts under other names and in other namespaces.
+    """
     uses = [f"mounted at {directory}" for directory in mount_points(view, path)]
     uses += [f"active swap on {fields[0]}" for fields in _lines_about(view, "/proc/swaps", path)]
     for part in (".", *_partition_names(view, sysfs)):
@@ -203,7 +219,7 @@ def _uses(view: HostView, path: str, sysfs: str) -> list[str]:
 
 
 def _is_claimed(path: str) -> bool:
-    """Whether the kernel refuses an exclusive open. Raises ``OSError``, also if the disk cannot be read."""
+    """Returns whether the kernel refuses an exclusive open. Raises ``OSError``, also if the disk cannot be read."""
     with Path(path).open("rb", buffering=0) as stream:  # wipefs lists nothing after a read error
         stream.read(SECTOR_BYTES)
         stream.seek(-SECTOR_BYTES, os.SEEK_END)
@@ -221,7 +237,10 @@ def _is_claimed(path: str) -> bool:
 
 
 async def _signatures(view: HostView, path: str) -> list[str]:
-    """Unlike blkid, wipefs lists every signature, also conflicting and damaged ones."""
+    """Returns a phrase for each signature that wipefs finds, such as "ext4 file system". Raises ``OSError``.
+
+    Unlike blkid, wipefs lists every signature, also conflicting and damaged ones.
+    """
     argv = [system_program(view, "wipefs"), "--no-act", "--json", "--output=TYPE,USAGE,LABEL", path]
     result = await view.runner.run(argv, timeout_seconds=INSPECT_SECONDS)
     if not result.ok:

@@ -95,7 +95,7 @@ async def ask_engines(
 
 
 def _was_edited(answer: dict[str, Any]) -> bool:
-    """Whether a fingerprinted file of this host has changed, as it can without pip in an editable installation."""
+    """Returns whether a fingerprinted file has changed since the answer, as it can in an editable installation."""
     for file, modified_ns in answer.get("modified_ns", {}).items():
         # The service may not see the files of the engine's user. Then only the cache key tells of a change.
         with suppressed("looking at an engine's file", OSError):
@@ -105,7 +105,7 @@ def _was_edited(answer: dict[str, Any]) -> bool:
 
 
 def _key(installation: Installation) -> str:
-    """The cache key. It changes with the image, and whenever pip changes the packages of an interpreter of the host."""
+    """Returns a hash of the installation that changes with the image, and whenever pip changes a host's packages."""
     # PREFIX/bin/python gives PREFIX. Links are not resolved, since that would lead out of a virtual environment.
     place = Path(installation.python).parent.parent
     sites = [] if installation.image else sorted(place.glob("lib/python3*/site-packages"))
@@ -123,6 +123,7 @@ def _key(installation: Installation) -> str:
 
 
 async def _ask(installation: Installation, seconds: float) -> dict[str, Any]:
+    """Runs ``ask_engine`` in the engine's interpreter and returns its answer, or a dict with only a ``problem``."""
     # kvtierd.node.assembly makes no Installation for a source with an empty start.
     start = list(installation.source.start)
     if start[0] != "-m":

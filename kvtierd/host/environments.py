@@ -69,7 +69,7 @@ class Asker:
     def runner(
         self, unit: UnitSettings, env: Mapping[str, str], *, user: str | None = None, has_driver: bool = True
     ) -> Run:
-        """Runs commands where this unit runs, with ``env``; ``user`` is for a unit that names none.
+        """Returns a function that runs commands with ``env`` where this unit runs; ``user`` is for a unit without one.
 
         ``has_driver``: a container gets the libraries of the host's driver.
         """
@@ -96,7 +96,10 @@ class Asker:
     async def environments(
         self, packages: Sequence[str], cache: Path, seconds: float = ASK_SECONDS
     ) -> tuple[StartEnvironment, ...]:
-        """Where the units start, each place once. ``packages`` are the distributions whose version is wanted."""
+        """Probes and returns each distinct start environment of the units, and caches the answers in ``cache``.
+
+        A recorded host has none. ``packages`` are the distributions whose version is wanted.
+        """
         if not self.view.live:
             return ()
         units: list[UnitSettings] = [self.settings.meta] if self.settings.has_pool else []
@@ -108,6 +111,10 @@ class Asker:
         new: dict[str, Any] = {}
 
         async def ask(key: str, start: StartEnvironment, unit: UnitSettings) -> StartEnvironment:
+            """Returns one environment, probed or cached, and notes a new answer for the cache.
+
+            On an error it returns the last answer with the problem.
+            """
             # The host is asked every time, and an image only when its stamp has changed.
             stamp, last = _last_answer(cached.get(key))
             try:
@@ -139,6 +146,7 @@ class Asker:
         return tuple(answers)
 
     def _on_host(self, start: StartEnvironment) -> StartEnvironment:
+        """Returns ``start`` with the user's ``HOME`` as its environment, and the names in the host's root directory."""
         env = {}
         # A missing user is reported when the unit starts.
         with suppressed("looking up a unit's user", HostError, KeyError):
@@ -149,6 +157,10 @@ class Asker:
     async def _with_host_cann(
         self, start: StartEnvironment, unit: UnitSettings, seconds: float
     ) -> StartEnvironment:
+        """Runs the host's CANN scripts and returns ``start`` with their variables. Raises ``HostError``.
+
+        Without CANN, and in emulation, ``start`` is returned unchanged.
+        """
         home = start.cann_home or self.inventory.ascend.cann_home
         if home is None or self.settings.node.series == "emulated":
             return start
@@ -167,7 +179,10 @@ class Asker:
         return start.model_copy(update={"cann_env": cann_env})
 
     async def _find_scripts_of_chosen_cann(self, home: str) -> list[str]:
-        """Returns its scripts, with the host's ATB if it has none. Raises ``HostError`` if it is not there."""
+        """Returns the toolkit, compiler and ATB scripts of the CANN in ``home``, with the host's ATB if it has none.
+
+        Raises ``HostError`` if that CANN is not there.
+        """
         toolkit, compiler, atb = cann_scripts(home, {})
         for path in (home, toolkit):
             if error_number := (await look_at(path)).error_number:
@@ -184,6 +199,10 @@ class Asker:
     async def _in_image(
         self, start: StartEnvironment, unit: UnitSettings, packages: Sequence[str], seconds: float
     ) -> StartEnvironment:
+        """Runs the image and returns ``start`` with its variables (no secrets), CANN and packages.
+
+        Raises ``HostError``.
+        """
         run = self.runner(unit, {})
         result = await run([start.python, "-c", f"{IGNORE_WORKING_DIRECTORY}\n{PROBE}", *packages], seconds)
         answer = parse_probe(result.stdout)
@@ -215,7 +234,7 @@ class Asker:
 
 
 def earlier_answers(cache: Path, kind: StateFormat) -> tuple[StateFile, dict[str, Any]]:
-    """The caller's file of answers, and the answers in it and in the daemon's."""
+    """Returns the caller's cache file, and its answers merged over the answers in the daemon's cache."""
     cache_file = StateFile(cache / kind.name, kind)
     answers: dict[str, Any] = StateFile(SERVICE_CACHE / kind.name, kind).load(as_stored, {})
     answers.update(cache_file.load(as_stored, answers))
@@ -223,7 +242,10 @@ def earlier_answers(cache: Path, kind: StateFormat) -> tuple[StateFile, dict[str
 
 
 def cann_scripts(cann_home: str, env: Mapping[str, str]) -> list[str]:
-    """The scripts of the toolkit, of its compiler for Triton (from CANN 8.5) and of ATB, unless ``env`` has their work."""
+    """Returns the ``set_env.sh`` paths of the toolkit, of its compiler for Triton (from CANN 8.5), and of ATB.
+
+    The toolkit's and ATB's are left out if ``env`` shows that they have been sourced.
+    """
     home = PurePosixPath(cann_home)
     toolkit = home.parent if home.parent.name == "ascend-toolkit" else home
     return [
@@ -234,7 +256,10 @@ def cann_scripts(cann_home: str, env: Mapping[str, str]) -> list[str]:
 
 
 def _pin_version(cann_env: dict[str, str], cann_home: str) -> dict[str, str]:
-    """Points the variables at this version. Up to CANN 8.3, all versions share one script, which names ``latest``."""
+    """Returns the variables, pointed at ``cann_home``.
+
+    Up to CANN 8.3, all versions share one script, which names ``latest``.
+    """
     exported = cann_env.get("ASCEND_HOME_PATH")
     home = PurePosixPath(cann_home)
     if not exported or home.parent.name != "ascend-toolkit" or home.name == "latest":
@@ -243,7 +268,7 @@ def _pin_version(cann_env: dict[str, str], cann_home: str) -> dict[str, str]:
 
 
 async def read_scripts(run: Run, scripts: Sequence[str], seconds: float) -> dict[str, str]:
-    """The variables that these scripts set, and the entries that they add to search paths.
+    """Sources the scripts in bash, and returns the variables that they set; of search paths, the added entries.
 
     Raises:
         HostError: ``host.no-bash``, or ``host.cann-scripts`` when a script hangs or ends the shell.
@@ -268,18 +293,19 @@ async def read_scripts(run: Run, scripts: Sequence[str], seconds: float) -> dict
 
 
 def failure_of(result: CommandResult) -> str:
-    """Why a command gave no answer, without its command line."""
+    """Returns why a command gave no answer, without its command line."""
     return result.describe().removeprefix(f"{' '.join(result.argv[:3])}: ") or "it printed something else"
 
 
 async def _stamp(start: StartEnvironment, packages: Sequence[str]) -> str:
-    """Changes when an image may answer differently. Raises ``HostError`` if the source of a mount hangs."""
+    """Returns a hash that changes when an image may answer differently. Raises ``HostError`` if a mount hangs."""
     sources = await asyncio.gather(*(look_at(mount.partition(":")[0]) for mount in start.mounts))
     times = [source.modified_ns for source in sources if not source.error_number]
     return hashlib.sha256(json.dumps([start.image_id, packages, times, PROBE]).encode()).hexdigest()[:24]
 
 
 def _last_answer(stored: Any) -> tuple[str, StartEnvironment | None]:
+    """Returns the stamp and the environment of a cache entry; "" and ``None`` if it is missing or damaged."""
     try:
         return str(stored["stamp"]), StartEnvironment.from_stored(stored["answer"])
     except (KeyError, TypeError, ValueError):

@@ -41,7 +41,7 @@ class CardPort(Record):
 
 
 def parse_conf(text: str) -> dict[int, CardAddress]:
-    """``address_N`` and ``netmask_N`` lines by device; the last of a repeated key counts, as the driver reads it."""
+    """Returns the ``address_N`` and ``netmask_N`` lines by device. Of repeats the last counts, as for the driver."""
     values: dict[tuple[str, int], str] = {}
     for line in text.splitlines()[:MAX_LINES]:
         match = re.fullmatch(r"\s*(address|netmask)_(\d{1,3})\s*=\s*(\S+)\s*", line)
@@ -55,7 +55,7 @@ def parse_conf(text: str) -> dict[int, CardAddress]:
 
 
 def parse_address(text: str, device: int) -> CardAddress | None:
-    """``hccn_tool -i N -ip -g``: ``ipaddr:29.17.1.2`` and ``netmask:255.255.0.0``."""
+    """Parses ``ipaddr:29.17.1.2`` and ``netmask:…`` of ``hccn_tool -i N -ip -g``; ``None`` without a valid address."""
     address = _value(text, "ipaddr")
     netmask = _value(text, "netmask")
     if address is None or not is_ip_address(address):
@@ -64,30 +64,30 @@ def parse_address(text: str, device: int) -> CardAddress | None:
 
 
 def parse_link(text: str) -> str | None:
-    """``hccn_tool -i N -link -g``: ``UP`` or ``DOWN``."""
+    """Returns ``UP`` or ``DOWN`` from the output of ``hccn_tool -i N -link -g``, or ``None``."""
     status = _value(text, "link status")
     return status.upper() if status else None
 
 
 def parse_health(text: str) -> str | None:
-    """``hccn_tool -i N -net_health -g``: ``Success``, ``Fault``, ``Receive timeout`` and others."""
+    """Returns the status in ``hccn_tool -i N -net_health -g``, such as ``Success``, ``Fault`` or ``Receive timeout``."""
     return _value(text, "net health status")
 
 
 def parse_mtu(text: str) -> int | None:
-    """``hccn_tool -i N -mtu -g``: ``mtu:8192``."""
+    """Returns the number in ``mtu:8192`` from the output of ``hccn_tool -i N -mtu -g``, or ``None``."""
     match = re.search(r"\bmtu\s*[: ]\s*(\d{2,6})\b", text, flags=re.IGNORECASE)
     return int(match[1]) if match else None
 
 
 def parse_tls(text: str) -> bool | None:
-    """``hccn_tool -i N -tls -g``: whether TLS is on, from ``tls switch[1]``."""
+    """Returns whether TLS is on, from ``tls switch[1]`` of ``hccn_tool -i N -tls -g``; ``None`` without that text."""
     match = re.search(r"\btls switch\s*\[\s*([01])\s*\]", text, flags=re.IGNORECASE)
     return match[1] == "1" if match else None
 
 
 def parse_ports(text: str) -> tuple[CardPort, ...]:
-    """The ports among the tables of ``hccn_tool -g -dev_info -i N``, found by their header; empty without one."""
+    """Returns the ports in the tables of ``hccn_tool -g -dev_info -i N``; none if no table has their header."""
     header: list[str] = []
     ports: list[CardPort] = []
     for line in text.splitlines()[:MAX_LINES]:
@@ -111,10 +111,11 @@ def parse_ports(text: str) -> tuple[CardPort, ...]:
 
 
 def is_busy(text: str) -> bool:
-    """Whether the tool declined because another call of it is running."""
+    """Returns whether hccn_tool declined because another call of it is running."""
     return "is busy" in text.lower()
 
 
 def _value(text: str, name: str) -> str | None:
+    """Returns the value of the first line ``name: value``, in any case, or ``None``."""
     match = re.search(rf"^\s*{name}\s*:[ \t]*(\S[^\r\n]*?)\s*$", text, flags=re.MULTILINE | re.IGNORECASE)
     return match[1] if match else None

@@ -28,7 +28,7 @@ _NO_RENAME = frozenset({errno.EBUSY, errno.EROFS, errno.EACCES, errno.EPERM, err
 
 
 def with_alias(data: bytes, name: str, address: str | None) -> bytes:
-    """The content with our line mapping ``name`` to ``address`` (``None``: without our line). Pure.
+    """Returns the content with kvtierd's line mapping ``name`` to ``address``, or without that line for ``None``.
 
     Our first line keeps its place; duplicates of it are removed.
 
@@ -62,7 +62,7 @@ def with_alias(data: bytes, name: str, address: str | None) -> bytes:
 
 
 def _lines(data: bytes) -> list[bytes]:
-    """Splits at line feeds only, as the C library does."""
+    """Splits at line feeds only, as the C library does, and keeps them."""
     pieces = data.split(b"\n")
     return [p + b"\n" for p in pieces[:-1]] + ([pieces[-1]] if pieces[-1] else [])
 
@@ -145,7 +145,7 @@ def _replace(path: Path, before: bytes, after: bytes) -> None:
 
 
 def _attributes(path: Path) -> dict[str, bytes]:
-    """The extended attributes, which include the SELinux label."""
+    """Returns the file's readable extended attributes, which include the SELinux label."""
     attributes = {}
     for name in os.listxattr(path):
         with contextlib.suppress(OSError):
@@ -170,6 +170,7 @@ def _write_in_place(path: Path, before: bytes, after: bytes) -> None:
 
 
 def _write_from(descriptor: int, data: bytes, start: int) -> None:
+    """Writes ``data[start:]`` at offset ``start``, truncates the file to the length of ``data``, and syncs it."""
     position = start
     while position < len(data):
         position += os.pwrite(descriptor, data[position:], position)

@@ -27,12 +27,12 @@ class PoolCounts(Record):
 
     @property
     def persistent(self) -> int:
-        """What was written to ``nr_hugepages``: surplus pages go away by themselves when their user ends."""
+        """The count written to ``nr_hugepages``, without surplus pages, which go away when their user ends."""
         return self.total - self.surplus
 
     @property
     def committed(self) -> int:
-        """In use, or promised to a mapping that has not touched them yet (those still count as free)."""
+        """The pages in use, or promised to a mapping that has not touched them yet (which still count as free)."""
         return min(self.total, self.total - self.free + self.reserved)
 
 
@@ -44,11 +44,11 @@ class HugepageFiles:
 
     @property
     def boot_id(self) -> str:
-        """Names this boot of the kernel; empty when it cannot be read."""
+        """The kernel's id of this boot; empty when it cannot be read."""
         return self._view.text("/proc/sys/kernel/random/boot_id") or ""
 
     def sizes_bytes(self) -> tuple[int, ...]:
-        """The page sizes this kernel has, smallest first."""
+        """Returns the hugepage sizes that this kernel has, smallest first."""
         names = self._view.names(HUGEPAGES)
         digits = (name.removeprefix("hugepages-").removesuffix("kB") for name in names)
         return tuple(sorted(int(digit) * KIB for digit in digits if digit.isdecimal()))
@@ -60,11 +60,11 @@ class HugepageFiles:
         )
 
     def available_bytes(self) -> int | None:
-        """``MemAvailable``, or ``None`` when it is unknown."""
+        """Returns ``MemAvailable``, or ``None`` when it is unknown."""
         return parse_meminfo(self._view.text("/proc/meminfo") or "").get("MemAvailable")
 
     def read(self, page_size_bytes: int, node: int | None) -> PoolCounts:
-        """The counts of one pool.
+        """Returns the counts of the hugepages of this size on a NUMA node, or on the whole host for ``None``.
 
         Raises:
             HugepageError: ``hugepages.no-size`` or ``hugepages.no-node``: this kernel does not have it.
@@ -113,7 +113,7 @@ class HugepageFiles:
         return "; ".join(missed)
 
     def _put(self, path: Path, value: str) -> None:
-        """One write to one existing file. Tests override it to simulate the kernel."""
+        """Writes the value to an existing file in one call. Tests override this to simulate the kernel."""
         handle = os.open(path, os.O_WRONLY | os.O_TRUNC | os.O_CLOEXEC)
         try:
             os.write(handle, value.encode())

@@ -62,7 +62,7 @@ class ReserveReport(Record):
         return all(pool.short_pages == 0 for pool in self.pools)
 
     def ranks_that_fit(self, bytes_per_rank: int) -> int:
-        """How many ranks of this size the granted pages hold. A rank bound to a node does not span two.
+        """Returns how many ranks of this size fit the granted pages. A rank bound to a node does not span two.
 
         Raises:
             ValueError: ``bytes_per_rank`` is not positive.
@@ -74,7 +74,7 @@ class ReserveReport(Record):
         return sum(pool.got_pages // pages_per_rank for pool in self.pools)
 
     def text(self, bytes_per_rank: int | None = None) -> str:
-        """A one-line summary, followed by the reason for each pool that is short."""
+        """Returns a one-line summary; after a shortage also each short pool's reason, and how many ranks fit."""
         size = format_size(self.page_size_bytes)
         head = f"hugepages of {size}: asked {self.asked_pages}, got {self.got_pages} ({format_size(self.got_bytes)})"
         if self.complete:

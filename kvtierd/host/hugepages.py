@@ -35,7 +35,7 @@ _Result = TypeVar("_Result")
 
 
 class Hugepages:
-    """Reserve and release against one kernel and one ledger.
+    """Reserves and releases hugepages in one kernel, and records kvtierd's share in one ledger.
 
     Args:
         files: The kernel's files.
@@ -122,7 +122,7 @@ class Hugepages:
         return ReleaseReport(given_back_bytes=released_bytes, still_in_use_bytes=in_use_bytes)
 
     def raised(self) -> tuple[LedgerEntry, ...]:
-        """The ledger's entries, reconciled with the kernel's counts. Changes nothing.
+        """Returns the ledger's entries, reconciled with the kernel's counts. Changes nothing.
 
         Raises:
             HugepageError, StateError: as ``reserve``.
@@ -133,7 +133,7 @@ class Hugepages:
             )
 
     def own_pages(self, page_size_bytes: int) -> int:
-        """Pages of this size that are kvtierd's: raised by it, or in the use of its units since it first reserved.
+        """Returns how many pages of this size kvtierd has added, or its units have come to use since it first reserved.
 
         Raises:
             HugepageError, StateError: as ``reserve``.
@@ -151,6 +151,7 @@ class Hugepages:
     def _reserve_pool(
         self, size: int, node: int | None, pages: int, own_use: int | None, deadline: float
     ) -> PoolReport:
+        """Grows or shrinks one kernel pool so that kvtierd has ``pages``, updates the ledger, and returns a report."""
         counts = self._read(size, node)
         entry = self._ledger.get(size, node)
         if entry is None:
@@ -205,7 +206,10 @@ class Hugepages:
         )
 
     def _grow_by_steps(self, size: int, node: int | None, target: int, deadline: float) -> str:
-        """Returns why it gave up, or "" once it finds the pool at ``target``. Run it within ``_with_intent``."""
+        """Raises the kernel's count to ``target`` in steps, compacting memory as needed; returns why it gave up, or "".
+
+        Run it within ``_with_intent``.
+        """
         step = max(1, STEP_BYTES // size)
         stalled_rounds = 0
         compaction_problem = ""
@@ -242,7 +246,7 @@ class Hugepages:
             self._sleep(max(0.0, min(_PAUSE_SECONDS, deadline - self._clock())))
 
     def _release_pool(self, entry: LedgerEntry) -> tuple[int, int]:
-        """Lowers one pool by what is ours. Returns (pages given back, pages kept because they are in use)."""
+        """Lowers one pool by kvtierd's share and updates the ledger. Returns (pages given back, pages kept as in use)."""
         size, node = entry.key
         try:
             counts = self._read(size, node)
@@ -263,6 +267,7 @@ class Hugepages:
         return given, settled.raised_pages
 
     def _change(self, entry: LedgerEntry, current: int, target: int) -> LedgerEntry:
+        """Writes ``target`` to the kernel, with the intent and outcome in the ledger, and returns the new entry."""
         size, node = entry.key
         return self._with_intent(entry, current, target, lambda: self._files.write(size, node, target))[0]
 
@@ -281,7 +286,7 @@ class Hugepages:
         return settled, result
 
     def _read(self, size: int, node: int | None) -> PoolCounts:
-        """A pool; on a node with its share of the host's reserved pages, which the kernel counts host-wide only."""
+        """Returns a pool's counts. A NUMA node gets a share of the reserved pages, which the kernel counts host-wide."""
         counts = self._files.read(size, node)
         if node is None:
             return counts
@@ -292,6 +297,7 @@ class Hugepages:
         return counts.model_copy(update={"reserved": min(counts.free, share + extra)})
 
     def _available_pages(self, size: int) -> int:
+        """Returns how many more pages fit into ``MemAvailable`` above the margin; a whole step if that is unknown."""
         available = self._files.available_bytes()
         if available is None:
             # The available memory is unknown: allow a whole step.
@@ -300,12 +306,15 @@ class Hugepages:
 
 
 def default_deadline_seconds(plan: HugepagePlan) -> float:
-    """30 s, and 1 s for each 2 GiB: the kernel clears every page, at several GiB a second on most hosts."""
+    """Returns 30 s plus 1 s for each 2 GiB: the kernel clears every page, at several GiB a second on most hosts."""
     return 30.0 + plan.pages * plan.page_size_bytes / (2 * GIB)
 
 
 def _others(entry: LedgerEntry, counts: PoolCounts, own_use: int | None) -> int:
-    """How many pages others hold now. Growth since the first reservation is ours, up to what we asked for."""
+    """Returns the committed pages that are not kvtierd's.
+
+    Without ``own_use``, growth since the first reservation counts as kvtierd's, up to what it asked for.
+    """
     if own_use is not None:
         return max(0, counts.committed - own_use)
     ours = min(entry.asked_pages, max(0, counts.committed - entry.others_pages))
@@ -313,7 +322,7 @@ def _others(entry: LedgerEntry, counts: PoolCounts, own_use: int | None) -> int:
 
 
 def _pools(plan: HugepagePlan) -> dict[tuple[int, int | None], int]:
-    """The pools a plan wants pages in."""
+    """Returns the plan's pages by (page size, NUMA node or ``None``). Raises ``HugepageError`` for invalid counts."""
     if any(pages < 0 for pages in (plan.pages, *plan.per_numa_node.values())):
         raise HugepageError("a number of hugepages cannot be negative", code="hugepages.plan")
     if plan.per_numa_node:

@@ -66,7 +66,7 @@ class ProbeAnswer(Record):
     uid: int = 0
 
     def install(self, python: str) -> MemcacheInstall:
-        """The MemCache of this interpreter, which is called ``python``."""
+        """Returns the MemCache wheel of the probed interpreter, whose path is ``python``, with any problem."""
         return MemcacheInstall(
             runtime="wheel",
             python=python,
@@ -86,7 +86,7 @@ async def probe_interpreter(
     timeout_seconds: float = 5.0,
     user: str | None = None,
 ) -> MemcacheInstall:
-    """The MemCache wheel of one interpreter. Never raises: ``problem`` says what is missing and the remedy.
+    """Runs an interpreter and returns its MemCache wheel. Never raises: ``problem`` has the fault and the remedy.
 
     The interpreter runs isolated (``-I``): the user's own site-packages and PYTHONPATH do not count, as they
     do not for a unit, whose environment is complete. ``packages`` are distributions whose version is wanted too,
@@ -115,7 +115,7 @@ async def probe_interpreter(
 
 
 def probe_run_package(view: HostView, home: str = DEFAULT_BINARY_HOME) -> MemcacheInstall | None:
-    """The run package in ``home`` (``.../memcache_hybrid/latest`` or the directory above it).
+    """Reads MemCache's run package in ``home`` (``.../memcache_hybrid/latest`` or the directory above it).
 
     Returns:
         ``None`` when there is nothing at this path; otherwise an install, with a ``problem`` when it is unusable.
@@ -158,7 +158,7 @@ def probe_run_package(view: HostView, home: str = DEFAULT_BINARY_HOME) -> Memcac
 
 
 def parse_set_env(text: str) -> dict[str, str]:
-    """The variables a simple ``set_env.sh`` sets, without running it.
+    """Returns the variables that a simple ``set_env.sh`` sets, without running it.
 
     Understands ``[export] NAME=VALUE`` with ``$NAME`` and ``${NAME}`` of variables set above. Parts that need a
     shell (command substitutions, unknown variables) become empty; list entries built from them are dropped.
@@ -178,10 +178,11 @@ def parse_set_env(text: str) -> dict[str, str]:
 
 
 def _expand(text: str, values: Mapping[str, str]) -> str:
-    """``text`` with its variables put in; empty when one is unknown, since half a path is a wrong path."""
+    """Returns ``text`` with its variables expanded; "" if one is unknown, since half a path is a wrong path."""
     unknown = False
 
     def value(match: re.Match[str]) -> str:
+        """Returns the matched variable's value; for an unknown variable, sets ``unknown`` and returns ""."""
         nonlocal unknown
         name = match[1] or match[2]
         unknown = unknown or name not in values
@@ -222,11 +223,11 @@ def _wheel_problem(
 
 
 def _fabric_home(home: str) -> str:
-    """MemFabric's run package lies beside MemCache's under its own name."""
+    """Returns the home of MemFabric's run package, which lies beside MemCache's ``home``."""
     return re.sub(r"/memcache_hybrid(/[^/]+)?$", r"/memfabric_hybrid/latest", home)
 
 
 def _colon_values(text: str) -> dict[str, str]:
-    """``version.info`` of the run packages: ``Version:1.0.0``, ``Platform:aarch64``, ``Kernel:linux``."""
+    """Parses the lines of a run package's ``version.info``, such as ``Version:1.0.0`` and ``Platform:aarch64``."""
     pairs = (line.partition(":") for line in text.splitlines())
     return {key.strip(): value.strip() for key, colon, value in pairs if colon and value.strip()}

@@ -190,7 +190,7 @@ async def read_npus(view: HostView, *, timeout_seconds: float = NPU_SMI_TIMEOUT_
 
 
 def accelerators(view: HostView) -> dict[str, str]:
-    """Huawei's accelerators on the PCI bus: address -> device id."""
+    """Returns the device id of each of Huawei's accelerators on the PCI bus, by address."""
     device_ids = {}
     for address in view.names(_PCI):
         if view.text(f"{_PCI}/{address}/vendor") != _HUAWEI:
@@ -206,7 +206,10 @@ def _device_numbers(view: HostView) -> list[int]:
 
 
 def _from_device_files(view: HostView) -> tuple[Npu, ...]:
-    """The dies in /dev. They are named after the PCI bus only if all are there, since the series depends on their number."""
+    """Returns a die for each ``/dev/davinciN``.
+
+    The dies are named after the PCI bus only if all are there, since the series depends on their number.
+    """
     numbers = _device_numbers(view)
     on_bus = list(accelerators(view).values())
     name = _CHIPS.get(on_bus[0], "") if on_bus and len(on_bus) == len(numbers) else ""
@@ -218,7 +221,10 @@ def _from_device_files(view: HostView) -> tuple[Npu, ...]:
 
 
 def _with_physical_ids(view: HostView, npus: tuple[Npu, ...]) -> tuple[Npu, ...]:
-    """Where npu-smi prints no physical ids, they are taken from /dev: logical ids count the dies in physical order."""
+    """Returns the dies with physical ids from /dev, if npu-smi printed none and /dev has as many dies.
+
+    Logical ids count the dies in physical order.
+    """
     numbers = _device_numbers(view)
     if len(numbers) != len(npus) or any(npu.physical_id is not None for npu in npus):
         return npus
@@ -246,7 +252,10 @@ def _run_packages(view: HostView, homes: Sequence[str]) -> tuple[MemcacheInstall
 
 
 async def _read(what: str, read: Callable[[], T], default: T, problems: list[str]) -> T:
-    """Runs a blocking reader with a timeout: reads from a dead mount or a broken driver may never return."""
+    """Returns ``read()`` from a thread; on a timeout or ``OSError``, adds a problem and returns ``default``.
+
+    Reads from a dead mount or a broken driver may never return.
+    """
     try:
         # After a timeout the thread goes on and its result is dropped, so a reader must not change shared state.
         async with asyncio.timeout(FILES_TIMEOUT_SECONDS):

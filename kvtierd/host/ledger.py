@@ -47,7 +47,7 @@ class LedgerEntry(Record):
 
     @property
     def key(self) -> tuple[int, int | None]:
-        """(page size in bytes, NUMA node or ``None`` for the host)."""
+        """The pair of the page size in bytes and the NUMA node, which is ``None`` for the whole host."""
         return self.page_size_bytes, self.node
 
 
@@ -57,7 +57,7 @@ class _StoredLedger(Record):
 
 
 def settle(entry: LedgerEntry, persistent_pages: int) -> LedgerEntry:
-    """Reconciles the entry with the kernel's count. Pure.
+    """Returns a copy of the entry that is reconciled with the kernel's count and has no intent.
 
     An intent that was never closed (a crash) is resolved: of the wanted change, what the kernel shows was done.
     If somebody lowered the count below what kvtierd raised, kvtierd owns that much less.
@@ -94,7 +94,7 @@ class Ledger:
 
     @contextlib.contextmanager
     def locked(self, timeout_seconds: float = 5.0) -> Iterator[None]:
-        """Holds the lock file and has the entries loaded.
+        """Holds the lock file during the block, and loads the entries first.
 
         Raises:
             HugepageError: ``hugepages.busy``: another kvtierd holds the lock for too long.
@@ -127,14 +127,13 @@ class Ledger:
             os.close(handle)
 
     def entries(self) -> tuple[LedgerEntry, ...]:
-        """All entries, by page size and node, the host-wide one first."""
+        """Returns all entries, sorted by page size and NUMA node, the host-wide entry first."""
         return tuple(
             self._entries[key]
             for key in sorted(self._entries, key=lambda k: (k[0], -1 if k[1] is None else k[1]))
         )
 
     def get(self, page_size_bytes: int, node: int | None) -> LedgerEntry | None:
-        """The entry of one pool."""
         return self._entries.get((page_size_bytes, node))
 
     def put(self, entry: LedgerEntry) -> None:

@@ -10,9 +10,9 @@ Address = tuple[str, int]
 
 
 def connections_to(pid: int, targets: Iterable[Address]) -> frozenset[Address] | None:
-    """Those of the targets that the process, or a child of it, has an established connection with.
+    """Returns the targets with which the process, or a descendant, has an established TCP connection.
 
-    ``None``: unknown, because a process belongs to another user. One that has ended has none.
+    ``None`` means unknown, because a process belongs to another user. A process that has ended has no connections.
     """
     wanted = frozenset(targets)
     try:

@@ -63,11 +63,12 @@ def check_tls(tls: MemcacheTls) -> None:
 
 
 def _openssl_for(tls: MemcacheTls, directories: Iterable[str] | None) -> tuple[Path, Path]:
+    """Returns libssl and libcrypto from ``tls.openssl`` if set, else from ``directories``, else from the system."""
     return find_openssl((tls.openssl,) if tls.openssl else (directories or _system_directories()))
 
 
 def find_openssl(directories: Iterable[str]) -> tuple[Path, Path]:
-    """The files of libssl and libcrypto, of one version and one directory.
+    """Returns the first libssl and libcrypto that have one version and lie in one of these directories.
 
     Raises:
         HostError: ``tls.no-openssl``.
@@ -107,6 +108,7 @@ def _read_source(source: Path) -> bytes:
 
 
 def _copy(source: Path, target: Path, mode: int, owner: tuple[int, int] | None) -> bool:
+    """Copies the file unless the target has this content, mode and owner; returns whether it wrote."""
     data = _read_source(source)
     if holds(target, data, mode=mode, owner=owner):
         return False

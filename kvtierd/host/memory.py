@@ -74,7 +74,7 @@ def read_memory(view: HostView) -> MemoryFindings:
 
 
 def parse_meminfo(text: str) -> dict[str, int]:
-    """``/proc/meminfo`` or a node's ``meminfo``: sizes in bytes, counts (``HugePages_Total``) as they are."""
+    """Parses ``/proc/meminfo`` or a NUMA node's: sizes in bytes, counts (``HugePages_Total``) as they are."""
     values: dict[str, int] = {}
     # "MemTotal:  1024 kB", or in the file of a NUMA node "Node 0 HugePages_Free:  8".
     for match in re.finditer(r"^(?:Node +\d+ +)?([\w()]+): +(\d{1,18})( kB)?\s*$", text, flags=re.MULTILINE):
@@ -83,7 +83,7 @@ def parse_meminfo(text: str) -> dict[str, int]:
 
 
 def read_pools(view: HostView) -> tuple[HugepagePool, ...]:
-    """The hugepage sizes this kernel has, smallest first."""
+    """Returns the counts and the tightest cgroup limit for each hugepage size of this kernel, smallest first."""
     pools = []
     for size_bytes, name in _sizes(view, HUGEPAGES):
         here = f"{HUGEPAGES}/{name}"
@@ -107,7 +107,7 @@ def read_pools(view: HostView) -> tuple[HugepagePool, ...]:
 
 
 def _hugetlb_limits(view: HostView, size_bytes: int) -> list[tuple[int, str]]:
-    """(bytes, file) of each limit on the units' slice, on this process's cgroup and above them; cgroup 1 and 2."""
+    """Returns (bytes, file) of each limit on the units' slice, this process's cgroup and above; cgroup 1 and 2."""
     if size_bytes >= GIB:
         size_name = f"{size_bytes // GIB}GB"
     elif size_bytes >= MIB:
@@ -132,7 +132,7 @@ def _hugetlb_limits(view: HostView, size_bytes: int) -> list[tuple[int, str]]:
 
 
 def read_nodes(view: HostView) -> tuple[NumaNode, ...]:
-    """The NUMA nodes that have memory or CPUs, in order; empty on a kernel without NUMA."""
+    """Returns the NUMA nodes in order, with their CPUs, memory and hugepages; none on a kernel without NUMA."""
     nodes = []
     for number in sorted(int(name[4:]) for name in view.names(NODES) if re.fullmatch(r"node\d{1,4}", name)):
         here = f"{NODES}/node{number}"
@@ -169,12 +169,13 @@ def read_fabric_bytes(view: HostView) -> int | None:
 
 
 def _sizes(view: HostView, directory: str) -> list[tuple[int, str]]:
+    """Returns (page size in bytes, name) of each ``hugepages-NkB`` in the directory, smallest first."""
     matches = (_SIZE_DIRECTORY.fullmatch(name) for name in view.names(directory))
     return sorted((int(match[1]) * KIB, match[0]) for match in matches if match)
 
 
 def _kernel_page_size(view: HostView) -> int:
-    """4096 on most hosts, 65536 on some aarch64 kernels."""
+    """Returns the base page size in bytes: 4096 on most hosts, 65536 on some aarch64 kernels."""
     if view.live:
         return os.sysconf("SC_PAGE_SIZE")
     sizes = parse_meminfo(view.text("/proc/self/smaps") or "")
@@ -182,7 +183,7 @@ def _kernel_page_size(view: HostView) -> int:
 
 
 def _shm_total(view: HostView, memory_total_bytes: int) -> int | None:
-    """The size of /dev/shm: containers often have 64 MB, which is too little for engines."""
+    """Returns the size of /dev/shm, or ``None``. Containers often have 64 MB, which is too little for engines."""
     if view.live:
         try:
             stat = os.statvfs(SHM)

@@ -47,7 +47,7 @@ class ChipMapping(Record):
 
 
 def parse_info(text: str) -> NpuReport:
-    """The tables of ``npu-smi info``.
+    """Parses the output of ``npu-smi info`` into its version, dies, processes and problems.
 
     ``Npu.device`` is the ``Phy-ID`` or ``Device`` column where there is one, else the position in the table
     (card numbers may have gaps); ``apply_mapping`` puts in the driver's own numbers.
@@ -85,7 +85,10 @@ def parse_info(text: str) -> NpuReport:
 
 
 def parse_mapping(text: str) -> tuple[ChipMapping, ...]:
-    """``npu-smi info -m``: which card and chip is which logic id. Rows of management chips (Mcu) are left out."""
+    """Parses ``npu-smi info -m`` into the logic id of each card and chip, without management chips (Mcu).
+
+    The result is empty if a row does not fit the header.
+    """
     header: list[str] = []
     rows: list[ChipMapping] = []
     for line in text.splitlines()[:MAX_LINES]:
@@ -111,7 +114,7 @@ def parse_mapping(text: str) -> tuple[ChipMapping, ...]:
 
 
 def parse_list(text: str) -> tuple[Npu, ...]:
-    """``npu-smi info -l``: the dies of each card, in the order printed. The last resort: it has nothing else."""
+    """Parses ``npu-smi info -l`` into dies, in the order printed. It is the last resort, with only card and chip."""
     chip_counts: dict[int, int] = {}
     card = None
     for line in text.splitlines()[:MAX_LINES]:
@@ -130,7 +133,7 @@ def parse_list(text: str) -> tuple[Npu, ...]:
 
 
 def apply_mapping(npus: Iterable[Npu], mapping: Iterable[ChipMapping]) -> tuple[Npu, ...]:
-    """The dies with the driver's logic ids where the mapping has them; all or none, so that no id comes twice."""
+    """Returns the dies with the mapping's physical and logic ids; logic ids for all or none, so that none repeats."""
     rows = tuple(mapping)
     phy_ids = {(row.card, row.chip): row.phy_id for row in rows if row.phy_id is not None}
     dies = tuple(
@@ -145,7 +148,7 @@ def apply_mapping(npus: Iterable[Npu], mapping: Iterable[ChipMapping]) -> tuple[
 
 
 def from_mapping(mapping: Iterable[ChipMapping]) -> tuple[Npu, ...]:
-    """Dies from ``-m`` alone, when the main table is unavailable: no health, no memory."""
+    """Returns dies without health or memory from ``npu-smi info -m`` alone, for when the main table is missing."""
     return tuple(
         Npu(
             # A 950 prints no logic id, and its physical ids are in another order.
@@ -160,6 +163,7 @@ def from_mapping(mapping: Iterable[ChipMapping]) -> tuple[Npu, ...]:
 
 
 def _npus(tables: Sequence[SmiTable], problems: list[str]) -> tuple[Npu, ...]:
+    """Returns the tables' dies, with a problem added if they exceed ``MAX_NPUS``. Raises ``_LayoutError``."""
     entries: list[dict[str, str]] = []
     for table in tables:
         if not _has_columns(table, "name", "health"):
@@ -198,7 +202,7 @@ def _npu(entry: dict[str, str], position: int) -> Npu:
 
 
 def _processes(tables: Sequence[SmiTable], npus: Sequence[Npu]) -> tuple[tuple[NpuProcess, ...], bool]:
-    """The processes that can be read, and whether they are all that are listed, each with its memory."""
+    """Returns the processes that can be read, and whether they are all that are listed, each with its memory."""
     process_tables = [table for table in tables if _has_columns(table, "processid")]
     if not process_tables:  # old releases print none
         return (), not any(table.rows for table in tables)
@@ -226,14 +230,17 @@ def _process(entry: dict[str, str], *, needs_chip: bool) -> NpuProcess | None:
 
 
 def _has_columns(table: SmiTable, *names: str) -> bool:
-    """Whether the table has exactly one column for the card's number, and one for each of these names."""
+    """Returns whether the table has exactly one column for the card's number, and one for each of these names."""
     headings = table.headings()
     card_columns = headings.count("npu") + headings.count("npuid")
     return card_columns == 1 and all(headings.count(name) == 1 for name in names)
 
 
 def _usage(text: str | None) -> tuple[int | None, int | None]:
-    """``3401/65536`` in MB as bytes (used, total). A total of 0 means that the chip has none of this memory."""
+    """Parses ``3401/65536`` in MB into (used, total) bytes; ``None``s if it is malformed or the total is 0.
+
+    A total of 0 means that the chip has none of this memory.
+    """
     match = re.fullmatch(r"(\d{1,9})\s*/\s*(\d{1,9})", text or "")
     if not match or int(match[2]) == 0:
         return None, None
@@ -241,7 +248,7 @@ def _usage(text: str | None) -> tuple[int | None, int | None]:
 
 
 def _number(entry: dict[str, str], *headings: str) -> int | None:
-    """The number below the first of these headings that the entry has."""
+    """Returns the number below the first of these headings that the entry has, or ``None``."""
     return next((_integer(entry[heading]) for heading in headings if heading in entry), None)
 
 
@@ -254,5 +261,6 @@ def _known(text: str | None) -> str | None:
 
 
 def _first_words(text: str) -> str:
+    """Returns the text's first 160 characters, quoted on one line for a message, or "nothing at all"."""
     words = " ".join(itertools.chain.from_iterable(line.split() for line in text.splitlines()[:20]))
     return repr(words[:160]) if words else "nothing at all"

@@ -31,11 +31,11 @@ class SmiTable:
     rows: list[list[str]] = dataclasses.field(default_factory=list)
 
     def headings(self) -> list[str]:
-        """All headings, as ``fold`` writes them."""
+        """Returns all column headings, normalised by ``normalise_heading``."""
         return [name for row in self.header for cell in row for name in _headings(cell).values()]
 
     def entries(self) -> Iterator[dict[str, str]]:
-        """The values of each entry by heading. A value whose column is in doubt is left out."""
+        """Yields the values of each entry by heading. A value whose column is in doubt is left out."""
         height = len(self.header)
         for first in range(0, len(self.rows), height):
             values: dict[str, str] = {}
@@ -45,7 +45,10 @@ class SmiTable:
 
 
 def split_tables(lines: Iterable[str]) -> list[SmiTable]:
-    """The tables in these lines. A header is a run of rows with several cells, none of which begins with a figure."""
+    """Returns the tables in these lines.
+
+    A header is a run of rows with several cells, none of which begins with a figure.
+    """
     tables: list[SmiTable] = []
     in_header = False
     for line in map(str.strip, lines):
@@ -67,12 +70,12 @@ def split_tables(lines: Iterable[str]) -> list[SmiTable]:
 
 
 def fold(heading: str) -> str:
-    """``HBM-Usage(MB)`` -> ``hbmusage(mb)``: case, blanks and hyphens do not matter, but the unit does."""
+    """Returns the heading in lower case without blanks, hyphens or underscores, as in ``hbmusage(mb)``."""
     return re.sub(r"[\s_-]", "", heading.lower())
 
 
 def _headings(cell: str) -> dict[int, str]:
-    """The headings in one cell, by the offset at which each begins."""
+    """Returns the normalised headings in one cell, by the offset at which each begins."""
     headings = {}
     for heading in _HEADING.finditer(cell):
         if pair := _NARROW_HEADINGS.fullmatch(cell, heading.start(), heading.end()):

@@ -21,7 +21,7 @@ _CAP_SYS_ADMIN = 21
 
 
 def is_sandboxed(view: HostView) -> bool:
-    """Whether we are root under systemd, but without CAP_SYS_ADMIN or in another mount namespace than systemd."""
+    """Returns whether this process is root under systemd, but lacks CAP_SYS_ADMIN or systemd's mount namespace."""
     if not (view.live and os.geteuid() == 0 and view.exists("/run/systemd/system")):
         return False
     bounding = re.search(r"^CapBnd:\s*(\w+)", view.text("/proc/self/status") or "", re.MULTILINE)

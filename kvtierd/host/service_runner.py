@@ -48,7 +48,10 @@ class ServiceRunner:
         env: Mapping[str, str] | None = None,
         user: str | None = None,
     ) -> CommandResult:
-        """See ``CommandRunner.run``. Without ``env`` the command inherits only our search paths."""
+        """Runs the command as a transient service, as ``CommandRunner.run`` describes.
+
+        Without ``env`` the command inherits only this process's search paths.
+        """
         words = tuple(argv)
         program = shutil.which(words[0], path=(env or {}).get("PATH"))
         if program is None:
@@ -84,7 +87,7 @@ class ServiceRunner:
     async def _wait_for(
         self, start: Sequence[str], files: _CommandFiles, timeout_seconds: float
     ) -> CommandResult:
-        """Runs systemd-run until the service ends, the time is over or its output is too long."""
+        """Returns the result of systemd-run; stops the service on a timeout, a cancellation or too much output."""
         may_still_run = True
         waiting = asyncio.create_task(self._runner.run(start, timeout_seconds=timeout_seconds))
         try:
@@ -125,7 +128,10 @@ class _CommandFiles:
 
 @contextlib.contextmanager
 def _command_files(env: Mapping[str, str]) -> Iterator[_CommandFiles]:
-    """Private files for the time of the block, in a directory whose name begins with our process id."""
+    """Yields private files with ``env`` and for the output, and removes them after the block.
+
+    Their directory's name begins with this process's id. The files of killed callers are removed first.
+    """
     COMMANDS_DIRECTORY.mkdir(mode=0o700, parents=True, exist_ok=True)
     _remove_files_of_killed_callers()
     directory = Path(tempfile.mkdtemp(prefix=f"{os.getpid()}-", dir=COMMANDS_DIRECTORY))
@@ -148,7 +154,10 @@ def _remove_files_of_killed_callers() -> None:
 
 
 def _with_output(of_systemd_run: CommandResult, files: _CommandFiles) -> CommandResult:
-    """The command's result: systemd-run ends with its exit code, and prints only complaints of its own."""
+    """Returns systemd-run's result with the command's output from the files.
+
+    systemd-run ends with the command's exit code, and prints only complaints of its own.
+    """
     if of_systemd_run.error:
         return dataclasses.replace(of_systemd_run, error=f"needs systemd-run, which {of_systemd_run.error}")
     stdout = _beginning(files.stdout)

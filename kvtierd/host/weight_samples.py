@@ -41,7 +41,7 @@ _VERSION_1_FILE = re.compile(
 
 
 def model_files(path: Path) -> dict[str, Path]:
-    """The files that an engine may load, by a name that is equal in every copy; none if the path does not exist."""
+    """Returns the files that an engine may load, by a name that is equal in every copy; none for a missing path."""
     if not path.is_dir():
         return _single_file_model(path) if path.is_file() else {}
     files = [file for file in _walk(path, ()) if not _TRAINING_STATE.fullmatch(file.name)]
@@ -55,7 +55,7 @@ def model_files(path: Path) -> dict[str, Path]:
 
 
 def _single_file_model(path: Path) -> dict[str, Path]:
-    """A GGUF file comes with the other parts of its split, and with the configuration and projector beside it."""
+    """Returns the file as "."; for GGUF also the parts of its split, and the configuration and projector beside it."""
     files = {".": path}
     if path.suffix != ".gguf":
         return files
@@ -68,7 +68,10 @@ def _single_file_model(path: Path) -> dict[str, Path]:
 
 
 def _walk(directory: Path, above: tuple[Path, ...]) -> Iterator[Path]:
-    """The files in and below a directory. ``above`` has the real paths that lead to it, since links may form a loop."""
+    """Yields the files in and below a directory, except hidden ones and directories that no engine loads.
+
+    ``above`` has the real paths that lead to the directory, since links may form a loop.
+    """
     real = directory.resolve()
     if real in above or len(above) > MAX_DEPTH:
         return
@@ -82,7 +85,7 @@ def _walk(directory: Path, above: tuple[Path, ...]) -> Iterator[Path]:
 
 
 def _indexed(configurations: list[Path]) -> list[Path]:
-    """The files that an index names. A download may have the index of a format without its files."""
+    """Returns the existing files that a ``*.index.json`` names. A download may have an index without its files."""
     named: set[Path] = set()
     for index in configurations:
         if index.name.endswith(".index.json"):
@@ -92,7 +95,7 @@ def _indexed(configurations: list[Path]) -> list[Path]:
 
 
 def _own_code(configurations: list[Path], files: list[Path]) -> list[Path]:
-    """The Python files that an ``auto_map`` names, and those that they import."""
+    """Returns the Python files that an ``auto_map`` names, and the model's files that they import."""
     unused = {file for file in files if file.suffix == ".py"}
     used: list[Path] = []
     references = [text for file in configurations for text in _AUTO_MAP.findall(_text_of(file))]
@@ -126,7 +129,10 @@ def _is_large(file: Path) -> bool:
 
 
 def version_1_files(path: Path) -> dict[str, Path]:
-    """The files that kvtierd 0.3 counts. This must not change: partners on such a node compute the same."""
+    """Returns the model's files that kvtierd 0.3 counts, by name.
+
+    This must not change: partners on such a node compute the same.
+    """
     if not path.is_dir():
         return {".": path} if path.is_file() else {}
     files = [f for f in (*path.iterdir(), *path.glob("[!.]*/*.safetensors")) if not f.name.startswith(".")]
@@ -134,7 +140,7 @@ def version_1_files(path: Path) -> dict[str, Path]:
 
 
 def fingerprint(file: int, size_bytes: int) -> str:
-    """A hash of the start, middle and end of every tensor of a safetensors file, or of 1,024 places in another."""
+    """Returns a hash of the start, middle and end of every tensor of a safetensors file, or of 1,024 places in another."""
     os.posix_fadvise(file, 0, 0, os.POSIX_FADV_RANDOM)  # read-ahead would fetch much of the file
     data_at = LENGTH_BYTES + int.from_bytes(os.pread(file, LENGTH_BYTES, 0), "little")
     header_fits = data_at <= min(size_bytes, MAX_HEADER_BYTES)
@@ -158,7 +164,10 @@ def fingerprint(file: int, size_bytes: int) -> str:
 
 
 def read(path: Path, fingerprints_by_stamp: dict[str, str]) -> tuple[str, str]:
-    """The stamp and the fingerprint of a file. The stamp changes with the file, and is "" if that is not certain."""
+    """Returns a file's stamp and its fingerprint, which is computed only if the stamp is unknown.
+
+    The stamp changes with the file, and is "" if the file is too young for that to be certain.
+    """
     # Opening makes NFS ask its server for the attributes. Without O_NONBLOCK a pipe would never open.
     with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
         status = os.fstat(file.fileno())
@@ -171,6 +180,7 @@ def read(path: Path, fingerprints_by_stamp: dict[str, str]) -> tuple[str, str]:
 
 
 def main() -> None:
+    """Reads the request from stdin, becomes its user, and prints a JSON line for each of the models' files."""
     paths, fingerprints_by_stamp, ids, *version = json.load(sys.stdin)
     # A daemon of 0.3 names no version, and runs this program between an upgrade and its own restart.
     files_of = model_files if version == [2] else version_1_files

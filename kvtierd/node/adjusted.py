@@ -1,4 +1,4 @@
-"""Stores what actions changed on top of the settings: read for planning, written before a plan is applied."""
+"""Stores the policy's adjustments to the settings: read for planning, written before a plan is applied."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ def adjustments_file(state: Path, warn: Callable[[str], object] = lambda _: None
 
 
 def read_adjustments(file: StateFile) -> Adjustments:
-    """The stored adjustments. An unusable file counts as empty, so the settings apply."""
+    """Returns the stored adjustments. An unusable file counts as empty, so the settings apply."""
     return file.load(Adjustments.from_stored, NO_ADJUSTMENTS)
 
 
 def write_adjustments(file: StateFile, adjustments: Adjustments) -> None:
-    """Writes the adjustments and syncs them to disk. Raises ``StateError``."""
+    """Writes and syncs the adjustments, or removes the file if there are none. Raises ``StateError``."""
     if adjustments == NO_ADJUSTMENTS:
         file.remove()
     else:

@@ -42,7 +42,7 @@ class _Replaced(Record):
     digests: dict[str, str]  # of the units that were still running with it, by id
 
     def users(self, running: Mapping[str, str]) -> dict[str, str]:
-        """Those of ``digests`` that run with it even now."""
+        """Returns the digests, by unit id, of the units that still run with these replaced settings."""
         return {unit: digest for unit, digest in self.digests.items() if running.get(unit) == digest}
 
 
@@ -53,7 +53,7 @@ class _Stored(Record):
 
 
 class AppliedSettings:
-    """Keeps ``applied-settings.json``. Each ``running`` argument holds the digests of the running units, by id."""
+    """The store behind ``applied-settings.json``. Each ``running`` argument has the running units' digests, by id."""
 
     def __init__(self, state_dir: Path, warn: Callable[[str], object]) -> None:
         self._file = StateFile(state_dir / APPLIED_SETTINGS.name, APPLIED_SETTINGS, warn)
@@ -62,11 +62,14 @@ class AppliedSettings:
 
     @property
     def in_force(self) -> SettingsSnapshot | None:
-        """The settings that a daemon has last accepted."""
+        """The settings that a daemon has last accepted; ``None`` if none are recorded."""
         return self._stored.in_force
 
     def differences(self, new: SettingsSnapshot, running: Mapping[str, str]) -> list[SettingDifference]:
-        """What ``new`` changes for the daemon or for a running unit. Of several old values, the oldest is named."""
+        """Returns the settings that ``new`` changes for the daemon or for a running unit, sorted by name.
+
+        Of several old values, the oldest is named. The result is empty if no settings are recorded as in force.
+        """
         in_force = self._stored.in_force
         if in_force is None:
             return []
@@ -79,7 +82,7 @@ class AppliedSettings:
         return [by_key[key] for key in sorted(by_key)]
 
     def served_names(self, running: Mapping[str, str]) -> dict[str, tuple[str, ...]]:
-        """By unit, the names that each engine answers to now."""
+        """Returns the model names that each engine answers to now, by unit. A stale engine has its old names."""
         in_force = self._stored.in_force
         names = dict(in_force.served_names) if in_force else {}
         for replaced in self._stored.replaced:
@@ -88,7 +91,7 @@ class AppliedSettings:
         return names
 
     def changes(self, unit: str = "") -> list[AppliedChange]:
-        """The last changes, oldest first: all, or what of them may concern one unit."""
+        """Returns the last applied changes, oldest first; with ``unit``, only the differences that may concern it."""
         if not unit:
             return list(self._stored.changes)
         changes = []
@@ -105,7 +108,9 @@ class AppliedSettings:
         changed_units: Collection[str],
         at_unix_seconds: float,
     ) -> None:
-        """Records that ``new`` is in force. Call ``save`` afterwards.
+        """Records in memory that ``new`` is in force, what it changed, and which units have older settings.
+
+        Call ``save`` afterwards.
 
         Args:
             stale: The digests of the running units that do not have the new settings yet, by id.
@@ -129,7 +134,10 @@ class AppliedSettings:
         self._stored = _Stored(in_force=new, replaced=tuple(replaced), changes=tuple(changes[-MAX_CHANGES:]))
 
     def save(self) -> None:
-        """Writes what has changed. No unit needs the file to run, so a full disk refuses no settings for its sake."""
+        """Writes the file if the record has changed, and suppresses a failure to write.
+
+        No unit needs the file to run, so a full disk refuses no settings for its sake.
+        """
         stored = self._stored
         if stored != self._saved:
             with suppressed("save the applied settings", StateError):
@@ -138,11 +146,11 @@ class AppliedSettings:
 
 
 def _is_own(unit: str, key: str) -> bool:
-    """Whether the setting is in this engine's table."""
+    """Returns whether the setting ``key`` is in the ``[[engine]]`` table of ``unit``."""
     return key.startswith(f"engine.{unit.removeprefix(engine_id(''))}.")
 
 
 def _may_concern(unit: str, key: str) -> bool:
-    """Any setting may, except that the table of one engine does not concern another."""
+    """Returns whether the setting may affect the unit; false only for an engine and another engine's setting."""
     is_engine = unit.startswith(engine_id(""))
     return not is_engine or not key.startswith("engine.") or _is_own(unit, key)

@@ -60,7 +60,7 @@ from kvtierd.settings.difference import differences, value_differences
 from kvtierd.settings.load import InvalidSettingsError
 from kvtierd.units.unit_state import UnitState
 
-# Must list every ``UnitKind`` of ``plan.model``: ``restart_changed`` looks each unit's kind up here.
+# Must list every ``UnitKind`` of ``plan.model``: ``queue_changed_restarts`` looks each unit's kind up here.
 STOP_ORDER = ("engine", "gateway", "pool", "meta", "endpoint")
 HALT_CHECK_SECONDS = 10.0
 EDITED = "edited"  # stands in for the digest of an engine whose ``config`` file has changed
@@ -82,7 +82,7 @@ class _Candidate:
 
     @property
     def gaps(self) -> int:
-        """Counts the facts about the host that could not be found out. Emulated hosts always lack a driver."""
+        """The number of facts about the host that could not be read; 0 in emulation, which always lacks a driver."""
         return 0 if self.plan.emulated else len(self.inventory.problems)
 
 
@@ -134,7 +134,7 @@ class SettingsApplier:
         self.seen_dies: int | None = None
         self._requested = node.settings  # as read at the start or by the last reload
         self._requested_copies: tuple[FileCopy, ...] = ()
-        self._gaps = 0  # of the plan in force, see _Candidate
+        self._gaps = 0  # of the plan in force, see ``_CandidatePlan``
         self._reserved_early = False
         self._reserved_for_stored_plan = False
 
@@ -145,7 +145,7 @@ class SettingsApplier:
 
     @property
     def incomplete(self) -> bool:
-        """Whether ``retry`` may find a better plan."""
+        """Whether ``retry`` may find a better plan: the plan is untried, refused, or from an incomplete inventory."""
         return self.node.plan_state not in {PlanState.COMPLETE, PlanState.NEEDS_APPLY}
 
     async def retry(self, *, restart_changed: bool) -> bool:
@@ -172,7 +172,7 @@ class SettingsApplier:
             return True
 
     def _is_better(self, new: _Candidate) -> bool:
-        """Whether it has more NPUs than the plan in force, or as many and fewer gaps."""
+        """Returns whether ``new`` has more NPUs than the plan in force, or as many and fewer gaps; true without a plan."""
         plan = self.node.plan
         if plan is None:
             return True
@@ -214,7 +214,7 @@ class SettingsApplier:
         return reply
 
     async def preview(self, copies: tuple[FileCopy, ...] = ()) -> pb.ReloadReply:
-        """What ``reload`` with restarts would do now; changes nothing. Raises as ``reload`` does.
+        """Returns what ``reload`` with restarts would do now, and changes nothing. Raises as ``reload`` does.
 
         ``copies`` are read in place of the settings files.
         """
@@ -238,7 +238,10 @@ class SettingsApplier:
         return self.node.witness and await asyncio.to_thread(is_witness, settings)
 
     async def _add_halted_restarts(self, new: _Candidate, reply: pb.ReloadReply) -> None:
-        """Call it without the lock: it asks the peers, and may read weights from a mount that hangs."""
+        """Adds to ``reply`` the stale units whose restart would be halted, with reasons; on a timeout, a note.
+
+        Call this without the reload lock: the check asks the peers, and may read weights from a mount that hangs.
+        """
         if self._why_halted is None:
             return
         forced = self.node.incompatible_members(new.plan)
@@ -278,7 +281,10 @@ class SettingsApplier:
 
     @contextlib.contextmanager
     def _shown_in_status(self) -> Iterator[None]:
-        """Shows an error in the status until a later attempt succeeds; the current plan stays in force."""
+        """Records the block's ``KvtierError`` as the plan problem and re-raises it; success clears the problem.
+
+        The status shows the problem. The current plan stays in force.
+        """
         try:
             yield
         except KvtierError as error:
@@ -292,12 +298,16 @@ class SettingsApplier:
         self.node.plan_problem = ""
 
     def failed(self, problem: str, *, needs_apply: bool = False) -> None:
-        """Records that an attempt to plan has failed."""
+        """Sets the node's plan problem and, until a plan is accepted, the state ``REFUSED`` or ``NEEDS_APPLY``."""
         self.node.plan_problem = problem
         if not self.accepted:
             self.node.plan_state = PlanState.NEEDS_APPLY if needs_apply else PlanState.REFUSED
 
     async def _accept(self, new: _Candidate, *, restart_changed: bool) -> pb.ReloadReply:
+        """Checks and applies the plan, updates the plan state and ``seen_dies``, and returns the changes.
+
+        A refused plan raises, but before the first accepted plan it may still have hugepages reserved early.
+        """
         try:
             if new.plan.refusals:
                 await self._reserve_early(new)
@@ -312,13 +322,17 @@ class SettingsApplier:
         return reply
 
     async def _claim_state(self, settings: Settings) -> None:
-        """Sets another node's state aside before its plan is replaced. ``ClusterEntry.admit`` reports a refusal."""
+        """Claims the state directory if the node has yet to join the cluster of ``settings``.
+
+        Another node's state is thus set aside before its plan is replaced. A refusal is suppressed here, and
+        ``ClusterEntry.admit`` reports it.
+        """
         if settings.cluster.mode != "standalone" and not self.node.membership.clustered:
             with suppressed("claim the state directory", ClusterError):
                 await self._entry.claim_state(settings)
 
     def _units_that_follow_the_daemon(self, plan: NodePlan) -> list[str]:
-        """Returns the running units that still have the name or ``[cluster]`` of the last daemon.
+        """Returns the running units that still have the last daemon's name or ``[cluster]``; none after the first plan.
 
         This daemon has the new values from its start, so its first plan restarts these units without an ``apply``.
         """
@@ -361,6 +375,7 @@ class SettingsApplier:
             await asyncio.to_thread(prepare_emulation, self.node.settings)
 
     async def _reserve(self, settings: Settings, plan: NodePlan) -> None:
+        """Reserves the plan's hugepages, stores the result in ``node.hugepages``, and adds an event for a shortage."""
         node = self.node
         reported = node.hugepages.problem and not self.accepted  # by an earlier attempt
         node.hugepages = await reserve_hugepages(
@@ -370,7 +385,10 @@ class SettingsApplier:
             node.events.add("error", "hugepages.short", node.hugepages.problem)
 
     async def _refuse_growth_without_pages(self, plan: NodePlan) -> None:
-        """A member that left a running pool for a larger size would not come back."""
+        """Restores the old reservation and raises ``PlanError`` if a running pool would grow without enough hugepages.
+
+        A member that left a running pool for a larger size would not come back.
+        """
         node = self.node
         running = self._running_pool()
         if node.plan is None or running is None or plan.pool.capacity_bytes <= running.capacity_bytes:
@@ -386,7 +404,10 @@ class SettingsApplier:
             )
 
     async def _roll_back(self, plan: NodePlan) -> None:
-        """Restores the saved adjustments and the generated files after a change failed."""
+        """Restores the saved adjustments and the generated files after a failed change, unless ``plan`` is in force.
+
+        A failure to restore them becomes an event.
+        """
         node = self.node
         if self._last_applied is plan:
             return  # it is in force
@@ -454,6 +475,10 @@ class SettingsApplier:
     async def _read_settings(
         self, copies: tuple[FileCopy, ...] = ()
     ) -> tuple[Settings, tuple[FileCopy, ...]]:
+        """Returns the settings from ``copies``, else from disk, with copies of their files.
+
+        Refuses changed ``[paths]``.
+        """
         if copies:
             settings = await asyncio.to_thread(load_copies, self.node.settings_file, copies)
         else:
@@ -472,6 +497,10 @@ class SettingsApplier:
         *,
         restart_changed: bool,
     ) -> _Candidate:
+        """Takes the inventory and returns a plan that is neither checked nor applied yet.
+
+        With ``adjustments`` of ``None``, the stored ones are used.
+        """
         node = self.node
         master = node.plan.direct.master if node.plan is not None and node.plan.direct is not None else None
         adjusted = read_adjustments(self._adjustments) if adjustments is None else adjustments
@@ -516,13 +545,13 @@ class SettingsApplier:
         return _Candidate(settings, plan, adjusted, inventory, revision)
 
     async def _with_edited_engines(self, new: _Candidate) -> _Candidate:
-        """Adds the engines whose ``config`` file has changed. Only an operator's apply restarts those."""
+        """Returns ``new`` with the engines whose ``config`` file has changed. Only an operator's apply restarts them."""
         if self._with_edited_options is None:
             return new
         return dataclasses.replace(new, edited=await self._with_edited_options(new.plan))
 
     def _is_plan_made_from(self, settings: Settings, snapshot: SettingsSnapshot) -> bool:
-        """Whether the plan in force, which an earlier daemon may have stored, was made from these settings."""
+        """Returns whether the plan in force, which an earlier daemon may have stored, was made from these settings."""
         node = self.node
         if node.plan is None or settings != node.settings:
             return False
@@ -535,7 +564,7 @@ class SettingsApplier:
         return not value_differences(recorded.values, snapshot.values)
 
     def _accept_earlier_forms(self, plan: NodePlan, *, same_settings: bool) -> NodePlan:
-        """Marks the running units that differ from ``plan`` only by an upgrade, so that they keep running."""
+        """Returns ``plan``, marked so that the running units that differ from it only by an upgrade keep running."""
         node = self.node
         before = self.node.plan
         if before is None:
@@ -547,6 +576,7 @@ class SettingsApplier:
         return accept_earlier_forms(plan, before, up_to_date, same_settings=same_settings)
 
     async def _check(self, new: _Candidate, *, restart_changed: bool) -> None:
+        """Raises if the plan has refusals, does not fit the host or the cluster, or would break running units."""
         plan = new.plan
         refusals = list(plan.refusals)
         # Not for the first plan: at a boot the other units must start, and each unit reports what it lacks.
@@ -564,14 +594,14 @@ class SettingsApplier:
         refuse_gateway_without_engines(self.node, new.settings)
 
     def _running_pool(self) -> PoolPlan | None:
-        """The pool in force, while any member of it runs."""
+        """Returns the pool of the plan in force, or ``None`` if no member of the pool runs on this node."""
         plan = self.node.plan
         return plan.pool if plan is not None and self.node.pool_members() else None
 
     def _running_digests(self, plan: NodePlan) -> dict[str, str]:
-        """Returns the digests of the running units.
+        """Returns the digests of the running units, by unit id.
 
-        One that differs from ``plan`` only by an upgrade, or by a start without the pool, counts as unchanged.
+        A unit that differs from ``plan`` only by an upgrade, or by a start without the pool, gets the plan's digest.
         """
         running = dict(self.node.supervisor.running_digests())
         for unit in plan.units:
@@ -614,7 +644,7 @@ class SettingsApplier:
         node.applied.put_in_force(new.revision, stale, changed | unresized, unix_seconds())
 
     def _report_problems(self, plan: NodePlan, programs: list[str]) -> None:
-        """Adds an event for each new problem with a plugin or program, not again with every reload."""
+        """Adds an event for each new problem with a plugin, a program or a left-out engine, once while it lasts."""
         problems: dict[str, tuple[Severity, str]] = dict.fromkeys(programs, ("warning", OPEN_PROGRAM))
         for plugin in self.node.plugins.plugins:
             if plugin.problem:
@@ -629,6 +659,10 @@ class SettingsApplier:
         self._reported = set(problems)
 
     async def _apply_plan(self, new: _Candidate, *, restart_changed: bool) -> pb.ReloadReply:
+        """Sets up hugepages, directories and files, stores the plan, puts it in force, and returns the changes.
+
+        With ``restart_changed``, restarts of the changed units are queued.
+        """
         node = self.node
         settings = new.settings
         plan = new.plan
@@ -685,7 +719,7 @@ class SettingsApplier:
         return reply
 
     def _handle_ssd_changes(self, new: _Candidate) -> None:
-        """Reports disks that go off or on, and restarts a holder whose disk is now used for something else."""
+        """Adds events for disks that go off or on, and queues an urgent restart of a holder whose disk has another use."""
         node = self.node
         owners = {d.name: d.unit for d in node.plan.ssd.active} if node.plan and node.plan.ssd else {}
         for disk in new.plan.ssd.disks if new.plan.ssd else ():
@@ -700,7 +734,10 @@ class SettingsApplier:
                     node.queue_restart(Restart(owner, "settings", disk.off, urgent=True, ignores_halt=True))
 
     def restart_changed(self, plan: NodePlan, edited: Collection[str] = ()) -> None:
-        """Queues a restart of each unit that runs, or was last started, with other settings than those of the plan."""
+        """Queues a restart of each unit that runs, or was last started, with other settings than the plan's.
+
+        The waiting restart of a unit whose change was reverted is withdrawn.
+        """
         node = self.node
         # A start may be under way with the old settings, or leave the new ones out while another engine tries them.
         digests = node.supervisor.digests_of_down_units()
@@ -729,15 +766,15 @@ class SettingsApplier:
                 node.restarts.withdraw(unit.id, "settings", "the change was reverted")
 
     def _group_waits_for(self, unit_id: str, plan: NodePlan) -> bool:
-        """Whether the rest of the engine's group is new, and cannot start before the engine has given memory back."""
-        # ``restart_changed`` passes only units of this plan.
+        """Returns whether the engine's group has other units, all new, which need the engine to give memory back."""
+        # ``queue_changed_restarts`` passes only units of this plan.
         group = next(unit.group for unit in plan.units if unit.id == unit_id)
         others = [self.node.view(u.id) for u in plan.units if group and u.group == group and u.id != unit_id]
         return bool(others) and all(view is None or view.instance is None for view in others)
 
 
 def _software(plugins: PluginSet) -> str:
-    """Identifies the version of the code that plans.
+    """Returns one line with kvtierd's version, the interpreter's prefix and the plugins' versions.
 
     The interpreter counts too, since its path is in units' command lines.
     """

@@ -1,4 +1,4 @@
-"""Collects the planner's inputs (toolchain, inventory, engine profiles) and calls it."""
+"""Collects the planner's inputs (toolchain, inventory, engine profiles) and calls the planner."""
 
 from __future__ import annotations
 
@@ -52,12 +52,12 @@ _FAILED_QUERIES: dict[str, tuple[float, dict[str, Any]]] = {}
 
 
 def cache_directory() -> Path:
-    """Where the emulated driver is kept between runs."""
+    """Returns the directory, in the user's cache, where the emulated driver is kept between runs."""
     return Path(platformdirs.user_cache_dir("kvtierd")) / "emulator"
 
 
 def emulation_root(settings: Settings) -> Path:
-    """The directory whose units share one emulated host: memory and devices.
+    """Returns the directory through which units share one emulated host: memory and devices.
 
     ``EMULATED_ASCEND_ROOT`` names another one: several emulated nodes of one pool on one machine share it.
     """
@@ -96,7 +96,10 @@ def make_toolchain(settings: Settings) -> Toolchain:
 
 
 def default_gateway_user(settings: Settings) -> str | None:
-    """The packages' user for the gateway, unless it has run as another here or could not read its files."""
+    """Returns the user that the system packages create for the gateway, or ``None`` if that user does not apply.
+
+    That includes a gateway that has run as another user here, or whose files this user could not read.
+    """
     gateway = settings.gateway
     if gateway is None or not is_packaged():
         return None
@@ -117,7 +120,7 @@ def default_gateway_user(settings: Settings) -> str | None:
 
 
 def _docker_override(settings: Settings) -> str | None:
-    """The container client, unless it is the ``docker`` that the fixed PATH of units finds."""
+    """Returns the container client's path or name; ``None`` for the ``docker`` that the units' fixed PATH finds."""
     client = settings.node.container_client
     preferred = shutil.which(client)
     if preferred and preferred != shutil.which(client, path=UNIT_PATH):
@@ -126,13 +129,13 @@ def _docker_override(settings: Settings) -> str | None:
 
 
 def purge_script() -> str:
-    """Path of the stand-alone purge program."""
+    """Returns the path of the stand-alone purge program."""
     return str(resources.files("kvtierd.memcache").joinpath("run_purge.py"))
 
 
 @system_call
 def prepare_emulation(settings: Settings) -> None:
-    """Builds the emulated driver if this machine does not have it yet, and what the units of one emulated host share.
+    """Builds the emulated driver if it is missing, and creates the files that an emulated host's units share.
 
     Raises:
         EmulatorError: no compiler, or it failed; or the emulation's directory cannot be used.
@@ -224,7 +227,7 @@ def _with_emulated_shm(inventory: Inventory, settings: Settings) -> Inventory:
 def installed_engines(
     asker: Asker, plugins: PluginSet, inventory: Inventory, *, default_python: str
 ) -> list[Installation]:
-    """The engines of the settings that can be asked for their options, each installation once."""
+    """Returns the distinct installations of the settings' engines that can be asked for their options."""
     from kvtierd.host.engine_profiles import Installation
 
     installations: dict[tuple[str, str], Installation] = {}
@@ -302,7 +305,7 @@ def plan_for(
     resize: bool = False,
     earlier: NodePlan | None = None,
 ) -> NodePlan:
-    """The plan of one node with this installation's programs and plugins."""
+    """Returns the plan of one node, made with this installation's programs and plugins."""
     return make_plan(
         settings,
         inventory,

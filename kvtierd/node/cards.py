@@ -37,7 +37,11 @@ _THEN = "it starts by itself when that is over, or with wait_for_cards = false"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Reading:
-    """``unit_pids``: of each unit's container, which its next start replaces. ``gone_pids``: listed, but ended."""
+    """One listing of the cards and their processes by npu-smi.
+
+    ``unit_pids`` has the processes of each unit's container, which the unit's next start replaces. ``gone_pids`` are
+    listed, but have ended.
+    """
 
     began_unix_seconds: float
     ended_unix_seconds: float
@@ -53,7 +57,7 @@ class _Reading:
 
 
 class Cards:
-    """The start gate for cards. All units share one reading at a time."""
+    """The precondition that a unit's cards are fit before it starts. All units share one reading at a time."""
 
     def __init__(
         self, node: Node, view: HostView | None = None, now: Callable[[], float] = unix_seconds
@@ -72,9 +76,10 @@ class Cards:
         self._observed_problem = ""
 
     def why_wait(self, spec: UnitSpec, view: UnitView | None, *, due: bool) -> str | None:
-        """Returns why the unit's cards keep it from starting.
+        """Returns why the unit's cards block its start, or ``None``; starts a reading in the background if needed.
 
-        ``due`` means that nothing else holds it back, so the cards must be read afresh.
+        Faults are recorded for ``problems``. ``due`` means that nothing else blocks the start, so the cards must be
+        read afresh.
         """
         settings = self._node.settings
         plan = self._node.plan
@@ -110,11 +115,14 @@ class Cards:
         return self._waiting.get(spec.id)
 
     def became_ready(self, unit_id: str) -> None:
-        """Notes that the unit's current run has got its memory."""
+        """Records that the unit's current run has become ready, and so has got its HBM."""
         self._has_served[unit_id] = self._node.supervisor.instance(unit_id)
 
     def observe(self, watch: NpuWatch) -> None:
-        """Takes the observer's last listing, which also covers the cards of units that run."""
+        """Updates the cards' health, with events, and npu-smi's problem from the observer's last listing.
+
+        That listing also covers the cards of units that run.
+        """
         if watch.at_seconds != self._observed_at:
             self._observed_at = watch.at_seconds
             self._report_health(Npu(device=n.device, card=n.card, health=n.health) for n in watch.npus)
@@ -122,7 +130,7 @@ class Cards:
             self._observed_problem = self._npu_smi_problem = watch.problem
 
     def problems(self) -> list[str]:
-        """Describes the cards' problems for the status."""
+        """Returns status lines for the units that wait for cards, for unhealthy cards, and for a failing npu-smi."""
         waiting = {
             v.id: v.reason for v in self._node.supervisor.views() if v.reason == self._waiting.get(v.id)
         }
@@ -138,7 +146,7 @@ class Cards:
         await self._job.close()
 
     def _is_patient(self, view: UnitView, now: float) -> bool:
-        """Whether this start still waits for npu-smi's answer. The wait begins with the first call for it."""
+        """Records when this start began to wait for npu-smi's answer, and returns whether time is left."""
         instance, since = self._asked_at.get(view.id, (view.instance, now))
         if instance != view.instance:
             since = now
@@ -147,6 +155,7 @@ class Cards:
         return 0 <= now - since < limit_seconds
 
     def _faults(self, spec: UnitSpec, reading: _Reading, *, freeing: bool) -> list[str]:
+        """Returns the faults of the unit's dies in ``reading``. ``freeing`` ignores used HBM and ended processes."""
         npus = reading.npus
         unit_pids = reading.unit_pids.get(spec.id, frozenset())
         ours = reading.owned_pids | unit_pids
@@ -159,6 +168,7 @@ class Cards:
         )
 
     async def _read(self, units: Sequence[UnitSpec]) -> None:
+        """Runs npu-smi, stores the reading, reports changes of health, and wakes the supervisor."""
         began = self._now()
         npus, problems, processes, _ = await read_npus(self._view)
         ours: frozenset[int] = frozenset()
@@ -173,6 +183,7 @@ class Cards:
         self._node.supervisor.wake()
 
     def _our_pids(self, units: Sequence[UnitSpec]) -> tuple[frozenset[int], dict[str, frozenset[int]]]:
+        """Returns the pids of all of kvtierd's units, and the container's pids of each unit with devices, by unit id."""
         table = procfs.process_table()
         return owned_pids(self._node.runtime), {
             unit.id: frozenset(unit_processes(unit.id, root_pid(unit.argv, None), table))
@@ -181,6 +192,7 @@ class Cards:
         }
 
     def _report_health(self, npus: Iterable[Npu]) -> None:
+        """Records each NPU's health, and adds an event for a new fault or a recovery."""
         for npu in npus:
             fault = health_fault(npu)
             if fault and fault != self._unhealthy.get(npu.device):

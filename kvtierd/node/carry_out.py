@@ -58,7 +58,7 @@ def sync_files(files: tuple[FileSpec, ...], *, dry_run: bool = False) -> list[st
 
     Raises:
         HostError: an unknown user.
-        StateError: one cannot be written; those before it are.
+        StateError: a file cannot be written; the files before it have been.
     """
     changed = []
     for spec in files:
@@ -105,7 +105,7 @@ def make_directories(settings: Settings, plan: NodePlan) -> None:
 
 
 def hugepage_manager(settings: Settings, warn: Callable[[str], object]) -> Hugepages:
-    """The hugepage manager of this host; ``warn`` is called if its ledger is damaged."""
+    """Returns a hugepage manager for this host; ``warn`` is called if its ledger is damaged."""
     files = HugepageFiles()
     return Hugepages(files, Ledger(Path(settings.paths.state) / HUGEPAGES.name, files.boot_id, warn))
 
@@ -113,7 +113,10 @@ def hugepage_manager(settings: Settings, warn: Callable[[str], object]) -> Hugep
 async def reserve_hugepages(
     settings: Settings, plan: HugepagePlan, bytes_per_rank: int, warn: Callable[[str], object]
 ) -> HugepageState:
-    """Reserves the plan's pages. A shortage or error is returned, not raised, since the daemon must keep running."""
+    """Reserves the plan's pages, or releases kvtierd's pages if the plan has none.
+
+    A shortage or error is returned, not raised, since the daemon must keep running.
+    """
     manager = hugepage_manager(settings, warn)
     try:
         if not plan.pages:
@@ -131,7 +134,7 @@ def _release(manager: Hugepages) -> None:
 
 
 async def owned_pages(settings: Settings, default_size_bytes: int | None) -> int:
-    """The pages of the plan's size that kvtierd reserved earlier; 0 if unknown."""
+    """Returns how many hugepages of the configured or default size kvtierd has reserved; 0 if unknown."""
     size = settings.pool.hugepage_size or default_size_bytes
     if size is None or not (Path(settings.paths.state) / HUGEPAGES.name).exists():
         return 0
@@ -147,7 +150,7 @@ def save_plan(settings: Settings, plan: NodePlan) -> None:
 
 
 def stored_plan_is_newer(settings: Settings, settings_file: Path) -> bool:
-    """Whether the plan was stored after the last change to the settings file and its drop-ins."""
+    """Returns whether the plan was stored after the last change to the settings file and its drop-ins."""
     directory = settings_file.parent / DROP_IN_DIRECTORY  # it changes when a drop-in is removed
     sources = [settings_file, *drop_ins(settings_file), *([directory] if directory.is_dir() else [])]
     try:
@@ -158,7 +161,7 @@ def stored_plan_is_newer(settings: Settings, settings_file: Path) -> bool:
 
 
 def last_plan(settings: Settings, warn: Callable[[str], object]) -> NodePlan | None:
-    """The stored plan, or ``None``; ``warn`` is called if it cannot be read."""
+    """Returns the stored plan, or ``None``; ``warn`` is called if the file cannot be read."""
     return _plan_file(settings, warn).load(restore_plan, None)
 
 

@@ -54,7 +54,7 @@ def agreed_ceilings(local: LocalPool, peers: Mapping[str, NodeFacts], expected: 
 
 
 def local_pool(node: Node) -> LocalPool:
-    """What this node knows of its own part."""
+    """Returns this node's ceilings, and whether pool members and the MetaService run here."""
     running = node.supervisor.running_digests()
     if node.plan is None:
         return LocalPool(_written_ceilings(node) if running else None, members_run=bool(running))
@@ -63,13 +63,13 @@ def local_pool(node: Node) -> LocalPool:
 
 
 def running_ceilings(node: Node) -> Ceilings | None:
-    """``agreed_ceilings`` for a node as it is now."""
+    """Returns the running pool's ceilings, from this node and its peers' last facts; ``None`` if none bind."""
     expected = {peer.name for peer in node.settings.cluster.nodes} - {node.name}
     return agreed_ceilings(local_pool(node), node.membership.peer_facts(math.inf), expected)
 
 
 def has_older_peers(node: Node) -> bool:
-    """Whether a node before 0.3 has a part in the pool."""
+    """Returns whether a peer of a release before 0.3 has a part in the pool."""
     return any(map(_is_older, node.membership.peer_facts(math.inf).values()))
 
 
@@ -79,7 +79,10 @@ def _is_older(facts: NodeFacts) -> bool:
 
 
 def _written_ceilings(node: Node) -> Ceilings | None:
-    """Reads them from the engines' file, for units that run although the stored plan is lost."""
+    """Returns the ceilings in the engines' ``mmc-local.conf``, or ``None`` if they cannot be read.
+
+    This is for units that run although the stored plan is lost.
+    """
     try:
         entries = parse_conf((node.state / "conf" / "mmc-local.conf").read_bytes()).entries
         values = {entry.key: entry.value for entry in entries}

@@ -37,7 +37,7 @@ class ClusterEntry:
         self._claimed_name = ""
 
     def problems(self) -> list[str]:
-        """Says why the node has not joined, unless its plan was refused for the same reason."""
+        """Returns a status line on why the node has not joined; none if its plan was refused for the same reason."""
         node = self._node
         if self._refusal is None or not self.is_outside or self._refusal.message in node.plan_problem:
             return []
@@ -56,7 +56,11 @@ class ClusterEntry:
         node.put_plan(plan if plan is None or plan.node == name else under_name(plan, name))
 
     async def admit(self) -> str | None:
-        """Returns the name under which the node may join now, with its present settings; else ``None``."""
+        """Claims the state directory, checks the certificates, and returns the name under which to join now.
+
+        Returns ``None`` if the node need not join, its settings have changed meanwhile, or it is refused. A refusal is
+        recorded for ``problems``.
+        """
         settings = self._node.settings
         if not self.is_outside:
             return None
@@ -72,7 +76,7 @@ class ClusterEntry:
         return None if is_overtaken else name
 
     async def claim_state(self, settings: Settings) -> str:
-        """Makes the state directory that of the node which these settings name, and returns the name.
+        """Checks that this host can be the settings' node, sets another node's state aside, and returns the name.
 
         Raises:
             KvtierError: this host cannot be that node, and nothing was set aside; or a file cannot be moved.
@@ -86,7 +90,10 @@ class ClusterEntry:
         return name
 
     def _set_aside_foreign_state(self, settings: Settings, name: str) -> None:
-        """Does not await, so that no round saves the other node's history again in between."""
+        """Sets aside another node's votes and records, with an event, and renames or drops the plan in force.
+
+        It does not await, so that no round saves the other node's records again in between.
+        """
         node = self._node
         running = node.supervisor.running_digests().keys()
         owner = state_owner(settings)
@@ -113,7 +120,7 @@ class ClusterEntry:
     # -- a change of the settings
 
     def is_change(self, settings: Settings) -> bool:
-        """Whether the settings have another ``[cluster]`` or ``[node] name`` than those last accepted."""
+        """Returns whether the settings have another ``[cluster]`` or ``[node] name`` than the last accepted settings."""
         before = self._node.settings
         return (settings.cluster, settings.node.name) != (before.cluster, before.node.name)
 
@@ -160,6 +167,7 @@ class ClusterEntry:
 
 
 async def _within_deadline(check: Callable[[], None]) -> None:
+    """Runs ``check`` in a thread, and raises ``ClusterError`` if it takes longer than ``CHECK_SECONDS``."""
     try:
         async with asyncio.timeout(CHECK_SECONDS):
             await asyncio.to_thread(check)

@@ -23,14 +23,17 @@ _OWN_CONTAINER = re.compile(r"containers/([0-9a-f]{64})/\S* /etc/(?:hostname|hos
 
 
 def container_sections(settings: Settings) -> dict[str, MetaSettings | EngineSettings]:
-    """The tables with ``runner = "docker"``, by the id of their unit."""
+    """Returns the settings' tables that have ``runner = "docker"``, by unit id."""
     sections: dict[str, MetaSettings | EngineSettings] = {META_ID: settings.meta} if settings.has_pool else {}
     sections |= {engine_id(engine.name): engine for engine in settings.engine}
     return {unit: section for unit, section in sections.items() if section.runner == "docker"}
 
 
 async def container_problems(settings: Settings, view: HostView) -> dict[str, HostError]:
-    """The first problem of each unit that has one. It takes as long as one question to a hung docker."""
+    """Asks docker, and returns the first problem of each container unit that has one, by unit id.
+
+    The units are checked at once, so a hung docker costs only one timeout.
+    """
     sections = container_sections(settings)
     program = settings.node.container_client
     checks = (_problem(section, program, view) for section in sections.values())
@@ -46,6 +49,10 @@ async def _problem(section: MetaSettings | EngineSettings, program: str, view: H
 def _first_problem(
     section: MetaSettings | EngineSettings, program: str, view: HostView, missing_source: HostError | None
 ) -> HostError | None:
+    """Returns the first problem with docker, the image or kvtierd's own container; else ``missing_source``.
+
+    Inside a container with the host's pids, ``missing_source`` is ignored.
+    """
     is_root = os.geteuid() == 0
     docker = docker_client(program, section.user if is_root else None, view)
     own_id = _OWN_CONTAINER.search(view.text("/proc/self/mountinfo") or "")
@@ -70,12 +77,13 @@ def _first_problem(
 
 
 async def _missing_source(section: MetaSettings | EngineSettings, view: HostView) -> HostError | None:
+    """Returns an error for the first mount source or extra device that the host lacks; ``None`` also on a hang."""
     for key in ("mounts", "extra_devices"):
         for source in (entry.partition(":")[0] for entry in getattr(section, key)):
             try:
                 answer = await look_at(str(view.path(source)))
             except (HostError, OSError):
-                return None  # a mount that hangs holds up its own unit's start, and refuses no plan
+                return None  # a mount that hangs blocks its own unit's start, and refuses no plan
             # No other error counts: docker's daemon may see what this user may not.
             if answer.missing and not source.startswith(PRIVATE_DIRECTORIES):
                 hint = f"Create it, or correct {key} in the settings."
@@ -84,7 +92,7 @@ async def _missing_source(section: MetaSettings | EngineSettings, view: HostView
 
 
 def with_container_problems(plan: NodePlan, problems: dict[str, HostError]) -> NodePlan:
-    """Refuses a plan whose containers cannot start."""
+    """Returns the plan with its units' container problems as refusals, or as notes if docker was not asked."""
     by_message = {
         error.message: Refusal(code=error.stable_code, message=error.message, hint=error.hint)
         for unit, error in problems.items()

@@ -26,15 +26,15 @@ class DetachedEngines:
         )
 
     def is_off(self, unit_id: str, instance: str | None) -> bool:
-        """Whether the L3 of this instance is detached."""
+        """Returns whether the L3 of this instance of the engine is detached."""
         return unit_id in self._detached and self._detached[unit_id][0] == instance
 
     def by(self, unit_id: str) -> str:
-        """Returns who detached the engine's L3: ``OPERATOR``, ``POLICY`` or ``WEIGHTS_GUARD``."""
+        """Returns who detached the engine's L3: ``OPERATOR`` (also without an entry), ``POLICY`` or ``WEIGHTS_GUARD``."""
         return self._detached[unit_id][1] if unit_id in self._detached else OPERATOR
 
     def mark(self, unit_id: str, instance: str | None, by: str = OPERATOR) -> None:
-        """Records that this instance's L3 is detached; ``None``: that the engine's is attached.
+        """Records and saves that this instance's L3 is detached; an ``instance`` of ``None`` marks it as attached.
 
         Raises:
             StateError: the change is recorded in memory but could not be saved.

@@ -11,12 +11,15 @@ from kvtierd.settings import Settings
 
 
 def page_refusals(plan: NodePlan) -> list[Refusal]:
-    """The refusals that put the plan's number of pages in doubt."""
+    """Returns the refusals that put the plan's number of hugepages in doubt."""
     return [r for r in plan.refusals if r.code.startswith(("hugepages", "memory", "pool", "plan"))]
 
 
 async def fitting_last_plan(settings: Settings, inventory: Inventory) -> NodePlan | None:
-    """The last plan, if cards of it are missing, the settings ask for the same pages, and the host can spare them."""
+    """Returns the stored plan if its hugepages can be reserved before all of its cards appear; else ``None``.
+
+    Cards must be missing, the settings must ask for the same pages, and the host must be able to spare them.
+    """
     last = last_plan(settings, lambda _: None)
     pool = settings.pool
     if (
@@ -42,7 +45,7 @@ async def fitting_last_plan(settings: Settings, inventory: Inventory) -> NodePla
 
 
 async def can_spare_pages(settings: Settings, last: NodePlan, inventory: Inventory) -> bool:
-    """Whether the host has the memory for the last plan's pool and hugepages now."""
+    """Returns whether the host has the memory for the last plan's pool and hugepages now."""
     remarks = Remarks()
     owned = await owned_pages(settings, inventory.default_hugepage_size_bytes)
     ssd_bytes = last.ssd.memory_bytes if last.ssd else 0

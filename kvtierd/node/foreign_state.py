@@ -52,6 +52,7 @@ def set_aside_history(settings: Settings, owner: str, *, endpoint_runs: bool) ->
 
 
 def _set_aside(file: Path, owner: str) -> None:
+    """Renames the file, if it exists, to a name with ``owner`` and the time. Raises ``StateError``."""
     try:
         file.rename(aside_name(file, f"of-{owner}", unix_seconds()))
     except FileNotFoundError:

@@ -69,5 +69,5 @@ def _models_of_peers(node: Node) -> set[str] | None:
 
 
 def _weights(keys: EngineKeys) -> str:
-    """The id of an engine's weights; "" if its node does not know them."""
+    """Returns the id of the engine's weights in use, else the stated id; "" if its node knows neither."""
     return keys.in_use or keys.stated

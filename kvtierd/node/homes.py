@@ -35,7 +35,7 @@ CACHES = (
 
 
 def prepare_home(state_dir: str, unit: UnitSpec, max_cache_bytes: int = MAX_CACHE_BYTES) -> None:
-    """Before a start: makes the unit's home if it is missing, and empties its compile caches if they are too large.
+    """Makes the unit's home before a start if it is missing, and empties its compile caches if they are too large.
 
     A cache is removed as a whole and only now, since its files refer to each other.
     """
@@ -55,7 +55,7 @@ def prepare_home(state_dir: str, unit: UnitSpec, max_cache_bytes: int = MAX_CACH
 
 
 def trim_logs(state_dir: str, max_bytes: int = MAX_LOG_BYTES) -> None:
-    """Deletes the oldest logs of each home that has too many, except those that a process has open."""
+    """Deletes each home's oldest logs until they fit ``max_bytes``, but no log that a process has open."""
     for home in Path(homes_directory(state_dir)).glob("*"):
         logs = sorted(_logs(home), key=lambda log: log[1].st_mtime)
         excess_bytes = sum(status.st_size for _, status in logs) - max_bytes
@@ -68,12 +68,13 @@ def trim_logs(state_dir: str, max_bytes: int = MAX_LOG_BYTES) -> None:
 
 
 def home_logs(state_dir: str) -> list[Path]:
-    """The log files in all homes."""
+    """Returns the ``.log`` and ``.dat`` files in the log directories of all units' homes."""
     homes = Path(homes_directory(state_dir)).glob("*")
     return [home / name for home in homes for name, _ in _logs(home) if name.endswith((".log", ".dat"))]
 
 
 def _logs(home: Path) -> Iterator[tuple[str, os.stat_result]]:
+    """Yields the path from the home and the status of each file in the home's log directories."""
     # A container's /var/log/memfabric_hybrid lies beside its home.
     for name in (".",) if home.suffix == ".memfabric" else LOGS:
         yield from _files(str(home), name)
@@ -81,7 +82,7 @@ def _logs(home: Path) -> Iterator[tuple[str, os.stat_result]]:
 
 @contextlib.contextmanager
 def _parent(home: str, name: str) -> Iterator[int]:
-    """A descriptor of the directory that holds ``name``, a path below the home."""
+    """Yields a descriptor of the directory that contains ``name``, a path below the home. No link is followed."""
     with contextlib.ExitStack() as stack:
         directory = stack.enter_context(open_directory(home))
         for part in Path(name).parent.parts:
@@ -91,7 +92,7 @@ def _parent(home: str, name: str) -> Iterator[int]:
 
 
 def _files(home: str, name: str) -> Iterator[tuple[str, os.stat_result]]:
-    """The regular files below this directory of a home, with their paths from the home."""
+    """Yields the path from the home and the status of each regular file below the home's directory ``name``."""
     with contextlib.suppress(OSError), _parent(home, name) as parent:
         for below, _, status in entries_below(Path(name).name or ".", parent):
             if stat.S_ISREG(status.st_mode):
@@ -99,6 +100,7 @@ def _files(home: str, name: str) -> Iterator[tuple[str, os.stat_result]]:
 
 
 def _open_files() -> set[tuple[int, int]]:
+    """Returns the device and inode of each file that a process in /proc has open."""
     inodes = set()
     for pid in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208 - names are all that is needed
         with contextlib.suppress(OSError):

@@ -68,20 +68,20 @@ async def plan_this_host(
 
 
 def beside_last_plan(plan: NodePlan, settings: Settings, inventory: Inventory) -> NodePlan:
-    """Withdraws the refusals that are about something which this host already runs under its last plan."""
+    """Returns the plan without the refusals of what this host already runs under its stored plan."""
     if not plan.refusals:
         return plan
     return accept_what_is_in_force(plan, last_plan(settings, lambda _: None), inventory.npus)
 
 
 async def owned_pids_and_pages(settings: Settings, inventory: Inventory) -> tuple[frozenset[int], int]:
-    """The pids of kvtierd's running units, and the number of hugepages it has reserved."""
+    """Returns the pids of kvtierd's running units, and the number of hugepages that kvtierd has reserved."""
     pages = await owned_pages(settings, inventory.default_hugepage_size_bytes)
     return await asyncio.to_thread(owned_pids, Path(settings.paths.runtime)), pages
 
 
 async def without_ended_listeners(inventory: Inventory) -> Inventory:
-    """Drops the listeners that have ended since the inventory was taken. Call it after ``owned_pids_and_pages``.
+    """Returns the inventory without the listeners that have ended since. Call it after ``owned_pids_and_pages``.
 
     A unit that has stopped in between is no longer among the owned processes, so its ports would count as taken.
     """

@@ -36,7 +36,7 @@ Fingerprints = dict[str, dict[str, str]]  # path of a model or adapter -> name o
 
 @dataclasses.dataclass(slots=True)
 class SampledWeights:
-    """What an engine would load now."""
+    """The ids of the weights and options that an engine would load now."""
 
     weights: str = ""  # their id; "": they could not be read
     options: str = ""  # a hash, with those that depend on files
@@ -47,7 +47,7 @@ class SampledWeights:
 
 @dataclasses.dataclass(slots=True)
 class WeightsIdentity:
-    """What an engine was started with. An id is "" if it is not known."""
+    """The ids of the weights that an engine was started with. An id is "" if it is not known."""
 
     weights: str = ""  # the id of the engine's own weights, in version 1
     shared: str = ""  # the id of its weights together with its partners', in version 1
@@ -60,7 +60,7 @@ class WeightsIdentity:
 
 
 class UnprovenLoad(Record):
-    """The files before a start. It is kept until they have been compared with those after the engine's load."""
+    """The fingerprints of an engine's files before a start, kept until they are compared after the load."""
 
     keys: KeyPlan
     user: str | None
@@ -78,30 +78,34 @@ class _Stored(Record):
 
 
 class Identities:
-    """Keeps ``identities.json``."""
+    """The store behind ``identities.json``: the engines' identities, unproven loads and cached fingerprints."""
 
     def __init__(self, state_dir: Path, warn: Callable[[str], object]) -> None:
         self._file = StateFile(state_dir / IDENTITIES.name, IDENTITIES, warn)
         self._stored = self._file.load(_Stored.from_stored, _Stored())
 
     def started(self, spec: UnitSpec) -> WeightsIdentity:
-        """Returns the identity at the unit's last start, if it was started with this specification."""
+        """Returns the identity at the unit's last start; an empty one unless that start had this specification."""
         digest, identity = self._stored.started.get(spec.id, ("", WeightsIdentity()))
         return identity if digest == spec.digest else WeightsIdentity()
 
     @property
     def unproven(self) -> dict[str, UnprovenLoad]:
-        """By unit. Call ``save`` after changing it."""
+        """The stored loads whose files have yet to be compared, by unit. Call ``save`` after changing the dict."""
         return self._stored.unproven
 
     def save(self) -> None:
+        """Prunes the cached fingerprints to ``MAX_FILES`` and writes the file. A failure to write is suppressed."""
         for stamp in list(self._stored.files)[:-MAX_FILES]:
             del self._stored.files[stamp]
         with suppressed("save the identities of weights", StateError):  # a full disk stops no engine
             self._file.write(self._stored.model_dump(mode="json"))
 
     async def read(self, keys: KeyPlan, user: str | None, version: int = VERSION) -> SampledWeights:
-        """Samples the weights as they are now. Child processes read them, with the engine's rights and a deadline."""
+        """Samples the weights and options as they are now; an error or timeout becomes the result's ``problem``.
+
+        Child processes read the files, with the engine's rights and a deadline. Fingerprints are cached.
+        """
         try:
             async with asyncio.timeout(READ_SECONDS):
                 if version == VERSION:
@@ -117,6 +121,7 @@ class Identities:
             )
 
     async def _read_with_options(self, keys: KeyPlan, user: str | None) -> SampledWeights:
+        """Samples the weights, also those that the option file names, and hashes the options that shape the KV."""
         text = await _text_of(keys.option_file, user)
         long_rope_options = keys.long_rope_options
         if long_rope_options:
@@ -141,6 +146,7 @@ class Identities:
     async def _read_weights(
         self, weights: tuple[str, ...], keys: KeyPlan, user: str | None, version: int
     ) -> SampledWeights:
+        """Returns the weights' id and fingerprints. A stated id is hashed instead, and absent paths count by name."""
         if keys.stated or not weights:
             return SampledWeights(weights=short_hash(keys.stated) if keys.stated else "")
         files: Fingerprints = {path: {} for path in weights if path.startswith("/")}
@@ -162,7 +168,7 @@ class Identities:
         return sampled
 
     def fill(self, spec: UnitSpec, keys: KeyPlan, started: WeightsIdentity, options: str) -> UnitSpec:
-        """Records a start and returns the specification with the identity filled in.
+        """Saves the identity of a start, makes the model's link if any, and returns ``spec`` with the identity in it.
 
         If the weights are not known, the engine gets keys that no other has.
         """
@@ -193,7 +199,10 @@ class Identities:
 
 @system_call
 async def sample_weights(files: Fingerprints, cache: dict[str, str], user: str | None, version: int) -> None:
-    """Fills ``files``, for each of its paths, with the fingerprint of each file by name. ``cache`` has them by stamp."""
+    """Runs a child as ``user`` that fills ``files``, for each path, with the fingerprint of each file by name.
+
+    ``cache`` has the fingerprints by stamp, and is updated too. Raises ``HostError`` if the child fails.
+    """
     pipe = asyncio.subprocess.PIPE
     ids = reader_ids(user)
     command = (sys.executable, "-I", "-S", weight_samples.__file__)
@@ -217,12 +226,12 @@ async def sample_weights(files: Fingerprints, cache: dict[str, str], user: str |
 
 
 def paths_of(keys: KeyPlan) -> str:
-    """What is read for an identity, for messages."""
+    """Returns the paths of the weights and the option file, joined with commas for a message."""
     return ", ".join(filter(None, (*keys.weights, keys.option_file)))
 
 
 async def _text_of(path: str, user: str | None) -> str | None:
-    """``None`` if this host has no such file that the user can read."""
+    """Returns the file's text; ``None`` if the path is relative or the user cannot read it on this host."""
     if not path.startswith("/"):
         return None
     answer = await look_at(path, with_text=True, user=user, seconds=READ_SECONDS)
@@ -230,7 +239,7 @@ async def _text_of(path: str, user: str | None) -> str | None:
 
 
 def _link(link: Path, model: str) -> None:
-    """Makes ``link`` the only symlink in its directory. Raises ``UnitError``."""
+    """Makes ``link`` a symlink to ``model``, and removes the directory's other symlinks. Raises ``UnitError``."""
     try:
         with open_directory(str(link.parent), make=True) as directory:
             for earlier in [entry.name for entry in os.scandir(directory) if entry.is_symlink()]:

@@ -6,10 +6,10 @@ from kvtierd.plan.model import KeyPlan, UnitSpec
 
 
 def key_change(old: UnitSpec, new: UnitSpec, *, has_other_model: bool) -> str | None:
-    """Says that the engine gets other keys, and why; ``None`` if its settings give it the same ones.
+    """Returns a sentence on why the engine gets, or may get, new keys; ``None`` if the keys stay the same.
 
     Args:
-        old: What it runs with, or has last been planned with.
+        old: What the engine runs with, or has last been planned with.
         has_other_model: Its ``model`` setting differs.
     """
     if not (old.uses_pool and new.uses_pool):
@@ -32,6 +32,7 @@ def key_change(old: UnitSpec, new: UnitSpec, *, has_other_model: bool) -> str | 
 
 
 def _certain_cause(old: UnitSpec, new: UnitSpec, before: KeyPlan, after: KeyPlan) -> str:
+    """Returns the first difference that certainly changes the engine's keys, as a clause, or ""."""
     if old.plugin != new.plugin:
         return "its plugin changes"
     if bool(before.weights) != bool(after.weights):

@@ -28,10 +28,14 @@ _LAST_FACTS: dict[str, _ModelFacts] = {}
 async def with_model_facts(
     inventory: Inventory, settings: Settings, host: HostView, seconds: float | None
 ) -> Inventory:
-    """Reads all model directories at once. One that does not answer within ``seconds`` becomes a problem."""
+    """Returns the inventory with each model's kind of cache and whether the model embeds.
+
+    All model directories are read at once. A directory that does not answer within ``seconds`` becomes a problem.
+    """
     problems = []
 
     async def facts_of(directory: str, user: str | None) -> _ModelFacts:
+        """Reads and caches the model's facts; on an error, records the problem and returns the last known facts."""
         try:
             _LAST_FACTS[directory] = await _read(directory, user, host, seconds)
         except HostError as error:
@@ -53,7 +57,7 @@ async def with_model_facts(
 
 
 def _readers(settings: Settings) -> dict[str, str | None]:
-    """The model directories, as written and as the host has them, with the user to read each as."""
+    """Maps each model directory, as written and as the host has it, to the user to read it as."""
     readers = {}
     for engine in (engine for engine in settings.engine if engine.model.startswith("/")):
         # A container's ``user`` runs only its client, and says nothing of what the engine may read.

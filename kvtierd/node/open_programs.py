@@ -15,7 +15,10 @@ OPEN_PROGRAM = "unit.open-program"
 
 
 def writable_program_warnings(plan: NodePlan) -> list[str]:
-    """A warning for each unit of root whose program, or else a directory of whose search paths, is not root's alone."""
+    """Returns a warning for each unit of root whose program or search paths another user can change.
+
+    There are none unless this process runs as root.
+    """
     if os.geteuid() != 0:
         return []
     warnings = []
@@ -33,13 +36,16 @@ def writable_program_warnings(plan: NodePlan) -> list[str]:
 
 
 def with_program_warnings(plan: NodePlan) -> NodePlan:
-    """The plan with these warnings as notes. The daemon makes events of them instead."""
+    """Returns the plan with ``writable_program_warnings`` as notes. The daemon makes events of them instead."""
     notes = [Note(code=OPEN_PROGRAM, message=text) for text in writable_program_warnings(plan)]
     return plan.model_copy(update={"notes": (*plan.notes, *notes)})
 
 
 def _code_of(unit: UnitSpec) -> Iterator[tuple[str, str]]:
-    """Each path that the unit takes code from, and how. kvtierd's own interpreter and PATH are trusted already."""
+    """Yields each path that the unit takes code from, with a phrase that says how.
+
+    kvtierd's own interpreter and PATH are left out, since they are trusted already.
+    """
     program = without_emulation(unit.argv)[0]
     if program.startswith("/") and program != sys.executable:
         yield program, f"runs {program}"

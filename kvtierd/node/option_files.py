@@ -21,7 +21,7 @@ _LAST_READ: dict[tuple[str, str | None], OptionFile] = {}
 async def with_option_files(
     inventory: Inventory, settings: Settings, seconds: float | None = None
 ) -> Inventory:
-    """Adds each engine's file, read with the rights of the engine's user."""
+    """Returns the inventory with each engine's ``config`` file, read with the rights of the engine's user."""
     engines = [engine for engine in settings.engine if isinstance(engine.args.get("config"), str)]
     files = await asyncio.gather(*(_read(engine, seconds) for engine in engines))
     files_by_engine = {engine.name: file for engine, file in zip(engines, files, strict=True)}
@@ -29,6 +29,7 @@ async def with_option_files(
 
 
 async def _read(engine: EngineSettings, seconds: float | None) -> OptionFile:
+    """Reads and caches the engine's options, redacted; on an error, returns the last ones read with the problem."""
     path = path_on_host(engine.args["config"], engine.mounts)
     if not path.startswith("/"):
         return OptionFile(problem="its path is not absolute")

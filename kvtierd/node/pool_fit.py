@@ -1,4 +1,4 @@
-"""Keeps the plan fit for the pool that runs, and holds back the members that would not fit it.
+"""Keeps the plan fit for the pool that runs, and blocks the start of members that would not fit that pool.
 
 It plans again when the pool's ceilings turn out to be other than planned or have become free, and when the last
 provider of a larger size has left, so that its hugepages are given back.
@@ -24,7 +24,7 @@ RETRY_SECONDS = 30.0
 
 
 class PoolFit:
-    """Follows one node's pool.
+    """Plans again when the running pool's ceilings change, and tells which starts must wait for that.
 
     Attributes:
         job: The planning in the background.
@@ -41,7 +41,7 @@ class PoolFit:
         self._error = ""
 
     def add_facts(self, facts: NodeFacts) -> NodeFacts:
-        """Returns the heartbeat's facts with what runs of the pool here."""
+        """Returns a copy of the heartbeat's facts that says whether pool members and the MetaService run here."""
         local = local_pool(self._node)
         return dataclasses.replace(facts, members_run=local.members_run, meta_runs=local.meta_runs)
 
@@ -63,7 +63,7 @@ class PoolFit:
             self.job.start(self._plan_again, plan.pool.ceilings)
 
     def why_wait(self, spec: UnitSpec, view: UnitView | None) -> str | None:
-        """Why the MetaService or a member of the pool may not start with the plan in force."""
+        """Returns why the MetaService or a pool member may not start with the plan in force, or ``None``."""
         node = self._node
         plan = self._node.plan
         if plan is None or not (spec.kind in {"meta", "pool"} or spec.uses_pool):
@@ -83,7 +83,7 @@ class PoolFit:
         return None
 
     def why_unknown(self) -> str | None:
-        """Why a member may not join the master's MetaService yet: no node has told with which ceilings it runs."""
+        """Returns a reason for a member to wait while no node of the cluster has told the pool's ceilings, or ``None``."""
         node = self._node
         local = local_pool(node)
         peers = node.membership.peer_facts(math.inf).values()
@@ -94,6 +94,10 @@ class PoolFit:
         return "waits to learn the pool's ceilings from the master"
 
     async def _plan_again(self, before: Ceilings) -> None:
+        """Makes and applies a plan with the present ceilings, with an event if they differ from ``before``.
+
+        An error is recorded and reported once, and defers the next try.
+        """
         node = self._node
         try:
             # An empty adjustment plans again with the present ceilings, without reading the settings file.
@@ -116,7 +120,7 @@ class PoolFit:
 
 
 def _has_ceilings(pool: PoolPlan, ceilings: Ceilings | None) -> bool:
-    """Whether the pool is planned with these ceilings; for ``None``, with those of its settings."""
+    """Returns whether the pool is planned with these ceilings; for ``None``, with the ceilings of its settings."""
     if ceilings is None:
         return pool.next_ceilings is None
     # It is 0 for a node before 0.3, whose limit is the size of one provider.

@@ -25,7 +25,7 @@ from kvtierd.settings.difference import SettingDifference, setting_values
 
 
 def revision_of(settings: Settings, plan: NodePlan, plugins: PluginSet) -> SettingsSnapshot:
-    """What is remembered of these settings, to compare later ones with."""
+    """Returns the settings' values and the engines' served names, to compare later settings with."""
     names = {}
     for engine in settings.engine:
         spec = plan.unit(engine_id(engine.name))
@@ -36,7 +36,7 @@ def revision_of(settings: Settings, plan: NodePlan, plugins: PluginSet) -> Setti
 
 
 def setting_messages(differences: Iterable[SettingDifference]) -> list[pb.ChangedSetting]:
-    """The differences as the control service sends them."""
+    """Returns the differences as messages of the control service."""
     return [pb.ChangedSetting(**dataclasses.asdict(difference)) for difference in differences]
 
 
@@ -50,7 +50,7 @@ def describe_change(
     files: Sequence[str],
     workers: Sequence[pb.GatewayWorker],
 ) -> pb.ReloadReply:
-    """The effect of new settings and their plan, once the stale units have restarted.
+    """Returns the effect that new settings and their plan have once the stale units have restarted.
 
     Args:
         running: The digests of the running units, without the differences from ``plan`` that need no restart.
@@ -104,6 +104,7 @@ def _compare(node: Node, settings: Settings, plan: NodePlan, running: Mapping[st
 def _key_changes(
     node: Node, plan: NodePlan, changes: Changes, differences: Sequence[SettingDifference]
 ) -> list[str]:
+    """Returns a sentence for each changed engine whose blocks get, or may get, new keys."""
     changed_keys = {difference.key for difference in differences}
     sentences = []
     for unit in (*changes.stale_units, *changes.changed_down_units):
@@ -120,6 +121,7 @@ def _key_changes(
 
 
 def _not_serving(node: Node, plan: NodePlan, changes: Changes) -> list[str]:
+    """Returns a sentence for each planned unit that does not serve, and is neither changed nor suspended."""
     changed = {*changes.stale_units, *changes.changed_down_units, *changes.new_units}
     sentences = []
     for view in node.supervisor.views():

@@ -31,7 +31,7 @@ _CARD = re.compile(r"davinci[0-9]")
 
 @system_call
 def card_devices() -> frozenset[str]:
-    """Lists the cards' device files, which is much cheaper than asking npu-smi."""
+    """Returns the names of the cards' device files in /dev, which is much cheaper than asking npu-smi."""
     return frozenset(filter(_CARD.match, os.listdir("/dev")))  # noqa: PTH208 (a Path for each costs more)
 
 
@@ -64,7 +64,10 @@ class Replanner:
         self._reported: set[str] = set()
 
     async def first(self, *, cold: bool) -> None:
-        """Makes the first plan. ``cold``: no pool holder or engine was found running, as after a boot."""
+        """Makes and applies the first plan; an error becomes an event.
+
+        ``cold`` means that no pool holder or engine was found running, as after a boot. Starts then wait for the cards.
+        """
         if self._node.plan is not None:
             self._expected_dies = max(1, self._node.plan.dies)
         if cold:
@@ -94,7 +97,10 @@ class Replanner:
         self._wait_until = 0.0
 
     def why_wait(self) -> str | None:
-        """Why pool holders and engines do not start yet: without cards they would use up their restarts."""
+        """Returns why pool holders and engines still wait for cards after a boot, or ``None``.
+
+        Without cards they would use up their restarts.
+        """
         if self._now() >= self._wait_until or not self._lacks_cards():
             return None
         dies = self._applier.seen_dies
@@ -106,6 +112,7 @@ class Replanner:
         return dies is not None and dies < self._expected_dies
 
     async def _attempt(self, *, first: bool) -> None:
+        """Makes and applies a plan, turns an error into an event, and schedules the next try with backoff."""
         node = self._node
         try:
             if first:
@@ -122,7 +129,7 @@ class Replanner:
             self._applier.failed(f"internal error while planning: {type(error).__name__}: {error}")
             self._report(type(error).__name__, node.plan_problem)
         if self._applier.seen_dies is not None and not self._lacks_cards():
-            self._wait_until = 0.0  # an npu-smi that fails later holds nothing back
+            self._wait_until = 0.0  # an npu-smi that fails later blocks no start
         self._due_at = self._now() + self._delay_seconds
         idle = self._applier.accepted and self.why_wait() is None
         self._delay_seconds = min(

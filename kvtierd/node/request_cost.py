@@ -22,7 +22,10 @@ class Renaming(NamedTuple):
 def renamed_engines(
     before: Mapping[str, tuple[str, ...]], after: Mapping[str, tuple[str, ...]]
 ) -> dict[str, Renaming]:
-    """The engines that lose a served name. Each argument has the names by unit; none means that they are not known."""
+    """Returns the lost and new names of each engine that loses a served name, by unit.
+
+    Each argument has the names by unit; an empty tuple means that they are not known.
+    """
     renamed = {}
     for unit, names in after.items():
         lost = tuple(name for name in before.get(unit, ()) if name not in names)
@@ -32,7 +35,7 @@ def renamed_engines(
 
 
 def other_engines(node: str, stopping: Collection[str], workers: Sequence[pb.GatewayWorker]) -> list[str]:
-    """For each model and role of the stopping engines of this node, says which of its other engines do not serve now."""
+    """Returns sentences on the engines that do not serve now and share model and role with a stopping engine."""
     own = [worker for worker in workers if worker.node == node and worker.unit in stopping]
     sentences = []
     for model, role in sorted({(worker.model, worker.role) for worker in own if worker.state == "in"}):
@@ -58,7 +61,7 @@ def failing_requests(
     *,
     renamed: Mapping[str, Renaming],
 ) -> list[str]:
-    """A sentence for each kind of request that fails; none if clients notice nothing.
+    """Returns a sentence for each kind of request that the change makes fail; none if clients notice nothing.
 
     Args:
         before: The plan in force.
@@ -115,6 +118,7 @@ def _kind(worker: Worker) -> tuple[str, str]:
 
 
 def _gateway_outage(before: NodePlan, after: NodePlan, restarted: set[str]) -> list[str]:
+    """Returns one sentence if the change closes the gateway's port, for good or during a restart; else none."""
     old = next((unit for unit in before.units if unit.kind == "gateway"), None)
     if old is None:
         return []

@@ -29,7 +29,7 @@ class RestartTarget(enum.StrEnum):
 
 
 class Wait(enum.Enum):
-    """What a request waits for."""
+    """The kind of thing that a restart request waits for."""
 
     READING = enum.auto()  # kvtierd has yet to find out what the restart changes
     TURN = enum.auto()  # another restart or start, which ends by itself
@@ -77,19 +77,21 @@ class Restart:
 
     @property
     def automatic(self) -> bool:
+        """Whether recovery, the policy or the watchdog asked for the restart."""
         return self.requester in AUTOMATIC
 
     @property
     def pending(self) -> bool:
+        """Whether the request is waiting or running."""
         return self.state in {"waiting", "running"}
 
     def is_for(self, unit: UnitView) -> bool:
-        """Whether the unit still runs as the instance that this was asked for."""
+        """Returns whether the unit still runs as the instance whose restart was requested."""
         before = self.before
         return bool(unit.pid and before and (before.id, before.instance) == (unit.id, unit.instance))
 
     def is_fulfilled_by(self, unit: UnitView | None) -> bool:
-        """Whether the unit runs as another instance than the one that this was asked for."""
+        """Returns whether the unit runs as another instance than the one whose restart was requested."""
         return unit is not None and unit.pid is not None and not self.is_for(unit)
 
     def wait(self, waits_for: Wait, why: str) -> None:
@@ -134,7 +136,10 @@ class RestartQueue:
         self.on_request: Callable[[], None] = lambda: None
 
     def ask(self, restart: Restart) -> Restart:
-        """Queues a request. It replaces one of the same requester that still waits."""
+        """Queues a request for the unit's current instance, calls ``on_request``, and returns the request.
+
+        It replaces the unit's finished requests, and a waiting request of the same requester.
+        """
         restart.before = self._view(restart.unit)
         restart.drain &= restart.before is not None and restart.before.kind == "engine"
         self.withdraw(restart.unit, restart.requester, "it was asked for again")
@@ -143,12 +148,15 @@ class RestartQueue:
         return restart
 
     def withdraw(self, unit: str, requester: Requester, why: str) -> None:
-        """Drops a request that still waits; one that has begun goes on."""
+        """Drops the requester's waiting request for the unit; a restart that has begun goes on."""
         for restart in self.find_waiting(unit, requester):
             restart.end("dropped", why)
 
     def find_waiting(self, unit: str, requester: Requester) -> list[Restart]:
-        """Returns the requests that a new one would replace. A rename lasts as long as the settings have it."""
+        """Returns the requester's waiting requests for the unit, which a new request would replace.
+
+        Renames are left out: a rename lasts as long as the settings have it.
+        """
         waiting = [r for r in self.requests if r.state == "waiting" and not r.successor]
         return [restart for restart in waiting if (restart.unit, restart.requester) == (unit, requester)]
 
@@ -159,20 +167,20 @@ class RestartQueue:
                 restart.end("dropped", why)
 
     def forget(self, cause: str) -> None:
-        """Clears the unsuccessful restarts for a cause, because the fault is a new one."""
+        """Removes the restarts with this cause from ``unproven``, because the fault is a new one."""
         self.unproven = [r for r in self.unproven if r.cause != cause]
 
     def pending(self) -> list[Restart]:
         return [r for r in self.requests if r.pending]
 
     def awaits_turn(self) -> bool:
-        """Whether a request waits for another restart or start, on any node."""
+        """Returns whether a request waits for another restart or start, on any node."""
         return any(r.waits_for in {Wait.TURN, Wait.EARLIER_RELEASE} for r in self.requests)
 
     def halted(self) -> list[Restart]:
-        """The requests that wait because their change has failed."""
+        """Returns the requests that wait because their change has failed."""
         return [r for r in self.requests if r.waits_for is Wait.HALT]
 
     def held_up(self) -> list[Restart]:
-        """The requests that may wait for ever without an operator."""
+        """Returns the requests that are halted or face an obstacle, and so may wait for ever without an operator."""
         return [*self.halted(), *(r for r in self.requests if r.waits_for is Wait.OBSTACLE)]

@@ -17,7 +17,7 @@ READ_SECONDS = 1.0
 
 
 class SettingsWatch:
-    """Reads the files again only when they have changed."""
+    """Compares the settings on disk with those in force. It loads the files again only when they have changed."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -27,7 +27,7 @@ class SettingsWatch:
         self._mistake = node.fallback.mistake if node.fallback is not None else ""
 
     def problems(self) -> list[str]:
-        """Says that the node runs its fallback, what is wrong with the file now, and the ways out."""
+        """Returns a status line if the node runs its fallback settings, with the file's state and the ways out."""
         fallback = self._node.fallback
         if fallback is None:
             return []
@@ -41,7 +41,10 @@ class SettingsWatch:
 
     @property
     def note(self) -> str:
-        """What the operator has yet to do about the file as it was at the last ``refresh``, or ""."""
+        """A status note if the last ``refresh`` found edits that are not in force; else "".
+
+        It is also "" while a plan problem or the fallback is shown.
+        """
         if self._written == self._node.settings or self._node.plan_problem or self._node.fallback:
             return ""
         if self._written is None:
@@ -53,13 +56,14 @@ class SettingsWatch:
         )
 
     async def refresh(self) -> None:
-        """Looks at the files, but does not wait for a file system that hangs."""
+        """Rereads the settings files in the background, and waits at most ``READ_SECONDS``, since a mount may hang."""
         self._job.start(self._read)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(READ_SECONDS):
                 await self._job.wait()
 
     async def _read_if_changed(self) -> Settings | None:
+        """Returns the settings on disk, loaded anew only if changed; ``None`` if invalid, with the mistake recorded."""
         fingerprint = await asyncio.to_thread(fingerprint_of, self._node.settings_file)
         if fingerprint == self._fingerprint:
             return self._written
@@ -73,6 +77,7 @@ class SettingsWatch:
         return written
 
     async def _read(self) -> None:
+        """Records the settings on disk, and clears the plan problem if a refused edit has been taken back."""
         node = self._node
         before = self._written
         written = None

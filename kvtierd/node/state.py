@@ -54,7 +54,7 @@ class Fallback:
 
     Attributes:
         mistake: What was wrong with the file then.
-        which: Describes these settings to an operator.
+        description: Describes these settings to an operator.
         command: Restores their files.
     """
 
@@ -132,16 +132,19 @@ class Node:
     def planned(self) -> bool:
         """Whether the first attempt to plan is over, even if the plan was refused. No unit starts before that.
 
-        It is always true for a witness. ``plan_state.accepted`` says whether an attempt has succeeded.
+        It is always true for a witness. ``plan_state.is_accepted`` says whether an attempt has succeeded.
         """
         return self.witness or self.plan_state is not PlanState.NOT_TRIED
 
     def put_plan(self, plan: NodePlan | None) -> None:
-        """Puts a plan in force. The host must be ready for it, as for the stored one or the same for another master."""
+        """Sets the plan in force, in memory, extended by the old units of engines that await their rename.
+
+        The host must be ready for the plan, as it is for the stored plan or the same plan for another master.
+        """
         self.plan = self.extend_plan(plan) if plan is not None else None
 
     def put_copies(self, copies: tuple[FileCopy, ...]) -> None:
-        """Records the files of the settings that have been accepted. Any but the fallback's end the fallback."""
+        """Records the files of the accepted settings, and ends the fallback unless they are the fallback's files."""
         self.settings_copies = copies
         if self.fallback is not None and copies is not self.fallback.copies:
             self.fallback = None
@@ -180,7 +183,7 @@ class Node:
         self.paused = reason
 
     def units(self) -> dict[str, UnitView]:
-        """All units as last seen, by id."""
+        """Returns all units as last seen, by id."""
         return {view.id: view for view in self.supervisor.views()}
 
     @property
@@ -192,7 +195,7 @@ class Node:
         return bool(views) and all(view.state is UnitState.STOPPED for view in views)
 
     def pool_members(self) -> dict[tuple[str, str | None], PoolPlan]:
-        """By unit and instance id, the pool plan under which each running member has joined.
+        """Returns the pool plan under which each running member has joined, by unit and instance id.
 
         ``SettingsApplier`` stores the result in ``joined`` just before it replaces the plan. A member that is not
         in ``joined`` counts as having joined under the plan in force.
@@ -209,7 +212,10 @@ class Node:
         return members
 
     def incompatible_members(self, plan: NodePlan) -> list[str]:
-        """Units that must leave the pool before one of ``plan`` can join."""
+        """Returns the running members with other ceilings or another protocol than ``plan``.
+
+        They must leave the pool before a member of ``plan`` can join.
+        """
         wanted = (plan.pool.ceilings, plan.pool.protocol)
         return [
             unit
@@ -218,7 +224,7 @@ class Node:
         ]
 
     def oversized_members(self, plan: NodePlan) -> list[str]:
-        """Running providers that have more memory than ``plan`` gives them."""
+        """Returns the running providers that have more memory than ``plan`` gives them."""
         oversized = []
         for (unit, _), pool in self.pool_members().items():
             spec = plan.unit(unit)
@@ -234,7 +240,7 @@ class Node:
         return oversized
 
     def awaits_start(self) -> bool:
-        """Whether a unit of this node is starting, or waits for its turn to restart."""
+        """Returns whether a unit of this node is starting, or waits for its turn to restart."""
         is_starting = any(view.state is UnitState.STARTING for view in self.supervisor.views())
         return is_starting or self.restarts.awaits_turn()
 
@@ -255,11 +261,11 @@ class Node:
         return Path(self.settings.paths.state)
 
     def view(self, unit_id: str) -> UnitView | None:
-        """One unit as last seen."""
+        """Returns the unit as last seen, or ``None`` for an unknown id."""
         return self.supervisor.view(unit_id)
 
     def remark(self, view: UnitView) -> str:
-        """A status note for an engine whose L3 is detached, else ""."""
+        """Returns a status note for a running engine whose L3 is detached; else ""."""
         if view.pid is None or not self.detached.is_off(view.id, view.instance):
             return ""
         by = self.detached.by(view.id)
@@ -268,5 +274,5 @@ class Node:
         return f"without L3: detached by {by}; kvtierctl l3 attach {unit_name(view.id)}"
 
     def resolve(self, name: str) -> str:
-        """Returns the id of the unit that an operator's name for it means. Raises ``UsageError``."""
+        """Returns the id of the unit that an operator means by ``name``. Raises ``UsageError``."""
         return resolve_unit(name, [v.id for v in self.supervisor.views()])

@@ -16,6 +16,7 @@ _SERVER_FILES = ("mmc-meta.conf", "mmc-local-admin.conf")  # these name this nod
 
 
 def restore_plan(stored: Any) -> NodePlan:
+    """Parses a stored plan, and rebuilds its failover plans if its clients reach the master directly."""
     plan = NodePlan.from_stored(stored)
     if plan.direct is None or plan.meta is None:
         return plan
@@ -24,6 +25,7 @@ def restore_plan(stored: Any) -> NodePlan:
 
 
 def _failover_plan(plan: NodePlan, direct: DirectPlan, meta: MetaAddress, master: str) -> NodePlan:
+    """Returns a copy of the plan whose clients' files, commands and variables point at ``master``."""
     urls = dict(zip(master_urls(direct, direct.master), master_urls(direct, master), strict=True))
     old_url = re.compile(rf"(?:{'|'.join(map(re.escape, urls))})(?!\d)")
 

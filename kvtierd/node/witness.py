@@ -8,7 +8,10 @@ from kvtierd.settings import Settings
 
 
 def is_witness(settings: Settings, *, required: bool = False) -> bool:
-    """Whether [cluster] peers names this machine as a witness. With ``required``, it raises ``ClusterError`` if not."""
+    """Returns whether ``[cluster] peers`` names this machine as a witness.
+
+    With ``required``, it raises ``ClusterError`` if not.
+    """
     name = own_name(settings)
     witnesses = [p.name for p in settings.cluster.peers if p.witness]
     if required and name not in witnesses:

@@ -43,9 +43,11 @@ class PlainNode:
 
     @property
     def directory(self) -> str:
+        """The directory of the scripts."""
         return self.settings.paths.state
 
     def settings_of(self, unit: UnitSpec) -> UnitSettings:
+        """Returns an engine's ``[[engine]]`` table, and ``[meta]`` for any other unit."""
         if unit.kind != "engine":
             return self.settings.meta
         return next(engine for engine in self.settings.engine if engine.name == unit.name)
@@ -79,6 +81,7 @@ class PlainCommand:
 
     @property
     def name(self) -> str:
+        """The script's name without ``.sh``."""
         return "meta" if self.unit.kind == "meta" else unit_name(self.unit.id)
 
     def mentions(self, path: str) -> bool:
@@ -134,7 +137,10 @@ def group_by_option(words: Sequence[str]) -> list[list[str]]:
 
 
 def _unwrap_container(unit: UnitSpec, node: PlainNode) -> PlainCommand:
-    """Splits ``WRAPPER -- run OPTIONS -- IMAGE COMMAND``. The container gets only the planner's own options."""
+    """Returns the inner command and the container of a unit planned as ``WRAPPER -- run OPTIONS -- IMAGE COMMAND``.
+
+    The container gets only the planner's own options.
+    """
     container = container_of(unit.argv)
     assert container is not None
     _, client = container
@@ -158,6 +164,7 @@ def _unwrap_container(unit: UnitSpec, node: PlainNode) -> PlainCommand:
 
 
 def _remove_launcher(argv: list[str], toolchain: Toolchain) -> list[str]:
+    """Returns the command with MemCache called in place of ``run_meta.py``, or without kvtierd's ``-c`` prelude."""
     if argv[1:] == [toolchain.run_meta_script]:
         return [argv[0], "-c", _RUN_METASERVICE]
     for at, (option, code) in enumerate(itertools.pairwise(argv)):
@@ -167,7 +174,10 @@ def _remove_launcher(argv: list[str], toolchain: Toolchain) -> list[str]:
 
 
 def _fix_identity(command: PlainCommand, engine: EngineSettings, node: PlainNode) -> None:
-    """Fills in the identity. A model gets its own path back, unless that could give two engines the same keys."""
+    """Puts a fixed identity into ``command``, and the model's own path in place of its link.
+
+    If that path could give two engines the same keys, ``command.link`` is set instead.
+    """
     keys = command.unit.kv_keys
     identity = make_fixed_identity(keys)
     if keys is not None and keys.link is not None:
@@ -184,6 +194,7 @@ def _fix_identity(command: PlainCommand, engine: EngineSettings, node: PlainNode
 
 
 def _choose_docker_options(command: PlainCommand, planned: Sequence[str], node: PlainNode) -> list[str]:
+    """Returns ``--rm``, a name, the planned options less supervision and needless mounts, and the operator's options."""
     settings = node.settings_of(command.unit)
     # Not the unit's name: kvtierd would refuse to start beside such a container.
     options = ["--rm", "--name", f"plain-{command.name}"]

@@ -63,7 +63,7 @@ def export_scripts(
 
 
 def _check_target(target: Path) -> str:
-    """Returns the directory's path without links, which MemCache refuses."""
+    """Returns the target's path without links, which MemCache refuses. Raises if it exists or has unsafe characters."""
     directory = os.path.realpath(target)
     if os.path.lexists(target) or os.path.lexists(directory):
         raise HostError(
@@ -95,7 +95,7 @@ def _move_toolchain(toolchain: Toolchain, directory: str) -> Toolchain:
 async def _plan_this_host(
     settings: Settings, reduced: Settings, plugins: PluginSet, toolchain: Toolchain, node_name: str | None
 ) -> PlainNode:
-    """Plans the reduced settings. What kvtierd's units hold counts as free, since the scripts replace them."""
+    """Takes the inventory and plans ``reduced``. What kvtierd's units use counts as free: the scripts replace them."""
     inventory = await inventory_of_this_host(settings, plugins)
     pids, pages = await owned_pids_and_pages(settings, inventory)
     inventory = await without_ended_listeners(inventory)
@@ -113,6 +113,7 @@ async def _plan_this_host(
 
 
 def _check_plan(plan: NodePlan, directory: str) -> None:
+    """Raises ``PlanError`` if the plan is refused, has a secret's placeholder, or needs a file outside ``directory``."""
     refusals = plan.shown().refusals
     if any(refusal.code == "direct.insecure" for refusal in refusals):
         raise PlanError(
@@ -156,6 +157,7 @@ def _find_absent_paths(plan: NodePlan) -> Iterator[str]:
 
 
 def _find_preloads(node: PlainNode) -> dict[str, str]:
+    """Runs the shell of each present image whose unit needs it, and returns the shell's ``LD_PRELOAD`` by image."""
     docker = DockerClient(node.toolchain.docker or "docker")
     # Only images that have answered the inventory, since docker would pull a missing one.
     present_images = {

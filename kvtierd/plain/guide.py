@@ -141,6 +141,7 @@ def _compare_engine(command: PlainCommand, driver: BoundedDriver, redactor: Reda
 
 
 def _describe_container(container: PlainContainer, redactor: Redactor) -> dict[str, str]:
+    """Returns the container's image, devices, mounts and other options, redacted, by the name of their table row."""
     facts = {"image": container.image}
     for group in group_by_option(redactor(container.options)):
         option, _, value = "=".join(group).partition("=")
@@ -166,6 +167,7 @@ def _format_table(title: str, guide: Mapping[str, str], here: Mapping[str, str])
 
 
 def _format_cell(value: str | None) -> str:
+    """Returns the value in backticks; "-" for ``None``, "yes" for "", and "see the file" if it fits no cell."""
     if value is None:
         return "-"
     fits_cell = len(value) <= _MAX_CELL_CHARS and value.isprintable() and set(value).isdisjoint("|`")

@@ -97,7 +97,7 @@ def format_readme(
 
 
 def list_notes(commands: Sequence[PlainCommand], node: PlainNode) -> Iterator[str]:
-    """Yields what is peculiar to these scripts."""
+    """Yields the README's notes on what is peculiar to these scripts."""
     yield from (f"{note.message}." for note in node.plan.notes if note.code == CLASH)
     if node.plan.emulated:
         yield "EMULATED: the scripts load a stand-in for the Ascend driver from kvtierd's cache directory."

@@ -63,14 +63,14 @@ class _ShellWords:
         self._redactor = redactor
 
     def export_if_secret(self, name: str, value: str) -> bool:
-        """Exports a secret variable among the secrets, and returns whether it did."""
+        """Appends an ``export`` to ``secret_lines`` for an exportable secret, and returns whether it did."""
         if self._redactor({name: value}) == {name: value} or not _EXPORTABLE.fullmatch(name):
             return False
         self.secret_lines.append(f"export {name}={quote(value)}")
         return True
 
     def format_lines(self, argv: Sequence[str]) -> list[str]:
-        """Returns a line for each option with its values."""
+        """Returns a quoted line for each option with its values. Secrets go to ``secret_lines`` as variables."""
         masked_words = iter(self._redactor(list(argv)))
         return [
             " ".join(self._format_word(word, next(masked_words)) for word in group)
@@ -78,6 +78,7 @@ class _ShellWords:
         ]
 
     def _format_word(self, word: str, masked: str) -> str:
+        """Returns the word with its value quoted; a value that ``masked`` hides goes to ``secret_lines`` as a variable."""
         option, equals, value = word.partition("=")
         has_option = _OPTION.fullmatch(option) and masked.startswith(option)
         if has_option and not equals:
@@ -101,6 +102,7 @@ def _hand_over_files(command: PlainCommand, node: PlainNode) -> Iterator[str]:
 
 
 def _run_on_host(command: PlainCommand, words: _ShellWords) -> Iterator[str]:
+    """Yields the script's lines that set variables and limits and exec the program. Secrets go to ``words``."""
     unit = command.unit
     assignments = []
     for name, value in sorted(command.env.items()):
@@ -126,6 +128,7 @@ def _run_on_host(command: PlainCommand, words: _ShellWords) -> Iterator[str]:
 
 
 def _run_in_container(command: PlainCommand, container: PlainContainer, words: _ShellWords) -> Iterator[str]:
+    """Yields the script's lines that exec ``docker run`` with the program. Secrets go to ``words``."""
     variables = []
     inner_lines = []
     for name, value in sorted(command.env.items()):

@@ -57,7 +57,7 @@ class TrialHugepages:
         return sum(pool.raised_pages for pool in report.pools)
 
     def release(self) -> int:
-        """Gives back the added pages, and returns the bytes of those that are still in use."""
+        """Gives back the added pages, except those that the node now needs, and returns the bytes still in use."""
         if not self._ledger.path.exists():
             return 0
         with self._node_ledger.locked():  # no daemon counts the pages while they go
@@ -65,7 +65,10 @@ class TrialHugepages:
             return Hugepages(self._files, self._ledger).release().still_in_use_bytes
 
     def _hand_over(self) -> None:
-        """Leaves the node the pages that it counts on. A daemon that started during the trial took them for free ones."""
+        """Moves the pages that the node counts on from the trial's ledger to the node's.
+
+        A daemon that started during the trial took them for free pages.
+        """
         with self._ledger.locked():
             for stored in self._ledger.entries():
                 of_node = self._node_ledger.get(*stored.key)

@@ -68,7 +68,7 @@ def find_pool_processes(view: HostView, state_dir: str, *, emulated: bool) -> li
 
 
 def is_engine_running(view: HostView, inventory: Inventory) -> bool:
-    """Whether the processes or the cards show an engine, whose weights may be in the page cache."""
+    """Returns whether the processes or the cards show an engine, whose weights may be in the page cache."""
     has_busy_card = any((npu.hbm_used_bytes or 0) > idle_limit_bytes(npu) for npu in inventory.npus)
     return has_busy_card or bool(inventory.npu_processes or engine_processes(read_processes(view)))
 
@@ -82,6 +82,10 @@ def _has_loaded_memcache(view: HostView, pid: int) -> bool:
 
 
 def _list_due_units(settings: Settings) -> list[str]:
+    """Returns the MetaService and pool members that a running daemon has planned and no operator has stopped.
+
+    Without a daemon there are none. A daemon without a stored plan gives the placeholder "its units".
+    """
     runtime = Path(settings.paths.runtime)
     if not _is_daemon_running(runtime):
         return []
@@ -94,7 +98,10 @@ def _list_due_units(settings: Settings) -> list[str]:
 
 
 def _is_daemon_running(runtime: Path) -> bool:
-    """Looks for a daemon without trying its lock, which would fail one that starts at that moment."""
+    """Returns whether a daemon has this directory's lock file open, or listens on its socket.
+
+    The lock is not tried, since that would fail a daemon that starts at that moment.
+    """
     lock = runtime / LOCK_NAME
     with contextlib.suppress(OSError, ValueError):
         for descriptor in Path(f"/proc/{int(lock.read_text())}/fd").iterdir():

@@ -44,7 +44,7 @@ PORT_SETTINGS: Final = (
 )
 _FIRST_LINK_PORT: Final = 17000
 _DRIVER: Final = "trial"
-# MemCache's keys that reach beyond a private pool: disks, subscribers of events, its own election, other stores.
+# MemCache's conf keys that reach beyond a private pool: disks, subscribers of events, its own election, other stores.
 _OUTWARD_KEY: Final = re.compile(r"ubs_?io|\.storage\.|\.rewarm\.|\.kv_events\.|\.ha\.|_url_domain$")
 
 
@@ -115,17 +115,19 @@ def plan_trial(
 
 
 def rename_unit(unit: UnitSpec) -> UnitSpec:
-    """Gives the unit's service and container a name that no unit of a daemon has, so that they block no start."""
+    """Returns the unit as ``kvtier-trial-NAME``, so that its service and container block no start by a daemon."""
     trial_id = f"kvtier-trial-{unit_name(unit.id)}"
     argv = tuple(trial_id if word == unit.id else word for word in unit.argv)
     return unit.model_copy(update={"id": trial_id, "argv": argv})
 
 
 def count_ranks(engine: EngineSettings | UnitSpec) -> int:
+    """Returns the number of the engine's devices, and at least 1."""
     return len(engine.devices) or 1
 
 
 def _derive_engines(settings: Settings, plan: NodePlan) -> tuple[EngineSettings, ...]:
+    """Returns the engines that use the pool, or else one stand-in client, with the trial's driver and no model."""
     names = {unit.name for unit in plan.units if unit.uses_pool}
     engines = [engine for engine in settings.engine if engine.name in names] or [_make_client(settings, plan)]
     without_model: dict[str, object] = {
@@ -152,6 +154,7 @@ def _make_client(settings: Settings, plan: NodePlan) -> EngineSettings:
 def _derive_pool(
     pool: PoolSettings, plan: NodePlan, engines: Sequence[EngineSettings], *, full: bool
 ) -> PoolSettings:
+    """Returns the trial's ``[pool]``: small ranks unless ``full``, no SSDs, and the planned ceilings."""
     planned = plan.pool
     providers = pool.holders if planned.placement == "standalone" else sum(map(count_ranks, engines))
     small_rank_bytes = min(max(SMALL_RANK_BYTES, planned.alignment_bytes), planned.dram_bytes_per_provider)

@@ -51,6 +51,7 @@ class TrialReport:
         return self.first_error is None and not self.interrupted
 
     def add(self, step: TrialStep) -> None:
+        """Appends a finished step and calls ``on_result``."""
         self.steps.append(step)
         self.on_result(step)
 

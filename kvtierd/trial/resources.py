@@ -16,7 +16,7 @@ PROCESS_BYTES: Final = 128 * MIB  # an allowance for each rank and the MetaServi
 
 
 def check_cards(settings: Settings, plan: NodePlan, inventory: Inventory) -> str:
-    """Describes the trial's cards. Raises ``HostError`` unless all are known to be healthy and idle.
+    """Returns a line on the trial's cards. Raises ``HostError`` unless all are known to be healthy and idle.
 
     Neither device-share nor ``wait_for_cards = false`` lets a trial join somebody on a card.
     """
@@ -52,7 +52,10 @@ def check_cards(settings: Settings, plan: NodePlan, inventory: Inventory) -> str
 
 
 def check_free_memory(settings: Settings, plan: NodePlan, inventory: Inventory) -> str:
-    """Describes the trial's memory. Raises ``HostError`` if the host would keep less than ``[pool] host_free``."""
+    """Returns a line on the needed and available memory.
+
+    Raises ``HostError`` if less than ``[pool] host_free`` would stay.
+    """
     pool_bytes = plan.pool.capacity_bytes
     if plan.hugepages.pages:
         page_bytes = plan.hugepages.page_size_bytes

@@ -77,6 +77,10 @@ class _Trial:
         self._cancelled = threading.Event()
 
     async def run(self) -> None:
+        """Catches stop signals, removes leftovers, checks the host, tries the pools and cleans up.
+
+        Errors become steps.
+        """
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
                 asyncio.get_running_loop().add_signal_handler(number, self._interrupt)
@@ -98,6 +102,7 @@ class _Trial:
         self._report.interrupted = True
 
     async def _clean_up(self, name: str, detail: str) -> None:
+        """Removes the workspace, if it exists, as a step of the report with this name and detail."""
         if self._workspace.exists():
             with self._report.step(name) as step:
                 await self._workspace.remove()
@@ -117,6 +122,7 @@ class _Trial:
                 await work
 
     async def _try_pools(self) -> None:
+        """Plans the pools, checks cards and memory, creates the workspace, prepares memory, and tries each pool."""
         with self._report.step("plan") as step:
             node_plan, inventory = await plan_this_host(self._settings, self._plugins)
             _check_not_refused(node_plan)
@@ -175,6 +181,7 @@ class _Trial:
         return ""
 
     async def _try_pool(self, pool: _TrialPool) -> None:
+        """Writes the pool's files and starts its units in order, each as a step of the report. They keep running."""
         await finish_despite_cancellation(asyncio.to_thread(_write_files, pool))
         route = _ROUTE_NAMES[pool.settings.meta.endpoint]
         backend = await self._workspace.open_backend()

@@ -73,6 +73,7 @@ class BlockCopier:
             raise RankError(f"the block {key} came back with other bytes than were written")
 
     def _copy(self, call: Callable[..., list[int]], key: str, direction: int) -> int:
+        """Repeats ``call`` for one block until it succeeds or ``COPY_SECONDS`` pass, and returns its last code."""
         deadline = time.monotonic() + COPY_SECONDS
         while True:
             (code,) = call([key], [self._address], [BLOCK_BYTES], direction)
@@ -94,7 +95,7 @@ def join_pool(device: int) -> Any:
 
 
 def run_rank(device: int, own_key: str, all_keys: list[str], done_pipe: int) -> NoReturn:
-    """Takes one child through ``PHASES``, in step with the others."""
+    """Joins the pool, writes one block and reads all blocks, in step with the other ranks; then exits the process."""
 
     def end_phase() -> None:
         os.write(done_pipe, b".")
@@ -155,6 +156,7 @@ class RankProcesses:
                 time.sleep(POLL_SECONDS)
 
     def _reap(self) -> bool:
+        """Reaps one ended child without blocking, logs a death by signal, and returns whether a child had ended."""
         pid, status = os.waitpid(-1, os.WNOHANG)
         self._pids.discard(pid)
         if pid and os.WIFSIGNALED(status):

@@ -75,7 +75,10 @@ async def start_unit(backend: UnitBackend, unit: UnitSpec, earlier: Sequence[Uni
 
 
 def _check_can_join(unit: UnitSpec, output: Sequence[str]) -> None:
-    """Ends the wait for a client that would retry for minutes in vain. After other errors MemCache may still succeed."""
+    """Raises ``TrialUnitError`` if the output shows unequal MemCache versions.
+
+    Such a client would retry for minutes in vain. After other errors MemCache may still succeed.
+    """
     error = find_start_error(output)
     if error is not None and error.code == "memcache.unequal-versions":
         raise explain_failure(unit, "cannot join the pool", _GIVEN_UP, output)

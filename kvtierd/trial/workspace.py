@@ -82,7 +82,10 @@ class Workspace:
         return choice.backend
 
     async def remove_pool(self) -> None:
-        """Ends the units, and removes their containers and shared memory. One that resists spares no other."""
+        """Stops the units, and removes their containers, shared memory and host-wide files.
+
+        All units and containers are tried even if one fails. The first error is raised then, and the files stay.
+        """
         record = self._read()
         errors = await self._stop_units()
         for container in record.containers:
@@ -97,7 +100,10 @@ class Workspace:
             await asyncio.to_thread(self._remove_host_wide_files, record.earlier_files)
 
     async def remove(self) -> None:
-        """Removes everything. After a ``KvtierError`` the record stays, and the next trial goes on from there."""
+        """Removes the trial's units, hugepages and directories.
+
+        After a ``KvtierError`` the record stays, and the next trial goes on from there.
+        """
         try:
             await self.remove_pool()
         finally:
@@ -115,6 +121,7 @@ class Workspace:
         return self._file.load(TrialRecord.from_stored, TrialRecord())
 
     async def _stop_units(self) -> list[KvtierError]:
+        """Stops and forgets all of the trial's units, the newest first, and returns the errors."""
         errors = []
         backend = await self.open_backend()
         try:
@@ -130,13 +137,14 @@ class Workspace:
         return errors
 
     def _remove_container(self, container: TrialContainer) -> None:
-        """Removes a container that has outlived its unit."""
+        """Removes a container that has outlived its unit, if the container belongs to this trial."""
         docker = docker_client(container.client, container.user)
         state = docker.container(container.name)
         if state is not None and state.owner == self._paths.runtime:
             docker.remove(state.id)
 
     def _remove_host_wide_files(self, earlier_files: Iterable[str]) -> None:
+        """Deletes MemCache's host-wide files that are not among ``earlier_files``, unless another pool runs."""
         new_files = set(_list_host_wide_files()).difference(earlier_files)
         # A pool that has started since uses the same names.
         if not new_files or find_pool_processes(HostView(), self._node_paths.state, emulated=False):
@@ -146,6 +154,7 @@ class Workspace:
                 Path(file).unlink()
 
     async def _release_hugepages(self) -> None:
+        """Gives back the trial's hugepages. Raises ``HugepageError`` if some stay in use for ``FREEING_SECONDS``."""
         hugepages = TrialHugepages(self._node_paths, HugepageFiles())
         deadline = time.monotonic() + FREEING_SECONDS
         while in_use_bytes := await asyncio.to_thread(hugepages.release):
